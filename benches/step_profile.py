@@ -3,7 +3,7 @@
 
 Usage: benches/step_profile.py CLUSTER JOB.toml [--set KEY=VALUE …]
 CLUSTER is the path of the binary `cluster`, built with `--release`. Needs Linux's `perf` and a C compiler. With more than one thread per
-rank, a part of the convolutions is counted as dense layers, and of other passes as the rest.
+rank, a part of the convolutions and of the attention is counted as dense layers, and of other passes as the rest.
 The figure for the optimiser is for data-parallel AdamW.
 """
 
@@ -28,7 +28,7 @@ OPERATIONS = [
     ("cross-entropy", r"ops::cross_entropy|CrossEntropy as"),
     ("embeddings", r"ops::embedding|ops::rotary|Embedding as|Rotary as"),
     ("dropout", r"ops::dropout"),
-    ("dense layers", r"ops::linear|Linear as|ops::matmul|ops::panels"),
+    ("dense layers", r"ops::linear|Linear as|ops::matmul"),
     ("gradients of passes over rows", r"ops::fused"),
     ("sums of gradients", r"flat::|parallel::gradients|parallel::buckets|parallel::scatter|collective::"),
     ("optimiser", r"optimizer|held::Held::apply|norm::"),

@@ -8,9 +8,9 @@ use burn::tensor::{Bool, Tensor};
 use rayon::prelude::*;
 
 use super::fused::{FusedOp, apply, from_values, input, is_fusable, values};
-use super::matmul::{Factor, Matrix, columns_of};
+use super::matmul::{Factor, Matrix, Plus, columns_of};
 use super::parallel::unwritten;
-use super::vector::{dot, softmax_in_place, vectorized};
+use super::vector::{LANES, dot, softmax_in_place, vectorized};
 
 /// Rows of attention weights that are computed together.
 const ROWS: usize = 48;
@@ -115,17 +115,24 @@ impl Attention {
     fn weights(
         &self,
         queries: &Matrix<'_>,
-        keys: &Factor,
+        keys: &Factor<'_>,
         weights: &mut [f32],
         first: usize,
         end: usize,
     ) {
-        let queries = queries.part(first..end, self.heads.size);
-        keys.multiply(&queries, &mut weights.chunks_exact_mut(end).collect::<Vec<_>>(), 0, false);
+        let queries = queries.part(first..end, 0..self.heads.size);
+        keys.multiply(
+            &queries,
+            Plus::Nothing,
+            &mut weights.chunks_exact_mut(end).collect::<Vec<_>>(),
+        );
         let scale = self.heads.scale();
         vectorized!({
             for (row, weights) in weights.chunks_exact_mut(end).enumerate() {
-                let (past, future) = weights.split_at_mut(first + row + 1);
+                // Pad with masked scores, so that the loops have no slow scalar tail.
+                let visible = first + row + 1;
+                let (past, future) = weights.split_at_mut(visible.next_multiple_of(LANES).min(end));
+                past[visible..].fill(f32::NEG_INFINITY);
                 softmax_in_place(past, scale);
                 future.fill(0.0);
             }
@@ -162,15 +169,15 @@ impl FusedOp<1> for Attention {
             let heads = columns_of(&mut rows, size).into_par_iter().enumerate();
             heads.for_each(|(head, mut out)| {
                 let key = queries + head / self.heads.group();
-                let keys_of = Factor::new(&self.head(sequence, key).transposed());
-                let values_of = Factor::new(&self.head(sequence, key + keys));
+                let keys_of = Factor::kept(self.head(sequence, key).transposed());
+                let values_of = Factor::kept(self.head(sequence, key + keys));
                 let queries = self.head(sequence, head);
                 let mut weights = vec![0f32; ROWS * self.sequence];
                 for (first, end) in self.parts() {
                     let weights = &mut weights[..(end - first) * end];
                     self.weights(&queries, &keys_of, weights, first, end);
                     let weights = Matrix::dense(weights, end);
-                    values_of.multiply(&weights, &mut out[first..end], 0, false);
+                    values_of.multiply(&weights, Plus::Nothing, &mut out[first..end]);
                 }
             });
         });
@@ -203,9 +210,9 @@ impl FusedOp<1> for Attention {
                 let keys_of = self.head(sequence, queries + key);
                 let values_of = self.head(sequence, queries + keys + key);
                 let factors = [
-                    Factor::new(&keys_of.clone().transposed()),
-                    Factor::new(&values_of.transposed()),
-                    Factor::new(&keys_of),
+                    Factor::kept(keys_of.clone().transposed()),
+                    Factor::kept(values_of.transposed()),
+                    Factor::kept(keys_of),
                 ];
                 let mut weights = vec![0f32; ROWS * self.sequence];
                 let mut d_weights = weights.clone();
@@ -217,17 +224,21 @@ impl FusedOp<1> for Attention {
                         let weights = &mut weights[..(end - first) * end];
                         self.weights(&queries, &factors[0], weights, first, end);
                         let d_weights = &mut d_weights[..weights.len()];
-                        let gradient = gradient.part(first..end, size);
+                        let gradient = gradient.part(first..end, 0..size);
                         let rows = &mut d_weights.chunks_exact_mut(end).collect::<Vec<_>>();
-                        factors[1].multiply(&gradient, rows, 0, false);
+                        factors[1].multiply(&gradient, Plus::Nothing, rows);
                         self.through_softmax(weights, d_weights, end);
                         let (weights, d_weights) =
                             (Matrix::dense(weights, end), Matrix::dense(d_weights, end));
-                        factors[2].multiply(&d_weights, &mut d_queries[first..end], 0, false);
-                        let queries = Factor::new(&queries.part(first..end, size));
-                        queries.multiply(&d_weights.transposed(), &mut d_keys[..end], 0, true);
-                        let gradient = Factor::new(&gradient);
-                        gradient.multiply(&weights.transposed(), &mut d_values[..end], 0, true);
+                        factors[2].multiply(&d_weights, Plus::Nothing, &mut d_queries[first..end]);
+                        let queries = Factor::new(queries.part(first..end, 0..size));
+                        queries.multiply(&d_weights.transposed(), Plus::Output, &mut d_keys[..end]);
+                        let gradient = Factor::new(gradient);
+                        gradient.multiply(
+                            &weights.transposed(),
+                            Plus::Output,
+                            &mut d_values[..end],
+                        );
                     }
                 }
             });

@@ -157,7 +157,7 @@ impl Convolution {
             let weight = Matrix::new(weight, cells.collect(), channels.collect());
             let sizes = [(height, remainder[0]), (width, remainder[1])];
             let sizes = sizes.map(|(size, remainder)| (size - remainder).div_ceil(stride));
-            multiply(&gradient.patches(sizes, 1, &places), &weight, pixels);
+            multiply(&gradient.patches(sizes, 1, &places), &weight, None, pixels);
         }
         out
     }
@@ -189,7 +189,7 @@ impl FusedOp<2> for Convolution {
     fn forward(&self, inputs: &[FlexTensor; 2], _keep: bool) -> (FlexTensor, Self::Saved) {
         let [x, weight] = inputs.each_ref().map(values);
         let out =
-            product(&self.patches(&self.padded(x)), &Matrix::dense(weight, self.outputs), |_| {});
+            product(&self.patches(&self.padded(x)), &Matrix::dense(weight, self.outputs), None);
         (from_values(out, &[self.output_rows(), self.outputs]), inputs.clone())
     }
 
@@ -204,7 +204,7 @@ impl FusedOp<2> for Convolution {
         let d_x = || self.input_gradient(gradient, weight);
         let d_weight = || {
             let x = self.padded(x);
-            product(&self.patches(&x).transposed(), &Matrix::dense(gradient, self.outputs), |_| {})
+            product(&self.patches(&x).transposed(), &Matrix::dense(gradient, self.outputs), None)
         };
         let d_weight = || {
             let d_weight = d_weight();

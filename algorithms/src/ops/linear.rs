@@ -148,17 +148,15 @@ impl<const N: usize> FusedOp<N> for Linear {
         let (x, weight, bias) = (&inputs[0], &inputs[1], inputs.get(2).map(values));
         let (rows, inputs) = (x.layout().shape()[0], x.layout().shape()[1]);
         let outputs = values(weight).len() / inputs;
-        let add_bias = |rows: &mut [&mut [f32]]| {
-            let Some(bias) = bias else { return };
-            vectorized!(rows.iter_mut().for_each(|row| add_rows(row, bias)));
-        };
         let mut out;
         if rows <= row::ROWS && !rounds_factors() {
             out = few_rows_product(values(x), inputs, values(weight), self.transposed);
-            add_bias(&mut out.chunks_exact_mut(outputs).collect::<Vec<_>>());
+            if let Some(bias) = bias {
+                out.chunks_exact_mut(outputs).for_each(|row| add_rows(row, bias));
+            }
         } else {
             let (x, weight) = (Matrix::dense(values(x), inputs), self.matrix(weight, inputs));
-            out = product(&x, &weight, add_bias);
+            out = product(&x, &weight, bias);
         }
         let mut slopes = None;
         if self.activation != Activation::None {
@@ -184,12 +182,12 @@ impl<const N: usize> FusedOp<N> for Linear {
             wanted[input].then(|| match input {
                 0 => {
                     let weight = self.matrix(&saved.weight, inputs).transposed();
-                    from_values(product(&gradient, &weight, |_| {}), &[rows, inputs])
+                    from_values(product(&gradient, &weight, None), &[rows, inputs])
                 }
                 1 => {
                     let product = match self.transposed {
-                        true => product(&gradient.clone().transposed(), &x, |_| {}),
-                        false => product(&x.clone().transposed(), &gradient, |_| {}),
+                        true => product(&gradient.clone().transposed(), &x, None),
+                        false => product(&x.clone().transposed(), &gradient, None),
                     };
                     from_values(product, &[inputs * outputs])
                 }

@@ -11,40 +11,32 @@
 //! With [`round_factors`], the elements of both matrices are rounded to bf16 where they are copied. Two of them,
 //! neighbours along the sum, then lie in the place of one. Some processors multiply and add such pairs at once.
 
-// `sums`, which reads without bounds checks, `multiply_pairs` and `amx`.
-#![allow(unsafe_code)]
-
 #[cfg(target_arch = "x86_64")]
 mod amx;
+mod factor;
+mod kernel;
+mod panels;
 
-#[cfg(target_arch = "x86_64")]
-use std::arch::x86_64::{__m512bh, _mm512_dpbf16_ps};
 use std::borrow::Cow;
-#[cfg(target_arch = "x86_64")]
-use std::mem::transmute;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use pulp::bytemuck::cast_slice;
-use pulp::{Arch, Simd, WithSimd};
-#[cfg(target_arch = "x86_64")]
-use pulp::{cast, f32x16, x86::V4};
+use pulp::Arch;
 use rayon::prelude::*;
 
-use super::panels::pack;
-use super::parallel::{filled, unwritten};
-use super::vector::prefetch;
+pub(super) use self::factor::{Factor, Plus};
+use self::kernel::Tile;
+use super::parallel::unwritten;
 
 /// So many products are summed before the sum is added to the result. The bits depend on it.
 pub(super) const DEPTH: usize = 384;
-/// Most rows of the result per task: with them, a part of the left matrix fits into the second cache.
-const ROWS: usize = 96;
-/// Columns of the right matrix that one task copies.
-const STRIP: usize = 128;
+/// A task has at most this many rows, so that its copy of the left factor (2.3 MiB) stays in the L3 cache.
+const ROWS: usize = 1536;
 
 static ROUNDS_FACTORS: AtomicBool = AtomicBool::new(false);
 
-/// From now on, this process rounds the factors of matrix products to bf16. Sums keep 32 bits.
+/// From now on, this process rounds the factors of matrix products to bf16. Sums keep 32 bits. Call it while no
+/// product is being computed.
 pub fn round_factors() {
     ROUNDS_FACTORS.store(true, Ordering::Relaxed);
 }
@@ -107,65 +99,54 @@ impl<'a> Matrix<'a> {
         Self { rows: self.columns, columns: self.rows, ..self }
     }
 
-    /// Some rows and the first columns.
-    pub(super) fn part(&self, rows: Range<usize>, columns: usize) -> Matrix<'_> {
-        let (rows, columns) = (&self.rows[rows], &self.columns[..columns]);
+    /// Some rows and columns.
+    pub(super) fn part(&self, rows: Range<usize>, columns: Range<usize>) -> Matrix<'_> {
+        let (rows, columns) = (&self.rows[rows], &self.columns[columns]);
         Matrix { values: self.values, rows: rows.into(), columns: columns.into() }
     }
 }
 
-/// `a · b`, with all threads. Calls `finish` with some rows of it at a time.
-pub(super) fn product(
+/// `a · b`, with all threads. The `bias` is added to every row.
+pub(super) fn product(a: &Matrix<'_>, b: &Matrix<'_>, bias: Option<&[f32]>) -> Vec<f32> {
+    let mut out = unwritten(a.rows.len() * b.columns.len());
+    multiply(a, b, bias, out.chunks_mut(b.columns.len()).collect());
+    out
+}
+
+/// Writes the rows of [`product`] to `out`.
+pub(super) fn multiply(
     a: &Matrix<'_>,
     b: &Matrix<'_>,
-    finish: impl Fn(&mut [&mut [f32]]) + Sync,
-) -> Vec<f32> {
-    let (columns, shares) = (b.columns.len(), Shares::new(a, b));
-    let out = filled(a.rows.len() * columns, shares.rows * columns, |index, out| {
-        let mut rows: Vec<&mut [f32]> = out.chunks_mut(columns).collect();
-        shares.compute(a, index, &mut rows);
-        finish(&mut rows);
-    });
-    out.0
-}
-
-/// Writes the rows of `a · b` to `out`, with all threads.
-pub(super) fn multiply(a: &Matrix<'_>, b: &Matrix<'_>, mut out: Vec<&mut [f32]>) {
-    let shares = Shares::new(a, b);
-    let parts = out.par_chunks_mut(shares.rows).enumerate();
-    parts.for_each(|(index, out)| shares.compute(a, index, out));
-}
-
-/// A product that is divided among threads.
-struct Shares {
-    right: Factor,
-    /// Rows of a share.
-    rows: usize,
-    /// Columns of a part of a share, because few rows are divided by columns, too.
-    columns: usize,
-}
-
-impl Shares {
-    fn new(a: &Matrix<'_>, b: &Matrix<'_>) -> Self {
-        let threads = rayon::current_num_threads();
-        // Equally many for each thread.
-        let shares = a.rows.len().div_ceil(ROWS).max(1).next_multiple_of(threads);
-        let rows =
-            a.rows.len().div_ceil(shares).max(1).next_multiple_of(Arch::new().dispatch(Tile).0);
-        let parts = threads.div_ceil(a.rows.len().div_ceil(rows).max(1));
-        let right = Factor::new(b);
-        let columns = b.columns.len().div_ceil(parts).next_multiple_of(right.panel_columns).max(1);
-        Self { right, rows, columns }
-    }
-
-    fn compute(&self, a: &Matrix<'_>, index: usize, out: &mut [&mut [f32]]) {
-        let first = index * self.rows;
-        let a = a.part(first..first + out.len(), a.columns.len());
-        let parts = columns_of(out, self.columns).into_par_iter().enumerate();
-        parts.for_each(|(part, mut out)| {
-            self.right.multiply(&a, &mut out, part * self.columns, false);
+    bias: Option<&[f32]>,
+    mut out: Vec<&mut [f32]>,
+) {
+    let [rows, columns] = task_size([out.len(), b.columns.len()], rayon::current_num_threads());
+    out.par_chunks_mut(rows).enumerate().for_each(|(index, out)| {
+        let a = &a.part(index * rows..index * rows + out.len(), 0..a.columns.len());
+        columns_of(out, columns).par_iter_mut().enumerate().for_each(|(index, out)| {
+            let columns = index * columns..index * columns + out[0].len();
+            let plus = bias.map_or(Plus::Nothing, |bias| Plus::Bias(&bias[columns.clone()]));
+            Factor::new(b.part(0..b.rows.len(), columns)).multiply(a, plus, out);
         });
-    }
+    });
+}
+
+/// Rows and columns of the result that one task computes, in whole tiles.
+fn task_size([rows, columns]: [usize; 2], threads: usize) -> [usize; 2] {
+    let tile = Arch::new().dispatch(Tile);
+    let size = |down: usize, across: usize| {
+        [
+            rows.div_ceil(down).max(1).next_multiple_of(tile.0),
+            columns.div_ceil(across).next_multiple_of(tile.1),
+        ]
+    };
+    let grids = (1..=threads)
+        .filter(|&down| threads.is_multiple_of(down))
+        .map(|down| (down, threads / down));
+    // A task copies its rows of the left factor and its columns of the right one. Take the grid that copies least.
+    let copies = |&(down, across): &_| size(down, across).iter().sum::<usize>();
+    let (down, across) = grids.min_by_key(copies).unwrap_or((1, 1));
+    size(rows.div_ceil(ROWS).max(1).next_multiple_of(down), across)
 }
 
 /// Cuts rows into parts of `width` columns: the rows of each part.
@@ -180,274 +161,4 @@ pub(super) fn columns_of<'a>(rows: &'a mut [&mut [f32]], width: usize) -> Vec<Ve
         }
     }
     parts
-}
-
-/// The right factor of products, in the order in which they read it.
-pub(super) struct Factor {
-    /// For each [`DEPTH`] rows and [`STRIP`] columns, panels of some columns; within a panel one row after another.
-    values: Vec<Vec<f32>>,
-    strips: usize,
-    rows: usize,
-    /// Columns of a panel.
-    panel_columns: usize,
-    /// Whether it holds pairs.
-    pairs: bool,
-}
-
-impl Factor {
-    pub(super) fn new(matrix: &Matrix<'_>) -> Self {
-        Self::in_panels(matrix, Arch::new().dispatch(Tile).1, rounds_factors())
-    }
-
-    fn in_panels(matrix: &Matrix<'_>, panel_columns: usize, pairs: bool) -> Self {
-        let strips = matrix.columns.len().div_ceil(STRIP);
-        let part = |index: usize| {
-            let rows = matrix.rows.chunks(DEPTH).nth(index / strips).unwrap_or_default();
-            let columns = matrix.columns.chunks(STRIP).nth(index % strips).unwrap_or_default();
-            let mut out = unwritten(rows.len() * columns.len().next_multiple_of(panel_columns));
-            // The last panel may have unused columns.
-            out[columns.len() / panel_columns * panel_columns * rows.len()..].fill(0.0);
-            let places = (matrix.values, columns, rows);
-            match panel_columns {
-                16 => pack::<16>(out.as_chunks_mut().0, places, pairs),
-                _ => pack::<32>(out.as_chunks_mut().0, places, pairs),
-            }
-            out
-        };
-        let rows = matrix.rows.len();
-        let values = (0..rows.div_ceil(DEPTH) * strips).into_par_iter().map(part).collect();
-        Self { values, strips, rows, panel_columns, pairs }
-    }
-
-    /// Writes the product of `a` and columns of this matrix from `first` on to the rows of `out`, or `adds`
-    /// it to them. If `a` has fewer columns than this matrix has rows, only the first rows count. `first` is
-    /// a multiple of the panels' columns.
-    pub(super) fn multiply(
-        &self,
-        a: &Matrix<'_>,
-        out: &mut [&mut [f32]],
-        first: usize,
-        adds: bool,
-    ) {
-        assert!(
-            a.rows.len() == out.len() && (1..=self.rows).contains(&a.columns.len()),
-            "sizes fit"
-        );
-        let multiply = Multiply { a, b: self, out, first, adds };
-        #[cfg(target_arch = "x86_64")]
-        if self.pairs
-            && let Some(amx) = amx::Amx::new()
-        {
-            return amx.multiply(multiply);
-        } else if self.pairs
-            && is_x86_feature_detected!("avx512bf16")
-            && let Some(simd) = V4::try_new()
-        {
-            // SAFETY: the processor has these instructions.
-            return unsafe { multiply_pairs(simd, multiply) };
-        }
-        Arch::new().dispatch(multiply);
-    }
-
-    /// The first rows of the panel with a column, in a block of [`DEPTH`] rows.
-    #[inline(always)]
-    fn panel<const P: usize>(&self, block: usize, column: usize, rows: usize) -> &[[f32; P]] {
-        let strip = &self.values[block * self.strips + column / STRIP];
-        let values = &strip[column % STRIP * DEPTH.min(self.rows - block * DEPTH)..];
-        &values.as_chunks().0[..rows]
-    }
-}
-
-/// Rows and columns of a tile, and so the columns of a panel: two registers, or more where they are narrow.
-struct Tile;
-
-impl WithSimd for Tile {
-    type Output = (usize, usize);
-
-    #[inline(always)]
-    fn with_simd<S: Simd>(self, _simd: S) -> Self::Output {
-        if S::F32_LANES == 16 { (12, 32) } else { (6, 16) }
-    }
-}
-
-/// `a · b + sum` in each lane.
-trait MultiplyAdd<S: Simd>: Fn(S::f32s, S::f32s, S::f32s) -> S::f32s + Copy {}
-
-impl<S: Simd, F: Fn(S::f32s, S::f32s, S::f32s) -> S::f32s + Copy> MultiplyAdd<S> for F {}
-
-/// See [`Factor::multiply`].
-struct Multiply<'a, 'b, 'c> {
-    a: &'a Matrix<'a>,
-    b: &'a Factor,
-    out: &'b mut [&'c mut [f32]],
-    first: usize,
-    adds: bool,
-}
-
-impl WithSimd for Multiply<'_, '_, '_> {
-    type Output = ();
-
-    #[inline(always)]
-    fn with_simd<S: Simd>(self, simd: S) {
-        if self.b.pairs {
-            self.with(
-                simd,
-                #[inline(always)]
-                |a, b, sum| add_pair(simd, a, b, sum),
-            );
-        } else {
-            self.with(
-                simd,
-                #[inline(always)]
-                |a, b, sum| simd.mul_add_e_f32s(a, b, sum),
-            );
-        }
-    }
-}
-
-/// Adds the products of two elements that each lane of `a` and `b` holds.
-#[inline(always)]
-fn add_pair<S: Simd>(simd: S, a: S::f32s, b: S::f32s, sum: S::f32s) -> S::f32s {
-    let [a, b] = [a, b].map(|pairs| simd.transmute_u32s_f32s(pairs));
-    let high = |pairs| simd.transmute_f32s_u32s(simd.and_u32s(pairs, simd.splat_u32s(0xffff_0000)));
-    let low =
-        |pairs| simd.transmute_f32s_u32s(simd.wrapping_dyn_shl_u32s(pairs, simd.splat_u32s(16)));
-    simd.mul_add_e_f32s(low(a), low(b), simd.mul_add_e_f32s(high(a), high(b), sum))
-}
-
-/// Like [`add_pair`], in one instruction.
-#[cfg(target_arch = "x86_64")]
-#[target_feature(enable = "avx512f,avx512bw,avx512cd,avx512dq,avx512vl,avx512bf16")]
-fn multiply_pairs(simd: V4, multiply: Multiply<'_, '_, '_>) {
-    multiply.with(
-        simd,
-        #[inline(always)]
-        |a, b, sum| {
-            // SAFETY: both are registers of any bits.
-            let [a, b] = [a, b].map(|pairs| unsafe { transmute::<f32x16, __m512bh>(pairs) });
-            cast(_mm512_dpbf16_ps(cast(sum), a, b))
-        },
-    );
-}
-
-impl Multiply<'_, '_, '_> {
-    #[inline(always)]
-    fn with<S: Simd>(self, simd: S, add: impl MultiplyAdd<S>) {
-        match S::F32_LANES {
-            16 => self.run::<S, 12, 2, 32>(simd, add),
-            8 => self.run::<S, 6, 2, 16>(simd, add),
-            4 => self.run::<S, 6, 4, 16>(simd, add),
-            _ => self.run::<S, 1, 16, 16>(simd, add),
-        }
-    }
-
-    /// In tiles of `R` rows and `N` registers; a panel has `P` columns.
-    #[inline(always)]
-    fn run<S: Simd, const R: usize, const N: usize, const P: usize>(
-        self,
-        simd: S,
-        multiply_add: impl MultiplyAdd<S>,
-    ) {
-        let Self { a, b, out, first, adds } = self;
-        let Some(width) = out.first().map(|row| row.len()) else { return };
-        // If it is read only a few times, the left matrix stays where it is.
-        let packs = b.pairs || width > 4 * P;
-        let mut packed = Vec::new();
-        for (block, columns) in a.columns.chunks(DEPTH).enumerate() {
-            if packs {
-                packed.resize(out.len().div_ceil(R) * columns.len(), [0f32; R]);
-                pack(&mut packed, (a.values, &a.rows, columns), b.pairs);
-            }
-            let depth = if b.pairs { columns.len().div_ceil(2) } else { columns.len() };
-            for from in (0..width).step_by(P) {
-                let b = b.panel::<P>(block, first + from, depth);
-                for (index, out) in out.chunks_mut(R).enumerate() {
-                    let a = if packs {
-                        out.iter().for_each(|row| prefetch(&row[from..=from]));
-                        Left::Packed(&packed[index * columns.len()..][..depth])
-                    } else {
-                        // The last tile repeats a row that it does not store.
-                        let row = |i: usize| a.rows[index * R + i.min(out.len() - 1)];
-                        Left::InPlace(a.values, std::array::from_fn(row), columns)
-                    };
-                    let adds = adds || block > 0;
-                    if width - from > S::F32_LANES {
-                        store(simd, sums::<S, R, N, P>(simd, multiply_add, a, b), out, from, adds);
-                    } else {
-                        store(simd, sums::<S, R, 1, P>(simd, multiply_add, a, b), out, from, adds);
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Some rows of the left matrix.
-enum Left<'a, const R: usize> {
-    /// One element of each after another.
-    Packed(&'a [[f32; R]]),
-    /// Where the rows begin, and the columns.
-    InPlace(&'a [f32], [usize; R], &'a [usize]),
-}
-
-/// The products of `R` rows and the first `N` registers of a panel.
-#[inline(always)]
-fn sums<S: Simd, const R: usize, const N: usize, const P: usize>(
-    simd: S,
-    multiply_add: impl MultiplyAdd<S>,
-    a: Left<'_, R>,
-    b: &[[f32; P]],
-) -> [[S::f32s; N]; R] {
-    match a {
-        Left::Packed(a) => add(simd, multiply_add, (a, b), |i, a| a[i]),
-        // SAFETY: `Matrix::new` has checked the largest sum of a row's and a column's place.
-        Left::InPlace(values, rows, columns) => unsafe {
-            let rows = rows.map(|row| values.as_ptr().add(row));
-            add(simd, multiply_add, (columns, b), |i, column| *rows[i].add(*column))
-        },
-    }
-}
-
-/// For each row i, the sum of `element(i, a[k]) · b[k]`.
-#[inline(always)]
-fn add<S: Simd, T, const R: usize, const N: usize, const P: usize>(
-    simd: S,
-    multiply_add: impl MultiplyAdd<S>,
-    (a, b): (&[T], &[[f32; P]]),
-    element: impl Fn(usize, &T) -> f32,
-) -> [[S::f32s; N]; R] {
-    let mut sums = [[simd.splat_f32s(0.0); N]; R];
-    for (a, b) in a.iter().zip(b) {
-        let (b, _) = S::as_simd_f32s(b);
-        for (i, sums) in sums.iter_mut().enumerate() {
-            let a = simd.splat_f32s(element(i, a));
-            for (sum, &b) in sums.iter_mut().zip(&b[..N]) {
-                *sum = multiply_add(a, b, *sum);
-            }
-        }
-    }
-    sums
-}
-
-#[inline(always)]
-fn store<S: Simd, const R: usize, const N: usize>(
-    simd: S,
-    sums: [[S::f32s; N]; R],
-    out: &mut [&mut [f32]],
-    from: usize,
-    adds: bool,
-) {
-    for (i, sums) in sums.iter().enumerate() {
-        let Some(row) = out.get_mut(i).and_then(|row| row.get_mut(from..)) else { break };
-        if let Some(row) = row.get_mut(..N * S::F32_LANES) {
-            let (row, _) = S::as_mut_simd_f32s(row);
-            for (value, &sum) in row.iter_mut().zip(sums) {
-                *value = if adds { simd.add_f32s(*value, sum) } else { sum };
-            }
-        } else {
-            for (value, &sum) in row.iter_mut().zip(cast_slice::<_, f32>(sums)) {
-                *value = if adds { *value + sum } else { sum };
-            }
-        }
-    }
 }

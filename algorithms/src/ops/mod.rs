@@ -18,7 +18,6 @@ mod linear;
 mod matmul;
 mod matrices;
 mod norm;
-mod panels;
 mod parallel;
 mod rotary;
 mod row;

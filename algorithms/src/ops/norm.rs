@@ -123,12 +123,15 @@ impl<const N: usize> FusedOp<N> for Norm {
                     let range = (first + r) * width..(first + r + 1) * width;
                     let (row, dy) = (&source[range.clone()], &upstream[range]);
                     let [mean, scale] = saved.statistics[first + r];
-                    for i in 0..width {
-                        let h = (row[i] - mean) * scale;
-                        hat[i] = h;
-                        weighted[i] = dy[i] * weights[i];
-                        dw[i] += dy[i] * h;
-                        db[i] += dy[i];
+                    for (((h, dw), &x), &dy) in hat.iter_mut().zip(&mut *dw).zip(row).zip(dy) {
+                        *h = (x - mean) * scale;
+                        *dw += dy * *h;
+                    }
+                    for (((g, db), &w), &dy) in
+                        weighted.iter_mut().zip(&mut *db).zip(weights).zip(dy)
+                    {
+                        *g = dy * w;
+                        *db += dy;
                     }
                     let mean_weighted =
                         if self.centred { sum_of(&weighted, |v| v) / width as f32 } else { 0.0 };

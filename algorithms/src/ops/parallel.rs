@@ -13,7 +13,7 @@ use super::vector::{add_rows, vectorized};
 /// Elements of a part: enough that starting a thread takes little time beside it.
 const ELEMENTS: usize = 1 << 14;
 
-/// Columns that one task sums up.
+/// A task sums up a multiple of this many columns.
 const COLUMNS: usize = 256;
 
 /// Rows that one task gets.
@@ -81,9 +81,10 @@ pub(super) fn total(parts: Vec<Vec<f32>>) -> Vec<f32> {
 /// The sum of each column.
 pub(super) fn column_sums(rows: &[f32], width: usize) -> Vec<f32> {
     let mut sum = vec![0f32; width];
-    sum.par_chunks_mut(COLUMNS).enumerate().for_each(|(index, sum)| {
+    let columns = width.div_ceil(rayon::current_num_threads()).next_multiple_of(COLUMNS);
+    sum.par_chunks_mut(columns).enumerate().for_each(|(index, sum)| {
         vectorized!(for row in rows.chunks_exact(width) {
-            add_rows(sum, &row[index * COLUMNS..][..sum.len()]);
+            add_rows(sum, &row[index * columns..][..sum.len()]);
         });
     });
     sum

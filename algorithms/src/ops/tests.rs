@@ -6,7 +6,7 @@ use half::bf16;
 use super::convolution::Convolution;
 use super::group_norm::GroupNorm;
 use super::linear::Activation;
-use super::matmul::{self, Matrix};
+use super::matmul::{self, Factor, Matrix, Plus};
 use super::row::few_rows_product;
 use super::{
     Heads, attention, causal_attention, convolution, cross_entropy, embedding, group_norm,
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::tensor::{tensor_from_slice, tensor_into_vec};
 use crate::tensor_group::TensorGroup;
-use crate::testing::noise;
+use crate::testing::{check_threads, noise};
 
 /// Runs both forms on leaves of the given lengths and compares. `shape` turns the leaves and a
 /// flag (fused?) into the output.
@@ -104,7 +104,15 @@ fn a_transposed_weight_gives_the_same() {
 
 #[test]
 fn products_are_exact_for_any_size_and_place_in_memory() {
-    let sizes = [[1, 1, 1], [7, 300, 33], [13, 5, 100], [97, 601, 31], [200, 64, 129]];
+    let sizes = [
+        [1, 1, 1],
+        [7, 300, 33],
+        [13, 5, 100],
+        [97, 601, 31],
+        [200, 64, 129],
+        [99, 387, 389],
+        [1543, 3, 70],
+    ];
     for (rounds, [rows, depth, columns]) in
         sizes.map(|sizes| (false, sizes)).into_iter().chain(sizes.map(|sizes| (true, sizes)))
     {
@@ -118,7 +126,7 @@ fn products_are_exact_for_any_size_and_place_in_memory() {
         let by_columns =
             [Matrix::dense(&a, rows), Matrix::dense(&b, depth)].map(Matrix::transposed);
         for (in_columns, [a_matrix, b_matrix]) in [(false, by_rows), (true, by_columns)] {
-            let found = matmul::product(&a_matrix, &b_matrix, |_| {});
+            let found = matmul::product(&a_matrix, &b_matrix, None);
             for (i, &found) in found.iter().enumerate() {
                 let (row, column) = (i / columns, i % columns);
                 let term = |k: usize| {
@@ -136,6 +144,32 @@ fn products_are_exact_for_any_size_and_place_in_memory() {
 }
 
 #[test]
+fn the_division_of_a_product_changes_no_bit() {
+    // The right factor has 3 × 3 strips, and the last tiles are incomplete.
+    let [rows, depth, columns] = [203, 771, 397];
+    let (a, b, bias) =
+        (noise("a", rows * depth), noise("b", depth * columns), noise("bias", columns));
+    let (a, b) = (Matrix::dense(&a, depth), Matrix::dense(&b, columns));
+    for rounds in [false, true] {
+        if rounds {
+            matmul::round_factors();
+        }
+        check_threads(|| (0.0, matmul::product(&a, &b, Some(&bias))));
+        let kept = Factor::kept(b.clone());
+        for [depth, columns] in [[depth, columns], [402, 195], [6, 3]] {
+            let (a, b) = (a.part(0..rows, 0..depth), b.part(0..depth, 0..columns));
+            let mut found = vec![f32::NAN; rows * columns];
+            kept.multiply(&a, Plus::Nothing, &mut found.chunks_mut(columns).collect::<Vec<_>>());
+            found.iter_mut().zip(bias[..columns].iter().cycle()).for_each(|(x, bias)| *x += bias);
+            assert!(
+                found == matmul::product(&a, &b, Some(&bias[..columns])),
+                "{depth} × {columns}"
+            );
+        }
+    }
+}
+
+#[test]
 fn few_rows_give_the_same_alone_and_together() {
     // Large enough for several threads, and no multiple of anything.
     for (inputs, outputs) in [(13, 21), (501, 703)] {
@@ -147,10 +181,8 @@ fn few_rows_give_the_same_alone_and_together() {
             let alone = rows_alone.flat_map(|x| few_rows_product(x, inputs, &weight, transposed));
             assert_eq!(together, alone.collect::<Vec<_>>());
             let tiled = match transposed {
-                true => {
-                    matmul::product(&rows, &Matrix::dense(&weight, inputs).transposed(), |_| {})
-                }
-                false => matmul::product(&rows, &Matrix::dense(&weight, outputs), |_| {}),
+                true => matmul::product(&rows, &Matrix::dense(&weight, inputs).transposed(), None),
+                false => matmul::product(&rows, &Matrix::dense(&weight, outputs), None),
             };
             let is_close =
                 |(a, b): (&f32, &f32)| if transposed { (a - b).abs() < 1e-4 } else { a == b };
@@ -184,8 +216,8 @@ fn rotary_is_exact_and_keeps_the_distance() {
 
 #[test]
 fn attention_is_exact_with_and_without_shared_keys() {
-    // More rows than are computed together.
-    let (batch, sequence) = (2, 101);
+    // More rows than are computed together, and more keys than a strip has columns.
+    let (batch, sequence) = (2, 201);
     for keys in [6, 2, 1] {
         let heads = Heads { queries: 6, keys, size: 5 };
         compare(&[batch * sequence * heads.packed()], |leaves, fused| {

@@ -4,7 +4,7 @@
 //! contracted with an addition, so the result does not depend on the width of the registers.
 
 /// Partial sums per reduction: fills a 512-bit register, or two of 256 bits.
-const LANES: usize = 16;
+pub(super) const LANES: usize = 16;
 
 /// Evaluates an expression compiled for the widest instruction set that this machine has (AVX2 on
 /// x86-64; the baseline elsewhere). Only functions marked `#[inline(always)]` profit from it.
@@ -153,12 +153,14 @@ pub(crate) fn exp(x: f32) -> f32 {
     mantissa * f32::from_bits(exponent)
 }
 
-/// Replaces scores by softmax(scale · scores).
+/// Replaces scores by softmax(scale · scores). A score of −∞ becomes exactly 0.
 #[inline(always)]
 pub(crate) fn softmax_in_place(scores: &mut [f32], scale: f32) {
     let max = maximum(scores) * scale;
     for s in scores.iter_mut() {
-        *s = exp(*s * scale - max);
+        let shifted = *s * scale - max;
+        let power = exp(shifted);
+        *s = if shifted == f32::NEG_INFINITY { 0.0 } else { power };
     }
     let inverse = 1.0 / sum_of(scores, |x| x);
     for s in scores.iter_mut() {
@@ -190,6 +192,18 @@ mod tests {
         }
         assert!(exp(f32::NAN).is_nan());
         assert!(exp(f32::NEG_INFINITY) < 2e-38);
+    }
+
+    #[test]
+    fn masked_scores_change_no_bit_of_a_softmax() {
+        let mut scores: Vec<f32> = (0..21).map(|i| (i * 37 % 11) as f32).collect();
+        let mut masked = [&scores[..], &[f32::NEG_INFINITY; 11]].concat();
+        softmax_in_place(&mut scores, 0.3);
+        softmax_in_place(&mut masked, 0.3);
+        assert_eq!(masked, [scores, vec![0.0; 11]].concat());
+        masked[3] = f32::NAN;
+        softmax_in_place(&mut masked, 0.3);
+        assert!(masked.iter().all(|x| x.is_nan()), "a diverged model is noticed");
     }
 
     #[test]

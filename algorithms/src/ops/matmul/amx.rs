@@ -2,6 +2,8 @@
 //!
 //! A register holds 16 rows of 64 bytes. A square of 32 × 32 elements needs four registers in f32, and two in bf16.
 
+#![allow(unsafe_code, reason = "the instructions need inline assembly")]
+
 use std::arch::asm;
 use std::arch::x86_64::__cpuid_count;
 use std::array::from_fn;
@@ -9,10 +11,11 @@ use std::sync::LazyLock;
 
 use half::bf16;
 use pulp::Arch;
+use pulp::bytemuck::{cast_slice, cast_slice_mut};
 
-use super::super::panels::pack;
-use super::super::vector::{add_rows, vectorized};
-use super::{DEPTH, Multiply, Tile};
+use super::kernel::{Multiply, Tile};
+use super::panels::pack;
+use crate::ops::vector::{add_rows, vectorized};
 
 /// Rows and columns of a square.
 const SIDE: usize = 32;
@@ -42,7 +45,7 @@ impl Amx {
         *FOUND
     }
 
-    pub(super) fn multiply(self, multiply: Multiply<'_, '_, '_>) {
+    pub(super) fn multiply(self, multiply: Multiply<'_, '_>) {
         by_squares(multiply, |terms| self.sums(terms));
     }
 
@@ -120,66 +123,70 @@ fn plain_sums(terms: &[Term<'_>]) -> Sums {
 }
 
 /// Cuts a product into squares. Along the sum, the last ones are filled up with zeros.
-fn by_squares(multiply: Multiply<'_, '_, '_>, sums: impl Fn(&[Term<'_>]) -> Sums) {
-    let Multiply { a, b, out, first, adds } = multiply;
-    let (rows, Some(width)) = (out.len(), out.first().map(|row| row.len())) else { return };
-    for (block, columns) in a.columns.chunks(DEPTH).enumerate() {
-        let count = columns.len().div_ceil(SIDE);
-        let mut exact = vec![[0.0; SIDE]; count * rows];
-        pack(&mut exact, (a.values, columns, &a.rows), false);
+fn by_squares(multiply: Multiply<'_, '_>, sums: impl Fn(&[Term<'_>]) -> Sums) {
+    let Multiply { a, packed, strip, columns, depth, out, adds, .. } = multiply;
+    let (rows, count) = (out.len(), a.columns.len().div_ceil(SIDE));
+    if columns.start == 0 {
+        let mut exact = Vec::new();
+        pack::<SIDE>(&mut exact, (a.values, &a.columns, &a.rows), false);
         // A square always reads 32 rows, also if fewer are left. The sums of the extra rows are not stored.
-        let mut left = vec![[bf16::ZERO; SIDE]; exact.len() + SIDE];
-        vectorized!(
-            for (to, from) in left.as_flattened_mut().iter_mut().zip(exact.as_flattened()) {
-                *to = bf16::from_f32(*from);
-            }
-        );
-        for from in (0..width).step_by(SIDE) {
-            let (right, rest) = b.panel(block, first + from, columns.len().div_ceil(2)).as_chunks();
-            let last = from_fn(|row| rest.get(row).copied().unwrap_or_default());
-            let mut terms = Vec::with_capacity(count);
-            for (index, out) in out.chunks_mut(SIDE).enumerate() {
-                let left = |term: usize| &left[term * rows + index * SIDE..].as_chunks().0[0];
-                terms.clear();
-                terms.extend((0..count).map(|at| Term(left(at), right.get(at).unwrap_or(&last))));
-                vectorized!(for (row, sums) in out.iter_mut().zip(&sums(&terms)) {
-                    let row = &mut row[from..width.min(from + SIDE)];
-                    match adds || block > 0 {
-                        true => add_rows(row, &sums[..row.len()]),
-                        false => row.copy_from_slice(&sums[..row.len()]),
-                    }
-                });
-            }
+        packed.resize((exact.len() + SIDE * SIDE) / 2, 0.0);
+        vectorized!(for (to, from) in cast_slice_mut(packed).iter_mut().zip(&exact) {
+            *to = bf16::from_f32(*from);
+        });
+    }
+    let (left, _) = cast_slice::<_, bf16>(packed).as_chunks::<SIDE>();
+    for (from, panel) in columns.clone().step_by(SIDE).zip(strip.as_chunks().0.chunks(depth)) {
+        let (right, rest) = panel[..a.columns.len().div_ceil(2)].as_chunks();
+        let last = from_fn(|row| rest.get(row).copied().unwrap_or_default());
+        let mut terms = Vec::with_capacity(count);
+        for (index, out) in out.chunks_mut(SIDE).enumerate() {
+            let left = |term: usize| &left[term * rows + index * SIDE..].as_chunks().0[0];
+            terms.clear();
+            terms.extend((0..count).map(|at| Term(left(at), right.get(at).unwrap_or(&last))));
+            vectorized!(for (row, sums) in out.iter_mut().zip(&sums(&terms)) {
+                let row = &mut row[from..columns.end.min(from + SIDE)];
+                match adds {
+                    true => add_rows(row, &sums[..row.len()]),
+                    false => row.copy_from_slice(&sums[..row.len()]),
+                }
+            });
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Factor, Matrix};
+    use super::super::Matrix;
     use super::*;
 
     #[test]
     fn squares_give_the_product_for_any_size() {
         let numbers = |count: usize| (0..count).map(|i| (i % 23) as f32 - 9.0).collect::<Vec<_>>();
-        for [rows, depth, width] in [[1, 1, 1], [32, 64, 32], [33, 415, 135], [70, 45, 7]] {
+        let (packed, strip) = (&mut Vec::new(), &mut Vec::new());
+        for [rows, terms, width] in [[1, 1, 1], [32, 64, 32], [33, 415, 135], [70, 45, 7]] {
             // The right factor has further rows and columns, which must not count.
-            let stride = SIDE + width;
-            let (a, b) = (numbers(rows * depth), numbers((depth + 3) * stride));
-            let right = Factor::in_panels(&Matrix::dense(&b, stride), SIDE, true);
+            let (depth, stride) = (terms + 3, SIDE + width);
+            let (a, b) = (numbers(rows * terms), numbers(depth * stride));
+            let right = Matrix::dense(&b, stride);
             let mut found = vec![f32::NAN; rows * width];
             for adds in [false, true] {
-                let out = &mut found.chunks_mut(width).collect::<Vec<_>>();
-                let a = &Matrix::dense(&a, depth);
-                let multiply = Multiply { a, b: &right, out, first: SIDE, adds };
-                match Amx::new() {
-                    Some(amx) => amx.multiply(multiply),
-                    None => by_squares(multiply, plain_sums),
+                for first in (0..width).step_by(2 * SIDE) {
+                    pack::<SIDE>(strip, (&b, &right.columns[first..], &right.rows), true);
+                    let out = &mut found.chunks_mut(width).collect::<Vec<_>>();
+                    let (a, columns) =
+                        (Matrix::dense(&a, terms), first..width.min(first + 2 * SIDE));
+                    let multiply =
+                        Multiply { a, packed, strip, columns, depth, pairs: true, out, adds };
+                    match Amx::new() {
+                        Some(amx) => amx.multiply(multiply),
+                        None => by_squares(multiply, plain_sums),
+                    }
                 }
             }
             for (at, found) in found.into_iter().enumerate() {
-                let term = |k| a[at / width * depth + k] * b[k * stride + SIDE + at % width];
-                assert_eq!(found, 2.0 * (0..depth).map(term).sum::<f32>(), "element {at}");
+                let term = |k| a[at / width * terms + k] * b[k * stride + at % width];
+                assert_eq!(found, 2.0 * (0..terms).map(term).sum::<f32>(), "element {at}");
             }
         }
     }

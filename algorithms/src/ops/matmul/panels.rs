@@ -1,8 +1,9 @@
-//! Copies parts of a matrix into the order in which [`super::matmul`] reads them.
+//! Copies parts of a matrix into the order in which [`super::kernel`] reads them.
 
 use half::bf16;
 
-use super::vector::{prefetch, vectorized};
+use crate::ops::parallel::unwritten;
+use crate::ops::vector::{prefetch, vectorized};
 
 /// The distance of prefetching, in rows.
 const AHEAD: usize = 4;
@@ -14,12 +15,19 @@ fn is_run(places: &[usize]) -> bool {
 }
 
 /// Copies the elements at `rows[k] + columns[j]` of `values` into panels of `W` columns. A panel has one row after
-/// another. With `pairs`, two rows are rounded to bf16 and take the place of one.
+/// another, and the last panel is filled up with zeros. With `pairs`, two rows are rounded to bf16 and take the place of one.
+/// `out` is replaced if it is too short.
 pub(super) fn pack<const W: usize>(
-    out: &mut [[f32; W]],
+    out: &mut Vec<f32>,
     (values, columns, rows): (&[f32], &[usize], &[usize]),
     pairs: bool,
 ) {
+    let length = columns.len().next_multiple_of(W) * rows.len();
+    if out.len() < length {
+        *out = unwritten(length);
+    }
+    let (out, _) = out[..length].as_chunks_mut::<W>();
+    out[columns.len() / W * rows.len()..].fill([0.0; W]);
     vectorized!({
         // Memory is read in its own order.
         let whole = if is_run(columns) { columns.len() / W } else { 0 };
