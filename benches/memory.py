@@ -17,12 +17,23 @@ import time
 from pathlib import Path
 
 from meshes import ranks_below
-from train import gpt_job, smollm2_job
+from train import gpt_job, language_job
 
 WAYS = ["zero=0", "zero=1", "zero=2", "zero=3", "tensor=2", "pipeline=2"]
 PLANS = ["1", *(f"{ranks},{way}" for ranks in (2, 4) for way in WAYS), "2,zero=3,copies=false", "2,pipeline=2,copies=false"]
 JOB = ["stop.max_steps=2", "checkpoint.every_steps=2", "batch.global=4", "batch.lanes=4", "resources.threads_per_rank=1"]
 MIB = 1 << 20
+
+
+def smollm2_job(folder, text):
+    """A model with the sizes and tokens of SmolLM2-135M."""
+    import huggingface_hub
+    tokenizer = huggingface_hub.hf_hub_download("HuggingFaceTB/SmolLM2-135M-Instruct", "tokenizer.json")
+    sizes = {"family": "llama", "layers": 30, "width": 576, "heads": 9, "key_value_heads": 3, "mlp_width": 1536,
+             "tied": True, "tokenizer": tokenizer}
+    # These values look the same in JSON and in TOML.
+    sizes = "\n".join(f"{key} = {json.dumps(value)}" for key, value in sizes.items())
+    return language_job(folder, "smollm2", text, sizes)
 
 
 def peak(cluster, job, sets):

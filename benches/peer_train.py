@@ -156,15 +156,16 @@ def main():
             images, labels = digits(args.data)
             net = cnn(8, 16, 2, 10)
         else:
-            images = idx(args.data).astype(np.float32)[:, None]
+            images = idx(args.data)[:, None]
             labels = idx(args.data.replace("images-idx3", "labels-idx1")).astype(np.int64)
             net = cnn(28, 16, 3, 10)
-        images = (images - images.mean()) / images.std()
+        # Only batches are converted to f32, so that no large copy of the images counts as PyTorch's memory.
+        mean, deviation = images[:1000].mean(), images[:1000].std()
         order = np.random.default_rng(1).permutation(len(images))
         def batch(step):
             at = (step * world + rank) * args.batch
             chosen = order[np.arange(at, at + args.batch) % len(images)]
-            return torch.from_numpy(images[chosen]), torch.from_numpy(labels[chosen])
+            return (torch.from_numpy(images[chosen]).float() - mean) / deviation, torch.from_numpy(labels[chosen])
     if args.shard:
         # Weights, gradients and optimiser state divided among all processes.
         from torch.distributed.device_mesh import init_device_mesh
@@ -174,7 +175,7 @@ def main():
             fully_shard(layer, mesh=mesh)
         model = fully_shard(net, mesh=mesh)
     else:
-        model = nn.parallel.DistributedDataParallel(net) if world > 1 else net
+        model = nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=True) if world > 1 else net
     optimizer = torch.optim.AdamW(net.parameters(), lr=1e-3, betas=(0.9, 0.99), fused=True)
     times, first = [], 0.0
     for step in range(args.warmup + args.steps):
@@ -183,10 +184,10 @@ def main():
         outputs = model(inputs)
         outputs = outputs.logits.flatten(0, 1) if args.model == "smollm2" else outputs
         loss = F.cross_entropy(outputs, targets)
-        optimizer.zero_grad(set_to_none=True)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
         optimizer.step()
+        optimizer.zero_grad(set_to_none=True)
         loss.item()
         times.append(time.perf_counter() - begin)
         if step == 0:

@@ -1,12 +1,13 @@
 """Cohort beside PyTorch DDP + gloo: the same models, data and steps, alternating, in one run.
 
-Usage: benches/train.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--only gpt,smollm2,digits,fashion]
+Usage: PYTORCH_VENV/bin/python benches/train.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--only gpt,smollm2,digits,fashion]
 Prints a Markdown table of medians and ratios (Cohort / PyTorch; above 1 is faster than the peer).
 """
 
 import argparse
 import json
 import os
+import pathlib
 import statistics
 import subprocess
 import sys
@@ -20,7 +21,7 @@ FASHION = "/usr/share/datasets/fashion-mnist/train-images-idx3-ubyte.gz"
 SHAPES = [(1, 1), (1, 2), (2, 1)]
 
 
-def language_job(folder, name, text, sizes):
+def language_job(folder, name, text, settings):
     path = os.path.join(folder, f"{name}.toml")
     with open(path, "w") as file:
         file.write(f"""name = "{name}"
@@ -29,7 +30,7 @@ algorithm = "transformer"
 train = {{ uri = "file://{text}" }}
 [hyperparameters]
 sequence_length = 128
-{sizes}
+{settings}
 [stop]
 max_steps = 10
 """)
@@ -40,15 +41,19 @@ def gpt_job(folder, text):
     return language_job(folder, "gpt", text, "layers = 6\nwidth = 384\nheads = 6")
 
 
-def smollm2_job(folder, text):
-    """A model with the sizes and tokens of SmolLM2-135M."""
+def fine_tuning_job(binary, folder, text):
+    """Starts from the weights of SmolLM2-135M, as the peer does."""
     import huggingface_hub
-    tokenizer = huggingface_hub.hf_hub_download("HuggingFaceTB/SmolLM2-135M-Instruct", "tokenizer.json")
-    sizes = {"family": "llama", "layers": 30, "width": 576, "heads": 9, "key_value_heads": 3, "mlp_width": 1536,
-             "tied": True, "tokenizer": tokenizer}
-    # These values look the same in JSON and in TOML.
-    sizes = "\n".join(f"{key} = {json.dumps(value)}" for key, value in sizes.items())
-    return language_job(folder, "smollm2", text, sizes)
+    source = huggingface_hub.snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "model.safetensors"])
+    cluster = [binary, "--dir", os.path.join(folder, "cluster")]
+    with subprocess.Popen([*cluster, "up", "--port", "0"], stdout=subprocess.PIPE) as up:
+        try:
+            up.stdout.readline()
+            subprocess.run([*cluster, "import", source, "--name", "smollm2"], check=True, stdout=sys.stderr)
+        finally:
+            up.terminate()
+    [model] = pathlib.Path(folder).rglob("model.json")
+    return language_job(folder, "smollm2", text, f'[model]\nfrom = "{model.parent}"')
 
 
 def text_file(folder):
@@ -75,6 +80,9 @@ def ours(binary, job, ranks, threads, batch, lanes, steps, *settings):
         sys.exit(f"{command}: {done.stderr}")
     report = json.loads(done.stdout.splitlines()[-1])
     report["memory_bytes"] = report["memory_bytes_rank0"] * ranks
+    # The peer does nothing between its steps, so what Cohort does there counts.
+    for rate in ("samples_per_second", "tokens_per_second"):
+        report[rate] *= 1 - report["between_steps"]
     return report
 
 
@@ -99,17 +107,22 @@ def main():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="gpt,smollm2,digits,fashion")
     args = parser.parse_args()
-    folder = tempfile.mkdtemp(prefix="cohort-bench-")
+    with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
+        compare(args, folder)
+
+
+def compare(args, folder):
     text = text_file(folder)
     # name: job, data for the peer, samples per rank, steps, what a sample rate is called
     cases = {
         "gpt": (gpt_job(folder, text), text, 8, 8, "tokens_per_second"),
-        "smollm2": (smollm2_job(folder, text), text, 4, 3, "tokens_per_second"),
         "digits": (f"{ROOT}/examples/digits/job.toml", f"{ROOT}/examples/digits/train.csv.gz", 64,
                    150, "samples_per_second"),
         "fashion": (f"{ROOT}/examples/fashion-mnist/job.toml", FASHION, 64, 60,
                     "samples_per_second"),
     }
+    if "smollm2" in args.only:
+        cases["smollm2"] = (fine_tuning_job(args.binary, folder, text), text, 4, 3, "tokens_per_second")
     print("| model | ranks × threads | Cohort /s | PyTorch /s | ratio (spread) | memory MB, "
           "Cohort / PyTorch | to first step s, Cohort / PyTorch |")
     print("|---|---|---|---|---|---|---|", flush=True)
@@ -125,6 +138,7 @@ def main():
             for _ in range(args.rounds):
                 a.append(ours(args.binary, job, ranks, threads, share, ranks, steps))
                 b.append(theirs(args.venv, name, data, ranks, threads, share, steps))
+                print(f"{name}, {ranks} × {threads}: {a[-1][rate]:.0f} beside {b[-1][rate]:.0f}", file=sys.stderr)
             ratios = [x[rate] / y[rate] for x, y in zip(a, b)]
             middle = lambda runs, key: statistics.median(run[key] for run in runs)
             print(f"| {name} | {ranks} × {threads} | {middle(a, rate):.0f} | {middle(b, rate):.0f} "
