@@ -131,6 +131,7 @@ def main():
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--since", type=float, default=time.time())
     parser.add_argument("--shard", action="store_true", help="FSDP2 instead of DDP")
+    parser.add_argument("--events", action="store_true", help="print a line after each step")
     args = parser.parse_args()
     torch.set_num_threads(args.threads)
     torch.manual_seed(1)
@@ -190,6 +191,8 @@ def main():
         optimizer.zero_grad(set_to_none=True)
         loss.item()
         times.append(time.perf_counter() - begin)
+        if args.events and rank == 0:
+            print(json.dumps({"event": "step"}), flush=True)
         if step == 0:
             first = time.time() - args.since
     peak = torch.tensor([resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024.0])
