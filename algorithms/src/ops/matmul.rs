@@ -1,9 +1,9 @@
 //! Matrix products on the processor.
 //!
-//! The loops are those of Goto and van de Geijn (2008): parts of both matrices are copied into the order
-//! in which they are read, and a small tile of the result stays in registers. A matrix can lie in memory
-//! in any regular way, so that a convolution is a product, too, without a copy of its patches (Dukhan
-//! 2019).
+//! The loops are those of Goto and van de Geijn (2008): parts of the right matrix are copied into the order
+//! in which they are read, and a small tile of the result stays in registers. The left matrix is usually read in place.
+//! A matrix can lie in memory in any regular way, so that a convolution is a product, too, without a copy of its
+//! patches (Dukhan 2019).
 //!
 //! Each element of the result is summed in the same order, by however many threads. Processors with fused
 //! multiply-add give the same bits.
@@ -16,21 +16,21 @@ mod amx;
 mod factor;
 mod kernel;
 mod panels;
+mod tile;
 
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use pulp::Arch;
 use rayon::prelude::*;
 
 pub(super) use self::factor::{Factor, Plus};
-use self::kernel::Tile;
+use self::kernel::panel_width;
 use super::parallel::unwritten;
 
 /// So many products are summed before the sum is added to the result. The bits depend on it.
 pub(super) const DEPTH: usize = 384;
-/// A task has at most this many rows, so that its copy of the left factor (2.3 MiB) stays in the L3 cache.
+/// A task has at most this many rows, so that its part of the left factor (2.3 MiB) stays in the L3 cache.
 const ROWS: usize = 1536;
 
 static ROUNDS_FACTORS: AtomicBool = AtomicBool::new(false);
@@ -133,7 +133,7 @@ pub(super) fn multiply(
 
 /// Rows and columns of the result that one task computes, in whole tiles.
 fn task_size([rows, columns]: [usize; 2], threads: usize) -> [usize; 2] {
-    let tile = Arch::new().dispatch(Tile);
+    let tile = (tile::ROWS, panel_width(columns));
     let size = |down: usize, across: usize| {
         [
             rows.div_ceil(down).max(1).next_multiple_of(tile.0),
@@ -143,21 +143,22 @@ fn task_size([rows, columns]: [usize; 2], threads: usize) -> [usize; 2] {
     let grids = (1..=threads)
         .filter(|&down| threads.is_multiple_of(down))
         .map(|down| (down, threads / down));
-    // A task copies its rows of the left factor and its columns of the right one. Take the grid that copies least.
-    let copies = |&(down, across): &_| size(down, across).iter().sum::<usize>();
-    let (down, across) = grids.min_by_key(copies).unwrap_or((1, 1));
+    // A task reads its rows of the left factor and its columns of the right one. Take the grid that reads least.
+    let reads = |&(down, across): &_| size(down, across).iter().sum::<usize>();
+    let (down, across) = grids.min_by_key(reads).unwrap_or((1, 1));
     size(rows.div_ceil(ROWS).max(1).next_multiple_of(down), across)
 }
 
-/// Cuts rows into parts of `width` columns: the rows of each part.
+/// Cuts rows of equal length into parts of `width` columns: the rows of each part.
 pub(super) fn columns_of<'a>(rows: &'a mut [&mut [f32]], width: usize) -> Vec<Vec<&'a mut [f32]>> {
-    let mut parts: Vec<Vec<&mut [f32]>> = Vec::new();
+    let count = rows.first().map_or(0, |row| row.len().div_ceil(width));
+    let mut parts: Vec<_> = (0..count).map(|_| Vec::with_capacity(rows.len())).collect();
     for row in rows {
-        for (index, part) in row.chunks_mut(width).enumerate() {
-            if index == parts.len() {
-                parts.push(Vec::new());
-            }
-            parts[index].push(part);
+        let mut rest = &mut **row;
+        for part in &mut parts {
+            let (first, others) = rest.split_at_mut(width.min(rest.len()));
+            part.push(first);
+            rest = others;
         }
     }
     parts

@@ -18,8 +18,10 @@ macro_rules! vectorized {
 }
 pub(crate) use vectorized;
 
+/// Runs `body` with AVX2 if the processor has it. This does not change the result. Mark the closure and all that it
+/// calls `#[inline(always)]`.
 #[inline(always)]
-pub(crate) fn run<R>(body: impl FnOnce() -> R) -> R {
+pub fn run<R>(body: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     if let Some(simd) = pulp::x86::V3::try_new() {
         return pulp::Simd::vectorize(simd, Run(body));
@@ -42,13 +44,17 @@ impl<R, F: FnOnce() -> R> pulp::WithSimd for Run<F> {
 
 /// Begins to load values into the cache. The processor does that by itself only for long runs of memory.
 #[inline(always)]
-#[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
 pub(super) fn prefetch(values: &[f32]) {
+    values.chunks(LANES).for_each(|line| prefetch_line(line.as_ptr()));
+}
+
+/// Begins to load one cache line. An invalid address does no harm.
+#[inline(always)]
+#[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
+pub(super) fn prefetch_line(address: *const f32) {
     #[cfg(target_arch = "x86_64")]
     if let Some(sse) = pulp::core_arch::x86::Sse::try_new() {
-        for line in values.chunks(LANES) {
-            sse._mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(line.as_ptr().cast());
-        }
+        sse._mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(address.cast());
     }
 }
 

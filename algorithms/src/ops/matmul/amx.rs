@@ -10,15 +10,14 @@ use std::array::from_fn;
 use std::sync::LazyLock;
 
 use half::bf16;
-use pulp::Arch;
 use pulp::bytemuck::{cast_slice, cast_slice_mut};
 
-use super::kernel::{Multiply, Tile};
+use super::kernel::Multiply;
 use super::panels::pack;
 use crate::ops::vector::{add_rows, vectorized};
 
 /// Rows and columns of a square.
-const SIDE: usize = 32;
+pub(super) const SIDE: usize = 32;
 
 type Sums = [[f32; SIDE]; SIDE];
 
@@ -36,7 +35,7 @@ impl Amx {
             const AMX_BF16: u32 = 1 << 22;
             const ARCH_REQ_XCOMP_PERM: libc::c_long = 0x1023;
             const XTILEDATA: libc::c_long = 18;
-            let is_allowed = Arch::new().dispatch(Tile).1 == SIDE
+            let is_allowed = is_x86_feature_detected!("avx512f")
                 && __cpuid_count(7, 0).edx & AMX_BF16 != 0
                 // SAFETY: the call has no pointers. It asks Linux to save the registers of all threads.
                 && unsafe { libc::syscall(libc::SYS_arch_prctl, ARCH_REQ_XCOMP_PERM, XTILEDATA) } == 0;
@@ -124,7 +123,8 @@ fn plain_sums(terms: &[Term<'_>]) -> Sums {
 
 /// Cuts a product into squares. Along the sum, the last ones are filled up with zeros.
 fn by_squares(multiply: Multiply<'_, '_>, sums: impl Fn(&[Term<'_>]) -> Sums) {
-    let Multiply { a, packed, strip, columns, depth, out, adds, .. } = multiply;
+    let Multiply { a, packed, strip, columns, panel: [depth, width], out, adds, .. } = multiply;
+    assert!(width == SIDE, "a panel is as wide as a square");
     let (rows, count) = (out.len(), a.columns.len().div_ceil(SIDE));
     if columns.start == 0 {
         let mut exact = Vec::new();
@@ -176,8 +176,16 @@ mod tests {
                     let out = &mut found.chunks_mut(width).collect::<Vec<_>>();
                     let (a, columns) =
                         (Matrix::dense(&a, terms), first..width.min(first + 2 * SIDE));
-                    let multiply =
-                        Multiply { a, packed, strip, columns, depth, pairs: true, out, adds };
+                    let multiply = Multiply {
+                        a,
+                        packed,
+                        strip,
+                        columns,
+                        panel: [depth, SIDE],
+                        pairs: true,
+                        out,
+                        adds,
+                    };
                     match Amx::new() {
                         Some(amx) => amx.multiply(multiply),
                         None => by_squares(multiply, plain_sums),

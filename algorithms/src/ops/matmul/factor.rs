@@ -2,10 +2,9 @@
 //!
 //! It is cut into strips of [`DEPTH`] rows and [`STRIP`] columns. A strip consists of panels, each as wide as a tile.
 
-use pulp::Arch;
 use rayon::prelude::*;
 
-use super::kernel::{Multiply, Tile};
+use super::kernel::{Multiply, panel_width};
 use super::panels::pack;
 use super::{DEPTH, Matrix, rounds_factors};
 use crate::ops::vector::{add_rows, vectorized};
@@ -74,9 +73,12 @@ impl<'a> Factor<'a> {
                 let parts = out.par_chunks_mut(ROWS).zip(&mut packed).enumerate();
                 parts.with_max_len(1).for_each(|(index, (out, packed))| {
                     let a = a.part(index * ROWS..index * ROWS + out.len(), top..end);
-                    let (depth, pairs) = (DEPTH.min(rows - top), rounds_factors());
+                    let (panel, pairs) = (
+                        [DEPTH.min(rows - top), panel_width(self.matrix.columns.len())],
+                        rounds_factors(),
+                    );
                     let adds = top > 0 || matches!(plus, Plus::Output);
-                    Multiply { a, packed, strip, columns: columns(), depth, pairs, out, adds }
+                    Multiply { a, packed, strip, columns: columns(), panel, pairs, out, adds }
                         .compute();
                     if let Plus::Bias(bias) = plus
                         && is_last
@@ -95,9 +97,10 @@ impl<'a> Factor<'a> {
         let Matrix { values, rows, columns } = &self.matrix;
         let rows = &rows[top..rows.len().min(top + DEPTH)];
         let columns = &columns[first..columns.len().min(first + STRIP)];
-        match Arch::new().dispatch(Tile).1 {
+        match panel_width(self.matrix.columns.len()) {
             16 => pack::<16>(out, (values, columns, rows), rounds_factors()),
-            _ => pack::<32>(out, (values, columns, rows), rounds_factors()),
+            32 => pack::<32>(out, (values, columns, rows), rounds_factors()),
+            _ => pack::<64>(out, (values, columns, rows), rounds_factors()),
         }
     }
 }
