@@ -43,7 +43,7 @@ pub use engine::{
 pub use error::{AlgorithmError, DataError};
 pub use export::{ExportedFile, ExportedModel};
 pub use flat::Flat;
-pub use ops::{bf16_instructions, round_factors};
+pub use ops::{bf16_instructions, round_factors, with_simd};
 pub use parameters::{Entry, Table};
 pub use registry::{algorithm, algorithms};
 pub use tensor::{emulate_gpu, is_processor, tensor_from_vec, tensor_into_vec};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::{Add, Div, Mul, Range, Sub};
 
-use algorithms::{Flat, Table};
+use algorithms::{Flat, Table, with_simd};
 use api::Step;
 use api::schema::Value;
 use burn::tensor::Tensor;
@@ -245,11 +245,15 @@ fn update<const N: usize>(
     let mut chunks = buffers.map(|buffer| buffer.on_host()[range.clone()].chunks_mut(CHUNK));
     let task = |gradient| (chunks.each_mut().map(|all| all.next().unwrap_or_default()), gradient);
     let tasks: Vec<_> = gradient.chunks(CHUNK).map(task).collect();
-    tasks
-        .into_par_iter()
-        .for_each(|(state, gradient)| update_slices(formula, state, gradient, scale));
+    tasks.into_par_iter().for_each(|(state, gradient)| {
+        with_simd(
+            #[inline(always)]
+            || update_slices(formula, state, gradient, scale),
+        );
+    });
 }
 
+#[inline(always)]
 fn update_slices<const N: usize>(
     formula: impl Formula<N>,
     state: [&mut [f32]; N],

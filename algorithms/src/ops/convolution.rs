@@ -81,13 +81,13 @@ impl<'a> Padded<'a> {
         step: usize,
         cells: &[[usize; 2]],
     ) -> Matrix<'_> {
-        let pixels = (0..self.batch * rows * columns).map(|pixel| {
-            let (image, row, column) =
-                (pixel / columns / rows, pixel / columns % rows, pixel % columns);
-            self.place(image * self.height + row * step, column * step)
-        });
+        let mut pixels = Vec::with_capacity(self.batch * rows * columns);
+        for row in 0..self.batch * rows {
+            let y = row / rows * self.height + row % rows * step;
+            pixels.extend((0..columns).map(|column| self.place(y, column * step)));
+        }
         let channels = |&[y, x]: &[usize; 2]| (0..self.channels).map(move |c| self.place(y, x) + c);
-        Matrix::new(&self.values, pixels.collect(), cells.iter().flat_map(channels).collect())
+        Matrix::new(&self.values, pixels, cells.iter().flat_map(channels).collect())
     }
 }
 
@@ -131,9 +131,11 @@ impl Convolution {
         let mut out = vec![0f32; batch * height * width * channels];
         let mut pixels: Vec<Vec<&mut [f32]>> = Vec::new();
         pixels.resize_with(stride * stride, Vec::new);
-        for (pixel, values) in out.chunks_exact_mut(channels).enumerate() {
-            let (y, x) = (pixel / width % height, pixel % width);
-            pixels[y % stride * stride + x % stride].push(values);
+        for (row, values) in out.chunks_exact_mut(width * channels).enumerate() {
+            let pixels = &mut pixels[row % height % stride * stride..];
+            for (x, values) in (0..stride).cycle().zip(values.chunks_exact_mut(channels)) {
+                pixels[x].push(values);
+            }
         }
         for (remainder, pixels) in pixels.into_iter().enumerate() {
             let remainder = [remainder / stride, remainder % stride];

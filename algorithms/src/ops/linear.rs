@@ -93,17 +93,27 @@ struct Saved {
 pub(crate) const SLOPE: f32 = 1.595_769;
 pub(crate) const CUBE: f32 = 0.044_715;
 
-/// One element of SwiGLU, and its slopes for both arguments.
+/// Writes sigmoid(`argument(x)`) for each x of `row` to `out`. Simple loops are faster than one that does everything,
+/// because the processor overlaps more of their iterations.
 #[inline(always)]
-fn gated(gate: f32, x: f32) -> [f32; 3] {
-    let s = 1.0 / (1.0 + exp(-gate));
+fn sigmoids(out: &mut [f32], row: &[f32], argument: impl Fn(f32) -> f32) {
+    for (y, x) in out.iter_mut().zip(row) {
+        *y = -argument(*x);
+    }
+    for y in out {
+        *y = 1.0 / (1.0 + exp(*y));
+    }
+}
+
+/// One element of SwiGLU, and its slopes for both arguments. `s` is the sigmoid of the gate.
+#[inline(always)]
+fn gated(gate: f32, x: f32, s: f32) -> [f32; 3] {
     [gate * s * x, x * s * (1.0 + gate * (1.0 - s)), gate * s]
 }
 
-/// One element of GELU, and its slope.
+/// One element of GELU, and its slope. `s` is the sigmoid in its formula.
 #[inline(always)]
-fn gelu(x: f32) -> [f32; 2] {
-    let s = 1.0 / (1.0 + exp(-SLOPE * (x + CUBE * x * x * x)));
+fn gelu(x: f32, s: f32) -> [f32; 2] {
     [x * s, s + x * s * (1.0 - s) * SLOPE * (1.0 + 3.0 * CUBE * x * x)]
 }
 
@@ -116,12 +126,14 @@ impl Activation {
         rows.with_min_len(rows_per_part(width)).for_each(|(out, row)| {
             vectorized!(if self == Self::SwiGlu {
                 let (gates, row) = row.split_at_mut(columns);
+                sigmoids(out, gates, |gate| gate);
                 for ((y, gate), x) in out.iter_mut().zip(gates).zip(row) {
-                    [*y, *gate, *x] = gated(*gate, *x);
+                    [*y, *gate, *x] = gated(*gate, *x, *y);
                 }
             } else {
+                sigmoids(out, row, |x| SLOPE * (x + CUBE * x * x * x));
                 for (y, x) in out.iter_mut().zip(row) {
-                    [*y, *x] = gelu(*x);
+                    [*y, *x] = gelu(*x, *y);
                 }
             });
         });

@@ -41,4 +41,5 @@ pub use matmul::{bf16_instructions, round_factors};
 pub(crate) use matrices::{Matrices, PostponedGradient, stand_in};
 pub(crate) use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};
 pub(crate) use rotary::{Turns, rotary};
+pub use vector::run as with_simd;
 pub(crate) use vector::{add_scaled, dot, softmax_in_place, vectorized};
