@@ -633,7 +633,7 @@ pub struct BenchCheckpoint {
 /// `cluster bench collective`.
 #[derive(Debug, Args)]
 pub struct BenchCollective {
-    /// Operations, separated by commas; reduce_lanes is the sum of gradients in training.
+    /// Operations, separated by commas; training sums gradients with all_reduce or reduce_lanes.
     #[arg(
         long,
         value_enum,

@@ -86,6 +86,7 @@ pub trait Communicator: Send {
     fn name(&self) -> &str;
 
     /// Reduces `buffer` over all ranks, in place; the result has the same bits on every rank.
+    /// The order is that of a [`LaneTree`] with one lane per rank.
     ///
     /// # Errors
     /// See [`CollectiveError`]; this is the same for every method below.

@@ -76,6 +76,38 @@ fn digest_after_killing_everything() -> String {
     weights_digest(&resumed.finish().expect_code(0))
 }
 
+/// Some gradients are large enough to be reduced by themselves. With 6 lanes, three ranks use `all_reduce`, and two use
+/// `reduce_lanes`.
+#[test]
+fn large_matrices_give_the_same_weights_on_any_number_of_ranks_in_both_precisions() {
+    let train = |precision: &str, ranks: u32, threads: u32| {
+        let folder = &*scratch();
+        let mut sets = sets(ranks);
+        sets.push(format!("resources.precision={precision}"));
+        sets.push(format!("resources.threads_per_rank={threads}"));
+        let larger = [
+            "hyperparameters.width=384",
+            "hyperparameters.layers=1",
+            "batch.global=12",
+            "batch.lanes=6",
+            "stop.max_steps=4",
+        ];
+        let sets: Vec<&str> = sets.iter().map(String::as_str).chain(larger).collect();
+        let mut running = Running::start(&mut submit_local(&rust_lm(), folder, &sets));
+        let last = running
+            .wait_for("the last step", |event| event["event"] == "step" && event["step"] == 4);
+        (weights_digest(&running.finish().expect_code(0)), last["loss"].as_f64().expect("a loss"))
+    };
+    let [exact, rounded] = ["f32", "bf16"].map(|precision| {
+        let expected = train(precision, 1, 1);
+        assert_eq!(train(precision, 2, 2), expected, "{precision}, 2 ranks");
+        assert_eq!(train(precision, 3, 1), expected, "{precision}, 3 ranks");
+        expected
+    });
+    assert_ne!(exact.0, rounded.0, "bf16 rounds");
+    assert!((exact.1 - rounded.1).abs() < 0.01, "losses {} and {}", exact.1, rounded.1);
+}
+
 #[test]
 fn the_image_classifier_gives_the_same_weights_on_any_number_of_ranks() {
     let digest = |ranks: u32| {

@@ -45,7 +45,7 @@ fn a_frozen_rank_is_named_and_the_survivors_of_a_killed_one_leave_their_logs() {
     }
     assert!(findings(&report, "silent").is_empty(), "{report}");
     let table = ask(&dir, &["flight", "small", "--rank", "1"]).expect_code(0).stdout;
-    assert!(table.contains("reduce-lanes f32"), "{table}");
+    assert!(table.contains("all-reduce f32"), "{table}");
     ask(&dir, &["flight", "small", "--rank", "2"]).expect_code(3);
     ask(&dir, &["flight", "small", "--generation", "9"]).expect_code(2);
 

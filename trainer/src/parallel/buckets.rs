@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use algorithms::{Flat, Table};
+use algorithms::{Flat, Table, is_processor};
 use collective::{CollectiveError, LaneFold, Work};
 
 use super::data::{Lanes, OwnLane};
@@ -17,17 +17,18 @@ use super::pieces::Pieces;
 
 /// Smallest bucket in bytes: large enough to use the bandwidth, small enough to begin early.
 const BUCKET_BYTES: usize = 4 << 20;
+/// On the processor, a gradient of at least this many elements is reduced by itself. Joining it to others would copy it.
+const LARGE: usize = 1 << 18;
 
 /// One bucket.
 struct Bucket {
     /// Its first block: when this block's gradients are there, the bucket is full.
     first_block: usize,
-    /// Its elements of the flat buffer.
-    range: Range<usize>,
     fold: LaneFold<Pieces>,
     /// The gradients of the lane that is being computed.
     lane: Pieces,
-    work: Option<Work<Vec<Flat>>>,
+    /// The reductions that have begun, each with its ranges of the flat buffer.
+    work: Vec<(Vec<Range<usize>>, Work<Vec<Flat>>)>,
 }
 
 /// The gradients of a step.
@@ -44,26 +45,20 @@ impl Buckets {
         let mut of_block = vec![0; table.blocks.len()];
         for blocks in runs {
             let mut last = blocks.end;
-            let mut range = 0..0;
+            let mut bytes = 0;
             for block in blocks.clone().rev() {
-                let own = table.range_of(block);
-                if range.is_empty() {
-                    range = own;
-                } else if !own.is_empty() {
-                    range.start = own.start;
-                }
-                if range.len() * size_of::<f32>() < BUCKET_BYTES && block > blocks.start {
+                bytes += table.range_of(block).len() * size_of::<f32>();
+                if bytes < BUCKET_BYTES && block > blocks.start {
                     continue;
                 }
                 of_block[block..last].fill(buckets.len());
                 buckets.push(Bucket {
                     first_block: block,
-                    range: std::mem::take(&mut range),
                     fold: LaneFold::new(*lanes.tree(), Pieces::accumulate),
                     lane: Pieces::default(),
-                    work: None,
+                    work: Vec::new(),
                 });
-                last = block;
+                (last, bytes) = (block, 0);
             }
         }
         Self { buckets, of_block }
@@ -88,10 +83,17 @@ impl Gradients for Buckets {
         bucket.fold.push(turn.lane, std::mem::take(&mut bucket.lane));
         let has_all = lanes.turns().len() == lanes.tree().lanes() as usize;
         if lanes.turns().last() == Some(&turn) && !has_all {
-            let parts = bucket.fold.finish().into_iter();
-            let (subtrees, sums) =
-                parts.map(|(subtree, sums)| (subtree, sums.get(bucket.range.clone()))).unzip();
-            bucket.work = Some(peers.begin(Exchange::SumLanes(*lanes.tree(), subtrees), sums));
+            let (subtrees, sums): (Vec<_>, Vec<_>) = bucket.fold.finish().into_iter().unzip();
+            let large = if is_processor(&peers.device) { LARGE } else { usize::MAX };
+            // The sums of all subtrees have the same pieces.
+            let mut sums: Vec<_> =
+                sums.into_iter().map(|sum| sum.grouped(large).into_iter()).collect();
+            while let Some((ranges, first)) = sums[0].next() {
+                let others = sums[1..].iter_mut().filter_map(|sum| sum.next().map(|group| group.1));
+                let exchange = Exchange::SumLanes(*lanes.tree(), subtrees.clone());
+                let work = peers.begin(exchange, [first].into_iter().chain(others).collect());
+                bucket.work.push((ranges, work));
+            }
         }
         Ok(())
     }
@@ -101,10 +103,11 @@ impl Gradients for Buckets {
         for bucket in &mut self.buckets {
             // What is still there needed no other rank.
             bucket.fold.finish().into_iter().for_each(|(_, sums)| all.extend(sums));
-            let Some(work) = bucket.work.take() else { continue };
-            let (sums, time) = work.wait()?;
-            all.extend(Pieces::new(bucket.range.start, sums));
-            ran += time;
+            for (ranges, work) in bucket.work.drain(..) {
+                let (sums, time) = work.wait()?;
+                all.extend(Pieces::ungrouped(&ranges, &sums[0]));
+                ran += time;
+            }
         }
         Ok((all, ran))
     }
@@ -129,25 +132,18 @@ mod tests {
         let one = NonZeroU32::MIN;
         let batch = api::job::Batch { global: one, lanes: one, ..Default::default() };
         let lanes = Lanes::new(&batch, &Mesh::of_data(1, 0), 0);
-        for lengths in [
-            vec![&[10][..]],
-            vec![&[3 << 20, 5][..], &[7], &[], &[2 << 20], &[9]],
-            vec![&[][..], &[1 << 20], &[1 << 20]],
-            vec![&[][..], &[10]],
+        for (lengths, expected) in [
+            (vec![&[10][..]], vec![0]),
+            (vec![&[3 << 20, 5][..], &[7], &[], &[2 << 20], &[9]], vec![1, 1, 1, 0, 0]),
+            (vec![&[][..], &[1 << 20], &[1 << 20]], vec![2, 1, 0]),
+            (vec![&[][..], &[10]], vec![0, 0]),
         ] {
             let table = table(&lengths);
             let all = 0..table.blocks.len();
             let buckets = Buckets::new(&table, std::slice::from_ref(&all), &lanes);
-            let mut end = table.len;
+            assert_eq!(buckets.of_block, expected);
             for (index, bucket) in buckets.buckets.iter().enumerate() {
-                assert_eq!(bucket.range.end, end);
-                end = bucket.range.start;
-                assert_eq!(buckets.of_block[bucket.first_block], index);
-            }
-            assert_eq!(end, 0);
-            for entry in &table.entries {
-                let range = &buckets.buckets[buckets.of_block[entry.block]].range;
-                assert!(range.start <= entry.range.start && entry.range.end <= range.end);
+                assert_eq!(expected.iter().position(|&of| of == index), Some(bucket.first_block));
             }
         }
     }

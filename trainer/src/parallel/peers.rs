@@ -119,6 +119,11 @@ impl Peers {
     }
 }
 
+/// Whether an all-reduce adds in the order of `tree`. It is then the faster way, because it works in place.
+fn adds_like_ranks(tree: &LaneTree, ranks: u32) -> bool {
+    tree.lanes().is_multiple_of(ranks) && (tree.lanes() / ranks).is_power_of_two()
+}
+
 impl Exchange {
     fn on_host(
         self,
@@ -132,6 +137,13 @@ impl Exchange {
         match self {
             Self::Sum => {
                 group.all_reduce(inputs[0].on_host().into(), ReduceOp::Sum)?;
+                return Ok(inputs);
+            }
+            Self::SumLanes(tree, _) if adds_like_ranks(&tree, group.world_size()) => {
+                // In messages, because a group keeps memory for its longest call.
+                for message in inputs[0].on_host().chunks_mut(MESSAGE) {
+                    group.all_reduce(message.into(), ReduceOp::Sum)?;
+                }
                 return Ok(inputs);
             }
             // The sum replaces the first input piece by piece, so that the gradients are in memory only once.
@@ -192,5 +204,33 @@ impl Exchange {
             }),
         };
         begun?.wait()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes a node's sum as a formula of the ranks that own the `leaves`, with all brackets.
+    fn sum(node: Subtree, leaves: &[Vec<Subtree>]) -> String {
+        match (leaves.iter().position(|own| own.contains(&node)), node.children()) {
+            (None, Some((a, b))) => format!("({} + {})", sum(a, leaves), sum(b, leaves)),
+            (rank, _) => format!("{rank:?}"),
+        }
+    }
+
+    #[test]
+    fn an_all_reduce_is_used_only_if_it_adds_in_the_same_order() {
+        assert!(adds_like_ranks(&LaneTree::new(12), 3));
+        for ranks in 2..=16 {
+            let order = |tree: LaneTree| {
+                let own = |rank| tree.owned_subtrees(tree.lanes_of(rank, ranks));
+                sum(tree.root(), &(0..ranks).map(own).collect::<Vec<_>>())
+            };
+            for tree in (ranks..=64).map(LaneTree::new).filter(|tree| adds_like_ranks(tree, ranks))
+            {
+                assert_eq!(order(tree), order(LaneTree::new(ranks)), "{tree:?}");
+            }
+        }
     }
 }

@@ -46,6 +46,30 @@ impl Pieces {
         found
     }
 
+    /// Groups the pieces for exchanges. Each piece of at least `large` elements stays by itself, and is not copied. All
+    /// others are joined. Returns each buffer with the ranges that it holds, for [`Self::ungrouped`].
+    pub fn grouped(self, large: usize) -> Vec<(Vec<Range<usize>>, Flat)> {
+        let (alone, small): (Vec<_>, Vec<_>) =
+            self.0.into_iter().partition(|(_, piece)| piece.len() >= large);
+        let groups = alone.into_iter().map(|piece| vec![piece]).chain([small]);
+        let join = |group: Vec<(usize, Flat)>| {
+            let ranges = group.iter().map(|(start, piece)| *start..start + piece.len()).collect();
+            (ranges, Flat::joined(group.into_iter().map(|(_, piece)| piece)))
+        };
+        groups.filter(|group| !group.is_empty()).map(join).collect()
+    }
+
+    /// Views of a buffer that holds `ranges`, one after another.
+    pub fn ungrouped(ranges: &[Range<usize>], buffer: &Flat) -> Self {
+        let mut end = 0;
+        let view = |run: &[Range<usize>]| {
+            let length = run[run.len() - 1].end - run[0].start;
+            end += length;
+            (run[0].start, buffer.view(end - length..end))
+        };
+        Self(ranges.chunk_by(|a, b| a.end == b.start).map(view).collect())
+    }
+
     /// The shards between `edges`, each filled up with zeros to `length` elements.
     pub fn padded(&self, edges: &[usize], length: usize, device: &Device) -> Flat {
         if edges.windows(2).all(|edge| edge[1] - edge[0] == length) {
@@ -84,4 +108,23 @@ pub fn unpadded(padded: Flat, edges: &[usize]) -> Flat {
             .zip(starts)
             .map(|(edge, start)| padded.view(start..start + edge[1] - edge[0])),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_pieces_are_not_joined() {
+        let pieces = Pieces::new(10, [1, 2, 5, 6, 0, 4].map(|len| vec![len as f32; len].into()));
+        let (expected, address) = (pieces.get(10..28), pieces.0[&13].read().as_ptr());
+        let mut groups = pieces.grouped(5);
+        assert_eq!(groups.iter().map(|(_, buffer)| buffer.len()).collect::<Vec<_>>(), [5, 6, 7]);
+        assert_eq!(groups[0].1.on_host().as_ptr(), address, "it can be summed in place");
+
+        let mut found = Pieces::default();
+        groups.iter().for_each(|(ranges, buffer)| found.extend(Pieces::ungrouped(ranges, buffer)));
+        assert_eq!(found.get(10..28).read(), expected.read());
+        assert!(Pieces::default().grouped(5).is_empty());
+    }
 }
