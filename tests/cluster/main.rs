@@ -24,6 +24,7 @@ mod health;
 mod import;
 mod kills;
 mod launch;
+mod losses;
 mod meshes;
 mod mistakes;
 mod notices;
