@@ -131,6 +131,8 @@ def main():
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--since", type=float, default=time.time())
     parser.add_argument("--shard", action="store_true", help="FSDP2 instead of DDP")
+    parser.add_argument("--precision", choices=["f32", "bf16"], default="f32", help="bf16 uses autocast")
+    parser.add_argument("--tuned", action="store_true", help="use torch.compile and channels_last")
     parser.add_argument("--events", action="store_true", help="print a line after each step")
     args = parser.parse_args()
     torch.set_num_threads(args.threads)
@@ -167,6 +169,10 @@ def main():
             at = (step * world + rank) * args.batch
             chosen = order[np.arange(at, at + args.batch) % len(images)]
             return (torch.from_numpy(images[chosen]).float() - mean) / deviation, torch.from_numpy(labels[chosen])
+    loss_of = F.cross_entropy
+    if args.tuned:
+        net.to(memory_format=torch.channels_last).compile()
+        loss_of = torch.compile(loss_of)
     if args.shard:
         # Weights, gradients and optimiser state divided among all processes.
         from torch.distributed.device_mesh import init_device_mesh
@@ -182,9 +188,10 @@ def main():
     for step in range(args.warmup + args.steps):
         begin = time.perf_counter()
         inputs, targets = batch(step)
-        outputs = model(inputs)
-        outputs = outputs.logits.flatten(0, 1) if args.model == "smollm2" else outputs
-        loss = F.cross_entropy(outputs, targets)
+        with torch.autocast("cpu", enabled=args.precision == "bf16"):
+            outputs = model(inputs)
+            outputs = outputs.logits.flatten(0, 1) if args.model == "smollm2" else outputs
+            loss = loss_of(outputs, targets)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
         optimizer.step()

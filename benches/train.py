@@ -1,6 +1,7 @@
 """Cohort beside PyTorch DDP + gloo: the same models, data and steps, alternating, in one run.
 
 Usage: PYTORCH_VENV/bin/python benches/train.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--only gpt,smollm2,digits,fashion]
+       [--precision bf16] [--tuned]
 Prints a Markdown table of medians and ratios (Cohort / PyTorch; above 1 is faster than the peer).
 """
 
@@ -75,11 +76,14 @@ def ours(binary, job, ranks, threads, batch, lanes, steps, *settings):
     for setting in (f"resources.ranks={ranks}", f"resources.threads_per_rank={threads}",
                     f"batch.global={batch * ranks}", f"batch.lanes={lanes}", *settings):
         command += ["--set", setting]
-    done = subprocess.run(command, capture_output=True, text=True)
-    if done.returncode:
-        sys.exit(f"{command}: {done.stderr}")
-    report = json.loads(done.stdout.splitlines()[-1])
-    report["memory_bytes"] = report["memory_bytes_rank0"] * ranks
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        output = process.stdout.read()
+        _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        sys.exit(f"{command}: {output}")
+    report = json.loads([line for line in output.splitlines() if line.startswith("{")][-1])
+    # The peak of the largest process, which is a rank. The peer reports peaks, too.
+    report["memory_bytes"] = max(usage.ru_maxrss * 1024, report["memory_bytes_rank0"]) * ranks
     # The peer does nothing between its steps, so what Cohort does there counts.
     for rate in ("samples_per_second", "tokens_per_second"):
         report[rate] *= 1 - report["between_steps"]
@@ -106,6 +110,8 @@ def main():
     parser.add_argument("venv")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="gpt,smollm2,digits,fashion")
+    parser.add_argument("--precision", choices=["f32", "bf16"], default="f32", help="precision of matrix products; PyTorch uses autocast")
+    parser.add_argument("--tuned", action="store_true", help="PyTorch uses torch.compile and channels_last")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
         compare(args, folder)
@@ -123,6 +129,7 @@ def compare(args, folder):
     }
     if "smollm2" in args.only:
         cases["smollm2"] = (fine_tuning_job(args.binary, folder, text), text, 4, 3, "tokens_per_second")
+    options, fingerprint = ["--precision", args.precision] + ["--tuned"] * args.tuned, "did not run"
     print("| model | ranks × threads | Cohort /s | PyTorch /s | ratio (spread) | memory MB, "
           "Cohort / PyTorch | to first step s, Cohort / PyTorch |")
     print("|---|---|---|---|---|---|---|", flush=True)
@@ -136,8 +143,8 @@ def compare(args, folder):
             share = batch if rate == "tokens_per_second" else batch // ranks
             a, b = [], []
             for _ in range(args.rounds):
-                a.append(ours(args.binary, job, ranks, threads, share, ranks, steps))
-                b.append(theirs(args.venv, name, data, ranks, threads, share, steps))
+                a.append(ours(args.binary, job, ranks, threads, share, ranks, steps, f"resources.precision={args.precision}"))
+                b.append(theirs(args.venv, name, data, ranks, threads, share, steps, *options))
                 print(f"{name}, {ranks} × {threads}: {a[-1][rate]:.0f} beside {b[-1][rate]:.0f}", file=sys.stderr)
             ratios = [x[rate] / y[rate] for x, y in zip(a, b)]
             middle = lambda runs, key: statistics.median(run[key] for run in runs)
@@ -146,6 +153,9 @@ def compare(args, folder):
                   f"| {middle(a, 'memory_bytes') / 1e6:.0f} / {middle(b, 'memory_bytes') / 1e6:.0f} "
                   f"| {middle(a, 'start_to_first_step'):.2f} / "
                   f"{middle(b, 'start_to_first_step'):.2f} |", flush=True)
+            fingerprint = a[-1]["fingerprint"]
+    # It shows whether the processor has instructions for bf16.
+    print(f"\nCohort: {fingerprint}. PyTorch: {' '.join(options)}")
 
 
 if __name__ == "__main__":
