@@ -135,7 +135,9 @@ mod tests {
         for (lengths, expected) in [
             (vec![&[10][..]], vec![0]),
             (vec![&[3 << 20, 5][..], &[7], &[], &[2 << 20], &[9]], vec![1, 1, 1, 0, 0]),
-            (vec![&[][..], &[1 << 20], &[1 << 20]], vec![2, 1, 0]),
+            (vec![&[][..], &[2 << 20], &[1 << 20]], vec![2, 1, 0]),
+            // Parameters with the same name are tied, so the last block has no elements of its own.
+            (vec![&[][..], &[1 << 20], &[1 << 20]], vec![1, 0, 0]),
             (vec![&[][..], &[10]], vec![0, 0]),
         ] {
             let table = table(&lengths);
