@@ -27,9 +27,11 @@ struct Bucket {
     fold: LaneFold<Pieces>,
     /// The gradients of the lane that is being computed.
     lane: Pieces,
-    /// The reductions that have begun, each with its ranges of the flat buffer.
-    work: Vec<(Vec<Range<usize>>, Work<Vec<Flat>>)>,
+    work: Vec<Reduction>,
 }
+
+/// A reduction that has begun: its ranges of the flat buffer, and their sums.
+type Reduction = (Vec<Range<usize>>, Work<Vec<Flat>>);
 
 /// The gradients of a step.
 pub struct Buckets {
