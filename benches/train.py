@@ -76,14 +76,11 @@ def ours(binary, job, ranks, threads, batch, lanes, steps, *settings):
     for setting in (f"resources.ranks={ranks}", f"resources.threads_per_rank={threads}",
                     f"batch.global={batch * ranks}", f"batch.lanes={lanes}", *settings):
         command += ["--set", setting]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-        output = process.stdout.read()
-        _, status, usage = os.wait4(process.pid, 0)
-    if status:
-        sys.exit(f"{command}: {output}")
-    report = json.loads([line for line in output.splitlines() if line.startswith("{")][-1])
-    # The peak of the largest process, which is a rank. The peer reports peaks, too.
-    report["memory_bytes"] = max(usage.ru_maxrss * 1024, report["memory_bytes_rank0"]) * ranks
+    done = subprocess.run(command, capture_output=True, text=True)
+    if done.returncode:
+        sys.exit(f"{command}: {done.stderr}")
+    report = json.loads(done.stdout.splitlines()[-1])
+    report["memory_bytes"] = report["memory_bytes_rank0"] * ranks
     # The peer does nothing between its steps, so what Cohort does there counts.
     for rate in ("samples_per_second", "tokens_per_second"):
         report[rate] *= 1 - report["between_steps"]

@@ -53,7 +53,7 @@ pub struct StepMetrics {
     pub tokens_per_second: f64,
     /// The parts of the step's time.
     pub time: StepTime,
-    /// Memory that rank 0 uses, in bytes.
+    /// The most memory that rank 0 has used so far, in bytes.
     pub memory_bytes: u64,
     /// The slowest rank of the previous step; absent if there is only one rank.
     #[serde(default, skip_serializing_if = "Option::is_none")]

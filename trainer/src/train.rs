@@ -227,7 +227,7 @@ impl Trainer {
             samples_per_second: 0.0,
             tokens_per_second: 0.0,
             time,
-            memory_bytes: resident_bytes(),
+            memory_bytes: peak_bytes(),
             slowest: self.slowest,
         };
 
@@ -458,10 +458,9 @@ fn loss_and_accuracy(sums: &[f64]) -> [f64; 2] {
     [sums[0] / targets, sums[4] / targets]
 }
 
-/// Resident memory of this process; 0 if it is unknown.
-fn resident_bytes() -> u64 {
-    let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
-    let pages: Option<u64> = text.split_whitespace().nth(1).and_then(|n| n.parse().ok());
-    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
-    pages.unwrap_or(0) * page.unwrap_or(4096) as u64
+/// The peak of this process's resident memory so far; 0 if it is unknown.
+fn peak_bytes() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    peak.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) << 10
 }

@@ -108,7 +108,7 @@ pub async fn run(global: &Global, args: BenchTrain) -> Result<()> {
         "communication",
         "between steps",
         "first step after",
-        "memory of rank 0",
+        "peak memory of rank 0",
     ];
     output::list(global, &[report], &header, row, "");
     Ok(())
