@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::communicator::Communicator;
 use crate::error::CollectiveError;
 
-/// Most calls that wait: more than a training step of most models has. Submitting one more blocks.
+/// At most this many calls can wait; one more blocks. A training step usually has fewer.
 const CALLS_MAX: usize = 1024;
 
 type Task = Box<dyn FnOnce(&mut dyn Communicator) + Send>;

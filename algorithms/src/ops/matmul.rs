@@ -8,7 +8,7 @@
 //! Each element of the result is summed in the same order, by however many threads. Processors with fused
 //! multiply-add give the same bits.
 //!
-//! With [`round_factors`], the elements of both matrices are rounded to bf16 where they are copied. Two of them,
+//! With [`round_factors`], both matrices are always copied, and their elements are rounded to bf16. Two of them,
 //! neighbours along the sum, then lie in the place of one. Some processors multiply and add such pairs at once.
 
 #[cfg(target_arch = "x86_64")]
