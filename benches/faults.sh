@@ -8,10 +8,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export COHORT_FAULTS=${1:-100}
 [ $# -lt 2 ] || export COHORT_FAULTS_SEED=$2
-cargo test --release -p collective --test faults --no-run
+cargo test --release -p cohort-collective --test faults --no-run
 log=$(mktemp)
 status=0
-cargo test --release -p collective --test faults -- --nocapture --test-threads=1 2>&1 | tee "$log" || status=$?
+cargo test --release -p cohort-collective --test faults -- --nocapture --test-threads=1 2>&1 | tee "$log" || status=$?
 printf '\n| fault | transport | cases | error, median | error, longest | next group, median | longest |\n'
 printf '|---|---|---|---|---|---|---|\n'
 grep '^| ' "$log"

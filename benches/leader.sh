@@ -3,4 +3,4 @@
 # and disk.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-exec cargo test --release -p coordinator-core --test decisions load -- --ignored --nocapture
+exec cargo test --release -p cohort-coordinator-core --test decisions load -- --ignored --nocapture

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
 
 use api::JobSpec;
 use api::data_report::ChannelReport;
@@ -13,14 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::BaseModel;
 use crate::block::Model;
-use crate::dataset::Dataset;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::parameters::Entry;
 use crate::transformer::TransformerSizes;
-
-/// The local path of each channel of a job. Remote channels have been downloaded before.
-pub type LocalChannels = BTreeMap<String, PathBuf>;
+use data::{Dataset, LocalChannels};
 
 /// Something that can be trained and served.
 pub trait Algorithm: Send + Sync {

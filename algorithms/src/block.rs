@@ -8,8 +8,8 @@
 use burn::tensor::{Int, Tensor};
 
 use crate::cut::Cut;
-use crate::ops;
-use crate::tensor_group::TensorGroup;
+use data::BlockInput;
+use ops::{Mode, TensorGroup};
 
 /// The initial values of a parameter, as a pure function of (seed, parameter name).
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -52,26 +52,6 @@ impl ParamSpec {
     }
 }
 
-/// What the random numbers of one forward pass depend on: never the rank.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StepKey {
-    /// The job's seed.
-    pub seed: u64,
-    /// The optimiser step.
-    pub step: u64,
-    /// The microbatch within the step, over all lanes.
-    pub microbatch: u64,
-}
-
-/// How a forward pass runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Training: dropout is on.
-    Train(StepKey),
-    /// Validation and serving.
-    Evaluate,
-}
-
 /// What a forward pass depends on besides weights and input.
 #[derive(Clone, Debug)]
 pub struct Context {
@@ -85,28 +65,6 @@ impl Context {
     /// A pass of a rank that has all weights.
     pub fn alone(mode: Mode) -> Self {
         Self { mode, group: TensorGroup::alone() }
-    }
-}
-
-/// The input of a block.
-#[derive(Clone, Debug)]
-pub enum BlockInput {
-    /// Token ids `[batch, sequence]`, for the first block of a language model.
-    Tokens(Tensor<2, Int>),
-    /// The images of a microbatch, or the previous block's output: `[batch, features]`.
-    Features(Tensor<2>),
-}
-
-impl BlockInput {
-    /// The features.
-    ///
-    /// # Panics
-    /// If the input is tokens: then the model's blocks are in the wrong order.
-    pub(crate) fn features(self) -> Tensor<2> {
-        match self {
-            Self::Features(features) => features,
-            Self::Tokens(_) => panic!("only the first block of a language model takes tokens"),
-        }
     }
 }
 

@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use burn::tensor::Tensor;
 
-use crate::flat::Flat;
 use crate::parameters::{Entry, Table};
+use ops::Flat;
 
 /// How ranks can divide a parameter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,7 +176,7 @@ mod tests {
         // The first row of the second of two ranks: its queries, keys and values side by side.
         let qkv = &table.clone().divided(2).entries[2];
         let whole = table.entries[2].initial(1, 0);
-        let tensor = crate::tensor_into_vec(qkv.tensor(qkv.initial(1, 1).into()));
+        let tensor = ops::tensor_into_vec(qkv.tensor(qkv.initial(1, 1).into()));
         assert_eq!(tensor[..8], [&whole[4..8], &whole[10..12], &whole[14..16]].concat());
     }
 }

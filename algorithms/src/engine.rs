@@ -14,11 +14,10 @@ use std::ops::Range;
 use api::job::Recompute;
 use burn::tensor::Tensor;
 
-use crate::block::{BlockInput, Context, Model, ParamSpec};
-use crate::dataset::Microbatch;
-use crate::flat::Flat;
-use crate::ops::{Matrices, PostponedGradient, stand_in, with_gradient};
+use crate::block::{Context, Model, ParamSpec};
 use crate::parameters::Table;
+use data::{BlockInput, Microbatch};
+use ops::{Flat, Matrices, PostponedGradient, stand_in, with_gradient};
 
 /// Length of [`Sums`].
 pub const SUMS: usize = 5;

@@ -4,7 +4,7 @@
 use std::f64::consts::TAU;
 
 use crate::block::{Init, ParamSpec};
-use crate::random;
+use ops::random;
 
 /// The initial values of a parameter. ChaCha8 keyed by BLAKE3 of (seed, name); normal numbers by
 /// Box–Muller in 64-bit floats with the logarithm, sine and cosine of `libm`, which are the same on

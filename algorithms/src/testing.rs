@@ -9,18 +9,15 @@ use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 
 use crate::algorithm::Algorithm;
-use crate::block::{BlockInput, Context, Mode, Model, StepKey};
-use crate::data::ImageGeometry;
-use crate::dataset::Microbatch;
+use crate::block::{Context, Model};
 use crate::engine::{
     Abandoned, Activations, BlockHost, Keep, Later, Sums, TARGETS_AT_ONCE, Upstream,
 };
 use crate::export::ExportedModel;
-use crate::flat::Flat;
 use crate::parameters::{Entry, Table};
-use crate::random;
-use crate::tensor::{tensor_from_slice, tensor_into_vec};
-use crate::tensor_group::TensorGroup;
+use data::{BlockInput, ImageGeometry, Microbatch};
+pub(crate) use ops::testing::{check_threads, noise};
+use ops::{Flat, Mode, StepKey, TensorGroup, tensor_from_slice, tensor_into_vec};
 
 /// Training under any key.
 pub(crate) const TRAIN: Mode = Mode::Train(StepKey { seed: 3, step: 1, microbatch: 2 });
@@ -48,12 +45,6 @@ pub(crate) fn geometry(
     let labels = (0..classes).map(|class| format!("class {class}")).collect();
     let (maximum, ground, columns) = (255.0, 255, vec![]);
     ImageGeometry { height, width, channels, labels, mean, std, maximum, ground, columns }
-}
-
-/// Numbers in ±1, a function of the name.
-pub(crate) fn noise(name: &str, length: usize) -> Vec<f32> {
-    let mut generator = random::stream("test noise", &[name.as_bytes()]);
-    (0..length).map(|_| (2.0 * random::unit(&mut generator) - 1.0) as f32).collect()
 }
 
 /// The model's initial values plus noise, so that none is exactly 0 or 1 and every path has a
@@ -177,18 +168,6 @@ pub(crate) fn gradients_in(
     first
 }
 
-/// Asserts that loss and gradients have the same bits with any number of threads.
-pub(crate) fn check_threads(compute: impl Fn() -> (f64, Vec<f32>) + Sync) {
-    let with = |threads| {
-        let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build().expect("threads");
-        pool.install(&compute)
-    };
-    let one = with(1);
-    for threads in [2, 3, 16] {
-        assert!(with(threads) == one, "{threads} threads");
-    }
-}
-
 /// Compares the gradients with those of one autograd graph over the whole model, and with finite
 /// differences of the loss along one random direction per parameter, which involves all its
 /// elements. Differences below `tolerance · floor` are noise.
@@ -273,7 +252,7 @@ pub(crate) fn descend(
 pub(crate) fn check_rounded(model: &Model, batch: &Microbatch) {
     let [exact, rounded] = [false, true].map(|rounds| {
         if rounds {
-            crate::round_factors();
+            ops::round_factors();
         }
         descend(model, batch, 0.1, 30, false).after
     });

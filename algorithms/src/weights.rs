@@ -9,7 +9,7 @@ use safetensors::{Dtype, SafeTensors};
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::parameters::Table;
-use crate::tensor::tensor_from_vec;
+use ops::tensor_from_vec;
 
 /// The parameters of `table`, flat and in its order, on `device`. Every tensor of the model must be
 /// there with its shape as 32-bit floats, and nothing else.

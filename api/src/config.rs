@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::store::{EncryptionSection, S3Section, StoreSection};
 use crate::address::Address;
-use crate::data_plane::STREAMS_MAX;
 use crate::document::{self, DocumentError};
 use crate::ids::NodeId;
 use crate::price::{HostPrice, Market};
+use crate::protocol::data_plane::STREAMS_MAX;
 use crate::resources::GpuList;
 use crate::units::{ByteSize, Span};
 

@@ -5,34 +5,23 @@
 
 pub mod address;
 mod channel_uri;
-pub mod command;
 pub mod config;
-pub mod connect;
-pub mod control;
 pub mod cost;
-pub mod data_plane;
 pub mod data_report;
+pub mod diagnosis;
 pub mod document;
-pub mod environment;
-pub mod events;
 pub mod exit;
-pub mod finding;
-pub mod flight;
-pub mod health;
 mod hex;
 pub mod ids;
-pub mod invitation;
 pub mod job;
 pub mod price;
+pub mod protocol;
 pub mod random;
 pub mod records;
 pub mod resources;
 pub mod samples;
 pub mod schema;
-pub mod session;
 pub mod spec;
-pub mod stacks;
-pub mod tls;
 pub mod units;
 
 /// Generated from `proto/`.

@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cost::Cost;
 use crate::data_report::ChannelReport;
-use crate::events::{CheckpointFact, ModelFact};
 use crate::ids::{Generation, ModelId, Name, Rank, Step, TaskId};
 use crate::job::JobSpec;
 use crate::price::{HostPrice, SlotRate};
+use crate::protocol::events::{CheckpointFact, ModelFact};
+use crate::protocol::session::ExitCause;
 use crate::resources::HostResources;
-use crate::session::ExitCause;
 
 /// Kind of [`JobRecord`]s; the key is the workload's id.
 pub const KIND_JOB: &str = "job";

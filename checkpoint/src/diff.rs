@@ -5,17 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::Rank;
-use api::events::CheckpointFact;
+use api::protocol::events::CheckpointFact;
 use half::{bf16, f16};
 use serde::{Deserialize, Serialize};
 
-use crate::error::StoreError;
+use crate::format::manifest::Manifest;
+use crate::format::slice::Slice;
 use crate::format::{Dtype, TensorEntry};
-use crate::manifest::Manifest;
-use crate::read::{PieceTarget, ReadOptions, read};
+use crate::restore::read::{PieceTarget, ReadOptions, read};
 use crate::restore::{RestoreError, read_recorded};
-use crate::slice::Slice;
-use crate::store::Store;
+use store::{Store, StoreError};
 
 /// How two checkpoints differ.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

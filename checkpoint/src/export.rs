@@ -4,27 +4,23 @@
 //! checkpoint, and the same as that of the finished model.
 
 use std::fs::Permissions;
-use std::io::{self, BufReader, Seek};
+use std::io::{self, Seek};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use api::Rank;
-use api::events::CheckpointFact;
+use api::protocol::events::CheckpointFact;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
-use crate::decode::read_shard;
-use crate::error::StoreError;
 use crate::format::{self, TensorEntry};
-use crate::read::scatter;
-use crate::reshard;
+use crate::restore::decode::read_shard;
+use crate::restore::read::scatter;
+use crate::restore::reshard;
 use crate::restore::{RestoreError, read_recorded};
-use crate::store::Store;
+use store::{Store, StoreError};
 
 /// Names of weights begin with this in a checkpoint, but not in an export.
 const WEIGHTS_PREFIX: &str = "model.";
-/// Bytes hashed at once.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// What was written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,12 +73,10 @@ pub async fn export(
         read_shard(store, shard, &mut scatter(shard, &here, &wants, write)).await?;
     }
     staged.as_file().rewind().map_err(failed)?;
-    let mut hasher = Sha256::new();
-    let mut file = BufReader::with_capacity(CHUNK_BYTES, staged.as_file());
-    let bytes = io::copy(&mut file, &mut hasher).map_err(failed)?;
+    let (sha256, bytes) = store::sha256_of(staged.as_file()).map_err(failed)?;
     // Temporary files can be read by their owner only.
     staged.as_file().set_permissions(Permissions::from_mode(0o644)).map_err(failed)?;
     staged.as_file().sync_all().map_err(failed)?;
     staged.persist(to).map_err(|error| failed(error.error))?;
-    Ok(ExportReport { path: to.to_owned(), sha256: format!("{:x}", hasher.finalize()), bytes })
+    Ok(ExportReport { path: to.to_owned(), sha256, bytes })
 }

@@ -3,13 +3,18 @@
 //! The same tensors always give the same bytes: names are sorted, and a file does not mention job, time
 //! or rank. So readers need not parse a header: they compute it from the manifest and compare.
 
+pub(crate) mod crc;
+pub(crate) mod manifest;
+pub(crate) mod slice;
+pub(crate) mod tiles;
+
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::slice::Slice;
-use crate::tiles::{self, CHECKSUM_BYTES};
+use crate::format::slice::Slice;
+use crate::format::tiles::CHECKSUM_BYTES;
 
 /// Longest header that the `safetensors` crate accepts.
 pub(crate) const HEADER_BYTES_MAX: usize = 100_000_000;
@@ -301,7 +306,7 @@ mod tests {
     use safetensors::tensor::{Dtype as TheirDtype, TensorView};
 
     use super::*;
-    use crate::staging::Staged;
+    use crate::save::staging::Staged;
 
     fn file(tensors: &[TensorSlice<'_>]) -> Result<Vec<u8>, FormatError> {
         let pieces: Vec<TensorPiece<'_>> = tensors.iter().map(TensorPiece::from).collect();

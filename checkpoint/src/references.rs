@@ -12,10 +12,8 @@ use api::{Generation, Name};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
-use crate::error::StoreError;
-use crate::keys;
-use crate::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
-use crate::store::{ObjectInfo, Store, with_retries};
+use crate::format::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
+use store::{ObjectInfo, Store, StoreError, keys, with_retries};
 
 /// Manifests read at once.
 const READS_AT_ONCE: usize = 8;

@@ -3,19 +3,23 @@
 //! Any number of ranks can restore what any other number has written: tensors are found by name. Every
 //! byte of every shard is checked before [`Restore::read_all`] succeeds.
 
+pub(crate) mod decode;
+pub(crate) mod fetch;
+pub(crate) mod read;
+pub(crate) mod reshard;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use api::Rank;
 use api::config::StoreSection;
-use api::events::CheckpointFact;
+use api::protocol::events::CheckpointFact;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::error::StoreError;
 use crate::format::elements;
-use crate::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
-use crate::read::{PieceTarget, ReadOptions, ReadStats, read};
-use crate::store::{Store, with_retries};
+use crate::format::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
+use crate::restore::read::{PieceTarget, ReadOptions, ReadStats, read};
+use store::{Store, StoreError, with_retries};
 
 /// Why a checkpoint was not restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -2,16 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use api::events::CheckpointFact;
+use api::protocol::events::CheckpointFact;
 use api::{Generation, Name, Step};
 use serde::{Deserialize, Serialize};
 
-use crate::decode::read_shard;
-use crate::error::StoreError;
-use crate::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
+use crate::format::manifest::{self, MANIFEST_BYTES_MAX, Manifest};
 use crate::references::References;
-use crate::store::Store;
-use crate::{keys, local};
+use crate::restore::decode::read_shard;
+use store::{Store, StoreError, keys, local};
 
 /// The result of [`verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use api::command::{Command, Recorded};
 use api::config::TlsSection;
-use api::events::ModelFact;
-use api::finding::FlightReport;
+use api::diagnosis::finding::FlightReport;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
+use api::protocol::command::{Command, Recorded};
+use api::protocol::events::ModelFact;
 use api::random::random_hex;
 use api::records::{
     CheckpointRecord, EndpointRecord, JobRecord, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB,

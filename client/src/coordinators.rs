@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use api::command::REPLY_BYTES_MAX;
 use api::config::TlsSection;
-use api::connect::{TOKEN_KEY, endpoint, token_metadata};
 use api::pb::cluster_client::ClusterClient as Rpc;
+use api::protocol::command::REPLY_BYTES_MAX;
+use api::protocol::connect::{TOKEN_KEY, endpoint, token_metadata};
 use api::{Address, Secret};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep_until, timeout_at};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use api::connect::{ConnectError, NO_MAJORITY_KEY};
+use api::protocol::connect::{ConnectError, NO_MAJORITY_KEY};
 use api::random::RandomError;
 use api::{Address, ExitClass};
 use tonic::{Code, Status};

@@ -1,10 +1,10 @@
 //! Joins a cluster with an invitation.
 
 use api::config::TlsSection;
-use api::connect::endpoint;
-use api::invitation::{Invitation, WorkerSettings};
 use api::pb::JoinRequest;
 use api::pb::enrolment_client::EnrolmentClient;
+use api::protocol::connect::endpoint;
+use api::protocol::invitation::{Invitation, WorkerSettings};
 use tonic::Status;
 
 use crate::error::ClientError;

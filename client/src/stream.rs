@@ -5,9 +5,9 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
-use api::events::JobEvent;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
+use api::protocol::events::JobEvent;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::CollectiveError;
-use crate::frame::{FrameCodec, failure_notice};
-use crate::wire::Connection;
+use crate::tcp::frame::{FrameCodec, failure_notice};
+use crate::tcp::wire::Connection;
 
 /// Characters of a reason that are kept: it travels in errors and logs.
 const REASON_CHARS_MAX: usize = 1000;

@@ -5,8 +5,8 @@ use crate::communicator::{GroupOptions, Transport};
 use crate::error::CollectiveError;
 use crate::hosts::Hosts;
 use crate::mixed::Mixed;
-use crate::peers::Peers;
 use crate::shared::Shared;
+use crate::tcp::peers::Peers;
 
 /// What moves the data of calls. There are always connections too.
 #[derive(Debug)]

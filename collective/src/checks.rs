@@ -5,12 +5,12 @@ use api::Rank;
 
 use crate::buffer::{Buffer, BufferMut};
 use crate::call::{Call, CallSite, ReduceOp};
-use crate::chunk::chunk_range;
 use crate::communicator::Partial;
-use crate::element::Element;
 use crate::error::CollectiveError;
-use crate::lane_tree::{LaneTree, Subtree};
-use crate::peers::Peers;
+use crate::sums::chunk::chunk_range;
+use crate::sums::element::Element;
+use crate::sums::lane_tree::{LaneTree, Subtree};
+use crate::tcp::peers::Peers;
 
 pub(crate) type Outcome<R> = Result<R, CollectiveError>;
 

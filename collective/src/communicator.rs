@@ -15,7 +15,7 @@ use crate::abort::AbortHandle;
 use crate::buffer::{Buffer, BufferMut};
 use crate::call::ReduceOp;
 use crate::error::CollectiveError;
-use crate::lane_tree::{LaneTree, Subtree};
+use crate::sums::lane_tree::{LaneTree, Subtree};
 
 /// How ranks on one host reach each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use api::flight::{
+use api::diagnosis::flight::{
     FLIGHT_ENTRIES_MAX, FLIGHT_ERROR_BYTES_MAX, FLIGHT_TAG_BYTES_MAX, FlightCall, FlightDetail,
     FlightEntry, FlightGroup, FlightLog, FlightState,
 };
@@ -474,7 +474,7 @@ mod tests {
             recorder.finish(token, Err(&"\"".repeat(FLIGHT_ERROR_BYTES_MAX)));
         }
         let json = serde_json::to_vec(&recorder.snapshot()).expect("serialises");
-        assert!(json.len() < api::session::MESSAGE_BYTES_MAX / 2, "{}", json.len());
+        assert!(json.len() < api::protocol::session::MESSAGE_BYTES_MAX / 2, "{}", json.len());
     }
 
     /// The fastest of many batches, so that a busy machine does not matter.

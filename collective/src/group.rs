@@ -15,14 +15,14 @@ use crate::checks::{
     Outcome, check_average, check_chunk, check_equal, check_partials, check_peer, invalid, typed,
     typed_mut,
 };
-use crate::chunk::chunk_range;
 use crate::communicator::{Communicator, Group, GroupOptions, Partial};
-use crate::element::with_element;
 use crate::error::CollectiveError;
 use crate::flight::FlightRecorder;
-use crate::lane_tree::LaneTree;
-use crate::listener::Listener;
-use crate::peers::Peers;
+use crate::sums::chunk::chunk_range;
+use crate::sums::element::with_element;
+use crate::sums::lane_tree::LaneTree;
+use crate::tcp::listener::Listener;
+use crate::tcp::peers::Peers;
 
 /// A process group over shared memory and TCP, made by [`Listener::connect`].
 ///

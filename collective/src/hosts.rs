@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::chunk::chunk_range;
+use crate::sums::chunk::chunk_range;
 
 /// The hosts of a group, in rank order.
 #[derive(Clone, Debug, PartialEq, Eq)]

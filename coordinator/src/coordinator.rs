@@ -12,27 +12,27 @@ use api::config::{ClusterConfig, ConfigError};
 use api::random::random_u64;
 use api::units::Span;
 use axum::Router;
-use checkpoint::Store;
 use coordinator_core::LeaderOptions;
 use gateway::GatewayOptions;
+use store::Store;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::commands::Validate;
 use crate::coordinator_error::CoordinatorError;
 use crate::flight::FlightDesk;
 use crate::http::HttpFront;
-use crate::leader_loop::LeaderLoop;
-use crate::leadership::Leaderships;
-use crate::log_stream::LogSources;
-use crate::peers::{Peers, no_majority};
+use crate::leader::commands::Validate;
+use crate::leader::leader_loop::LeaderLoop;
+use crate::leader::leadership::Leaderships;
+use crate::leader::sweep::Sweeper;
+use crate::leader::term::TermOptions;
+use crate::logs::log_stream::LogSources;
 use crate::raft_node::{FolderError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus};
-use crate::server::{Services, refuse_all};
-use crate::sweep::Sweeper;
-use crate::term::TermOptions;
-use crate::token::TokenCheck;
+use crate::rpc::peers::{Peers, no_majority};
+use crate::rpc::server::{Services, refuse_all};
+use crate::rpc::token::TokenCheck;
 
 /// Number of heartbeats that a worker sends during `worker_lease`.
 const HEARTBEATS_PER_LEASE: u32 = 3;
@@ -174,7 +174,7 @@ impl Coordinator {
     ) -> Result<CoordinatorHandle, CoordinatorError> {
         let CoordinatorOptions { config, token, validate, listener, sweeps, aws } = options;
         config.validate()?;
-        if token.reveal().is_empty() || api::connect::token_metadata(&token).is_none() {
+        if token.reveal().is_empty() || api::protocol::connect::token_metadata(&token).is_none() {
             return Err(CoordinatorError::Token);
         }
         // An error means that the process has already chosen a provider, which is fine.

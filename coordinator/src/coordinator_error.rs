@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use api::config::ConfigError;
-use api::connect::ConnectError;
+use api::protocol::connect::ConnectError;
 use api::random::RandomError;
 use api::{Address, ExitClass, NodeId};
-use checkpoint::StoreError;
+use store::StoreError;
 
 use crate::raft_node::{StartError, StopReason};
 

@@ -9,25 +9,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use api::finding::{FlightReport, FlightSource, RankFlight};
-use api::flight::{FLIGHT_ENTRIES_MAX, FLIGHT_LOG_BYTES_MAX, FlightLog};
+use api::diagnosis::finding::{FlightReport, FlightSource, RankFlight};
+use api::diagnosis::flight::{FLIGHT_ENTRIES_MAX, FLIGHT_LOG_BYTES_MAX, FlightLog};
+use api::diagnosis::stacks::{STACKS_BYTES_MAX, StackDump};
 use api::job::LANES_MAX;
+use api::protocol::session::FLIGHT_LAST;
 use api::records::JobRecord;
-use api::session::FLIGHT_LAST;
-use api::stacks::{STACKS_BYTES_MAX, StackDump};
 use api::{Generation, Name, Rank, TaskId};
-use checkpoint::{Store, StoreError, keys};
 use coordinator_core::TaskPlace;
 use coordinator_core::flight::findings;
 use futures::stream::{self, StreamExt as _};
 use serde::de::DeserializeOwned;
+use store::{Store, StoreError, keys};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::attempts;
-use crate::leadership::{LeaderQuestion, Leadership};
-use crate::status::leadership_lost;
+use crate::leader::attempts;
+use crate::leader::leadership::{LeaderQuestion, Leadership};
+use crate::rpc::status::leadership_lost;
 
 /// A running rank answers within a few milliseconds, if it gets processor time and can be reached.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);

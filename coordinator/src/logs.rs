@@ -3,10 +3,13 @@
 //!
 //! Log lines are never in the Raft log. A line that a worker sends twice is kept once.
 
+pub(crate) mod log_history;
+pub(crate) mod log_stream;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use api::session::LogLine;
+use api::protocol::session::LogLine;
 use api::{Generation, Name, Rank, TaskId};
 use tokio::sync::watch;
 
@@ -169,7 +172,7 @@ impl LogReader {
 
 #[cfg(test)]
 mod tests {
-    use api::session::LogStream;
+    use api::protocol::session::LogStream;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::Secret;
 use api::config::{HttpSection, ServeSection, TlsSection};
-use api::tls::TlsError;
+use api::protocol::tls::TlsError;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{StatusCode, Uri, header};

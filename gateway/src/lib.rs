@@ -19,7 +19,7 @@ mod pool;
 mod refusal;
 mod tls;
 
-pub use api::tls::TlsError;
+pub use api::protocol::tls::TlsError;
 pub use body::{HeldBody, Intake, Unread};
 pub use connection::{ConnectionLimits, serve};
 pub use directory::{Directory, Lookup, Replica};

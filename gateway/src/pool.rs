@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::config::TlsSection;
-use api::tls::{TlsError, member_name};
+use api::protocol::tls::{TlsError, member_name};
 use axum::body::Body;
 use axum::http::{Request, Response, Uri};
 use futures::FutureExt as _;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use api::config::TlsSection;
-use api::tls::{Certificates, TlsError};
+use api::protocol::tls::{Certificates, TlsError};
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 

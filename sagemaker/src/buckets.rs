@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use api::config::{S3Section, StoreSection};
-use checkpoint::{Bucket, Entry, Object, Store, Tree, copy_file_to_store};
+use store::{Bucket, Entry, Object, Store, Tree, copy_file_to_store};
 
 use crate::error::ApiError;
 pub(crate) use objects::find_keys;

@@ -62,10 +62,10 @@ impl From<client::ClientError> for ApiError {
     }
 }
 
-impl From<checkpoint::StoreError> for ApiError {
-    fn from(error: checkpoint::StoreError) -> Self {
+impl From<store::StoreError> for ApiError {
+    fn from(error: store::StoreError) -> Self {
         // The disk of this host can be full, for example.
-        match error.is_retryable() || matches!(error, checkpoint::StoreError::Host { .. }) {
+        match error.is_retryable() || matches!(error, store::StoreError::Host { .. }) {
             true => Self::unavailable(&error),
             false => Self::validation(error.to_string()),
         }

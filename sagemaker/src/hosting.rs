@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use api::events::ModelFact;
 use api::ids::{ModelId, Name};
+use api::protocol::events::ModelFact;
 use api::spec::command::CommandSpec;
-use checkpoint::{Store, import_model, import_weights, keys};
 use serde_json::Value;
+use store::{Store, import_model, import_weights, keys};
 
 use crate::error::ApiError;
 use crate::front::{Api, Caller};

@@ -10,9 +10,9 @@ use api::records::{Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use api::{Name, NodeId, Secret};
-use checkpoint::{Tree, save_source, seal_secret};
 use client::{ClientError, CoordinatorState};
 use serde_json::{Map, Value, json};
+use store::{Tree, save_source, seal_secret};
 use tracing::warn;
 
 use crate::error::ApiError;

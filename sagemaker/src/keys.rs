@@ -3,7 +3,7 @@
 
 use api::Secret;
 use api::config::StoreSection;
-use checkpoint::derive_secret;
+use store::derive_secret;
 
 /// Region in the names of resources, unless the store names one. The SDK looks up images by it.
 const REGION: &str = "us-east-1";

@@ -10,8 +10,8 @@ use api::job::Ranks;
 use api::records::{Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, ProcessingPaths};
-use checkpoint::{EXIT_MESSAGE, SAVED_OUTPUT, Store, Tree};
 use serde_json::{Map, Value, json};
+use store::{EXIT_MESSAGE, SAVED_OUTPUT, Store, Tree};
 
 use crate::channels::Channels;
 use crate::error::ApiError;

@@ -2,11 +2,11 @@
 //! it, and that is also the answer to `Describe…`.
 
 use api::NodeId;
-use checkpoint::{Store, StoreError};
 use chrono::Utc;
 use client::ClientError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use store::{Store, StoreError};
 
 use crate::error::ApiError;
 use crate::front::{Api, Caller};

@@ -9,9 +9,9 @@ use api::config::{ClusterConfig, Member, StoreSection};
 use api::spec::Spec;
 use api::spec::command::CommandSpec;
 use api::{Generation, NodeId, Secret};
-use checkpoint::{Tree, keys};
 use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 use serde_json::{Value, json};
+use store::{Tree, keys};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 

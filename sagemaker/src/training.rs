@@ -8,8 +8,8 @@ use std::sync::Arc;
 use api::records::{JobStatus, Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
-use checkpoint::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT, Store, Tree};
 use serde_json::{Map, Value, json};
+use store::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT, Store, Tree};
 
 use crate::error::ApiError;
 use crate::front::{Api, Caller};

@@ -18,7 +18,7 @@ pub enum ServeError {
     },
     /// The store cannot be read.
     #[error(transparent)]
-    Store(#[from] checkpoint::StoreError),
+    Store(#[from] store::StoreError),
     /// A file is not what it should be.
     #[error("`{file}`: {message}")]
     Malformed {

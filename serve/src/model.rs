@@ -4,8 +4,8 @@ use std::path::Path;
 
 use algorithms::{ModelDescriptor, Predictor};
 use burn::tensor::Device;
-use checkpoint::Store;
 use sha2::{Digest, Sha256};
+use store::Store;
 
 use crate::error::ServeError;
 
@@ -78,7 +78,7 @@ impl ModelFiles {
 pub fn read_descriptor(json: &[u8]) -> Result<ModelDescriptor, ServeError> {
     let malformed =
         |message: String| ServeError::Malformed { file: DESCRIPTOR_FILE.into(), message };
-    if checkpoint::is_encrypted(json) {
+    if store::is_encrypted(json) {
         return Err(malformed(
             "it is encrypted, as all models of a store with [store.encryption] are: name the \
              registered model, not its files"

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use api::ExitClass;
 use api::config::{StoreSection, TlsSection};
-use api::control::{Control, die_with_parent};
-use api::data_plane::DataPlane;
-use api::events::ModelFact;
-use api::session::{Assignment, RankOrder, RankReport};
-use checkpoint::Store;
+use api::protocol::control::{Control, die_with_parent};
+use api::protocol::data_plane::DataPlane;
+use api::protocol::events::ModelFact;
+use api::protocol::session::{Assignment, RankOrder, RankReport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use store::Store;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::ServeError;

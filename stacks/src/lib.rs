@@ -11,7 +11,7 @@ mod symbols;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::stacks::{FRAMES_IN_ALL, StackFrame};
+use api::diagnosis::stacks::{FRAMES_IN_ALL, StackFrame};
 
 pub use capture::install;
 

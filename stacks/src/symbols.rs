@@ -1,6 +1,6 @@
 //! Finds the functions of return addresses.
 
-use api::stacks::{FUNCTION_BYTES_MAX, StackFrame};
+use api::diagnosis::stacks::{FUNCTION_BYTES_MAX, StackFrame};
 
 /// The functions at a return address, the innermost first. There are several if the compiler has
 /// inlined calls.

@@ -111,7 +111,7 @@ fn ranks_say_what_their_threads_are_in_while_they_wait() {
     assert_eq!(waiting["absent"], "", "{waiting}");
     let frames = frames(waiting);
     // This depends on what the other rank did when it was suspended.
-    for expected in ["steps (trainer/src/train.rs:", "read_orders (api/src/control.rs:"] {
+    for expected in ["steps (trainer/src/train.rs:", "read_orders (api/src/protocol/control.rs:"] {
         assert!(frames.iter().any(|frame| frame.starts_with(expected)), "{expected}: {frames:#?}");
     }
     let stopped = &report["stacks"][1];

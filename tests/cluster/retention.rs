@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use crate::common::{Running, scratch, small_job, submit_local};
 use api::config::{EncryptionSection, StoreSection};
 use api::{Name, Step};
-use checkpoint::{Restore, Store, StoredCheckpoint};
+use checkpoint::{Restore, StoredCheckpoint};
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
+use store::Store;
 
 /// The job writes forty checkpoints and keeps two.
 const SETS: [&str; 4] =
@@ -98,7 +99,7 @@ fn what_is_referred_to_outlives_sweeps_and_is_restored_from() {
         needed.extend(restore.manifest().objects().into_iter().map(|shard| shard.key));
         needed.insert(fact.manifest_key.clone());
     }
-    let objects = runtime.block_on(store.list(&checkpoint::keys::checkpoints(&job)));
+    let objects = runtime.block_on(store.list(&store::keys::checkpoints(&job)));
     let objects: BTreeSet<String> =
         objects.expect("lists").into_iter().map(|object| object.key).collect();
     assert_eq!(objects, needed, "only the objects that the checkpoints need");
@@ -162,6 +163,6 @@ fn check_left_in(section: &StoreSection, dir: &Path, expected: &[(u64, u64)]) {
         let report = report.expect("verifies");
         assert!(report.ok && report.tensors > 0, "step {step}: {report:?}");
     }
-    let folders = std::fs::read_dir(root.join(checkpoint::keys::checkpoints(&job)));
+    let folders = std::fs::read_dir(root.join(store::keys::checkpoints(&job)));
     assert_eq!(folders.expect("a folder").count(), expected.len(), "and nothing else");
 }

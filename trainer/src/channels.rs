@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use algorithms::LocalChannels;
 use api::config::StoreSection;
-use api::environment::SCRATCH_VARIABLE;
-use checkpoint::{Bucket, Progress, StoreError};
+use api::protocol::environment::SCRATCH_VARIABLE;
+use data::LocalChannels;
+use store::{Bucket, Progress, StoreError};
 
 use crate::error::TrainError;
 

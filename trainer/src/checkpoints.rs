@@ -10,18 +10,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use algorithms::Table;
-use api::control::Control;
-use api::events::CheckpointFact;
 use api::job::WhenBehind;
+use api::protocol::control::Control;
+use api::protocol::events::CheckpointFact;
+use api::protocol::session::RankReport;
 use api::samples::SampleTally;
-use api::session::RankReport;
 use api::{JobSpec, Rank, Step};
-use checkpoint::{Manifest, ManifestInfo, Saver, SaverOptions, ShardEntry, Store, share_tensors};
+use checkpoint::{Manifest, ManifestInfo, Saver, SaverOptions, ShardEntry, share_tensors};
 use collective::Communicator;
+use store::Store;
 
 use crate::error::TrainError;
 use crate::parallel::Mesh;
-use crate::place::Place;
+use crate::recovery::place::Place;
 use crate::state::{SavedTensor, TrainState};
 
 /// Shortest wait for the store that is reported. Shorter ones show in the step times.
@@ -270,5 +271,5 @@ fn gone() -> TrainError {
 }
 
 fn unreadable(error: serde_json::Error) -> TrainError {
-    api::control::ControlError(format!("a shard entry: {error}")).into()
+    api::protocol::control::ControlError(format!("a shard entry: {error}")).into()
 }

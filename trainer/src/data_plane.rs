@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use api::data_plane::DataPlane;
-use api::tls::{Certificates, TlsError};
+use api::protocol::data_plane::DataPlane;
+use api::protocol::tls::{Certificates, TlsError};
 use collective::{TcpOptions, TlsMaterial, Transport};
 
 /// The certificates of `[tls]` cannot be used.

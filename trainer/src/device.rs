@@ -24,7 +24,7 @@ pub(crate) fn open_nccl(
     device: &Device,
     local_rank: u32,
 ) -> Result<Option<nccl::Device>, TrainError> {
-    if algorithms::is_processor(device) || resources.ranks.max() == 1 {
+    if ops::is_processor(device) || resources.ranks.max() == 1 {
         return Ok(None);
     }
     let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
@@ -91,7 +91,7 @@ pub fn fingerprint(resources: &Resources) -> String {
 fn precision(precision: Precision) -> String {
     match precision {
         Precision::F32 => String::new(),
-        Precision::Bf16 => format!("+{}", algorithms::bf16_instructions()),
+        Precision::Bf16 => format!("+{}", ops::bf16_instructions()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use api::{Rank, Step};
 
-use crate::divergence::BadMicrobatches;
+use crate::train::divergence::BadMicrobatches;
 
 /// Why a rank cannot continue, and whether starting again can help.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum TrainError {
     },
     /// The control socket to the worker broke.
     #[error(transparent)]
-    Control(#[from] api::control::ControlError),
+    Control(#[from] api::protocol::control::ControlError),
     /// So many ranks cannot divide the job; others could.
     #[error("{0}")]
     Ranks(String),
@@ -121,8 +121,8 @@ impl From<algorithms::AlgorithmError> for TrainError {
     }
 }
 
-impl From<algorithms::DataError> for TrainError {
-    fn from(error: algorithms::DataError) -> Self {
+impl From<data::DataError> for TrainError {
+    fn from(error: data::DataError) -> Self {
         Self::Job(error.to_string())
     }
 }

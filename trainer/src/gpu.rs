@@ -5,11 +5,11 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use algorithms::Flat;
 use burn::backend::Flex;
 use burn::tensor::Device;
 use collective::nccl::{self, DeviceBuffer, Libraries, LibraryPaths};
 use collective::{CollectiveError, ElementType};
+use ops::Flat;
 
 /// For tests, and only in development builds: a library that stands in for NCCL and the CUDA driver, and works on the
 /// memory of the host. If there is one, the rank runs its code for GPUs on the processor.

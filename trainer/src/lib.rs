@@ -4,29 +4,17 @@
 //! The numeric promise of the project lives here: the final weights depend on the job, not on the
 //! number of ranks or on how often they died.
 
-mod agreement;
 mod channels;
 mod checkpoints;
 mod data_plane;
 mod device;
-mod divergence;
 mod error;
 mod gpu;
-mod held;
-mod member;
-mod norm;
-mod optimizer;
-mod order;
 mod parallel;
-mod place;
 pub mod plan;
 mod rank;
 mod recovery;
-mod samples;
-mod schedule;
 mod self_test;
-mod settle;
-mod slowest;
 mod state;
 #[cfg(test)]
 mod testing;
@@ -36,8 +24,14 @@ pub use channels::localize;
 pub use data_plane::{DataPlaneError, tcp_options};
 pub use device::{fingerprint, open as open_device};
 pub use error::TrainError;
-pub use held::last_step;
 pub use parallel::{Action, Deadlock, Pass, Pipeline, Timeline, Times, simulate};
 pub use rank::run_rank;
+pub use recovery::held::last_step;
 pub use self_test::run_self_test;
 pub use train::End;
+
+// Every operation allocates and frees tensors. The system's allocator returns large ones to the
+// kernel each time, and the kernel has to zero the memory again. It is chosen here because the
+// crate of the program is not optimised.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

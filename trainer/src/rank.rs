@@ -8,19 +8,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use algorithms::{BaseModel, Table};
-use api::control::{Control, ControlError, Orders, die_with_parent};
 use api::job::Precision;
-use api::session::{Assignment, RankOrder, RankReport, TrainAssignment};
+use api::protocol::control::{Control, ControlError, Orders, die_with_parent};
+use api::protocol::session::{Assignment, RankOrder, RankReport, TrainAssignment};
 use api::{ExitClass, JobSpec};
-use checkpoint::{ManifestInfo, SaveError, Store};
+use checkpoint::{ManifestInfo, SaveError};
 use collective::FlightRecorder;
+use store::Store;
 
 use crate::data_plane::tcp_options;
 use crate::error::TrainError;
-use crate::held::{Held, Progress, last_step};
-use crate::member::{Member, flight_log};
-use crate::optimizer::Optimizer;
-use crate::place::Place;
+use crate::recovery::held::{Held, Progress, last_step};
+use crate::recovery::member::{Member, flight_log};
+use crate::recovery::place::Place;
+use crate::train::optimizer::Optimizer;
 use crate::{channels, device, gpu};
 
 /// The assignment is written before the rank is started; a slow host gets this long.
@@ -91,10 +92,10 @@ fn run(
     limit_threads(spec)?;
     let tcp = tcp_options(&data)?;
     if spec.resources.precision == Precision::Bf16 {
-        algorithms::round_factors();
+        ops::round_factors();
     }
     if gpu::emulator().is_some() {
-        algorithms::emulate_gpu();
+        ops::emulate_gpu();
     }
     let device = device::open(spec.resources.device, assignment.local_rank)?;
     let gpu = device::open_nccl(&spec.resources, &device, assignment.local_rank)?;

@@ -6,6 +6,12 @@
 //! lacks it receives, bit for bit, from those who have it. The checkpoint in the store is used only if
 //! a part of the state is lost, or if the checkpoint is newer.
 
+pub(crate) mod agreement;
+pub(crate) mod held;
+pub(crate) mod member;
+pub(crate) mod place;
+pub(crate) mod settle;
+
 use std::ops::Range;
 
 use api::{Rank, Step};
@@ -19,7 +25,7 @@ use crate::parallel::Layout;
 pub struct Offer {
     /// Steps applied; none if it has no state.
     pub step: Option<Step>,
-    /// It can apply one step more; see [`crate::held::Update::is_ready`].
+    /// It can apply one step more; see [`crate::recovery::held::Update::is_ready`].
     pub is_ready: bool,
     /// Its own part, its copy of another one if it has one, and then parts that it had before.
     pub layouts: Vec<Option<Layout>>,

@@ -3,15 +3,16 @@
 
 use std::ops::Range;
 
-use algorithms::{Entry, Flat, Table};
+use algorithms::{Entry, Table};
 use api::{Rank, Step};
 use bytemuck::{cast_slice, cast_slice_mut};
 use checkpoint::{Dtype, PieceTarget, ReadOptions, Restore, Slice, TensorPiece};
+use ops::Flat;
 
 use crate::error::TrainError;
-use crate::held::Held;
-use crate::optimizer::{Optimizer, OptimizerState};
 use crate::parallel::{Layout, Part};
+use crate::recovery::held::Held;
+use crate::train::optimizer::{Optimizer, OptimizerState};
 
 /// What a rank holds of the state of a job after `step` steps.
 #[derive(Clone, Debug)]

@@ -5,30 +5,37 @@
 //! optimiser applies it. A step does not need the coordinator. Between two steps the ranks agree, in one
 //! small all-reduce, on stopping and on finished checkpoint shards.
 
+pub(crate) mod divergence;
 mod ending;
+pub(crate) mod norm;
+pub(crate) mod optimizer;
+pub(crate) mod order;
 mod passes;
+pub(crate) mod samples;
+pub(crate) mod schedule;
+pub(crate) mod slowest;
 mod stage;
 
 use std::time::Instant;
 
 use algorithms::SUMS;
-use api::control::Control;
-use api::events::{Evaluation, Slowest, StepMetrics, StepTime};
 use api::job::Divergence;
-use api::session::{RankReport, StopCause};
+use api::protocol::control::Control;
+use api::protocol::events::{Evaluation, Slowest, StepMetrics, StepTime};
+use api::protocol::session::{RankReport, StopCause};
 use api::{Rank, Step};
 use collective::{FlightRecorder, ReduceOp};
 
 use crate::checkpoints::{Checkpoints, Details};
-use crate::divergence::{BadMicrobatches, Losses};
 use crate::error::TrainError;
-use crate::held::Held;
-use crate::norm::{block_sums, norm};
-use crate::order::SampleOrder;
 use crate::parallel::{Exchange, Gradients, Groups, Lanes, Mesh, Weights, gradients};
-use crate::place::Place;
-use crate::samples::StepSamples;
-use crate::slowest::slowest;
+use crate::recovery::held::Held;
+use crate::recovery::place::Place;
+use crate::train::divergence::{BadMicrobatches, Losses};
+use crate::train::norm::{block_sums, norm};
+use crate::train::order::SampleOrder;
+use crate::train::samples::StepSamples;
+use crate::train::slowest::slowest;
 
 /// How a rank's work in a generation ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -449,7 +456,7 @@ fn interrupted() -> TrainError {
 }
 
 fn stateless() -> TrainError {
-    api::control::ControlError("a step without a state".into()).into()
+    api::protocol::control::ControlError("a step without a state".into()).into()
 }
 
 /// Both per target, from the sums over all microbatches.

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use api::connect::ConnectError;
-use checkpoint::StoreError;
+use api::protocol::connect::ConnectError;
+use store::StoreError;
 
 /// Why a worker cannot start or continue.
 #[derive(Debug, thiserror::Error)]

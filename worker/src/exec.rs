@@ -21,10 +21,10 @@ use std::process::{Command, Stdio};
 
 use api::config::StoreSection;
 use api::spec::command::GIT_SECRET;
-use checkpoint::StoreError;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
+use store::StoreError;
 
 pub(crate) use cache::HostCache;
 pub(crate) use container::{Container, delete_changes};

@@ -6,36 +6,15 @@
 
 #![forbid(unsafe_code)]
 
-mod agent;
-mod archive;
-mod capture;
-mod cgroup;
 mod error;
 mod exec;
-mod flight;
-mod folder;
-mod health;
-mod leave;
-mod ledger;
-mod lines;
-mod memory;
-mod metrics;
-mod notice;
-mod process;
-pub mod procfs;
-mod program;
-mod resources;
-mod run_folder;
-mod saved_files;
+mod host;
+mod output;
 mod session;
-mod spool;
-mod stacks;
-mod stopped;
-mod strays;
-mod task;
-mod threads;
+mod tasks;
 mod worker;
 
 pub use error::WorkerError;
 pub use exec::{ExecError, ExecPlan, is_mpi, requirements, start_on_host};
+pub use host::procfs;
 pub use worker::{Worker, WorkerOptions};

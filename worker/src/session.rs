@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use api::Address;
 use api::config::TlsSection;
-use api::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{CoordinatorFrame, WorkerFrame};
-use api::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
+use api::protocol::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,7 +21,7 @@ use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, error, info, warn};
 
 use crate::error::WorkerError;
-use crate::ledger::{Ledger, frame};
+use crate::tasks::ledger::{Ledger, frame};
 
 /// Time limit for a coordinator's answer to the first message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,34 +6,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::config::ClusterConfig;
-use api::data_plane::DataPlane;
+use api::protocol::data_plane::DataPlane;
+use api::protocol::session::{CoordinatorMessage, LeaveScope, WorkerHello};
 use api::random::random_u64;
 use api::resources::HostResources;
-use api::session::{CoordinatorMessage, LeaveScope, WorkerHello};
 use api::{Address, Name, Secret};
-use checkpoint::Store;
+use store::Store;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::agent::Agent;
-use crate::archive::Archive;
-use crate::cgroup::ControlGroups;
 use crate::error::WorkerError;
-use crate::flight::FlightKeeper;
-use crate::folder::Folder;
-use crate::health::{Checks, HostCheck};
-use crate::leave::{Leave, Leaves, task_limit};
-use crate::ledger::Ledger;
-use crate::notice::{Notice, Notices, Urgency};
-use crate::process::Spawner;
-use crate::resources::{self, Sources};
-use crate::run_folder::RunFolders;
+use crate::host::cgroup::ControlGroups;
+use crate::host::folder::Folder;
+use crate::host::health::{Checks, HostCheck};
+use crate::host::leave::{Leave, Leaves, task_limit};
+use crate::host::notice::{Notice, Notices, Urgency};
+use crate::host::resources::{self, Sources};
+use crate::output::archive::Archive;
+use crate::output::flight::FlightKeeper;
+use crate::output::spool::Spooler;
 use crate::session::{Session, SessionOptions};
-use crate::spool::Spooler;
-use crate::strays;
-use crate::task::{OVERSTAYED, Surroundings, store_for_ranks};
+use crate::tasks::agent::Agent;
+use crate::tasks::ledger::Ledger;
+use crate::tasks::process::Spawner;
+use crate::tasks::run_folder::RunFolders;
+use crate::tasks::strays;
+use crate::tasks::task::{OVERSTAYED, Surroundings, store_for_ranks};
 
 /// Number of orders that can wait for the agent, which takes each one without blocking.
 const ORDER_QUEUE: usize = 256;
@@ -90,7 +90,7 @@ impl Worker {
         // Checks the certificates: later an error in them would look as if the cluster could not be
         // reached.
         for address in &options.coordinators {
-            api::connect::endpoint(address, &options.config.tls)?;
+            api::protocol::connect::endpoint(address, &options.config.tls)?;
         }
         let config = &options.config;
         let folder = open_folder(options.dir.clone()).await?;

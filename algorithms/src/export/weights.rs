@@ -8,8 +8,8 @@ use super::ExportedFile;
 use crate::block::{Model, ParamSpec};
 use crate::error::AlgorithmError;
 use crate::parameters::Table;
-use crate::tensor::tensor_into_vec;
 use crate::weights::load_weights;
+use ops::tensor_into_vec;
 
 /// A tensor of 32-bit floats.
 #[derive(Clone, Debug, PartialEq)]

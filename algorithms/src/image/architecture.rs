@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::block::Model;
-use crate::data::{ImageGeometry, Shape};
 use crate::image::blocks::{head, residual, stem};
+use data::{ImageGeometry, Shape};
 
 /// The stem halves images whose shorter side has at least this many pixels: most of the time goes
 /// into the first stage, and large images lose little.

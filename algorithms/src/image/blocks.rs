@@ -6,8 +6,8 @@ use burn::tensor::Tensor;
 
 use crate::block::{Block, Init, ParamSpec};
 use crate::cut::Cut;
-use crate::data::Shape;
-use crate::ops::{self, Activation, Convolution, GroupNorm};
+use data::Shape;
+use ops::{Activation, Convolution, GroupNorm};
 
 /// Most groups per norm; fewer where they do not divide the channels.
 const GROUPS_MAX: usize = 8;

@@ -7,14 +7,14 @@ use super::architecture::Network;
 use super::blocks::groups;
 use super::settings::{NAME, Parameters};
 use crate::algorithm::ModelDescriptor;
-use crate::data::ImageGeometry;
 use crate::error::AlgorithmError;
 use crate::export::{
     ExportedFile, ExportedModel, FLOAT, Graph, Operand, Size, Weight, float, integer, integers,
     read,
 };
-use crate::ops::GROUP_NORM_EPSILON;
 use Operand::{Floats, Integers, Named};
+use data::ImageGeometry;
+use ops::GROUP_NORM_EPSILON;
 
 /// `config.json`: all sizes of the network.
 #[derive(Serialize)]

@@ -13,11 +13,10 @@ use api::JobSpec;
 use api::schema::AlgorithmSchema;
 use burn::tensor::Device;
 
-use crate::algorithm::{Algorithm, LocalChannels, ModelDescriptor, Predictor, Problem};
-use crate::data::{Channel, open_images};
-use crate::dataset::Dataset;
+use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem};
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
+use data::{Channel, Dataset, LocalChannels, open_images};
 use predictor::ImagePredictor;
 use settings::{NAME, Parameters, Setup};
 

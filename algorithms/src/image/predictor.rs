@@ -7,14 +7,13 @@ use burn::tensor::{Device, Tensor};
 use crate::algorithm::{
     GenerateInput, ImageInput, ModelDescriptor, Predictor, Request, RequestError, Response,
 };
-use crate::block::{BlockInput, Mode, Model};
-use crate::data::ImageGeometry;
+use crate::block::Model;
 use crate::error::AlgorithmError;
 use crate::image::settings::{self, Parameters};
-use crate::ops;
 use crate::parameters::Table;
-use crate::tensor::{tensor_from_vec, tensor_into_vec};
 use crate::weights::load_weights;
+use data::{BlockInput, ImageGeometry};
+use ops::{Mode, tensor_from_vec, tensor_into_vec};
 
 /// Most images of one forward pass: bounds the memory of a batch, and larger ones are no faster.
 const BATCH_MAX: usize = 64;

@@ -5,13 +5,13 @@ use api::schema::AlgorithmSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::ModelDescriptor;
-use crate::data::{AugmentOptions, IMAGE_CONTENT_TYPES, ImageGeometry, ImageOptions};
 use crate::error::AlgorithmError;
 use crate::image::architecture::Network;
 use crate::schema::{
     boolean, channels, classification_metrics, integer, optimizer_hyperparameters, setting,
     validation_fraction,
 };
+use data::{AugmentOptions, IMAGE_CONTENT_TYPES, ImageGeometry, ImageOptions};
 
 /// The value of `algorithm` in job.toml.
 pub(super) const NAME: &str = "image-classification";

@@ -8,15 +8,13 @@ use super::settings::{NAME, Parameters};
 use crate::algorithm::{
     Algorithm, GenerateInput, ImageInput, ModelDescriptor, Predictor, Request, Response,
 };
-use crate::block::{BlockInput, Mode};
-use crate::data::ImageGeometry;
-use crate::dataset::Microbatch;
 use crate::parameters::Table;
-use crate::tensor::{tensor_from_slice, tensor_into_vec};
 use crate::testing::{
     Descent, check_gradients, check_rounded, check_threads, descend, geometry, gradients, loss,
     noise, perturbed, safetensors,
 };
+use data::{BlockInput, ImageGeometry, Microbatch};
+use ops::{Mode, tensor_from_slice, tensor_into_vec};
 
 const NETWORK: Network = Network { width: 6, stages: 2, blocks: 1, stem_stride: 0 };
 const SCALE: (f32, f32) = (0.5, 2.0);

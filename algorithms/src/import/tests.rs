@@ -13,9 +13,9 @@ use crate::algorithm::{Algorithm, GenerateInput, ModelDescriptor, Response};
 use crate::error::AlgorithmError;
 use crate::export::ExportedFile;
 use crate::testing::{perturbed, safetensors};
-use crate::tokenizer::{byte_level_json, json_with_start};
 use crate::transformer::Transformer;
 use crate::transformer::tests::{TINY, TINY_LLAMA, logits};
+use data::{byte_level_json, json_with_start};
 
 fn import(folder: &Path) -> Result<(ModelDescriptor, Vec<u8>), AlgorithmError> {
     let mut weights = Vec::new();

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::block::{Init, Model, ParamSpec};
 use crate::cut::Cut;
-use crate::ops::Heads;
 use crate::transformer::blocks::{embedding, head, layer};
 use crate::transformer::family::Family;
+use ops::Heads;
 
 /// Standard deviation of initial weights, as GPT-2.
 const STD: f32 = 0.02;

@@ -5,11 +5,11 @@
 
 use burn::tensor::Tensor;
 
-use crate::block::{Block, BlockInput, Context};
-use crate::ops::{self, Activation, Heads, Turns};
-use crate::tensor_group::TensorGroup;
+use crate::block::{Block, Context};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::Family;
+use data::BlockInput;
+use ops::{Activation, Heads, TensorGroup, Turns};
 
 /// Weight and bias of a dense layer or norm.
 type Part<'a> = (&'a Tensor<1>, Option<&'a Tensor<1>>);

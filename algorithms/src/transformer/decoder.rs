@@ -4,11 +4,9 @@
 use burn::tensor::{Device, Int, Tensor, TensorData};
 use rayon::prelude::*;
 
-use crate::ops::{self, Heads, vectorized};
-use crate::tensor::{tensor_from_vec, tensor_into_vec};
-use crate::tensor_group::TensorGroup;
 use crate::transformer::architecture::Architecture;
 use crate::transformer::blocks::{LayerParams, logits};
+use ops::{Heads, TensorGroup, tensor_from_vec, tensor_into_vec, vectorized};
 
 /// A trained model and the context it has read.
 pub(super) struct Decoder {

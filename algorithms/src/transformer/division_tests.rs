@@ -4,10 +4,9 @@ use std::sync::{Arc, Barrier, Mutex};
 
 use super::architecture::Architecture;
 use super::tests::{TINY, TINY_LLAMA, microbatch};
-use crate::flat::Flat;
 use crate::parameters::Table;
-use crate::tensor_group::TensorGroup;
 use crate::testing::{gradients_in, perturbed};
+use ops::{Flat, TensorGroup};
 
 /// The groups of some ranks that run at the same time.
 pub(super) fn groups(ranks: usize) -> Vec<TensorGroup> {

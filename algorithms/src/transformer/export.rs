@@ -121,10 +121,11 @@ mod tests {
     use super::super::settings::NAME;
     use super::super::tests::{TINY, TINY_LLAMA};
     use super::*;
-    use crate::block::{BlockInput, Mode};
-    use crate::tensor::tensor_into_vec;
     use crate::testing::{compare_elsewhere, output, perturbed, safetensors};
-    use crate::tokenizer::byte_level_json;
+    use data::BlockInput;
+    use data::byte_level_json;
+    use ops::Mode;
+    use ops::tensor_into_vec;
 
     /// Has tokens beyond the 257 of the tokenizer.
     const ARCHITECTURE: Architecture = larger(TINY);

@@ -3,8 +3,8 @@
 use super::architecture::Architecture;
 use super::family::{Family, Llama};
 use crate::export::{FLOAT, Graph, INTEGER, Operand, Size, float, integer, integers};
-use crate::ops::{GELU_CUBE, GELU_SLOPE, LAYER_NORM_EPSILON};
 use Operand::{Floats, Integer, Integers, Named};
+use ops::{GELU_CUBE, GELU_SLOPE, LAYER_NORM_EPSILON};
 
 /// From tokens to the logits of what follows each of them.
 pub(super) fn graph(architecture: &Architecture) -> Graph {

@@ -15,9 +15,9 @@ use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::import::{ForeignModel, ForeignTensors};
 use crate::parameters::Table;
-use crate::tensor::{tensor_from_vec, tensor_into_vec};
-use crate::tokenizer::TextTokenizer;
 use crate::weights::write_weights;
+use data::TextTokenizer;
+use ops::{tensor_from_vec, tensor_into_vec};
 
 /// Values of `model_type` that [`convert`] knows.
 pub(crate) const MODEL_TYPES: [&str; 4] = ["gpt2", "llama", "mistral", "qwen2"];

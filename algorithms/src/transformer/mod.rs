@@ -27,13 +27,11 @@ use api::JobSpec;
 use api::schema::{AlgorithmSchema, Value};
 use burn::tensor::Device;
 
-use crate::algorithm::{Algorithm, LocalChannels, ModelDescriptor, Predictor, Problem};
+use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem};
 use crate::base::{BASE_CHANNEL, BaseModel};
-use crate::data::{Channel, TokenDataset, open_text};
-use crate::dataset::Dataset;
-use crate::error::{AlgorithmError, DataError};
+use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
-use crate::tokenizer::TextTokenizer;
+use data::{Channel, DataError, Dataset, LocalChannels, TextTokenizer, TokenDataset, open_text};
 pub(crate) use import::{MODEL_TYPES, convert};
 use predictor::TextPredictor;
 use settings::Setup;

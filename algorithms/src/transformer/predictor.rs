@@ -10,12 +10,12 @@ use crate::algorithm::{
 };
 use crate::error::AlgorithmError;
 use crate::parameters::Table;
-use crate::tokenizer::TextTokenizer;
 use crate::transformer::chat::ChatTemplate;
 use crate::transformer::decoder::Decoder;
 use crate::transformer::sampling::next_token;
 use crate::transformer::settings::{self, Parameters};
 use crate::weights::load_weights;
+use data::TextTokenizer;
 
 /// Longest prompt. Only its last window is read, and encoding it must take no more than
 /// milliseconds.

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use crate::algorithm::GenerateInput;
-use crate::random;
+use ops::random;
 
 /// The `index`-th generated token of a request.
 pub(super) fn next_token(logits: &[f32], input: &GenerateInput, index: u64) -> u32 {

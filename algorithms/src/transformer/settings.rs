@@ -6,16 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::algorithm::ModelDescriptor;
 use crate::base::BASE_CHANNEL;
-use crate::data::open_tokenizer;
 use crate::error::AlgorithmError;
 use crate::schema::{
     boolean, channels, choice, classification_metrics, float, integer, optimizer_hyperparameters,
     setting, text, validation_fraction,
 };
-use crate::tokenizer::TextTokenizer;
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::{Family, Llama};
 use crate::transformer::tuning::adopt;
+use data::{TextTokenizer, open_tokenizer};
 
 /// The value of `algorithm` in job.toml.
 pub(super) const NAME: &str = "transformer";

@@ -12,15 +12,14 @@ use super::settings::{NAME, Parameters};
 use crate::algorithm::{
     Algorithm, GenerateInput, ImageInput, ModelDescriptor, Predictor, Request, Response,
 };
-use crate::block::{BlockInput, Mode, StepKey};
-use crate::dataset::Microbatch;
 use crate::parameters::Table;
-use crate::tensor::{tensor_into_vec, with_slice};
 use crate::testing::{
     Descent, TRAIN, check_gradients, check_rounded, check_threads, descend, gradients,
     keeps_weights, logits_in, loss, output, perturbed, safetensors,
 };
 use crate::weights::load_weights;
+use data::{BlockInput, Microbatch};
+use ops::{Mode, StepKey, tensor_into_vec, with_slice};
 
 pub(crate) const TINY: Architecture = Architecture {
     layers: 2,
@@ -408,12 +407,13 @@ mod opening {
 
     use burn::tensor::Device;
 
-    use crate::algorithm::{Algorithm, LocalChannels, Problem};
-    use crate::block::BlockInput;
+    use crate::algorithm::{Algorithm, Problem};
     use crate::testing::job;
-    use crate::tokenizer::byte_level_json;
     use crate::transformer::Transformer;
     use crate::transformer::settings::{Parameters, Setup};
+    use data::BlockInput;
+    use data::LocalChannels;
+    use data::byte_level_json;
 
     #[test]
     fn bytes_are_the_default_and_the_tail_validates() {

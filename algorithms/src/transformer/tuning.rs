@@ -67,14 +67,15 @@ fn hyperparameters(architecture: Architecture) -> [(&'static str, Value); 9] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::algorithm::{Algorithm, LocalChannels};
+    use crate::algorithm::Algorithm;
     use crate::base::BASE_CHANNEL;
     use crate::parameters::Table;
     use crate::testing::{job, perturbed, safetensors};
-    use crate::tokenizer::byte_level_json;
     use crate::transformer::Transformer;
     use crate::transformer::settings::NAME;
     use crate::transformer::tests::TINY_LLAMA;
+    use data::LocalChannels;
+    use data::byte_level_json;
 
     #[test]
     fn training_starts_from_the_weights_sizes_and_tokenizer_of_the_model() {

@@ -73,7 +73,7 @@ pub struct CommandSpec {
     /// The resources of each process.
     #[serde(default)]
     pub resources: TaskResources,
-    /// Environment variables with encrypted values, see `checkpoint/src/secrets.rs`.
+    /// Environment variables with encrypted values, see `store/src/encryption/secrets.rs`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
     /// Environment variables that the user has set.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::support::runtime;
 use crate::support::server::{Behaviour, Server, moto, section, unique};
-use checkpoint::{Bucket, Progress, StoreError};
+use store::{Bucket, Progress, StoreError};
 use tokio::runtime::Runtime;
 
 /// Bytes per request of a download.

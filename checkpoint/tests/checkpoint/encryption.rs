@@ -10,11 +10,12 @@ use api::job::Compression;
 use api::{Generation, Step};
 use bytes::Bytes;
 use checkpoint::{
-    Dtype, ObjectInfo, PieceTarget, ReadOptions, References, Restore, SaveError, Saver, Slice,
-    Stays, Store, StoreError, StoreKey, diff, export, find_complete, keys, verify,
+    Dtype, PieceTarget, ReadOptions, References, Restore, SaveError, Saver, Slice, Stays, diff,
+    export, find_complete, verify,
 };
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
+use store::{ObjectInfo, Store, StoreError, StoreKey, keys};
 
 fn key(byte: u8) -> StoreKey {
     StoreKey::from_bytes([byte; 32])

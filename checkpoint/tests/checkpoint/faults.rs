@@ -6,10 +6,9 @@ use std::sync::Arc;
 use crate::support::failing::{Failure, Plan};
 use crate::support::{State, job, options, restore, runtime, save};
 use api::job::Compression;
-use checkpoint::{
-    References, Saver, Store, StoreError, delete_checkpoint, find_complete, list_checkpoints,
-};
+use checkpoint::{References, Saver, delete_checkpoint, find_complete, list_checkpoints};
 use object_store::memory::InMemory;
+use store::{Store, StoreError};
 
 #[test]
 fn compressed_shards_are_uploaded_in_parts_too() {

@@ -8,9 +8,9 @@ use api::config::StoreSection;
 use api::job::Compression;
 use api::{Generation, Step};
 use checkpoint::{
-    Manifest, Restore, RestoreError, SaveError, Saver, Store, StoreError, StoredCheckpoint,
-    TensorSlice, keys,
+    Manifest, Restore, RestoreError, SaveError, Saver, StoredCheckpoint, TensorSlice,
 };
+use store::{Store, StoreError, keys};
 
 #[test]
 fn checkpoints_of_any_number_of_ranks_are_restored() {
@@ -91,7 +91,7 @@ struct Damaged {
     store: Store,
     folder: tempfile::TempDir,
     state: State,
-    fact: api::events::CheckpointFact,
+    fact: api::protocol::events::CheckpointFact,
 }
 
 impl Damaged {
@@ -269,7 +269,7 @@ fn tensors_must_be_exactly_those_of_the_model() {
     let mut wrong = damaged.state.clone();
     wrong.0[1].1 = vec![8];
     assert!(matches!(refused(&wrong), RestoreError::Target { .. }));
-    let fact = api::events::CheckpointFact { step: Step(8), ..damaged.fact.clone() };
+    let fact = api::protocol::events::CheckpointFact { step: Step(8), ..damaged.fact.clone() };
     let error = restore(&damaged.store, &fact, &damaged.state).expect_err("refused");
     assert!(matches!(error, RestoreError::NotRecorded { .. }), "{error}");
 }

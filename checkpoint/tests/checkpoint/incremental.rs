@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use crate::support::failing::{Failure, Plan};
 use crate::support::{State, info, job, options, restore, runtime};
-use api::events::CheckpointFact;
 use api::job::Compression;
+use api::protocol::events::CheckpointFact;
 use api::{Generation, Step};
 use checkpoint::{
-    References, Restore, SaveError, Saver, Stays, Store, delete_checkpoint, delete_orphans,
-    find_complete, find_orphans, keys, list_checkpoints, verify,
+    References, Restore, SaveError, Saver, Stays, delete_checkpoint, delete_orphans, find_complete,
+    find_orphans, list_checkpoints, verify,
 };
 use object_store::memory::InMemory;
+use store::{Store, keys};
 
 fn memory() -> Store {
     Store::with_inner(Arc::new(InMemory::new()), "memory")
@@ -257,7 +258,7 @@ fn orphans_are_in_no_manifest_and_have_no_writer() {
     }
     let recorded = [models[0].clone()].into();
     let find = |ended| runtime.block_on(find_orphans(&store, &job(), Generation(ended), &recorded));
-    let keys = |found: &[checkpoint::ObjectInfo]| {
+    let keys = |found: &[store::ObjectInfo]| {
         found.iter().map(|orphan| orphan.key.clone()).collect::<Vec<_>>()
     };
     assert_eq!(keys(&find(2).expect("lists")), Vec::<String>::new());

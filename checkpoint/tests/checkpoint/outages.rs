@@ -9,16 +9,14 @@ use std::sync::Arc;
 
 use crate::support::failing::{Failure, Moment, Plan};
 use crate::support::{State, info, job, options, restore, runtime, save};
-use api::events::CheckpointFact;
 use api::job::Compression;
+use api::protocol::events::CheckpointFact;
 use api::{Generation, Step};
-use checkpoint::{
-    Restore, RestoreError, SaveError, Saver, SaverOptions, Store, StoreError, StoreKey,
-    find_complete, keys, verify,
-};
+use checkpoint::{Restore, RestoreError, SaveError, Saver, SaverOptions, find_complete, verify};
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
+use store::{Store, StoreError, StoreKey, keys};
 
 const FAILURES: [Failure; 5] =
     [Failure::TimeOut, Failure::SlowDown, Failure::Truncated, Failure::Expired, Failure::DiskFull];

@@ -10,10 +10,11 @@ use api::job::Compression;
 use api::{Rank, Step};
 use checkpoint::{
     Dtype, HeldTensor, PieceTarget, ReadOptions, ReadStats, Restore, RestoreError, Saver, Slice,
-    StoreError, TensorPiece, share_replicas,
+    TensorPiece, share_replicas,
 };
 use object_store::local::LocalFileSystem;
 use safetensors::tensor::{Dtype as TheirDtype, TensorView};
+use store::StoreError;
 
 /// Random cases. A failure prints its seed, with which [`one_case`] can be called alone.
 const SEEDS: std::ops::Range<u64> = 1..33;
@@ -169,12 +170,12 @@ fn cut_points(extent: u64, parts: u64, random: &mut Random) -> Vec<u64> {
 
 /// Saves what the ranks of a mesh hold. Each piece is written once, or by all ranks that hold it.
 fn save(
-    store: &checkpoint::Store,
+    store: &store::Store,
     tensors: &[Tensor],
     held: &Held,
     with_replicas: bool,
     compression: Compression,
-) -> api::events::CheckpointFact {
+) -> api::protocol::events::CheckpointFact {
     let mut all: Vec<HeldTensor> = tensors
         .iter()
         .map(|tensor| HeldTensor { element_bytes: tensor.dtype.bytes(), pieces: Vec::new() })
@@ -305,9 +306,9 @@ fn any_mesh_reads_what_any_other_wrote() {
 /// A checkpoint with a tensor of which two ranks hold one half each, and a small tensor.
 struct Halves {
     folder: tempfile::TempDir,
-    store: checkpoint::Store,
+    store: store::Store,
     tensors: Vec<Tensor>,
-    fact: api::events::CheckpointFact,
+    fact: api::protocol::events::CheckpointFact,
 }
 
 impl Halves {
@@ -532,7 +533,7 @@ fn a_checkpoint_of_version_1_is_read() {
     assert!(!text.contains("checks") && !text.contains("slice"), "{text}");
     fs::write(&path, &bytes).expect("writes");
     let manifest_digest = blake3::hash(&bytes).to_hex().to_string();
-    let fact = api::events::CheckpointFact { manifest_digest, ..fact };
+    let fact = api::protocol::events::CheckpointFact { manifest_digest, ..fact };
     assert_eq!(crate::support::restore(&store, &fact, &state).expect("restores"), state);
 
     let (name, shape, data) = &state.0[0];

@@ -9,8 +9,9 @@ use crate::support::server::{Behaviour, Server, moto, section, unique};
 use crate::support::{State, job, options, restore, runtime, save};
 use api::job::Compression;
 use bytes::Bytes;
-use checkpoint::{Bucket, Saver, Store, StoreError, keys};
+use checkpoint::Saver;
 use futures::future::join_all;
+use store::{Bucket, Store, StoreError, keys};
 
 #[test]
 fn checkpoints_round_trip_through_a_real_server() {

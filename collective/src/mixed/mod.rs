@@ -16,8 +16,8 @@ mod rail;
 mod reduce;
 
 use crate::hosts::Hosts;
-use crate::peers::Scratch;
 use crate::shared::Shared;
+use crate::tcp::peers::Scratch;
 pub(crate) use rail::Rail;
 
 /// This rank's part of its host's memory, and its place among the hosts.

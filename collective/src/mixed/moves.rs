@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::Mixed;
 use crate::call::CallSite;
 use crate::checks::Outcome;
-use crate::chunk::chunk_range;
-use crate::element::Element;
-use crate::exchange::Exchange;
-use crate::payload::{Payload, Sink, Slices, Transfers};
-use crate::peers::Peers;
 use crate::shared::Shared;
+use crate::sums::chunk::chunk_range;
+use crate::sums::element::Element;
+use crate::tcp::exchange::Exchange;
+use crate::tcp::payload::{Payload, Sink, Slices, Transfers};
+use crate::tcp::peers::Peers;
 
 impl Mixed {
     /// Returns when every rank has called it: the ranks of a host meet, then one rank of each host,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::payload::{Length, Payload, Slices};
+use crate::tcp::payload::{Length, Payload, Slices};
 
 /// Passes a payload to the ranks of a rail only.
 pub(crate) struct Rail<'a> {

@@ -7,15 +7,15 @@ use api::Rank;
 use super::Mixed;
 use crate::call::{CallSite, ReduceOp};
 use crate::checks::Outcome;
-use crate::chunk::chunk_range;
-use crate::combination::Combination;
-use crate::element::Element;
-use crate::lane_tree::{LaneTree, Subtree};
-use crate::peers::Peers;
-use crate::pipeline::Input;
-use crate::reduce::Members;
-use crate::schedule::Schedule;
 use crate::shared::{Reducing, Sums};
+use crate::sums::chunk::chunk_range;
+use crate::sums::combination::Combination;
+use crate::sums::element::Element;
+use crate::sums::lane_tree::{LaneTree, Subtree};
+use crate::tcp::peers::Peers;
+use crate::tcp::pipeline::Input;
+use crate::tcp::reduce::Members;
+use crate::tcp::schedule::Schedule;
 
 /// What all phases of a reduction need.
 struct Call {

@@ -10,16 +10,16 @@
 use crate::buffer::{Buffer, BufferMut};
 use crate::call::ReduceOp;
 use crate::checks::{check_subtrees, invalid};
-use crate::chunk::chunk_range;
-use crate::combine::Plan;
-use crate::element::{Element, with_element};
 use crate::error::CollectiveError;
-use crate::lane_tree::{LaneTree, Subtree};
 use crate::nccl::batch::{Pending, Step};
 use crate::nccl::calls::check_op;
 use crate::nccl::group::NcclGroup;
 use crate::nccl::kernel::has_kernel;
 use crate::nccl::memory::DeviceBuffer;
+use crate::sums::chunk::chunk_range;
+use crate::sums::combine::Plan;
+use crate::sums::element::{Element, with_element};
+use crate::sums::lane_tree::{LaneTree, Subtree};
 
 /// Every rank sums results up to this size completely: that needs one exchange instead of two.
 const DIRECT_BYTES: usize = 64 * 1024;

@@ -14,9 +14,9 @@ use super::Shared;
 use super::segment::{Count, HEADER_BYTES};
 use crate::call::{Call, CallSite, Operation, SITE_BYTES};
 use crate::checks::Outcome;
-use crate::exchange::WAITING_AFTER;
-use crate::link::AHEAD_MESSAGE_BYTES_MAX;
-use crate::peers::Peers;
+use crate::tcp::exchange::WAITING_AFTER;
+use crate::tcp::link::AHEAD_MESSAGE_BYTES_MAX;
+use crate::tcp::peers::Peers;
 
 /// What the sender publishes with a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

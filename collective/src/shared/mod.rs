@@ -20,9 +20,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use crate::call::{Call, CallSite, Operation};
 use crate::error::CollectiveError;
-use crate::handshake::fresh_nonce;
-use crate::peers::Peers;
 use crate::spin::SpinTime;
+use crate::tcp::handshake::fresh_nonce;
+use crate::tcp::peers::Peers;
 use mail::Post;
 pub(crate) use reduce::{Reducing, Sums};
 use segment::{Layout, NONCE_BYTES, Segment};

@@ -7,9 +7,9 @@ use std::ops::Range;
 use super::Shared;
 use crate::call::CallSite;
 use crate::checks::Outcome;
-use crate::chunk::chunk_range;
-use crate::element::Element;
-use crate::peers::Peers;
+use crate::sums::chunk::chunk_range;
+use crate::sums::element::Element;
+use crate::tcp::peers::Peers;
 
 /// `gather_bytes` puts the length of the whole data into so many bytes before each piece.
 const PART_HEAD: usize = 16;

@@ -15,11 +15,11 @@ use super::Shared;
 use super::segment::Count;
 use crate::call::{CallSite, ReduceOp};
 use crate::checks::{Outcome, invalid};
-use crate::chunk::chunk_range;
-use crate::combine::Plan;
-use crate::element::Element;
-use crate::lane_tree::{LaneTree, Subtree};
-use crate::peers::Peers;
+use crate::sums::chunk::chunk_range;
+use crate::sums::combine::Plan;
+use crate::sums::element::Element;
+use crate::sums::lane_tree::{LaneTree, Subtree};
+use crate::tcp::peers::Peers;
 
 /// Most bytes of all partials of a rank in a small reduction.
 const DIRECT_BYTES: usize = 32 << 10;

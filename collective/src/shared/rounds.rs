@@ -17,8 +17,8 @@ use super::segment::{Control, Count, HEADER_BYTES};
 use crate::call::{CallSite, SITE_BYTES};
 use crate::checks::Outcome;
 use crate::error::CollectiveError;
-use crate::frame::first_eight;
-use crate::peers::Peers;
+use crate::tcp::frame::first_eight;
+use crate::tcp::peers::Peers;
 
 /// First and longest sleep between two checks of the connections.
 const SLEEP_FIRST: Duration = Duration::from_millis(1);

@@ -12,9 +12,9 @@ use api::{Generation, Rank};
 use super::{HANG, error, listeners, options};
 use crate::buffer::ElementType;
 use crate::call::{Call, CallSite};
-use crate::frame::{DATA_BYTES_MAX, FrameCodec, FrameKind, HEADER_BYTES, Header};
-use crate::handshake::Identity;
-use crate::wire::Wire;
+use crate::tcp::frame::{DATA_BYTES_MAX, FrameCodec, FrameKind, HEADER_BYTES, Header};
+use crate::tcp::handshake::Identity;
+use crate::tcp::wire::Wire;
 use crate::{AbortHandle, CollectiveError, Communicator, Operation, ProcessGroup};
 
 /// Rank 0, which makes calls on its own thread, and the connections of rank 1 to it.

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use api::flight::FlightState;
+use api::diagnosis::flight::FlightState;
 use api::{Generation, Rank};
 
 use super::results::{assert_bits, data};
 use super::{HANG, group};
-use crate::element::{Element, with_element};
+use crate::sums::element::{Element, with_element};
 use crate::{Buffer, BufferMut, Communicator, ElementType, FlightRecorder, Group, ReduceOp};
 
 /// The elements that one rank sends to another.

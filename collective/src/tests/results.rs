@@ -5,7 +5,7 @@ use half::{bf16, f16};
 
 use super::{Random, error, group};
 use crate::buffer::ElementType;
-use crate::element::{Element, with_element};
+use crate::sums::element::{Element, with_element};
 use crate::{
     Buffer, BufferMut, CollectiveError, Communicator, LaneTree, Operation, Partial, ProcessGroup,
     ReduceOp, Subtree, chunk_range,

@@ -4,7 +4,7 @@
 
 use super::results::{SEED, check, data};
 use super::{Random, group};
-use crate::element::{Element, with_element};
+use crate::sums::element::{Element, with_element};
 use crate::{Buffer, BufferMut, Communicator, ElementType, Operation, ProcessGroup, ReduceOp};
 
 const SCRIPTS: u64 = 12;

@@ -1,6 +1,6 @@
 //! The same checks over a real GPU and a real NCCL.
 //!
-//! `cargo test -p collective --test nccl -- --ignored` runs them on a machine that has both. With
+//! `cargo test -p cohort-collective --test nccl -- --ignored` runs them on a machine that has both. With
 //! one GPU, tests of two ranks need `NCCL_MULTI_RANK_GPU_ENABLE=1 NCCL_NVLS_ENABLE=0` and NCCL
 //! 2.30; if they cannot run, they say so and pass.
 

@@ -7,8 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::finding::{Behind, CallOf, CompletedBy, Finding, RankFlight};
-use api::flight::{FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState};
+use api::diagnosis::finding::{Behind, CallOf, CompletedBy, Finding, RankFlight};
+use api::diagnosis::flight::{
+    FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState,
+};
 use api::{Generation, Rank};
 
 /// Compares the logs of all ranks of a generation.
@@ -194,7 +196,7 @@ impl<'a> Gang<'a> {
         };
         let inside = log.current().filter(|entry| entry.state.is_pending());
         let inside = inside.map(|entry| {
-            let time = api::finding::seconds(inside_for(log, entry));
+            let time = api::diagnosis::finding::seconds(inside_for(log, entry));
             format!("`{}` {entry} for {time}", entry.group)
         });
         Behind {

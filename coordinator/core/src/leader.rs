@@ -50,8 +50,8 @@ pub use workers::TaskPlace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use api::ids::{Name, NodeId};
+use api::protocol::session::{TaskEvent, WorkerMessage};
 use api::records::{Moment, Phase};
-use api::session::{TaskEvent, WorkerMessage};
 
 use self::draft::Draft;
 use self::gang::Gang;

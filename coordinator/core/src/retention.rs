@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::events::CheckpointFact;
 use api::ids::{Generation, Name, Step};
 use api::job::{BestMode, KeepBest};
+use api::protocol::events::CheckpointFact;
 use api::records::{
     CheckpointRecord, JobRecord, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, ModelRecord,
 };

@@ -65,7 +65,7 @@ impl RaftNode {
             let peer = Peer {
                 from: options.section.node,
                 to: member.node,
-                endpoint: api::connect::endpoint(&member.address, &options.tls)?,
+                endpoint: api::protocol::connect::endpoint(&member.address, &options.tls)?,
                 outbox,
                 token: options.token.clone(),
                 cluster_id: options.cluster_id.clone(),

@@ -39,7 +39,7 @@ pub enum StartError {
     Folder(#[from] FolderError),
     /// The certificates cannot be used.
     #[error(transparent)]
-    Connect(#[from] api::connect::ConnectError),
+    Connect(#[from] api::protocol::connect::ConnectError),
     /// raft-rs refuses the stored state.
     #[error("the stored Raft state is not valid: {0}")]
     Raft(#[from] raft::Error),

@@ -12,9 +12,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use api::NodeId;
-use api::connect::TOKEN_KEY;
 use api::pb::raft_server::{Raft, RaftServer};
 use api::pb::{RaftAck, RaftFrame};
+use api::protocol::connect::TOKEN_KEY;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tonic::{Request, Response, Status, Streaming};
@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::handle::{Input, MESSAGE_UNIT_BYTES, MESSAGE_UNITS, Shared};
 use super::options::RaftOptions;
 use super::snapshot::SNAPSHOT_BYTES_MAX;
-use crate::token::{TokenCheck, refused};
+use crate::rpc::token::{TokenCheck, refused};
 
 /// gRPC metadata key of the sender's folder identity.
 pub(super) const FOLDER_KEY: &str = "cohort-raft-folder";

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::connect::TOKEN_KEY;
 use api::pb::RaftFrame;
 use api::pb::raft_client::RaftClient;
+use api::protocol::connect::TOKEN_KEY;
 use api::{NodeId, Secret};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
@@ -77,7 +77,7 @@ impl Peer {
     async fn stream(&self) -> Result<(), Status> {
         let channel = self.endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
         let mut client = RaftClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
-        let token = api::connect::token_metadata(&self.token)
+        let token = api::protocol::connect::token_metadata(&self.token)
             .ok_or_else(|| Status::internal("the cluster token cannot be sent"))?;
         let mut request = Request::new(self.frames());
         request.metadata_mut().insert(TOKEN_KEY, token);

@@ -89,7 +89,7 @@ fn issue(folder: &std::path::Path) -> TlsSection {
     let authority = params.clone().self_signed(&authority_key).expect("a certificate");
     let issuer = Issuer::new(params, authority_key);
     let key = KeyPair::generate().expect("a key");
-    let names = vec![api::connect::CERTIFICATE_NAME.to_owned()];
+    let names = vec![api::protocol::connect::CERTIFICATE_NAME.to_owned()];
     let mut params = CertificateParams::new(names).expect("parameters");
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

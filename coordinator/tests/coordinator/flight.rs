@@ -2,10 +2,10 @@
 //! record and wait for no commit.
 
 use crate::support::{FakeWorker, Group, guard, hello, name, rank_address, spec};
-use api::finding::{FlightReport, FlightSource};
-use api::flight::FlightLog;
+use api::diagnosis::finding::{FlightReport, FlightSource};
+use api::diagnosis::flight::FlightLog;
+use api::protocol::session::{RankOrder, RankReport, WorkerMessage};
 use api::records::EndpointSpec;
-use api::session::{RankOrder, RankReport, WorkerMessage};
 use api::{ExitClass, Rank, TaskId};
 use client::{ClientError, ClusterClient};
 use tokio::task::JoinHandle;

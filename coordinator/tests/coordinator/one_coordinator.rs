@@ -7,15 +7,15 @@ use crate::support::{
 };
 use std::collections::BTreeMap;
 
-use api::command::{Command, Recorded};
-use api::events::JobEvent;
 use api::ids::Step;
 use api::pb;
+use api::protocol::command::{Command, Recorded};
+use api::protocol::events::JobEvent;
+use api::protocol::session::{
+    Assignment, CoordinatorMessage, ExitCause, RankOrder, RankReport, StopCause, WorkerMessage,
+};
 use api::records::{
     EndpointSpec, JobRecord, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, Phase,
-};
-use api::session::{
-    Assignment, CoordinatorMessage, ExitCause, RankOrder, RankReport, StopCause, WorkerMessage,
 };
 use api::{ExitClass, JobSpec, Rank};
 use client::EventStream;

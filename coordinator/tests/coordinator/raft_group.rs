@@ -184,7 +184,7 @@ async fn strangers_are_refused_before_their_messages_are_read() {
         let mut request = Request::new(tokio_stream::once(frame));
         if let Some(token) = token {
             let token = token.parse().expect("ascii");
-            request.metadata_mut().insert(api::connect::TOKEN_KEY, token);
+            request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
         }
         request.metadata_mut().insert("cohort-raft-folder", 5.into());
         let refused = guard("a refusal", client.step(request)).await.expect_err("let in");
@@ -206,7 +206,7 @@ async fn as_second_node(group: &Group, index: usize, messages: Vec<Message>) {
     });
     let mut request = Request::new(tokio_stream::iter(frames.collect::<Vec<_>>()));
     let token = "right-token".parse().expect("ascii");
-    request.metadata_mut().insert(api::connect::TOKEN_KEY, token);
+    request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
     request.metadata_mut().insert("cohort-raft-folder", 5.into());
     let address = format!("http://{}", group.members[index].address);
     let mut client = RaftClient::connect(address).await.expect("connects");

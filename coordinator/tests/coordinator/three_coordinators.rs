@@ -3,9 +3,9 @@
 use crate::support::{
     FakeWorker, GENERATION, Group, checkpoint, guard, hello, inventory, metrics, name, spec,
 };
-use api::events::JobEvent;
+use api::protocol::events::JobEvent;
+use api::protocol::session::{CoordinatorMessage, RankReport, WorkerMessage};
 use api::records::Phase;
-use api::session::{CoordinatorMessage, RankReport, WorkerMessage};
 use api::{ExitClass, NodeId};
 use client::CoordinatorState;
 use tokio_stream::StreamExt as _;
@@ -25,7 +25,7 @@ async fn a_follower_passes_every_call_on_to_the_leader() {
     let sent_on = FakeWorker::attach(group.address(follower), hello("w1", 1, Vec::new())).await;
     let sent_on = sent_on.err().expect("a follower takes no worker");
     assert_eq!(sent_on.code(), Code::FailedPrecondition);
-    let hint = sent_on.metadata().get(api::connect::LEADER_KEY).expect("a hint");
+    let hint = sent_on.metadata().get(api::protocol::connect::LEADER_KEY).expect("a hint");
     assert_eq!(hint.to_str().expect("text"), group.address(leader).to_string());
     let addresses = group.addresses();
     let mut worker = FakeWorker::attach_anywhere(&addresses, hello("w1", 1, Vec::new())).await;

@@ -7,9 +7,9 @@ use std::path::Path;
 use api::Name;
 use api::job::Ranks;
 use api::spec::command::{CommandSpec, SourceId};
-use checkpoint::{Tree, save_source};
 use regex::Regex;
 use serde_json::Value;
+use store::{Tree, save_source};
 
 use crate::channels::Channels;
 use crate::error::ApiError;

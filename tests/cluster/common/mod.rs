@@ -25,13 +25,14 @@ pub const GUARD: Duration = Duration::from_secs(300);
 /// The binary `cluster`.
 pub fn cluster() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cluster"));
+    command.current_dir(repository(""));
     command.env_remove("COHORT_DIR").env_remove("COHORT_CONFIG").env_remove("COHORT_LOG");
     command
 }
 
 /// A file of the repository.
 pub fn repository(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)
 }
 
 /// A folder that is deleted when this is dropped.

@@ -7,8 +7,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use algorithms::{Flat, Table, is_processor};
+use algorithms::Table;
 use collective::{CollectiveError, LaneFold, Work};
+use ops::{Flat, is_processor};
 
 use super::data::{Lanes, OwnLane};
 use super::gradients::Gradients;

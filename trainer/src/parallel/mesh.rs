@@ -13,7 +13,7 @@ use api::job::Parallel;
 use super::layout::Layout;
 use super::schedule::Pipeline;
 use crate::error::TrainError;
-use crate::norm::NORM_BLOCK;
+use crate::train::norm::NORM_BLOCK;
 
 /// How the ranks of a generation divide the work and the state.
 #[derive(Clone, Debug, PartialEq, Eq)]

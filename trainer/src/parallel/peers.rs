@@ -5,13 +5,13 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use algorithms::Flat;
 use api::Rank;
 use burn::tensor::Device;
 use collective::nccl::{self, DeviceBuffer, DevicePartial, NcclGroup, NcclOptions};
 use collective::{
     CollectiveError, Communicator, LaneTree, Partial, Queue, ReduceOp, Subtree, Turn, Work,
 };
+use ops::Flat;
 
 use crate::gpu;
 

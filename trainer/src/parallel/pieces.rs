@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use algorithms::Flat;
 use burn::tensor::Device;
+use ops::Flat;
 
-use crate::norm::NORM_BLOCK;
+use crate::train::norm::NORM_BLOCK;
 
 /// Buffers by the flat index of their first element. They do not overlap.
 #[derive(Clone, Debug, Default)]

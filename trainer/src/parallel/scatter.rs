@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use algorithms::{Flat, Table};
+use algorithms::Table;
 use collective::{CollectiveError, LaneFold, LaneTree, Work};
+use ops::Flat;
 
 use super::data::{Lanes, OwnLane};
 use super::gradients::Gradients;

@@ -7,9 +7,9 @@
 
 use std::collections::HashMap;
 
-use algorithms::Flat;
 use api::Rank;
 use collective::{AbortHandle, CollectiveError, Work};
+use ops::Flat;
 
 use super::peers::{Exchange, Peers};
 

@@ -5,8 +5,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use algorithms::{Flat, TensorGroup};
 use collective::CollectiveError;
+use ops::{Flat, TensorGroup};
 
 use super::peers::{Exchange, Peers};
 

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use algorithms::{Flat, Table};
+use algorithms::Table;
 use burn::tensor::Tensor;
 use collective::{CollectiveError, Work};
+use ops::Flat;
 
 use super::mesh::{Mesh, shard_edges};
 use super::peers::{Exchange, Peers};

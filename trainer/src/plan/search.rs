@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::device::{Cluster, Device, DeviceError};
 use super::formulas::{Memory, Mesh, Program, StepTime, Workload, memory, step_time};
-use crate::optimizer::Optimizer;
+use crate::train::optimizer::Optimizer;
 
 /// Share of a device's memory that a plan may use. The rest is for the program, its libraries and gaps
 /// between allocations.

@@ -3,14 +3,14 @@
 use std::cell::OnceCell;
 
 use api::Rank;
-use api::events::ModelFact;
+use api::protocol::events::ModelFact;
+use api::protocol::session::{RankReport, StopCause};
 use api::samples::SampleTally;
-use api::session::{RankReport, StopCause};
 
 use super::{End, Trainer, stateless};
 use crate::error::TrainError;
-use crate::held::Held;
 use crate::parallel::Layout;
+use crate::recovery::held::Held;
 
 impl Trainer {
     pub(super) fn stop_here(&mut self, held: &Held, why: StopCause) -> Result<End, TrainError> {

@@ -3,15 +3,16 @@
 
 use std::time::Instant;
 
-use algorithms::{Flat, Mode, SUMS, StepKey, Sums};
+use algorithms::{SUMS, Sums};
 use api::job::Schedule;
+use ops::{Flat, Mode, StepKey};
 
 use super::stage::{Host, StagePasses};
 use super::{Trainer, stateless};
 use crate::error::TrainError;
-use crate::held::Held;
 use crate::parallel::{OwnLane, Pass, Pipeline, Source, Weights};
-use crate::samples::StepSamples;
+use crate::recovery::held::Held;
+use crate::train::samples::StepSamples;
 
 /// A microbatch that this rank's data-parallel place computes.
 struct Unit {

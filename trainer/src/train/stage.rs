@@ -2,22 +2,21 @@
 
 use std::collections::HashMap;
 
-use algorithms::{
-    Abandoned, Activations, BlockHost, BlockInput, Context, Flat, Keep, Later, Microbatch, Mode,
-    Sums, Upstream, is_processor,
-};
-use api::control::Control;
+use algorithms::{Abandoned, Activations, BlockHost, Context, Keep, Later, Sums, Upstream};
 use api::job::Recompute;
+use api::protocol::control::Control;
 use burn::tensor::Tensor;
 use collective::CollectiveError;
+use data::{BlockInput, Microbatch};
+use ops::{Flat, Mode, is_processor};
 
 use super::{interrupted, stateless};
 use crate::error::TrainError;
-use crate::held::Held;
 use crate::parallel::{
     Cargo, Gradients, Label, Lanes, Loan, Matrices, Matrix, Mesh, OwnLane, Pieces, Source, Stages,
     Weights,
 };
+use crate::recovery::held::Held;
 
 /// A pass: the number of a run of blocks, and the microbatch.
 type At = (usize, usize);

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use api::config::StoreSection;
-use checkpoint::{Store, Tree};
 use serde::{Deserialize, Serialize};
+use store::{Store, Tree};
 
 use super::cache::HostCache;
 use super::{ExecError, file_error};

@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 
 use api::Secret;
 use api::random::random_hex;
-use checkpoint::derive_secret;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::{Deserialize, Serialize};
+use store::derive_secret;
 
 /// The programs that start MPI programs.
 const LAUNCHERS: [&str; 2] = ["mpirun", "mpiexec"];

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use api::flight::FlightLog;
-use api::session::{ExitCause, RankOrder, TaskEvent, WorkerMessage};
+use api::diagnosis::flight::FlightLog;
+use api::protocol::session::{ExitCause, RankOrder, TaskEvent, WorkerMessage};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};

@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::config::ClusterConfig;
-use api::connect::{LEADER_KEY, TOKEN_KEY};
 use api::job::JobSpec;
 use api::pb::worker_session_server::{WorkerSession, WorkerSessionServer};
 use api::pb::{CoordinatorFrame, WorkerFrame};
-use api::resources::GrantedResources;
-use api::session::{
+use api::protocol::connect::{LEADER_KEY, TOKEN_KEY};
+use api::protocol::session::{
     Assignment, CoordinatorMessage, ExitCause, LogLine, RankOrder, RankReport, TaskEvent,
     TrainAssignment, WorkerHello, WorkerMessage,
 };
+use api::resources::GrantedResources;
 use api::units::Span;
 use api::{Generation, NodeId, Rank, Secret, TaskId};
 use tempfile::TempDir;

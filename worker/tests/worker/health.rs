@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use api::session::{CoordinatorMessage, WorkerMessage};
+use api::protocol::session::{CoordinatorMessage, WorkerMessage};
 
 use crate::harness::{Attachment, Host};
 

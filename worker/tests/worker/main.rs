@@ -3,7 +3,7 @@
 //!
 //! The tests wait for events and never for a fixed time.
 
-#[path = "../../src/notice/fake.rs"]
+#[path = "../../src/host/notice/fake.rs"]
 #[allow(dead_code, reason = "the tests of the sources use all of it")]
 mod fake;
 mod flights;

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use api::config::NoticeSource;
-use api::session::{
+use api::protocol::session::{
     CoordinatorMessage, ExitCause, LeaveScope, RankReport, TaskEvent, WorkerMessage,
 };
 use api::units::Span;

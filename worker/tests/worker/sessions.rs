@@ -1,6 +1,6 @@
 //! How the worker finds the leader, also after a lost connection, and what it does when refused.
 
-use api::session::{ExitCause, WorkerMessage};
+use api::protocol::session::{ExitCause, WorkerMessage};
 use api::units::Span;
 use worker::WorkerError;
 

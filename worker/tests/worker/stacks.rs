@@ -3,8 +3,8 @@
 use std::fs;
 
 use api::TaskId;
-use api::session::{CoordinatorMessage, WorkerMessage};
-use api::stacks::StackDump;
+use api::diagnosis::stacks::StackDump;
+use api::protocol::session::{CoordinatorMessage, WorkerMessage};
 
 use crate::harness::{Attachment, Host, task};
 

@@ -3,12 +3,12 @@
 use std::fs;
 
 use api::ids::{Generation, Rank, Secret, TaskId};
-use api::resources::{GpuList, GrantedResources};
-use api::session::{
+use api::protocol::session::{
     Assignment, ExitCause, LOG_LINE_BYTES_MAX, LeaveScope, LogLine, LogStream, RankOrder,
     RankReport, Regroup,
 };
-use api::session::{TaskEvent, TaskView, WorkerMessage};
+use api::protocol::session::{TaskEvent, TaskView, WorkerMessage};
+use api::resources::{GpuList, GrantedResources};
 use api::units::{ByteSize, Span};
 
 use crate::harness::{GANG_SECRET, Host, TOKEN, gone, is_alive, kill_9, task, train};

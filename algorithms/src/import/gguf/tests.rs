@@ -4,7 +4,7 @@ use half::f16;
 
 use super::encoding::Encoding;
 use super::*;
-use crate::tokenizer::TextTokenizer;
+use data::TextTokenizer;
 
 /// Writes a GGUF file.
 #[derive(Default)]

@@ -6,13 +6,14 @@ pub mod server;
 use std::collections::BTreeMap;
 
 use api::config::StoreSection;
-use api::events::CheckpointFact;
 use api::job::Compression;
+use api::protocol::events::CheckpointFact;
 use api::{Generation, Name, Rank, Step};
 use checkpoint::{
-    ManifestInfo, PieceTarget, Restore, RestoreError, SaveError, Saver, SaverOptions, Store,
-    TensorSlice, share_tensors,
+    ManifestInfo, PieceTarget, Restore, RestoreError, SaveError, Saver, SaverOptions, TensorSlice,
+    share_tensors,
 };
+use store::Store;
 
 /// A training state: names, shapes, values.
 #[derive(Clone, Debug, PartialEq)]

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use api::config::{S3Section, StoreSection};
 use api::ids::Secret;
-use checkpoint::Store;
+use store::Store;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use api::command::Command;
 use api::ids::Name;
 use api::job::JobSpec;
+use api::protocol::command::Command;
 use api::records::{
     EndpointSpec, JobStatus, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, KIND_RESOURCE, ModelRecord,
     Phase, Workload as Record,

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use api::command::Command;
-use api::events::{CheckpointFact, JobEvent};
 use api::ids::{Generation, Name, Rank, Step};
-use api::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
+use api::protocol::command::Command;
+use api::protocol::events::{CheckpointFact, JobEvent};
+use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use api::units::Span;
 
 use crate::transaction::{RecordKey, Transaction};

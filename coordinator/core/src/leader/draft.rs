@@ -1,8 +1,8 @@
 //! A decision in the making: at most one transaction, and the effects that follow its commit.
 
-use api::events::JobEvent;
 use api::ids::{Generation, Name, Rank, TaskId};
-use api::session::{CoordinatorMessage, RankOrder};
+use api::protocol::events::JobEvent;
+use api::protocol::session::{CoordinatorMessage, RankOrder};
 use serde::Serialize;
 
 use super::decision::{Decision, Effect, Refusal, SessionId};

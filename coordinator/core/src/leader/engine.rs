@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use api::events::JobEvent;
 use api::ids::{Generation, Name, Rank, TaskId};
+use api::protocol::events::JobEvent;
+use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder};
 use api::records::{self, JobStatus, Phase, Placement};
 use api::resources::GrantedResources;
-use api::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder};
 use api::spec::Spec;
 
 use super::Leader;

@@ -5,8 +5,8 @@
 //! newest one again.
 
 use api::ids::Rank;
+use api::protocol::session::ExitCause;
 use api::records::{CheckpointRecord, Failure, KIND_CHECKPOINT, Phase, Placement};
-use api::session::ExitCause;
 
 use super::Leader;
 use super::decision::Millis;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
+use api::protocol::session::{ExitCause, StopCause};
 use api::records::{Failure, Placement};
-use api::session::{ExitCause, StopCause};
 
 use super::decision::Millis;
 use super::excluded::Excluded;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use api::events::StepTime;
 use api::ids::{Name, Step};
 use api::price::SlotRate;
+use api::protocol::events::StepTime;
 use api::records::{self, Goodput, JobStatus, Moment, Phase};
 use api::spec::Spec;
 
@@ -211,8 +211,8 @@ pub(super) fn count_redone_steps(status: &mut JobStatus, step: Step) {
 
 #[cfg(test)]
 mod tests {
-    use api::events::StepTime;
     use api::ids::Rank;
+    use api::protocol::events::StepTime;
     use api::records::Placement;
 
     use super::*;

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use api::ids::Name;
+use api::protocol::session::{CoordinatorMessage, ExitCause};
 use api::records::{Moment, WorkerState};
-use api::session::{CoordinatorMessage, ExitCause};
 
 use super::Leader;
 use super::decision::Millis;
@@ -25,7 +25,7 @@ const DEATHS_MAX: usize = 2;
 const DEATHS_WINDOW_MS: u64 = 600_000;
 /// Most times that the number of deaths is doubled.
 const DOUBLINGS_MAX: u32 = 6;
-/// How long the leader waits for the result. A check takes at most `api::health::CHECK_TIMEOUT`, 10 s.
+/// How long the leader waits for the result. A check takes at most `api::protocol::health::CHECK_TIMEOUT`, 10 s.
 const ANSWER_WAIT_MS: u64 = 15_000;
 /// Wait after a failed check. It doubles with each further one.
 const BACK_OFF_MS: u64 = 2_000;

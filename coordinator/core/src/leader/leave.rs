@@ -5,8 +5,8 @@
 //! change of leader loses it.
 
 use api::ids::Name;
+use api::protocol::session::{CoordinatorMessage, LeaveScope};
 use api::records::{DrainRecord, KIND_DRAIN, KIND_WORKER, WorkerState};
-use api::session::{CoordinatorMessage, LeaveScope};
 use api::units::Span;
 
 use super::Leader;

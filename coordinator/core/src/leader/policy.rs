@@ -4,12 +4,12 @@ mod command;
 
 use std::collections::BTreeSet;
 
-use api::events::ModelFact;
 use api::ids::Name;
 use api::job::DeviceKind;
+use api::protocol::events::ModelFact;
+use api::protocol::session::{Assignment, ExitCause, ServeAssignment};
 use api::records::{Failure, Phase, Placement};
 use api::resources::TaskResources;
-use api::session::{Assignment, ExitCause, ServeAssignment};
 use api::spec::Spec;
 
 use super::Leader;

@@ -2,8 +2,8 @@
 //!
 //! Nothing is decided here: see `train.rs` and `replicas.rs`.
 
+use api::protocol::session::ExitCause;
 use api::records::Placement;
-use api::session::ExitCause;
 use api::units::Span;
 
 use super::Leader;

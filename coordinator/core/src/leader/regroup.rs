@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Name, Rank, Secret};
+use api::protocol::session::{ExitCause, RankOrder, Regroup};
 use api::records::{Failure, Phase, Placement, StartedAs};
-use api::session::{ExitCause, RankOrder, Regroup};
 use api::units::Span;
 
 use super::Leader;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use api::ids::{Name, Rank};
+use api::protocol::session::RankOrder;
 use api::records::{EndpointSpec, Failure, JobStatus, Phase, Placement, StartedAs};
-use api::session::RankOrder;
 use api::spec::Spec;
 
 use super::Leader;

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use api::events::{CheckpointFact, JobEvent, ModelFact};
 use api::ids::{Generation, Name, Rank, Step, TaskId};
+use api::protocol::events::{CheckpointFact, JobEvent, ModelFact};
+use api::protocol::session::{CoordinatorMessage, RankLine, RankReport, TaskEvent, WorkerMessage};
 use api::records::{CheckpointRecord, KIND_CHECKPOINT, KIND_MODEL, ModelRecord, Phase};
-use api::session::{CoordinatorMessage, RankLine, RankReport, TaskEvent, WorkerMessage};
 use api::spec::Spec;
 
 use super::Leader;

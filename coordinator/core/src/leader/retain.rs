@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::events::CheckpointFact;
 use api::ids::{Generation, Name, Step};
+use api::protocol::events::CheckpointFact;
 use api::records::{CheckpointRecord, KIND_CHECKPOINT};
 
 use super::Leader;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use api::ids::{Name, Rank, TaskId};
 use api::job::Determinism;
+use api::protocol::session::{Assignment, ExitCause, TrainAssignment};
 use api::records::Placement;
-use api::session::{Assignment, ExitCause, TrainAssignment};
 
 use super::Leader;
 use super::decision::Millis;

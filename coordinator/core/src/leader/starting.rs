@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use api::ids::{Generation, Name, Step};
 use api::job::Determinism;
+use api::protocol::session::{ExitCause, RankOrder};
 use api::records::{Phase, Placement};
-use api::session::{ExitCause, RankOrder};
 
 use super::Leader;
 use super::decision::Millis;

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use api::ids::{Name, Rank, Secret};
+use api::protocol::session::{ExitCause, StopCause, TrainAssignment};
 use api::records::{Failure, JobStatus, Phase, Placement};
-use api::session::{ExitCause, StopCause, TrainAssignment};
 use api::units::Span;
 
 use super::Leader;

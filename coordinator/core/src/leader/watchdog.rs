@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use api::events::StepMetrics;
 use api::ids::{Generation, Name, Rank};
 use api::job::Stragglers;
+use api::protocol::events::StepMetrics;
+use api::protocol::session::ExitCause;
 use api::records::{Moment, Phase};
-use api::session::ExitCause;
 
 use super::Leader;
 use super::decision::{Effect, Millis};

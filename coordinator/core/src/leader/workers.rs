@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::price::{HostPrice, SlotRate};
+use api::protocol::session::{CoordinatorMessage, ExitCause, LeaveScope, TaskView, WorkerHello};
 use api::records::{Placement, WorkerView};
 use api::resources::{GrantedResources, HostResources};
-use api::session::{CoordinatorMessage, ExitCause, LeaveScope, TaskView, WorkerHello};
 use api::units::Span;
 
 use super::Leader;

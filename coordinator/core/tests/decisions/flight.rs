@@ -1,7 +1,9 @@
 //! The diagnosis for different sets of flight logs, with the whole text.
 
-use api::finding::{FlightSource, RankFlight};
-use api::flight::{FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState};
+use api::diagnosis::finding::{FlightSource, RankFlight};
+use api::diagnosis::flight::{
+    FlightCall, FlightDetail, FlightEntry, FlightGroup, FlightLog, FlightState,
+};
 use api::{Generation, Rank};
 use coordinator_core::flight::findings;
 

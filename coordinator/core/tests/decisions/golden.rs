@@ -37,20 +37,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use crate::support::{Shell, Step, hello, metrics};
-use api::command::Command;
-use api::events::{CheckpointFact, JobEvent, ModelFact, Slowest, StepMetrics, StepTime};
 use api::ids::{Generation, Name, Step as TrainStep, TaskId};
 use api::job::{BestMode, Determinism, DeviceKind, Elastic, JobSpec, KeepBest, Ranks};
 use api::price::{HostPrice, Market};
+use api::protocol::command::Command;
+use api::protocol::events::{CheckpointFact, JobEvent, ModelFact, Slowest, StepMetrics, StepTime};
+use api::protocol::session::{
+    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, StopCause,
+    TaskEvent, TaskView, WorkerHello, WorkerMessage,
+};
 use api::records::{
     CheckpointRecord, EndpointRecord, EndpointSpec, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB,
     Placement, Workload,
 };
 use api::resources::{GpuList, HostResources};
-use api::session::{
-    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, StopCause,
-    TaskEvent, TaskView, WorkerHello, WorkerMessage,
-};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::units::Span;

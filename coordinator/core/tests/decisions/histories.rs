@@ -12,17 +12,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use crate::support::{LEASE_MS, Shell, hello, metrics};
-use api::command::Command;
-use api::events::{CheckpointFact, ModelFact, StepMetrics, StepTime};
 use api::ids::{Generation, Name, Rank, Step as TrainStep, TaskId};
 use api::job::JobSpec;
+use api::protocol::command::Command;
+use api::protocol::events::{CheckpointFact, ModelFact, StepMetrics, StepTime};
+use api::protocol::session::{
+    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, Regroup,
+    StopCause, TaskEvent, TaskView, WorkerHello, WorkerMessage,
+};
 use api::records::{
     CheckpointRecord, EndpointSpec, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, Moment,
     Phase,
-};
-use api::session::{
-    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, Regroup,
-    StopCause, TaskEvent, TaskView, WorkerHello, WorkerMessage,
 };
 use coordinator_core::{Effect, Input, Millis, Records, Retention, SessionId, Transaction};
 use rand_chacha::ChaCha8Rng;

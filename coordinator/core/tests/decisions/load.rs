@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Instant;
 
-use api::command::Command;
 use api::ids::{NodeId, Step, TaskId};
 use api::job::JobSpec;
-use api::session::{CoordinatorMessage, ExitCause, RankReport, TaskEvent, WorkerMessage};
+use api::protocol::command::Command;
+use api::protocol::session::{CoordinatorMessage, ExitCause, RankReport, TaskEvent, WorkerMessage};
 use api::units::Span;
 use coordinator_core::{
     Effect, Input, Leader, LeaderOptions, Millis, Records, SessionId, Transaction,
@@ -108,7 +108,7 @@ fn many_workloads() {
     let began = Instant::now();
     for _ in 0..PLACED {
         let (session, task) = cluster.running.remove(0);
-        let model = api::events::ModelFact { step: Step(1_000), ..Default::default() };
+        let model = api::protocol::events::ModelFact { step: Step(1_000), ..Default::default() };
         cluster.feed(say(session, &task, RankReport::Finished(model)));
         let event = TaskEvent::Exited { cause: ExitCause::Completed };
         cluster

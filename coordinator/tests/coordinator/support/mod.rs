@@ -10,18 +10,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::command::Command;
 use api::config::{ClusterConfig, Member, TlsSection};
-use api::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
-use api::events::{CheckpointFact, ModelFact, StepMetrics};
 use api::ids::{NodeId, Step};
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{self, CoordinatorFrame, WorkerFrame};
-use api::resources::GrantedResources;
-use api::session::{
+use api::protocol::command::Command;
+use api::protocol::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::events::{CheckpointFact, ModelFact, StepMetrics};
+use api::protocol::session::{
     Assignment, CoordinatorMessage, ExitCause, LogLine, LogStream, RankOrder, RankReport,
     TaskEvent, TaskView, TrainAssignment, WorkerHello, WorkerMessage,
 };
+use api::resources::GrantedResources;
 use api::units::Span;
 use api::{Address, Generation, JobSpec, Name, Rank, Secret, TaskId};
 use client::ClusterClient;
@@ -402,7 +402,7 @@ pub fn checkpoint(task: &TaskId, step: u64) -> CheckpointFact {
     CheckpointFact {
         step: Step(step),
         generation: task.generation,
-        manifest_key: checkpoint::keys::manifest(&task.workload, Step(step), task.generation),
+        manifest_key: store::keys::manifest(&task.workload, Step(step), task.generation),
         manifest_digest: "ab".repeat(32),
         bytes: 1 << 20,
         ..CheckpointFact::default()
@@ -411,7 +411,7 @@ pub fn checkpoint(task: &TaskId, step: u64) -> CheckpointFact {
 
 fn model(task: &TaskId) -> ModelFact {
     ModelFact {
-        key: checkpoint::keys::model(&task.workload, task.generation),
+        key: store::keys::model(&task.workload, task.generation),
         step: Step(100),
         ..ModelFact::default()
     }

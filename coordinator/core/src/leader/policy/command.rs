@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use api::events::ModelFact;
+use api::protocol::events::ModelFact;
+use api::protocol::session::{Assignment, ExitCause};
 use api::records::{Failure, Phase, Placement};
-use api::session::{Assignment, ExitCause};
 use api::spec::Spec;
 use api::spec::command::{CommandAssignment, CommandSpec};
 

@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::events::StepMetrics;
 use api::ids::{Generation, NodeId, Secret, Step as TrainStep};
+use api::protocol::events::StepMetrics;
+use api::protocol::session::WorkerHello;
 use api::records::{
     CheckpointRecord, EndpointRecord, JobRecord, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB, Phase,
 };
-use api::session::WorkerHello;
 use api::units::Span;
 use coordinator_core::{
     Decision, Input, Leader, LeaderOptions, Millis, Outcome, Records, Refusal, Transaction,
@@ -225,7 +225,7 @@ impl Shell {
 }
 
 fn is_metric(input: &Input) -> bool {
-    use api::session::{RankReport, TaskEvent, WorkerMessage};
+    use api::protocol::session::{RankReport, TaskEvent, WorkerMessage};
     match input {
         Input::WorkerMessage { message, .. } => matches!(
             message,

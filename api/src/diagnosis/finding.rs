@@ -1,0 +1,303 @@
+//! The diagnosis of a job's communication: which ranks wait in which call, for which ranks, and which
+//! calls differ between ranks. `coordinator-core` computes it from the flight logs of the ranks.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::diagnosis::flight::{FlightCall, FlightLog, FlightState};
+use crate::diagnosis::stacks::StackDump;
+use crate::ids::{Generation, Name, Rank};
+use crate::records::Phase;
+
+/// Largest number of ranks in one sentence.
+const RANKS_SHOWN: usize = 8;
+
+/// The answer to `cluster flight`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FlightReport {
+    /// The job.
+    pub job: Name,
+    /// The phase of the job.
+    pub phase: Phase,
+    /// The generation of the logs.
+    pub generation: Generation,
+    /// Every rank, in order.
+    pub ranks: Vec<RankFlight>,
+    /// Remarks about the logs, for example that they are old.
+    pub notes: Vec<String>,
+    /// The diagnosis.
+    pub findings: Vec<Finding>,
+    /// The diagnosis as text.
+    pub verdict: Vec<String>,
+    /// The stacks of threads: the present ones if they were asked for, else those of ranks that were
+    /// replaced because training hung.
+    #[serde(default)]
+    pub stacks: Vec<StackDump>,
+}
+
+/// The log of one rank, or why there is none.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RankFlight {
+    /// The rank.
+    pub rank: Rank,
+    /// Its worker, if known.
+    pub worker: Option<Name>,
+    /// Its host, if known.
+    pub host: String,
+    /// Where the log comes from.
+    pub source: FlightSource,
+    /// Why there is no log; empty if there is one.
+    pub absent: String,
+    /// The log.
+    pub log: Option<FlightLog>,
+}
+
+/// Where a log comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FlightSource {
+    /// The running rank has just sent it.
+    Live,
+    /// It was saved when the rank failed or was killed.
+    Kept,
+    /// There is no log.
+    None,
+}
+
+/// One result of the diagnosis.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "finding", rename_all = "kebab-case")]
+pub enum Finding {
+    /// A rank has no log, so it is the most likely cause.
+    Silent {
+        /// The rank.
+        rank: Rank,
+        /// Why it has no log.
+        why: String,
+    },
+    /// The log of a rank is of another generation.
+    OtherGeneration {
+        /// The rank.
+        rank: Rank,
+        /// The generation of its log.
+        found: Generation,
+        /// The generation of the job.
+        expected: Generation,
+    },
+    /// Ranks made different calls with the same number.
+    Mismatch {
+        /// The group.
+        group: String,
+        /// The first number with different calls.
+        sequence: u64,
+        /// The calls.
+        calls: Vec<CallOf>,
+    },
+    /// Some ranks are in a call that others have not reached.
+    Waiting {
+        /// The group.
+        group: String,
+        /// The number of the call.
+        sequence: u64,
+        /// The call.
+        call: FlightCall,
+        /// The ranks in the call.
+        ranks: Vec<Rank>,
+        /// The state of the call on the rank that is furthest, or failed if it failed on any.
+        state: FlightState,
+        /// The longest time that one of them has been in the call.
+        nanoseconds: u64,
+        /// The ranks that have not reached the call.
+        behind: Vec<Behind>,
+        /// The ranks that have completed the call.
+        done: Vec<Rank>,
+    },
+    /// No rank of a group is in a call.
+    Outside {
+        /// The group.
+        group: String,
+        /// The last call that the ranks have completed.
+        completed: Vec<CompletedBy>,
+    },
+    /// Ranks ended for this reason.
+    Ended {
+        /// The ranks.
+        ranks: Vec<Rank>,
+        /// Why.
+        why: String,
+    },
+}
+
+/// Ranks that made the same call.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CallOf {
+    /// The ranks.
+    pub ranks: Vec<Rank>,
+    /// The call.
+    pub call: FlightCall,
+}
+
+/// Ranks that have completed the same number of calls.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CompletedBy {
+    /// The ranks.
+    pub ranks: Vec<Rank>,
+    /// The number of the last completed call; absent: none.
+    pub completed: Option<u64>,
+}
+
+/// A rank that others wait for.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Behind {
+    /// The rank.
+    pub rank: Rank,
+    /// Whether it has a log. Without a log the fields below are empty.
+    pub has_log: bool,
+    /// The number of the last completed call in the group.
+    pub completed: Option<u64>,
+    /// How long ago it completed this call, when the log was read.
+    pub completed_nanoseconds: Option<u64>,
+    /// The call that it is in, with its group; absent: none.
+    pub inside: Option<String>,
+    /// What it was doing.
+    pub tag: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Silent { rank, why } => write!(f, "rank {} has no flight log: {why}", rank.0),
+            Self::OtherGeneration { rank, found, expected } => write!(
+                f,
+                "rank {} is in generation {}, but the job is in generation {}",
+                rank.0, found.0, expected.0
+            ),
+            Self::Mismatch { group, sequence, calls } => {
+                write!(f, "group `{group}`: call #{sequence} differs between the ranks: ")?;
+                for (index, CallOf { ranks, call }) in calls.iter().enumerate() {
+                    let comma = if index > 0 { ", " } else { "" };
+                    write!(f, "{comma}{} called {call}", listed(ranks))?;
+                }
+                f.write_str("; all ranks must make the same calls in the same order")
+            }
+            Self::Waiting { .. } => self.waiting(f),
+            Self::Outside { group, completed } => {
+                write!(f, "group `{group}`: no rank is in a call; ")?;
+                for (index, CompletedBy { ranks, completed }) in completed.iter().enumerate() {
+                    let comma = if index > 0 { ", " } else { "" };
+                    let verb = if ranks.len() == 1 { "has" } else { "have" };
+                    let what = completed.map_or("none yet".into(), |number| format!("#{number}"));
+                    write!(f, "{comma}{} {verb} completed {what}", listed(ranks))?;
+                }
+                Ok(())
+            }
+            Self::Ended { ranks, why } => write!(f, "{} ended: {why}", listed(ranks)),
+        }
+    }
+}
+
+impl Finding {
+    fn waiting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Waiting { group, sequence, call, ranks, state, nanoseconds, behind, done } = self
+        else {
+            return Ok(());
+        };
+        let all = behind.is_empty() && done.is_empty() && ranks.len() > 1;
+        let who = if all { format!("all {} ranks", ranks.len()) } else { listed(ranks) };
+        let has = if ranks.len() == 1 { "has" } else { "have" };
+        let (verb, preposition) = match (state, behind.is_empty()) {
+            (FlightState::Failed, _) => ("failed".to_owned(), "after"),
+            (_, false) => (format!("{has} waited"), "for"),
+            (_, true) => (format!("{has} been"), "for"),
+        };
+        let time = seconds(*nanoseconds);
+        write!(f, "group `{group}`: {who} {verb} in #{sequence} {call} {preposition} {time}")?;
+        for late in behind.iter().take(RANKS_SHOWN) {
+            write!(f, "; {late}")?;
+        }
+        if behind.len() > RANKS_SHOWN {
+            write!(f, "; and {} more are behind", behind.len() - RANKS_SHOWN)?;
+        }
+        if !done.is_empty() {
+            let verb = if done.len() == 1 { "has" } else { "have" };
+            write!(f, "; {} {verb} completed it", listed(done))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Behind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.has_log {
+            return write!(f, "rank {} has no flight log", self.rank.0);
+        }
+        write!(f, "rank {} is behind: ", self.rank.0)?;
+        match (self.completed, self.completed_nanoseconds) {
+            (Some(number), Some(ago)) => {
+                write!(f, "it completed #{number} {} ago", seconds(ago))?;
+            }
+            (Some(number), None) => write!(f, "it has completed #{number}")?,
+            (None, _) => f.write_str("it has completed no call")?,
+        }
+        match &self.inside {
+            Some(call) => write!(f, " and has been in {call}")?,
+            None => f.write_str(" and is in no call")?,
+        }
+        if self.tag.is_empty() { Ok(()) } else { write!(f, " (tag: {})", self.tag) }
+    }
+}
+
+/// A time such as "3.2 s".
+pub fn seconds(nanoseconds: u64) -> String {
+    let time = Duration::from_nanos(nanoseconds);
+    match time.as_secs() {
+        0..100 => format!("{:.1} s", time.as_secs_f64()),
+        whole => format!("{whole} s"),
+    }
+}
+
+/// A list of ranks such as "rank 3", "ranks 0, 2, 3" or "ranks 0–6, 9".
+pub fn listed(ranks: &[Rank]) -> String {
+    let mut runs: Vec<(u32, u32)> = Vec::new();
+    for rank in ranks {
+        match runs.last_mut() {
+            Some((_, last)) if last.checked_add(1) == Some(rank.0) => *last = rank.0,
+            _ => runs.push((rank.0, rank.0)),
+        }
+    }
+    let mut parts = Vec::new();
+    for (first, last) in runs {
+        match last - first {
+            0 => parts.push(first.to_string()),
+            1 => parts.extend([first.to_string(), last.to_string()]),
+            _ => parts.push(format!("{first}–{last}")),
+        }
+    }
+    let more = parts.len().saturating_sub(RANKS_SHOWN);
+    parts.truncate(RANKS_SHOWN);
+    let noun = if ranks.len() == 1 { "rank" } else { "ranks" };
+    let tail = if more > 0 { ", …" } else { "" };
+    format!("{noun} {}{tail}", parts.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranks_and_times_as_text() {
+        let ranks = |numbers: &[u32]| numbers.iter().copied().map(Rank).collect::<Vec<_>>();
+        for (numbers, shown) in [
+            (&[3][..], "rank 3"),
+            (&[0, 1, 3], "ranks 0, 1, 3"),
+            (&[0, 1, 2, 3, 5], "ranks 0–3, 5"),
+            (&[0, 2, 4, 6, 8, 10, 12, 14, 16], "ranks 0, 2, 4, 6, 8, 10, 12, 14, …"),
+        ] {
+            assert_eq!(listed(&ranks(numbers)), shown);
+        }
+        assert_eq!(seconds(3_240_000_000), "3.2 s");
+        assert_eq!(seconds(250_000_000_000), "250 s");
+    }
+}

@@ -1,0 +1,242 @@
+//! The stacks of a rank's threads, and the state of each thread as the kernel reports it.
+//!
+//! A worker reads them before it replaces a rank that makes training hang, and for `cluster flight
+//! --stacks`. They are saved next to the flight logs.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Generation, Rank};
+
+/// Largest number of threads in a dump; a rank has about ten.
+pub const THREADS_MAX: usize = 256;
+/// Largest number of frames of one thread, the innermost.
+pub const FRAMES_MAX: usize = 96;
+/// Largest number of frames of all threads together, so that they fit into one message.
+pub const FRAMES_IN_ALL: usize = 4_096;
+/// Largest saved dump, in bytes. A larger file is not a dump.
+pub const STACKS_BYTES_MAX: u64 = 4 << 20;
+/// Longest name of a function, in bytes; a longer one is cut.
+pub const FUNCTION_BYTES_MAX: usize = 200;
+
+/// The thread that reads the stacks of the others.
+pub const TELLING_THREAD: &str = "stacks";
+
+/// Libraries whose functions are not shown as the position of a thread, because the function that called
+/// them says more.
+const LIBRARIES: [&str; 16] = [
+    "std::",
+    "core::",
+    "alloc::",
+    "<core::",
+    "<alloc::",
+    "<std::",
+    "backtrace::",
+    "stacks::",
+    "rayon",
+    "<rayon",
+    "crossbeam",
+    "tokio::",
+    "mio::",
+    "parking_lot",
+    "rustix::",
+    "nix::",
+];
+
+/// The threads of one process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StackDump {
+    /// The generation that the process was in.
+    pub generation: Generation,
+    /// Its rank in it.
+    pub rank: Rank,
+    /// Its host's name.
+    pub host: String,
+    /// The process.
+    pub pid: u32,
+    /// Milliseconds since the Unix epoch, by the host's clock.
+    pub taken_ms: u64,
+    /// Why the stacks are missing; empty if they are there.
+    pub absent: String,
+    /// The main thread first.
+    pub threads: Vec<ThreadStack>,
+}
+
+/// One thread.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ThreadStack {
+    /// Its id.
+    pub id: u32,
+    /// Its name, at most 15 bytes.
+    pub name: String,
+    /// Its state, such as "sleeping".
+    pub state: String,
+    /// Processor time used so far, in milliseconds.
+    pub cpu_ms: u64,
+    /// The system call that it is in; absent: none, or not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub system_call: Option<String>,
+    /// The function of the kernel in which it waits; absent: none, or not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits_in: Option<String>,
+    /// Its stack, the innermost frame first; empty: not known.
+    pub frames: Vec<StackFrame>,
+}
+
+/// One function on a stack.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StackFrame {
+    /// Its name, or its address if the name is not known.
+    pub function: String,
+    /// Its file, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file: Option<String>,
+    /// The line in it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line: Option<u32>,
+}
+
+impl StackFrame {
+    /// Whether it is a function of this program and not of a library. Files of libraries are in a folder
+    /// with a version number, or belong to the compiler.
+    pub fn is_useful(&self) -> bool {
+        let name = self.function.as_str();
+        if let Some(file) = &self.file {
+            let folder = file.split('/').next().unwrap_or_default();
+            let is_versioned =
+                folder.split('-').any(|part| part.starts_with(|c: char| c.is_ascii_digit()));
+            return file.ends_with(".rs")
+                && !is_versioned
+                && !matches!(folder, "std" | "core" | "alloc" | "stacks");
+        }
+        name.contains("::") && !LIBRARIES.iter().any(|library| name.starts_with(library))
+    }
+}
+
+impl fmt::Display for StackFrame {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.function)?;
+        match (&self.file, self.line) {
+            (Some(file), Some(line)) => write!(f, " ({file}:{line})"),
+            (Some(file), None) => write!(f, " ({file})"),
+            (None, _) => Ok(()),
+        }
+    }
+}
+
+impl ThreadStack {
+    /// The innermost function of the program.
+    pub fn innermost(&self) -> Option<&StackFrame> {
+        self.frames.iter().find(|frame| frame.is_useful())
+    }
+
+    /// Its state as text, such as "sleeping, in futex (futex_wait_queue)".
+    pub fn position(&self) -> String {
+        let mut text = self.state.clone();
+        if let Some(call) = &self.system_call {
+            text.push_str(&format!(", in {call}"));
+        }
+        if let Some(function) = &self.waits_in {
+            text.push_str(&format!(" ({function})"));
+        }
+        text
+    }
+}
+
+impl StackDump {
+    /// Adds the stacks that the process has sent, by thread id.
+    pub fn add_frames(&mut self, stacks: Vec<(u32, Vec<StackFrame>)>) {
+        self.threads.retain(|thread| thread.name != TELLING_THREAD);
+        let mut stacks: BTreeMap<u32, Vec<StackFrame>> = stacks.into_iter().collect();
+        for thread in &mut self.threads {
+            thread.frames = stacks.remove(&thread.id).unwrap_or_default();
+        }
+    }
+
+    /// The position of the process in a few words; none if nothing useful is known.
+    ///
+    /// Most threads only wait for work. The busy one is the one with the most functions of this program on
+    /// its stack.
+    pub fn innermost(&self) -> Option<String> {
+        let useful = |thread: &ThreadStack| thread.frames.iter().filter(|f| f.is_useful()).count();
+        // `max_by_key` returns the last of equal threads, but the main thread is the first.
+        let busiest = self.threads.iter().rev().max_by_key(|thread| useful(thread));
+        if let Some((thread, frame)) = busiest.and_then(|t| Some((t, t.innermost()?))) {
+            return Some(format!("thread `{}` was in {frame}", thread.name));
+        }
+        let stuck = self.threads.iter().find(|thread| thread.state == UNINTERRUPTIBLE)?;
+        Some(format!("thread `{}` was {}", stuck.name, stuck.position()))
+    }
+}
+
+/// The state of a thread that waits for a disk or a network file system. It ignores signals.
+pub const UNINTERRUPTIBLE: &str = "in uninterruptible sleep";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn frame(function: &str) -> StackFrame {
+        StackFrame { function: function.into(), ..StackFrame::default() }
+    }
+
+    #[test]
+    fn the_thread_that_works_is_named_by_its_innermost_own_function() {
+        let thread = |id, name: &str, functions: &[&str]| ThreadStack {
+            id,
+            name: name.into(),
+            frames: functions.iter().map(|function| frame(function)).collect(),
+            ..ThreadStack::default()
+        };
+        let mut dump = StackDump {
+            threads: vec![
+                thread(1, "main", &["syscall", "std::sys::wait", "trainer::rank::run", "main"]),
+                thread(
+                    2,
+                    "pool",
+                    &[
+                        "poll",
+                        "<core::option::Option<T>>::map",
+                        "collective::link::wait",
+                        "trainer::train::step",
+                        "rayon_core::scope",
+                    ],
+                ),
+                thread(3, "control", &["read", "api::protocol::control::read_orders"]),
+            ],
+            ..StackDump::default()
+        };
+        let told = dump.innermost();
+        assert_eq!(told.as_deref(), Some("thread `pool` was in collective::link::wait"));
+        dump.add_frames(Vec::new());
+        assert_eq!(dump.innermost(), None);
+        dump.threads[1].state = UNINTERRUPTIBLE.into();
+        dump.threads[1].system_call = Some("read".into());
+        dump.threads[1].waits_in = Some("nfs_wait".into());
+        let told = dump.innermost();
+        let expected = "thread `pool` was in uninterruptible sleep, in read (nfs_wait)";
+        assert_eq!(told.as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn a_frame_as_text() {
+        let with_line = StackFrame { file: Some("a.rs".into()), line: Some(7), ..frame("x::y") };
+        assert_eq!(with_line.to_string(), "x::y (a.rs:7)");
+        assert_eq!(frame("x::y").to_string(), "x::y");
+        for (file, is_useful) in [
+            ("trainer/src/train.rs", true),
+            ("cli/main.rs", true),
+            ("rayon-core-1.13.0/src/scope/mod.rs", false),
+            ("std/src/sync/condvar.rs", false),
+            ("./nptl/pthread_create.c", false),
+        ] {
+            let frame = StackFrame { file: Some(file.into()), ..frame("wait") };
+            assert_eq!(frame.is_useful(), is_useful, "{file}");
+        }
+    }
+}

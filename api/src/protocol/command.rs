@@ -1,0 +1,161 @@
+//! The requests of clients. A client can send them to any coordinator; the leader executes them.
+//!
+//! A coordinator refuses fields that it does not know. They come from a newer client, and ignoring them
+//! would do something else than what the user asked for.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::ids::{Generation, Name};
+use crate::protocol::events::ModelFact;
+use crate::spec::Spec;
+use crate::units::Span;
+
+/// Largest command: a job file can have 1 MiB, and the rest is small.
+pub const COMMAND_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+/// Largest answer: all records of a large cluster.
+pub const REPLY_BYTES_MAX: usize = 64 << 20;
+
+/// A request of a client. A request that changes something can be repeated with the same request id.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Command {
+    /// Runs a workload, or changes a running endpoint. The answer is its record.
+    Submit {
+        /// The user; empty: not known.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        owner: String,
+        /// The workload.
+        spec: Spec,
+    },
+    /// Stops a workload; a job writes a checkpoint first. The answer is its record.
+    Stop {
+        /// Its kind.
+        kind: String,
+        /// Its name or id.
+        name: String,
+    },
+    /// Puts a job or command that has ended back into the queue. It continues from its last checkpoint. The answer is
+    /// its record.
+    Resume {
+        /// Its name or id.
+        name: String,
+        /// The job with new settings. A job that has succeeded only continues with it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        spec: Option<Spec>,
+    },
+    /// Deletes a workload that has ended, with its checkpoints and logs, or a version of a model. The
+    /// answer is the key of the deleted record.
+    Delete {
+        /// The kind of the record.
+        kind: String,
+        /// Its name or id.
+        name: String,
+    },
+    /// Records files in the store as the next version of a model. The answer is its record.
+    Register {
+        /// The model's name.
+        name: Name,
+        /// Its algorithm; empty: a program serves it.
+        #[serde(default)]
+        algorithm: String,
+        /// Its files, and how they are served.
+        fact: Box<ModelFact>,
+    },
+    /// Writes a record of `api::records::KIND_RESOURCE`, unless somebody else has written it since it was read. The answer is
+    /// the record, or its key if it was deleted.
+    Write {
+        /// Its id.
+        id: String,
+        /// The version that was read; absent: there was no such record.
+        version: Option<u64>,
+        /// The new document; absent: the record is deleted.
+        record: Option<Value>,
+    },
+    /// Moves the tasks of a worker away and gives it no new ones. The answer is the worker.
+    Drain {
+        /// The worker.
+        worker: Name,
+        /// Time that its tasks have to save their state; absent: `worker.stop_timeout` of the worker.
+        deadline: Option<Span>,
+    },
+    /// Lets a drained worker take tasks again. The answer is the worker.
+    Undrain {
+        /// The worker.
+        worker: Name,
+    },
+    /// Reads one record.
+    Get {
+        /// One of `api::records::KIND_…`.
+        kind: String,
+        /// Its name or id.
+        id: String,
+    },
+    /// Reads all records of one kind, in order of their ids.
+    List {
+        /// One of `api::records::KIND_…`.
+        kind: String,
+        /// Only records whose id starts with this text.
+        id_prefix: String,
+    },
+    /// Lists the workers.
+    Workers,
+    /// Reads the last collective operations of a job's ranks.
+    Flight {
+        /// The name or id of the job.
+        job: String,
+        /// Absent: the current generation, or the newest one with saved flight logs.
+        generation: Option<Generation>,
+        /// True: also read the stacks of the ranks' threads now. False: only those that were saved when
+        /// a rank was replaced.
+        stacks: bool,
+    },
+}
+
+impl Command {
+    /// Its name in logs and request ids.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Submit { .. } => "submit",
+            Self::Stop { .. } => "stop",
+            Self::Resume { .. } => "resume",
+            Self::Delete { .. } => "delete",
+            Self::Register { .. } => "register",
+            Self::Write { .. } => "write",
+            Self::Drain { .. } => "drain",
+            Self::Undrain { .. } => "undrain",
+            Self::Get { .. } => "get",
+            Self::List { .. } => "list",
+            Self::Workers => "workers",
+            Self::Flight { .. } => "flight",
+        }
+    }
+}
+
+/// A record in an answer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Recorded<T> {
+    /// Grows with every write of the record.
+    pub version: u64,
+    /// The document.
+    pub record: T,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_reads_back_and_an_unknown_field_is_refused() {
+        let command = Command::Drain {
+            worker: "w1".parse().expect("a name"),
+            deadline: Some(Span::seconds(90)),
+        };
+        let json = serde_json::to_string(&command).expect("JSON");
+        assert_eq!(json, r#"{"command":"drain","worker":"w1","deadline":"90s"}"#);
+        assert_eq!(serde_json::from_str::<Command>(&json).expect("reads"), command);
+        let newer = json.replace("deadline", "deadlines");
+        let refused = serde_json::from_str::<Command>(&newer).expect_err("an unknown field");
+        assert!(refused.to_string().contains("unknown field `deadlines`"), "{refused}");
+    }
+}

@@ -1,0 +1,92 @@
+//! Connections between the processes of a cluster: certificates and the cluster token.
+//!
+//! All certificates of a cluster have the DNS name [`CERTIFICATE_NAME`], so that they are valid for any
+//! address. With TLS, both sides must have a certificate of the cluster's authority.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
+
+use crate::address::Address;
+use crate::config::TlsSection;
+use crate::ids::Secret;
+use crate::protocol::tls::{TlsError, read_file};
+
+/// The DNS name in every certificate of a cluster.
+pub const CERTIFICATE_NAME: &str = "cohort";
+/// The gRPC metadata key of the cluster token.
+pub const TOKEN_KEY: &str = "cohort-token";
+/// The gRPC metadata key with which another coordinator names the leader's address.
+pub const LEADER_KEY: &str = "cohort-leader";
+/// The gRPC metadata key that is set if no majority of the coordinators answers. Trying again does not
+/// help until more coordinators run.
+pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
+
+/// Longest time to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two checks of an idle connection, which find out that a host is gone.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest time to answer such a check.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Invalid certificates or an invalid token.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// A file cannot be read.
+    #[error(transparent)]
+    File(#[from] TlsError),
+    /// The certificates do not fit together.
+    #[error("tls.ca, tls.certificate and tls.key do not form an identity: {0}")]
+    Tls(#[from] tonic::transport::Error),
+    /// The token is not valid.
+    #[error("token file `{}`: expected one line of printable ASCII characters", path.display())]
+    Token {
+        /// The file.
+        path: PathBuf,
+    },
+}
+
+fn identity(tls: &TlsSection) -> Result<(Certificate, Identity), ConnectError> {
+    let ca = Certificate::from_pem(read_file("tls.ca", &tls.ca)?);
+    let certificate = read_file("tls.certificate", &tls.certificate)?;
+    let key = read_file("tls.key", &tls.key)?;
+    Ok((ca, Identity::from_pem(certificate, key)))
+}
+
+/// The client's side of a connection. It uses TLS if there are certificates.
+pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, ConnectError> {
+    let scheme = if tls.is_enabled() { "https" } else { "http" };
+    let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true);
+    if !tls.is_enabled() {
+        return Ok(endpoint);
+    }
+    let (ca, identity) = identity(tls)?;
+    let config =
+        ClientTlsConfig::new().ca_certificate(ca).identity(identity).domain_name(CERTIFICATE_NAME);
+    Ok(endpoint.tls_config(config)?)
+}
+
+/// Reads the cluster token.
+pub fn read_token(path: &Path) -> Result<Secret, ConnectError> {
+    let text = String::from_utf8(read_file("token file", path)?).unwrap_or_default();
+    let token = text.trim_end_matches(['\r', '\n']);
+    let printable = token.bytes().all(|b| b.is_ascii_graphic());
+    if token.is_empty() || !printable {
+        return Err(ConnectError::Token { path: path.to_owned() });
+    }
+    Ok(Secret::new(token))
+}
+
+/// The token as gRPC metadata. It is marked as sensitive, so that it is never logged.
+pub fn token_metadata(token: &Secret) -> Option<MetadataValue<Ascii>> {
+    let mut value = MetadataValue::try_from(token.reveal()).ok()?;
+    value.set_sensitive(true);
+    Some(value)
+}

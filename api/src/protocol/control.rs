@@ -1,0 +1,311 @@
+//! The control socket of a rank or replica: its standard input is one end of a socket pair, and the
+//! worker has the other end. Both sides send JSON, one document per line.
+//!
+//! A separate thread reads the orders, so that an order to leave the group interrupts a blocked
+//! collective operation at once. End of file means that the worker is gone, and the rank exits.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::diagnosis::flight::FlightLog;
+use crate::diagnosis::stacks::{StackFrame, TELLING_THREAD};
+use crate::ids::Generation;
+use crate::protocol::session::{MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport};
+
+/// The control socket cannot be used, or broke.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("control socket: {0}")]
+pub struct ControlError(pub String);
+
+/// Exit code of a rank whose worker is gone.
+const EXIT_ORPHANED: i32 = 10;
+
+/// Interrupts the group. It gets the reason.
+type AbortHook = Box<dyn Fn(&str) + Send>;
+/// Returns the flight log with at most this number of operations.
+type FlightHook = Box<dyn Fn(usize) -> FlightLog + Send>;
+/// Returns the stacks of this process's threads, and what is missing.
+type StacksHook = fn() -> (Vec<(u32, Vec<StackFrame>)>, String);
+
+/// Both directions of the control socket; cheap to clone.
+#[derive(Clone)]
+pub struct Control {
+    writer: Arc<Mutex<UnixStream>>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// The generation that reports are sent with.
+    generation: AtomicU64,
+    stop: AtomicBool,
+    pause: AtomicBool,
+    interrupted: AtomicBool,
+    abort: Mutex<Option<AbortHook>>,
+    flight: Mutex<Option<FlightHook>>,
+    stacks: Mutex<Option<StacksHook>>,
+}
+
+/// Makes the kernel kill this task when its worker ends, for whatever reason.
+///
+/// The kernel does so when the *thread* that started the task ends. The worker therefore starts tasks
+/// from a thread that lives as long as the worker.
+pub fn die_with_parent() -> Result<(), ControlError> {
+    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)
+        .map_err(|e| ControlError(format!("cannot set the parent-death signal: {e}")))
+}
+
+/// The orders that the rank waits for: the assignment, the peers, the next generation.
+pub struct Orders {
+    receiver: Receiver<RankOrder>,
+}
+
+impl Control {
+    /// Uses standard input as the control socket and starts to read orders.
+    pub fn from_stdin() -> Result<(Self, Orders), ControlError> {
+        let owned = std::io::stdin().as_fd().try_clone_to_owned();
+        let socket = UnixStream::from(owned.map_err(|e| ControlError(e.to_string()))?);
+        if socket.peer_addr().is_err() {
+            return Err(ControlError(
+                "standard input is not a socket: `cluster rank` is started by a worker, not by \
+                 hand; use `cluster submit`"
+                    .into(),
+            ));
+        }
+        Self::over(socket, || std::process::exit(EXIT_ORPHANED))
+    }
+
+    /// Uses any socket; `orphaned` is called when the other end is closed.
+    pub fn over(
+        socket: UnixStream,
+        orphaned: impl FnOnce() + Send + 'static,
+    ) -> Result<(Self, Orders), ControlError> {
+        let reader = socket.try_clone().map_err(|e| ControlError(e.to_string()))?;
+        let shared = Arc::new(Shared::default());
+        let (sender, receiver) = channel();
+        let control = Self { writer: Arc::new(Mutex::new(socket)), shared };
+        let for_thread = control.clone();
+        std::thread::Builder::new()
+            .name("control".into())
+            .spawn(move || {
+                read_orders(reader, &for_thread, &sender);
+                orphaned();
+            })
+            .map_err(|e| ControlError(e.to_string()))?;
+        Ok((control, Orders { receiver }))
+    }
+
+    /// Sends a report to the worker, with the current generation.
+    pub fn report(&self, report: &RankReport) -> Result<(), ControlError> {
+        let generation = Generation(self.shared.generation.load(Ordering::Relaxed));
+        let line = RankLine { generation, report: report.clone() };
+        let mut line = serde_json::to_vec(&line).map_err(|e| ControlError(e.to_string()))?;
+        line.push(b'\n');
+        lock(&self.writer).write_all(&line).map_err(|e| ControlError(e.to_string()))
+    }
+
+    /// Starts a new generation: reports are sent with it from now on. The first generation is that of
+    /// the assignment.
+    pub fn enter(&self, generation: Generation) {
+        self.shared.generation.store(generation.0, Ordering::Relaxed);
+        // These orders were for the previous group.
+        self.shared.pause.store(false, Ordering::Relaxed);
+        self.shared.interrupted.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether the rank was ordered to leave its current group at once.
+    pub fn is_interrupted(&self) -> bool {
+        self.shared.interrupted.load(Ordering::Relaxed)
+    }
+
+    /// Whether the ranks must leave their group after this step.
+    pub fn pause_requested(&self) -> bool {
+        self.shared.pause.load(Ordering::Relaxed)
+    }
+
+    /// Whether the rank was asked to stop since the last [`RankOrder::Regroup`].
+    pub fn stop_requested(&self) -> bool {
+        self.shared.stop.load(Ordering::Relaxed)
+    }
+
+    /// Sets the function that interrupts the group. The thread that reads orders calls it.
+    pub fn on_abort(&self, hook: impl Fn(&str) + Send + 'static) {
+        *lock(&self.shared.abort) = Some(Box::new(hook));
+    }
+
+    /// Sets the function that returns the flight log. The thread that reads orders calls it, so that
+    /// it works while all other threads are blocked.
+    pub fn on_flight(&self, hook: impl Fn(usize) -> FlightLog + Send + 'static) {
+        *lock(&self.shared.flight) = Some(Box::new(hook));
+    }
+
+    /// Sets the function that returns the stacks. It runs in a separate thread, because finding the
+    /// names of the functions takes too long for the thread that reads orders.
+    pub fn on_stacks(&self, hook: StacksHook) {
+        *lock(&self.shared.stacks) = Some(hook);
+    }
+
+    fn answer_stacks(&self) {
+        let hook = *lock(&self.shared.stacks);
+        let control = self.clone();
+        let answer = move || {
+            let (threads, absent) = match hook {
+                Some(hook) => hook(),
+                None => (Vec::new(), "the process has only just started".to_owned()),
+            };
+            control.answer(&RankReport::Stacks { threads, absent });
+        };
+        if let Err(error) = std::thread::Builder::new().name(TELLING_THREAD.into()).spawn(answer) {
+            tracing::warn!(%error, "cannot start the thread that reads the stacks");
+        }
+    }
+
+    fn answer_flight(&self, request: u64, entries: u32) {
+        let hook = lock(&self.shared.flight);
+        let log = hook.as_ref().map(|hook| Box::new(hook(entries as usize)));
+        drop(hook);
+        self.answer(&RankReport::Flight { request, log });
+    }
+
+    fn answer(&self, report: &RankReport) {
+        if let Err(error) = self.report(report) {
+            tracing::warn!(%error, "cannot send the answer to the worker");
+        }
+    }
+}
+
+fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Orders {
+    /// The next order, if one has arrived.
+    pub fn try_next(&self) -> Option<RankOrder> {
+        self.receiver.try_recv().ok()
+    }
+
+    /// Waits for the next order.
+    pub fn next(&self, deadline: Duration) -> Result<RankOrder, ControlError> {
+        self.receiver.recv_timeout(deadline).map_err(|error| {
+            ControlError(match error {
+                RecvTimeoutError::Timeout => {
+                    format!("the worker sent no order within {} s", deadline.as_secs())
+                }
+                RecvTimeoutError::Disconnected => "the worker closed it".into(),
+            })
+        })
+    }
+}
+
+fn read_orders(socket: UnixStream, control: &Control, sender: &Sender<RankOrder>) {
+    let mut reader = BufReader::new(socket);
+    let mut line = Vec::new();
+    loop {
+        line.clear();
+        let bounded = (&mut reader).take(MESSAGE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line);
+        match bounded {
+            Ok(n) if n > 0 && line.ends_with(b"\n") => {}
+            _ => return,
+        }
+        match serde_json::from_slice::<RankOrder>(&line) {
+            Ok(order) => handle(order, control, sender),
+            Err(error) => tracing::error!(%error, "cannot read an order of the worker"),
+        }
+    }
+}
+
+fn handle(order: RankOrder, control: &Control, sender: &Sender<RankOrder>) {
+    let shared = &control.shared;
+    match order {
+        RankOrder::Stop { reason } => {
+            tracing::info!(%reason, "asked to stop");
+            shared.stop.store(true, Ordering::Relaxed);
+        }
+
+        RankOrder::Pause { reason } => {
+            tracing::info!(%reason, "asked to pause");
+            shared.pause.store(true, Ordering::Relaxed);
+        }
+        RankOrder::Flight { request, entries } => control.answer_flight(request, entries),
+        RankOrder::Stacks => control.answer_stacks(),
+        RankOrder::Regroup(regroup) => {
+            let reason = regroup.reason.clone();
+            // The order is queued before the group is interrupted, because the interrupted thread
+            // looks for it. The lock prevents that thread from setting the hook of the next group
+            // before the old hook is called.
+            let hook = lock(&shared.abort);
+            shared.interrupted.store(true, Ordering::Relaxed);
+            // Cancels earlier orders to stop. This must not wait until the rank enters the next
+            // generation, which would also cancel later ones.
+            shared.stop.store(false, Ordering::Relaxed);
+            let _ = sender.send(RankOrder::Regroup(regroup));
+            if let Some(hook) = &*hook {
+                hook(&reason);
+            }
+        }
+        order @ (RankOrder::Assignment { .. } | RankOrder::Peers { .. }) => {
+            if let RankOrder::Assignment { assignment, .. } = &order {
+                shared.generation.store(assignment.generation().0, Ordering::Relaxed);
+            }
+            // The receiver is gone only when the rank is about to exit.
+            let _ = sender.send(order);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Rank, Secret};
+    use crate::protocol::session::Regroup;
+    use crate::units::Span;
+
+    #[test]
+    fn an_order_to_regroup_cancels_an_earlier_order_to_stop() {
+        let (mut worker, rank) = UnixStream::pair().expect("a pair of sockets");
+        let (control, orders) = Control::over(rank, || ()).expect("a control socket");
+        let mut order = |order: RankOrder| {
+            let mut line = serde_json::to_vec(&order).expect("an order");
+            line.push(b'\n');
+            worker.write_all(&line).expect("written");
+        };
+        let leave = || RankOrder::Stop { reason: "too few".into() };
+        let regroup = |generation| {
+            RankOrder::Regroup(Box::new(Regroup {
+                generation: Generation(generation),
+                rank: Rank(0),
+                world_size: 1,
+                restore: None,
+                secret: Secret::new(""),
+                elapsed: Span::seconds(0),
+                reason: "r1 died".into(),
+            }))
+        };
+        // When this order arrives, the orders before it have been handled.
+        let fence = || RankOrder::Peers { generation: Generation(0), addresses: Vec::new() };
+        let taken = || orders.next(Duration::from_secs(60)).expect("an order");
+
+        order(leave());
+        order(fence());
+        taken();
+        assert!(control.stop_requested());
+        order(regroup(2));
+        order(fence());
+        taken();
+        taken();
+        assert!(!control.stop_requested(), "it was for the previous group");
+        // Sent before the rank enters the next generation, but meant for it.
+        order(regroup(3));
+        order(leave());
+        order(fence());
+        taken();
+        taken();
+        control.enter(Generation(3));
+        assert!(control.stop_requested());
+    }
+}

@@ -1,0 +1,12 @@
+//! What processes send to each other, and how they connect.
+
+pub mod command;
+pub mod connect;
+pub mod control;
+pub mod data_plane;
+pub mod environment;
+pub mod events;
+pub mod health;
+pub mod invitation;
+pub mod session;
+pub mod tls;

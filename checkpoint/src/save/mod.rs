@@ -1,0 +1,8 @@
+//! Saves the state of a rank while training continues.
+
+pub(crate) mod former;
+pub(crate) mod plan;
+pub(crate) mod priority;
+pub(crate) mod saver;
+pub(crate) mod staging;
+pub(crate) mod write;

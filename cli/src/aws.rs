@@ -1,0 +1,90 @@
+//! SageMaker's API on the HTTP ports of the coordinators, and `cluster env`, with which clients find it.
+
+use std::path::Path;
+
+use api::config::{ClusterConfig, StoreSection};
+use api::{Address, Secret};
+use axum::Router;
+use sagemaker::{ApiOptions, Buckets, variables};
+
+use crate::args::{Env, Global};
+use crate::certificates::{make_private_folder, write_private};
+use crate::context::{Access, DIR_DEFAULT};
+use crate::error::{CliError, Context, Result};
+use crate::output;
+
+/// The bucket that the SDK uses if the user names none.
+const BUCKET: &str = "cohort";
+
+/// The API. `None` if the cluster's store is S3 and its keys are not in cluster.toml: clients need them.
+pub fn router(
+    config: &ClusterConfig,
+    coordinators: &[Address],
+    token: &Secret,
+) -> Result<Option<Router>> {
+    let uri = config.store_uri();
+    let (buckets, staging) = match uri.strip_prefix("file://").map(Path::new) {
+        Some(folder) => (Buckets::Folder(folder.join("buckets")), folder.join("published")),
+        None if config.store.s3.secret_access_key.is_none() => return Ok(None),
+        None => (Buckets::Server(config.store.s3.clone()), config.cluster.dir.join("published")),
+    };
+    let options = ApiOptions {
+        node: config.coordinator.node,
+        coordinators: coordinators.to_vec(),
+        tls: config.tls.clone(),
+        token: token.clone(),
+        buckets,
+        staging,
+        store: StoreSection { uri: uri.clone(), ..config.store.clone() },
+    };
+    sagemaker::router(options).map(Some).or_usage(format!("cannot use `{uri}` for buckets"))
+}
+
+/// `cluster env`: prints variables for a shell.
+pub async fn env(global: &Global, args: &Env) -> Result<()> {
+    let (access, store) = Access::find(global)?;
+    if store.uri.starts_with("s3://") && store.s3.secret_access_key.is_none() {
+        return Err(CliError::usage(
+            "the store is S3, and its keys are not in cluster.toml: set store.s3.access_key_id and \
+             store.s3.secret_access_key",
+        ));
+    }
+    let status = access.connect().await?.status().await?;
+    let http = status.coordinators.into_iter().find_map(|one| one.http);
+    let http = http.ok_or_else(|| {
+        CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
+    })?;
+    let user = args.user.clone().or_else(|| std::env::var("USER").ok());
+    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
+    let settings = settings.join("sagemaker.yaml");
+    let text = format!(
+        "SchemaVersion: '1.0'\nSageMaker:\n  PythonSDK:\n    Modules:\n      Session:\n        \
+         DefaultS3Bucket: {BUCKET}\n      TelemetryOptOut: true\n"
+    );
+    write_private(&settings, text.as_bytes())?;
+    // Python loads a file of this name at its start.
+    let python = settings.with_file_name("python");
+    make_private_folder(&python)?;
+    write_private(&python.join("sitecustomize.py"), include_bytes!("../aws/sitecustomize.py"))?;
+    let former = std::env::var("PYTHONPATH").ok();
+    let former = former.iter().flat_map(|paths| paths.split(':')).map(Path::new);
+    let paths = former.filter(|path| *path != python && !path.as_os_str().is_empty());
+    let paths = std::env::join_paths([&*python].into_iter().chain(paths));
+    let paths = paths.or_usage("PYTHONPATH")?;
+    let user = user.as_deref().unwrap_or("user");
+    let mut variables = variables(&store, &access.token()?, user, &format!("http://{http}"));
+    variables.extend([
+        ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),
+        ("PYTHONPATH", paths.to_string_lossy().into_owned()),
+    ]);
+    if global.json {
+        output::json(&variables.iter().cloned().collect::<std::collections::BTreeMap<_, _>>());
+        return Ok(());
+    }
+    for (name, value) in variables {
+        let value = shlex::try_quote(&value).or_usage(name)?.into_owned();
+        output::line(&format!("export {name}={value}"));
+    }
+    Ok(())
+}

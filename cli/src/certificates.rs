@@ -1,0 +1,162 @@
+//! Creates a cluster's certificate authority, certificates and token. Only the owner can read keys.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use api::config::TlsSection;
+use api::protocol::connect::CERTIFICATE_NAME;
+use api::random::{SECRET_BYTES, random_hex};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use time::OffsetDateTime;
+
+use crate::error::{Context, Result};
+
+/// A cluster's certificate authority. Its files are `ca.pem` and `ca.key`.
+pub struct Authority {
+    folder: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// How far the clocks of two hosts may differ.
+const SKEW: Duration = Duration::from_secs(300);
+const NO_KEY: &str = "cannot create a key";
+const NO_CERTIFICATE: &str = "cannot create a certificate";
+
+impl Authority {
+    /// Opens the authority in `folder`. Creates one if there is none.
+    pub fn open(folder: &Path) -> Result<Self> {
+        let (pem, key) = (folder.join("ca.pem"), folder.join("ca.key"));
+        if pem.exists() && key.exists() {
+            let cannot_read = || format!("cannot read `{}`", key.display());
+            let text = fs::read_to_string(&key).or_usage(cannot_read())?;
+            let key_pair = KeyPair::from_pem(&text).or_usage(cannot_read())?;
+            let issuer = Issuer::new(authority_params(), key_pair);
+            return Ok(Self { folder: folder.to_owned(), issuer });
+        }
+        make_private_folder(folder)?;
+        let params = authority_params();
+        let key_pair = KeyPair::generate().or_internal(NO_KEY)?;
+        let certificate = params.self_signed(&key_pair).or_internal(NO_CERTIFICATE)?;
+        write_private(&key, key_pair.serialize_pem().as_bytes())?;
+        write_private(&pem, certificate.pem().as_bytes())?;
+        Ok(Self { folder: folder.to_owned(), issuer: Issuer::new(params, key_pair) })
+    }
+
+    /// Returns the certificate of a host, which it uses as a client and as a server. Creates one if
+    /// there is none.
+    pub fn issue(&self, host: &str) -> Result<TlsSection> {
+        let section = TlsSection {
+            ca: self.folder.join("ca.pem"),
+            certificate: self.folder.join(format!("{host}.pem")),
+            key: self.folder.join(format!("{host}.key")),
+        };
+        if section.certificate.exists() && section.key.exists() {
+            return Ok(section);
+        }
+        let mut params = CertificateParams::new(vec![CERTIFICATE_NAME.to_owned()])
+            .or_internal(NO_CERTIFICATE)?;
+        params.distinguished_name.push(DnType::CommonName, host);
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let (certificate, key) = self.sign(&params)?;
+        write_private(&section.key, key.as_bytes())?;
+        write_private(&section.certificate, certificate.as_bytes())?;
+        Ok(section)
+    }
+
+    /// Returns a certificate and its key for a client. It is valid only for some time.
+    pub fn issue_for(&self, valid: Duration) -> Result<(String, String)> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "invitation");
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let now = OffsetDateTime::now_utc();
+        // Clocks differ.
+        params.not_before = now - SKEW;
+        params.not_after = now + valid;
+        self.sign(&params)
+    }
+
+    fn sign(&self, params: &CertificateParams) -> Result<(String, String)> {
+        let key = KeyPair::generate().or_internal(NO_KEY)?;
+        let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
+        Ok((certificate.pem(), key.serialize_pem()))
+    }
+}
+
+/// The contents of the authority's certificate, without its key. They never change, so the key is
+/// enough to issue more certificates.
+fn authority_params() -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "Cohort cluster authority");
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+/// Creates the cluster token in `path` if there is none.
+pub fn ensure_token(path: &Path) -> Result<()> {
+    if path.exists() {
+        return Ok(());
+    }
+    if let Some(folder) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
+        make_private_folder(folder)?;
+    }
+    let token = random_hex::<SECRET_BYTES>().or_internal("cannot create the cluster token")?;
+    write_private(path, format!("{token}\n").as_bytes())
+}
+
+/// Creates a folder that only its owner can enter.
+pub fn make_private_folder(folder: &Path) -> Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)
+        .or_usage(format!("cannot create the folder `{}`", folder.display()))
+}
+
+/// Writes a file atomically. Only its owner can read it.
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
+    let temporary = path.with_extension("partial");
+    let write = || {
+        let mut options = fs::OpenOptions::new();
+        let mut file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    write().or_usage(format!("cannot write `{}`", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn authority_and_token_are_made_once_and_private() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let tls = folder.path().join("tls");
+        let first = Authority::open(&tls).expect("made").issue("a").expect("issued");
+        let ca = fs::read(tls.join("ca.pem")).expect("written");
+        Authority::open(&tls).expect("opened").issue("b").expect("issued");
+        assert_eq!(fs::read(tls.join("ca.pem")).expect("kept"), ca);
+        let mode = fs::metadata(&first.key).expect("written").permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+
+        let token = folder.path().join("token");
+        ensure_token(&token).expect("made");
+        let text = fs::read(&token).expect("written");
+        ensure_token(&token).expect("kept");
+        assert_eq!(fs::read(&token).expect("kept"), text);
+        assert!(api::protocol::connect::read_token(&token).is_ok());
+    }
+}

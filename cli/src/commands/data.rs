@@ -1,0 +1,135 @@
+//! Training data: `cluster data check`, `cluster data pack`, and the check of a job's channels by
+//! `submit`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use api::JobSpec;
+use api::data_report::ChannelReport;
+use data::{
+    Channel, LocalChannels, PackOptions, crate_sources, pack as make_pack, read_crate_names,
+};
+use indicatif::{ProgressBar, ProgressStyle};
+
+use super::roles::load_config;
+use super::submit::{pack_progress, read_job};
+use crate::args::{Check, Global, JobFile, Pack};
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// Reads and checks the data of a job, as its ranks will do. Returns `None` if some data are not on
+/// this host, or if they have more than `limit` bytes.
+pub fn read(spec: &JobSpec, limit: Option<u64>) -> Result<Option<Vec<ChannelReport>>> {
+    let mut local = LocalChannels::new();
+    for (name, channel) in &spec.channels {
+        let Some(path) = channel.uri.strip_prefix("file://") else { return Ok(None) };
+        local.insert(name.clone(), path.into());
+    }
+    let mut left = limit.unwrap_or(u64::MAX);
+    if limit.is_some() && !local.values().all(|path| fits(path, &mut left)) {
+        return Ok(None);
+    }
+    open(spec, &local).map(Some)
+}
+
+/// Subtracts the size of a file or folder from `left`. Returns false if it is larger than that.
+fn fits(path: &Path, left: &mut u64) -> bool {
+    /// Smallest size that a file is counted as, because reading a small file takes time too.
+    const FILE_BYTES: u64 = 4 << 10;
+    // Does not follow links, because they may form a loop.
+    let Ok(metadata) = std::fs::symlink_metadata(path) else { return true };
+    if let (true, Ok(entries)) = (metadata.is_dir(), std::fs::read_dir(path)) {
+        return entries.flatten().all(|entry| fits(&entry.path(), left));
+    }
+    let rest = left.checked_sub(metadata.len().max(FILE_BYTES));
+    *left = rest.unwrap_or_default();
+    rest.is_some()
+}
+
+fn open(spec: &JobSpec, local: &LocalChannels) -> Result<Vec<ChannelReport>> {
+    let bar = reading();
+    let problem = algorithms::algorithm(&spec.algorithm)?.open(spec, local);
+    bar.finish_and_clear();
+    Ok(problem?.reports())
+}
+
+/// Shows on a terminal that data are being read.
+fn reading() -> ProgressBar {
+    let bar = ProgressBar::new_spinner().with_message("reading data");
+    if let Ok(style) = ProgressStyle::with_template("  {spinner} {msg} ({elapsed})") {
+        bar.set_style(style);
+    }
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
+}
+
+/// `cluster data check`.
+pub async fn check(global: &Global, args: &Check) -> Result<()> {
+    let store = load_config(global)?.store;
+    let reports = match args.channels.as_slice() {
+        [job] if job.ends_with(".toml") => {
+            let file = JobFile { path: job.into(), overrides: Vec::new() };
+            let mut spec = read_job(global, &file).await?;
+            spec.allow_skipped |= args.allow_skipped;
+            open(&spec, &trainer::localize(&spec.channel_uris(), &store)?)?
+        }
+        channels => {
+            let mut found = Vec::new();
+            for (at, text) in channels.iter().enumerate() {
+                let (name, uri) = match text.split_once('=') {
+                    // A path may contain `=`, too.
+                    Some((name, uri)) if !Path::new(text).exists() => (name, uri),
+                    _ => (if at == 0 { "train" } else { "validation" }, text.as_str()),
+                };
+                let spec = JobSpec::of_channel(name, uri)?;
+                let local = trainer::localize(&spec.channel_uris(), &store)?;
+                found.extend(local);
+            }
+            let channels: Vec<Channel<'_>> = found
+                .iter()
+                .map(|(name, path)| Channel {
+                    allow_skipped: args.allow_skipped,
+                    ..Channel::new(name, path)
+                })
+                .collect();
+            let bar = reading();
+            let reports = data::check(&channels);
+            bar.finish_and_clear();
+            reports?
+        }
+    };
+    for report in &reports {
+        output::result(global, report, &report.to_string());
+    }
+    Ok(())
+}
+
+/// Packs text files into one file of tokens.
+pub fn pack(global: &Global, args: &Pack) -> Result<()> {
+    let mut inputs = args.inputs.clone();
+    if let (Some(list), Some(lock)) = (&args.crates, &args.lock) {
+        let names = read_crate_names(list)?;
+        inputs.extend(crate_sources(lock, None, &names)?);
+    }
+    if inputs.is_empty() {
+        return Err(CliError::usage("nothing to pack: give files, folders or --crates"));
+    }
+    let report = make_pack(PackOptions {
+        inputs,
+        output: args.output.clone(),
+        tokenizer: args.tokenizer.clone(),
+        extensions: args.extensions.clone(),
+        allow_skipped: args.allow_skipped,
+        progress: &mut pack_progress(),
+    })?;
+    let text = format!(
+        "{}\n{} of text, vocabulary of {} tokens, digest {}\nunigram entropy: {:.4} nats per token",
+        report.found,
+        output::bytes(report.bytes),
+        report.vocabulary,
+        report.digest,
+        report.unigram_entropy
+    );
+    output::result(global, &report, &text);
+    Ok(())
+}

@@ -1,0 +1,400 @@
+//! Models and their endpoints: `models`, `endpoints`, `deploy`, `serve`, `predict`.
+
+use std::io::Read;
+use std::path::Path;
+
+use algorithms::{GenerateInput, Message, ModelDescriptor, Prompt, Response};
+use api::job::ModelSection;
+use api::records::{EndpointRecord, EndpointSpec, ModelRecord};
+use api::{ExitClass, ModelId, Name};
+use client::{ClientError, ClusterClient};
+use serve::{DESCRIPTOR_FILE, ModelFiles, Server, ServerOptions};
+use store::{Store, StoreKey};
+use tokio_util::sync::CancellationToken;
+
+use super::roles::load_config;
+use crate::args::{Deploy, Global, Predict, Serve};
+use crate::context::{Access, Reader, connect};
+use crate::error::{CliError, Context, Result};
+use crate::follow::{sentence, with_first_cause};
+use crate::output;
+use crate::signals::{EXIT_INTERRUPTED, Signals};
+
+/// Largest request that `cluster predict` reads.
+const INPUT_BYTES_MAX: u64 = 64 << 20;
+
+/// `cluster models`.
+pub async fn list(global: &Global) -> Result<()> {
+    let models = all(&*Reader::find(global).await?).await?;
+    let row = |model: &ModelRecord| {
+        vec![
+            model.id().to_string(),
+            match model.algorithm.as_str() {
+                "" => "files of a command".to_owned(),
+                algorithm => algorithm.to_owned(),
+            },
+            output::bytes(model.fact.bytes),
+            output::ago(model.created_ms),
+            output::metrics(&model.fact.metrics),
+        ]
+    };
+    let header = ["name", "algorithm", "size", "created", "metrics"];
+    output::list(global, &models, &header, row, "no models");
+    Ok(())
+}
+
+async fn all(client: &ClusterClient) -> Result<Vec<ModelRecord>> {
+    Ok(client.models().await?.into_iter().map(|(_, model)| model).collect())
+}
+
+/// Finds a registered model by NAME:VERSION, or by NAME for the newest version.
+async fn registered(client: &ClusterClient, text: &str) -> Result<ModelRecord> {
+    let missing = match client.model(text).await {
+        Ok((_, model)) => return Ok(model),
+        Err(ClientError::NotFound(missing)) => missing,
+        Err(error) => return Err(error.into()),
+    };
+    let id: ModelId = text.parse()?;
+    let missing = match (versions(client, &id.name).await?, id.version) {
+        (versions, Some(version)) if !versions.is_empty() => {
+            let (name, versions) = (&id.name, versions.join(", "));
+            format!("model `{name}` has no version {version}, there are: {versions}")
+        }
+        _ => missing,
+    };
+    Err(CliError::new(ExitClass::NotFound, missing))
+}
+
+/// All versions of a model, as NAME:VERSION.
+async fn versions(client: &ClusterClient, name: &Name) -> Result<Vec<String>> {
+    let models = all(client).await?.into_iter();
+    Ok(models.filter(|model| model.name == *name).map(|model| model.id().to_string()).collect())
+}
+
+/// Finds the version that `cluster delete` deletes. Prints it if `text` names no version.
+pub(super) async fn version_to_delete(client: &ClusterClient, text: &str) -> Result<String> {
+    let model = registered(client, text).await?;
+    let id = model.id().to_string();
+    if id != text {
+        let mut others = versions(client, &model.name).await?;
+        others.retain(|other| *other != id);
+        let kept = match others.is_empty() {
+            true => "the only version".to_owned(),
+            false => format!("the newest version; keeping {}", others.join(", ")),
+        };
+        eprintln!("deleting `{id}`, {kept}");
+    }
+    Ok(id)
+}
+
+/// `cluster endpoints`.
+pub async fn endpoints(global: &Global) -> Result<()> {
+    let client = connect(global).await?;
+    let endpoints = client.endpoints().await?.into_iter().map(|(_, endpoint)| endpoint);
+    let endpoints: Vec<EndpointRecord> = endpoints.collect();
+    let row = |endpoint: &EndpointRecord| {
+        vec![
+            endpoint.name.to_string(),
+            endpoint.spec.model.to_string(),
+            endpoint.status.phase.to_string(),
+            format!("{} of {}", endpoint.status.replicas.len(), endpoint.spec.replicas()),
+            endpoint.status.reason.clone(),
+        ]
+    };
+    let header = ["name", "model", "state", "ready replicas", "reason"];
+    output::list(global, &endpoints, &header, row, "no endpoints");
+    if !global.json
+        && let Some(url) = invocations(&client, "NAME").await?
+    {
+        output::line(&format!("send requests to {url}"));
+    }
+    Ok(())
+}
+
+/// The URL of an endpoint at one of the coordinators. `None` if no coordinator serves HTTP.
+async fn invocations(client: &ClusterClient, name: &str) -> Result<Option<String>> {
+    let http = client.status().await?.coordinators.into_iter().find_map(|one| one.http);
+    Ok(http.map(|address| format!("http://{address}/endpoints/{name}/invocations")))
+}
+
+/// `cluster deploy MODEL`: waits until the endpoint serves the model. Returns an error if it fails.
+pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
+    let model: ModelId = args.model.parse()?;
+    let name: Name = match &args.name {
+        Some(name) => name.parse()?,
+        None => model.name.clone(),
+    };
+    let client = connect(global).await?;
+    registered(&client, &args.model).await?;
+    let (listen, replicas) = (args.listen, args.replicas);
+    let spec = EndpointSpec { name: name.clone(), model, listen, replicas };
+    let asked = client.submit(&spec).await?;
+    let endpoint = client.wait_for_endpoint(format!("@{}", asked.id)).await?;
+    let status = &endpoint.status;
+    if status.phase.is_terminal() {
+        let text = format!("endpoint `{name}` {}", sentence(status.phase, &status.reason));
+        return Err(with_first_cause(CliError::new(ExitClass::JobFailed, text), status));
+    }
+    let url = invocations(&client, name.as_str()).await?;
+    let at = match &url {
+        Some(url) => format!("at {url}"),
+        None => format!("but {NO_HTTP}"),
+    };
+    let mut document = serde_json::json!(endpoint);
+    document["url"] = url.into();
+    let text = format!("endpoint `{name}` serves `{}` {at}", endpoint.spec.model);
+    output::result(global, &document, &text);
+    Ok(())
+}
+
+const NO_HTTP: &str = "no coordinator accepts HTTP requests";
+
+/// `cluster serve MODEL`.
+pub async fn serve(global: &Global, args: &Serve) -> Result<()> {
+    let config = load_config(global)?;
+    let listen = args.listen.unwrap_or(config.serve.listen);
+    if !listen.ip().is_loopback() {
+        let text =
+            format!("cannot listen on {listen}: without TLS, only loopback addresses are allowed");
+        return Err(CliError::usage(text)
+            .with_hint("listen on 127.0.0.1 behind a proxy with TLS, or use `cluster deploy`"));
+    }
+    let mut signals = Signals::new()?;
+    let model = find(global, &args.model).await?.load()?;
+    let server = Server::bind(ServerOptions { listen, section: config.serve }, model).await?;
+    let address = server.address();
+    let document = serde_json::json!({ "event": "serving", "address": address });
+    let text = format!(
+        "serving `{}` at http://{address} (POST /invocations, GET /ping, /metrics) until Ctrl-C",
+        args.model
+    );
+    output::result(global, &document, &text);
+    let shutdown = CancellationToken::new();
+    let running = server.run(shutdown.clone());
+    tokio::pin!(running);
+    tokio::select! {
+        ended = &mut running => return Ok(ended?),
+        () = signals.wait() => shutdown.cancel(),
+    }
+    tokio::select! {
+        ended = &mut running => Ok(ended?),
+        () = signals.wait() => std::process::exit(EXIT_INTERRUPTED),
+    }
+}
+
+/// The files of a model from a path, or from the cluster's registry.
+pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
+    if Path::new(model).exists() {
+        return Ok(ModelFiles::read(Path::new(model))?);
+    }
+    let not_found = |why: &str| {
+        let text = format!("no model `{model}`: there is no such path{why}");
+        CliError::new(ExitClass::NotFound, text)
+            .with_hint("give a folder with model.safetensors and model.json, or a registered model")
+    };
+    if model.parse::<ModelId>().is_err() {
+        return Err(not_found(""));
+    }
+    if let Err(error) = Access::find(global) {
+        return Err(not_found(&format!(", and {}", error.message())));
+    }
+    let (store, record) = stored(global, model).await?;
+    if record.algorithm.is_empty() {
+        let text = format!("model `{}` consists of files that a command left", record.id());
+        let hint = format!("`cluster export {} --format files` writes them", record.id());
+        return Err(CliError::usage(text).with_hint(hint));
+    }
+    Ok(ModelFiles::fetch(&store, &record.fact.key).await?)
+}
+
+/// A registered model, and the store that contains it.
+pub(super) async fn stored(global: &Global, model: &str) -> Result<(Store, ModelRecord)> {
+    let (access, section) = Access::find(global)?;
+    let record = registered(&*Reader::open(global, &access).await?, model).await?;
+    Ok((Store::open(&section, &section.uri)?, record))
+}
+
+/// The model that a job starts from: the folder with its files, and its description. A name without a
+/// version becomes that of the newest one. Paths start at `folder`.
+pub(super) async fn base(
+    global: &Global,
+    folder: &Path,
+    model: &mut ModelSection,
+) -> Result<(String, ModelDescriptor)> {
+    let path = folder.join(&model.from);
+    if path.is_dir() {
+        let path = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;
+        let json = std::fs::read(path.join(DESCRIPTOR_FILE));
+        let json =
+            json.or_usage(format!("model.from = `{}` has no {DESCRIPTOR_FILE}", model.from))?;
+        return Ok((format!("file://{}", path.display()), serve::read_descriptor(&json)?));
+    }
+    if model.from.parse::<ModelId>().is_err() {
+        let text = format!("model.from = `{}`: there is no such folder", model.from);
+        return Err(CliError::new(ExitClass::NotFound, text));
+    }
+    let (_, section) = Access::find(global)?;
+    let (store, record) = stored(global, &model.from).await?;
+    if StoreKey::load(&section.encryption)?.is_some() {
+        let text = format!(
+            "model `{}` is in an encrypted store: training cannot start from it",
+            record.id()
+        );
+        return Err(CliError::usage(text));
+    }
+    let key = &record.fact.key;
+    let json = store.get(&format!("{key}/{DESCRIPTOR_FILE}")).await?;
+    model.from = record.id().to_string();
+    Ok((format!("{}/{key}", section.uri.trim_end_matches('/')), serve::read_descriptor(&json)?))
+}
+
+/// `cluster predict MODEL`.
+pub async fn predict(global: &Global, args: &Predict) -> Result<()> {
+    let (content_type, body) = request_body(args)?;
+    if let Some(url) = endpoint_url(global, &args.model).await? {
+        return predict_remote(global, args, &url, content_type, body).await;
+    }
+    let mut model = find(global, &args.model).await?.load()?;
+    let accepted = model.predictor.request_types();
+    let requests = serve::parse_body(content_type, &body, &accepted)
+        .map_err(|e| CliError::usage(e.to_string()))?
+        .requests;
+    for request in &requests {
+        model.predictor.check(request)?;
+    }
+    for answer in model.predictor.predict(requests) {
+        let answer = answer?;
+        if global.json {
+            output::json(&answer);
+        } else {
+            print_answer(args, &answer);
+        }
+    }
+    Ok(())
+}
+
+fn print_answer(args: &Predict, answer: &Response) {
+    match answer {
+        Response::Class { label, probability, probabilities } => {
+            output::line(&format!("{label} ({:.1} %)", probability * 100.0));
+            let mut ranked = probabilities.clone();
+            ranked.sort_by(|a, b| b.1.total_cmp(&a.1));
+            for (label, probability) in ranked.iter().skip(1).take(2) {
+                output::line(&format!("  {label} ({:.1} %)", probability * 100.0));
+            }
+        }
+        Response::Text { text, .. } => {
+            output::line(&format!("{}{text}", args.text.as_deref().unwrap_or_default()));
+        }
+    }
+}
+
+/// The request and its content type, from the command line, a file or standard input.
+fn request_body(args: &Predict) -> Result<(&'static str, Vec<u8>)> {
+    let message = |content: &String| Message { role: "user".into(), content: content.clone() };
+    let prompt = match (&args.text, &args.chat) {
+        (Some(text), _) => Some((text.as_str().into(), 64)),
+        (None, Some(text)) => Some((Prompt::Chat(vec![message(text)]), 512)),
+        (None, None) => None,
+    };
+    if let Some((prompt, max_tokens)) = prompt {
+        let body = serve::prompt_json(&GenerateInput {
+            prompt,
+            max_tokens: args.max_tokens.unwrap_or(max_tokens),
+            temperature: args.temperature,
+            top_k: args.top_k,
+            seed: args.seed,
+        });
+        return Ok(("application/json", body.into_bytes()));
+    }
+    let Some(path) = &args.input else {
+        return Err(CliError::usage(
+            "there is no request: give --input FILE, --text TEXT or --chat TEXT",
+        ));
+    };
+    let mut body = Vec::new();
+    let read = if path == Path::new("-") {
+        std::io::stdin().take(INPUT_BYTES_MAX + 1).read_to_end(&mut body)
+    } else {
+        std::fs::File::open(path).and_then(|f| f.take(INPUT_BYTES_MAX + 1).read_to_end(&mut body))
+    };
+    read.or_usage(format!("cannot read `{}`", path.display()))?;
+    if body.len() as u64 > INPUT_BYTES_MAX {
+        let limit = output::bytes(INPUT_BYTES_MAX);
+        let text = format!("`{}` is larger than {limit}, the limit for requests", path.display());
+        return Err(CliError::usage(text));
+    }
+    Ok((content_type(path), body))
+}
+
+/// The content type for a file name. Images are recognized later by their content.
+fn content_type(path: &Path) -> &'static str {
+    let extension = path.extension().and_then(|e| e.to_str()).unwrap_or_default();
+    match extension.to_lowercase().as_str() {
+        "jsonl" | "ndjson" => "application/jsonlines",
+        "csv" | "tsv" => "text/csv",
+        "txt" => "text/plain",
+        "json" => "application/json",
+        _ => "application/octet-stream",
+    }
+}
+
+/// The URL of the running endpoint with this name. `None` if there is none, or if the name is a
+/// path.
+async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
+    if name.starts_with("http://") {
+        let url = name.trim_end_matches('/');
+        let url = url.strip_suffix("/invocations").unwrap_or(url);
+        return Ok(Some(format!("{url}/invocations")));
+    }
+    if Path::new(name).exists() || name.parse::<Name>().is_err() {
+        return Ok(None);
+    }
+    let Ok((access, _)) = Access::find(global) else { return Ok(None) };
+    let client = access.connect().await?;
+    match client.endpoint(name).await {
+        Ok((_, endpoint)) if !endpoint.status.phase.is_terminal() => {
+            let url = invocations(&client, name).await?.ok_or_else(|| {
+                CliError::new(ExitClass::Unavailable, NO_HTTP)
+                    .with_hint("another program may use the port of http.listen in cluster.toml")
+            });
+            url.map(Some)
+        }
+        Ok(_) | Err(ClientError::NotFound(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn predict_remote(
+    global: &Global,
+    args: &Predict,
+    url: &str,
+    content_type: &str,
+    body: Vec<u8>,
+) -> Result<()> {
+    let unreachable = |e: reqwest::Error| {
+        CliError::new(ExitClass::Unavailable, format!("no answer from {url}: {e}"))
+    };
+    let client = reqwest::Client::builder().build().map_err(unreachable)?;
+    let answer = client
+        .post(url)
+        .header("content-type", content_type)
+        .body(body)
+        .send()
+        .await
+        .map_err(unreachable)?;
+    let status = answer.status();
+    let text = answer.text().await.map_err(unreachable)?;
+    if !status.is_success() {
+        let class =
+            if status.is_client_error() { ExitClass::Usage } else { ExitClass::Unavailable };
+        let refusal: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let why = refusal["error"].as_str().unwrap_or(text.trim());
+        return Err(CliError::new(class, format!("{url} answered {status}: {why}")));
+    }
+    match serde_json::from_str::<Response>(&text) {
+        Ok(answer) if !global.json => print_answer(args, &answer),
+        _ => output::line(text.trim_end()),
+    }
+    Ok(())
+}

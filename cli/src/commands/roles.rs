@@ -1,0 +1,144 @@
+//! `cluster coordinator` and `cluster worker`: run one role of a cluster of several hosts,
+//! configured by cluster.toml.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::address::own_ip;
+use api::config::ClusterConfig;
+use api::document::read_text;
+use api::protocol::connect::read_token;
+use api::{Name, NodeId};
+use coordinator::{Coordinator, CoordinatorOptions};
+use store::{Store, StoreError};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use worker::{Worker, WorkerOptions};
+
+use crate::args::{CoordinatorArgs, Global, WorkerArgs};
+use crate::aws;
+use crate::certificates::make_private_folder;
+use crate::embedded::{probe_data_plane, probe_store, validate_job};
+use crate::error::{CliError, Context, Result};
+use crate::signals::{EXIT_INTERRUPTED, Signals};
+
+/// The configuration that `--config` names, or the defaults.
+pub fn load_config(global: &Global) -> Result<ClusterConfig> {
+    match &global.config {
+        Some(path) => Ok(ClusterConfig::load(path)?),
+        None => Ok(ClusterConfig::default()),
+    }
+}
+
+fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
+    if global.config.is_none() {
+        return Err(CliError::usage(format!("`cluster {role}` needs --config cluster.toml"))
+            .with_hint("`cluster up` runs a cluster on this machine without a configuration"));
+    }
+    load_config(global)
+}
+
+/// How long to wait for the store when its encryption key is checked.
+const KEY_WAIT: Duration = Duration::from_secs(10);
+
+/// Returns an error if the store is encrypted with another key than this worker's. Otherwise the
+/// worker's ranks would fail later, when all ranks of their job have started. If the store does not
+/// answer, there is only a warning, because it may answer later.
+async fn check_store_key(config: &ClusterConfig) -> Result<()> {
+    let store = Store::open(&config.store, &config.store.uri)?;
+    match tokio::time::timeout(KEY_WAIT, store.check_key()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) if error.is_key_mistake() || matches!(error, StoreError::Corrupt { .. }) => {
+            return Err(error.into());
+        }
+        Ok(Err(error)) => warn!(%error, "cannot check the encryption key of the store"),
+        Err(_) => warn!("cannot check the encryption key of the store: it does not answer"),
+    }
+    Ok(())
+}
+
+/// `cluster coordinator`.
+pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> {
+    let mut config = required_config(global, "coordinator")?;
+    if let Some(node) = args.node {
+        config.coordinator.node = NodeId(node);
+        config.validate()?;
+    }
+    let token = read_token(&config.cluster.token_file)?;
+    make_private_folder(&config.cluster.dir)?;
+    probe_store(&config).await?;
+    let shutdown = stop_on_signal()?;
+    let aws = aws::router(&config, &config.coordinator.addresses(), &token)?;
+    let validate = Arc::new(validate_job);
+    let options = CoordinatorOptions { config, token, validate, listener: None, sweeps: true, aws };
+    Ok(Coordinator::run(options, shutdown).await?)
+}
+
+/// `cluster worker`.
+pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
+    let mut config = required_config(global, "worker")?;
+    config.store.uri = config.store_uri();
+    let coordinators = config.coordinator.addresses();
+    if config.worker.data_address.is_none() {
+        let found = own_ip(&coordinators).or_usage("worker.data_address is not set");
+        config.worker.data_address = Some(found?);
+        config.validate()?;
+    }
+    probe_data_plane(&config)?;
+    check_store_key(&config).await?;
+    let name = worker_name(args.name.as_deref(), &config.worker.name)?;
+    let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
+    let slots = args.slots.unwrap_or(config.worker.slots);
+    let options = WorkerOptions {
+        slots: if slots == 0 { cores } else { slots },
+        coordinators,
+        token: read_token(&config.cluster.token_file)?,
+        program: own_program()?,
+        dir: config.cluster.dir.join(format!("worker-{name}")),
+        name,
+        config,
+    };
+    let shutdown = stop_on_signal()?;
+    Ok(Worker::run(options, shutdown).await?)
+}
+
+/// The path of this program. Workers start it to run ranks and replicas.
+pub fn own_program() -> Result<PathBuf> {
+    std::env::current_exe().or_internal("cannot find the file of this program")
+}
+
+/// The name from the command line, from cluster.toml or from the host. In the host's name, invalid
+/// characters are replaced by `-`.
+fn worker_name(given: Option<&str>, configured: &str) -> Result<Name> {
+    if let Some(name) = given.or(Some(configured)).filter(|name| !name.is_empty()) {
+        return Ok(name.parse()?);
+    }
+    let host = read_text(Path::new("/proc/sys/kernel/hostname")).map_err(|e| {
+        CliError::usage(format!("cannot read the name of this host: {e}"))
+            .with_hint("give the worker a name with --name")
+    })?;
+    let legal: String = host
+        .trim()
+        .to_lowercase()
+        .chars()
+        .map(|c| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' })
+        .take(63)
+        .collect();
+    Ok(legal.trim_matches('-').parse()?)
+}
+
+/// Returns a token that is cancelled by Ctrl-C or SIGTERM. A second signal ends the process at
+/// once.
+fn stop_on_signal() -> Result<CancellationToken> {
+    let shutdown = CancellationToken::new();
+    let mut signals = Signals::new()?;
+    let cancel = shutdown.clone();
+    tokio::spawn(async move {
+        signals.wait().await;
+        cancel.cancel();
+        signals.wait().await;
+        std::process::exit(EXIT_INTERRUPTED);
+    });
+    Ok(shutdown)
+}

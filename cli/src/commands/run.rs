@@ -1,0 +1,282 @@
+//! `cluster run`: runs any program on the cluster, prints its output, and exits with its exit code.
+
+mod file;
+mod git;
+mod spec;
+
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use api::Name;
+use api::pb::LogLine;
+use api::protocol::command::{Command, Recorded};
+use api::protocol::events::JobEvent;
+use api::protocol::session::ExitCause;
+use api::records::{JobStatus, Phase, Workload};
+use api::spec::Spec;
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use client::ClusterClient;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio_stream::StreamExt;
+use worker::ExecPlan;
+
+pub use self::file::of_file;
+use self::spec::{encrypt, secret, spec};
+use super::source;
+use super::submit::free_run_folder;
+use crate::args::{Global, Run, StartOnHost};
+use crate::context::Access;
+use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::error::{CliError, Result};
+use crate::output;
+use crate::signals::{EXIT_INTERRUPTED, Signals};
+
+/// Runs the program. Exits with the exit code of the process that failed first.
+pub async fn run(global: &Global, args: &Run) -> Result<()> {
+    let mut spec = spec(args)?;
+    let mut secrets = args.secret.iter().map(|text| secret(text)).collect::<Result<Vec<_>>>()?;
+    if let Some(file) = &args.requirements {
+        secrets.extend(git::credentials(file)?);
+    }
+    let mut signals = Signals::new()?;
+    let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
+    let status = if args.local {
+        let config = super::roles::load_config(global)?;
+        let options = EmbeddedOptions::local(global, dir.clone(), config, args.ranks.max());
+        let work = async |access: Access, client, signals: &mut Signals| {
+            let spec = CommandSpec { secrets: encrypt(&access, &secrets)?, ..spec.clone() };
+            follow(global, &client, &Started::submit(&client, &spec).await?, signals, false).await
+        };
+        Embedded::run(options, &mut signals, work).await?
+    } else {
+        let (access, store) = Access::find(global)?;
+        let client = access.connect().await?;
+        spec.secrets = encrypt(&access, &secrets)?;
+        if let Some(folder) = spec.folder.as_ref().filter(|_| !access.is_here()) {
+            let image = spec.image.as_ref().filter(|image| image.name.starts_with("./"));
+            let image = image.map(|image| folder.join(&image.name[2..]));
+            let sent = source::send(global, folder, image.as_deref(), &access, &store).await?;
+            spec.source = Some(sent);
+        }
+        if args.detach {
+            let submitted = client.submit(&spec).await?;
+            output::result(global, &submitted, submitted.id.as_str());
+            return Ok(());
+        }
+        let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
+        let started = Started::submit(&client, &spec).await?;
+        follow(global, &client, &started, &mut signals, can_continue).await?
+    };
+    conclude(global, &spec.name, Some(&dir).filter(|_| args.local), status)
+}
+
+/// Prints where the results are, and exits with the exit code of the process that failed first. `dir`: the folder of a
+/// local run.
+pub(super) fn conclude(
+    global: &Global,
+    name: &Name,
+    dir: Option<&PathBuf>,
+    status: io::Result<JobStatus>,
+) -> Result<()> {
+    let status = status.unwrap_or_else(|error| output::end_unread(&error));
+    if let Some(model) = status.model.as_ref().filter(|_| !global.json) {
+        let version = status.model_version.unwrap_or(1);
+        match dir {
+            Some(dir) => {
+                eprintln!("saved its model in {}", model_folder(dir, &model.key).display())
+            }
+            None => eprintln!(
+                "saved model `{name}:{version}`; `cluster export {name} --format files` writes its files"
+            ),
+        }
+    } else if let Some(dir) = dir.filter(|dir| global.dir.is_none() && is_empty(dir, &status)) {
+        let _ = std::fs::remove_dir_all(dir);
+        let _ = dir.ancestors().skip(1).take(2).try_for_each(std::fs::remove_dir);
+    }
+    // Earlier generations have started again.
+    let last = status.first_cause.filter(|failure| failure.generation == status.generation);
+    let code = match (status.phase, last.map(|failure| failure.cause)) {
+        (Phase::Succeeded, _) => return Ok(()),
+        (_, Some(ExitCause::Code { code, .. })) => code,
+        (_, Some(ExitCause::Signal { signal, .. })) => 128 + signal,
+        (Phase::Stopped, _) => EXIT_INTERRUPTED,
+        _ => 1,
+    };
+    if !global.json {
+        eprintln!("`{name}` {}: {}", status.phase, status.reason);
+    }
+    std::process::exit(code)
+}
+
+/// Whether a local run has succeeded and left nothing to look at.
+fn is_empty(dir: &Path, status: &JobStatus) -> bool {
+    let entries = |path: PathBuf| path.read_dir().into_iter().flatten().flatten();
+    let saved =
+        entries(dir.join("worker-w1/runs")).flat_map(|run| entries(run.path().join("saved")));
+    status.phase == Phase::Succeeded
+        && saved.flat_map(|folder| entries(folder.path())).next().is_none()
+}
+
+/// Where the worker of a local run keeps the model with this key.
+fn model_folder(dir: &Path, key: &str) -> PathBuf {
+    let id = key.split('/').nth(1).unwrap_or_default();
+    dir.join("worker-w1/runs").join(id).join("model")
+}
+
+/// `cluster exec`: fetches the data of a program, and becomes the program.
+pub fn exec() -> ExitCode {
+    let plan = match ExecPlan::read() {
+        Ok(plan) => plan,
+        Err(error) => return not_started(&error, error.exit_code()),
+    };
+    match trainer::localize(&plan.channels, &plan.store) {
+        Ok(channels) => {
+            let error = plan.exec(&channels);
+            not_started(&error, error.exit_code())
+        }
+        Err(error) => not_started(&error, 1),
+    }
+}
+
+/// `cluster start-on-host`.
+pub fn start_on_host(args: &StartOnHost) -> ExitCode {
+    match worker::start_on_host(&args.hosts, &args.words) {
+        Ok(code) => ExitCode::from(code),
+        Err(error) => not_started(&error, 1),
+    }
+}
+
+fn not_started(error: &dyn std::error::Error, code: u8) -> ExitCode {
+    eprintln!("cluster: {error}");
+    ExitCode::from(code)
+}
+
+/// Asks on the terminal whether to stop a command. After another Ctrl-C it continues, too.
+async fn wants_to_stop(name: &Name, signals: &mut Signals) -> bool {
+    eprint!("\nstop `{name}`? [y/N] ");
+    let (mut answer, mut input) = (String::new(), BufReader::new(tokio::io::stdin()));
+    tokio::select! {
+        read = input.read_line(&mut answer) => read.is_ok() && answer.trim().eq_ignore_ascii_case("y"),
+        () = signals.wait() => false,
+    }
+}
+
+/// A command whose output is printed.
+pub(super) struct Started {
+    name: Name,
+    /// Not its name, because another command may get the same one later.
+    id: String,
+    is_alone: bool,
+    /// The output of generations up to this one is known already.
+    known: u64,
+}
+
+impl Started {
+    async fn submit(client: &ClusterClient, spec: &CommandSpec) -> Result<Self> {
+        let id = format!("@{}", client.submit(spec).await?.id);
+        Ok(Self { name: spec.name.clone(), id, is_alone: spec.ranks.max() == 1, known: 0 })
+    }
+
+    /// A command that was started again. `found`: what it was before. `None`: it is no command.
+    pub(super) fn again(found: &Workload<Spec>) -> Option<Self> {
+        let Spec::Command(spec) = &found.spec else { return None };
+        // What still ran may have printed more meanwhile.
+        let is_new = u64::from(!found.status.phase.is_terminal());
+        Some(Self {
+            name: found.name.clone(),
+            id: format!("@{}", found.id),
+            is_alone: spec.ranks.max() == 1,
+            known: found.status.generation.0.saturating_sub(is_new),
+        })
+    }
+}
+
+/// Prints the output of a command until it has ended. The first Ctrl-C asks on a terminal whether to stop
+/// the command, and stops it otherwise. The second one ends only this process. Returns the error if standard output
+/// cannot be written.
+pub(super) async fn follow(
+    global: &Global,
+    client: &ClusterClient,
+    started: &Started,
+    signals: &mut Signals,
+    can_continue: bool,
+) -> Result<io::Result<JobStatus>> {
+    let Started { name, id, is_alone, known } = started;
+    let mut lines = client.logs(id, None, true).await?;
+    let (mut is_stopping, mut is_whole) = (false, true);
+    let (mut are_over, mut told) = (false, String::new());
+    let command = Command::Get { kind: KIND_COMMAND.to_owned(), id: id.clone() };
+    // Says why it waits, and why it starts again.
+    let mut events = client.watch(id).await?;
+    loop {
+        tokio::select! {
+            line = lines.next() => match line {
+                Some(line) => {
+                    let line = line?;
+                    if line.generation <= *known {
+                        continue;
+                    }
+                    is_whole &= line.stream != "gap";
+                    if let Err(error) = show(global, *is_alone, &line) {
+                        // As in a shell, the program is stopped if its output is no longer read.
+                        client.stop::<CommandSpec>(KIND_COMMAND, id).await?;
+                        return Ok(Err(error));
+                    }
+                }
+                None => break,
+            },
+            event = events.next(), if !are_over => match event {
+                Some(Ok(JobEvent::Status(status))) if status.phase == Phase::Queued => {
+                    let reason = status.reason;
+                    if !global.json && reason != told && reason != "submitted" {
+                        eprintln!("`{name}` is queued: {reason}");
+                        told = reason;
+                    }
+                }
+                Some(_) => {}
+                None => are_over = true,
+            },
+            () = signals.wait() => {
+                if std::mem::replace(&mut is_stopping, true) {
+                    std::process::exit(EXIT_INTERRUPTED);
+                }
+                if can_continue && !wants_to_stop(name, signals).await {
+                    eprintln!("`{name}` continues: `cluster logs {id} -f` shows its output");
+                    std::process::exit(EXIT_INTERRUPTED);
+                }
+                eprintln!("stopping `{name}`; press Ctrl-C again to exit without waiting");
+                client.stop::<CommandSpec>(KIND_COMMAND, id).await?;
+            }
+        }
+    }
+    let found: Recorded<Workload<CommandSpec>> = client.execute(&command).await?;
+    let status = found.record.status;
+    if !is_whole && status.phase == Phase::Succeeded {
+        let text = format!("`{id}` succeeded, but some lines of its output are missing");
+        return Err(CliError::internal(text).with_hint(format!(
+            "`cluster logs {id}` shows the lines that were kept; write large outputs to a file"
+        )));
+    }
+    Ok(Ok(status))
+}
+
+/// Prints a line of the program's output. Adds the rank if there are several processes.
+fn show(global: &Global, is_alone: bool, line: &LogLine) -> io::Result<()> {
+    if global.json {
+        let json = serde_json::json!({
+            "rank": line.rank, "stream": line.stream, "text": line.text, "time_ms": line.time_ms,
+        });
+        return writeln!(io::stdout(), "{json}");
+    }
+    let text = match is_alone {
+        true => line.text.clone(),
+        false => format!("r{}: {}", line.rank, line.text),
+    };
+    if line.stream == "stdout" {
+        return writeln!(io::stdout(), "{text}");
+    }
+    // The program continues even if its standard error is no longer read.
+    let _ = writeln!(io::stderr(), "{text}");
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! What the options of `cluster run` mean.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use api::resources::TaskResources;
+use api::spec::command::{CommandSpec, ImageSpec, PythonSpec};
+use api::{JobSpec, Name, Secret};
+use regex::Regex;
+use store::seal_secret;
+
+use crate::args::Run;
+use crate::context::Access;
+use crate::error::{CliError, Context, Result};
+
+/// The command that the options describe.
+pub fn spec(args: &Run) -> Result<CommandSpec> {
+    // Not the interpreter's name, if there is a script.
+    let is_script = |text: &&String| text.ends_with(".py") || text.ends_with(".sh");
+    let program =
+        args.command.iter().find(is_script).or(args.command.first()).or(args.image.as_ref());
+    let program = program.map(Path::new).and_then(Path::file_stem).unwrap_or_default();
+    let program = program.to_string_lossy();
+    let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    let program: String = program.chars().take(40).map(legal).collect();
+    let name: Name = match &args.name {
+        Some(name) => name.parse()?,
+        // A random number, so that the same program can run several times at once.
+        None => {
+            let number = api::random::random_hex::<4>()
+                .map_err(|error| CliError::internal(error.to_string()))?;
+            format!("{program}-{number}").trim_matches('-').parse()?
+        }
+    };
+    let resources = TaskResources { cpus: args.cpus, memory: args.memory, gpus: args.gpus };
+    resources.validate().map_err(|error| CliError::usage(error.to_string()))?;
+    if worker::is_mpi(&args.command)
+        && args.ranks.max() > 1
+        && (args.gpus > 1 || args.cpus.is_some() || args.memory.is_some())
+    {
+        let text = "`mpirun` cannot share limits among processes: leave out --cpus and --memory, and use --gpus 1";
+        return Err(CliError::usage(text)
+            .with_hint("with one rank, `mpirun -np N` starts N processes that share its limits"));
+    }
+    let folder = std::env::current_dir().ok();
+    let environment = args.env.iter().map(|text| variable(text)).collect::<Result<_>>()?;
+    let (ranks, retries) = (args.ranks, args.retries);
+    let metrics = args.metric.iter().map(|text| metric(text)).collect::<Result<_>>()?;
+    let python = args.requirements.as_ref().map(|file| python(file, args.fresh)).transpose()?;
+    let image = args.image.as_ref().map(|name| image(name, args)).transpose()?;
+    let channels =
+        args.data.iter().map(|text| channel(text)).collect::<Result<BTreeMap<_, _>>>()?;
+    if let Some(name) = args.pipe.iter().find(|name| !channels.contains_key(*name)) {
+        return Err(CliError::usage(format!("--pipe {name}: there is no --data {name}=URI")));
+    }
+    Ok(CommandSpec {
+        ranks,
+        retries,
+        folder,
+        channels,
+        pipes: args.pipe.iter().cloned().collect(),
+        sagemaker: args.sagemaker,
+        python,
+        image,
+        metrics,
+        resources,
+        environment,
+        ..CommandSpec::new(name, args.command.clone())
+    })
+}
+
+/// The Python environment of a file in this folder.
+fn python(file: &Path, is_fresh: bool) -> Result<PythonSpec> {
+    Ok(PythonSpec { requirements: inside("--requirements", file)?, is_fresh })
+}
+
+/// An image with a name, or a file in this folder.
+fn image(name: &str, args: &Run) -> Result<ImageSpec> {
+    if name.is_empty() || name.starts_with('-') {
+        return Err(CliError::usage(format!("--image `{name}`: expected a name or a file")));
+    }
+    let path = Path::new(name);
+    let is_path = name.starts_with(['.', '/']) || path.is_file();
+    let name = match is_path {
+        true => Path::new(".").join(inside("--image", path)?).to_string_lossy().into_owned(),
+        false => name.to_owned(),
+    };
+    Ok(ImageSpec { name, is_fresh: args.fresh, is_read_only: args.read_only })
+}
+
+/// The path of a file relative to this folder, which goes along to the workers.
+fn inside(option: &str, file: &Path) -> Result<PathBuf> {
+    let name = file.display();
+    let found = file.canonicalize().or_usage(format!("{option} {name}"))?;
+    let here = Path::new(".").canonicalize().or_usage("cannot find the current folder")?;
+    let inside = found.strip_prefix(&here).map(Path::to_owned);
+    inside.map_err(|_| {
+        CliError::usage(format!("{option} `{name}`: the file must be in the current folder"))
+    })
+}
+
+/// The name and the address of a data channel from `NAME=URI`.
+fn channel(text: &str) -> Result<(String, String)> {
+    let expected = || CliError::usage(format!("--data {text}: expected NAME=URI"));
+    let (name, uri) = text.split_once('=').ok_or_else(expected)?;
+    let uris = JobSpec::of_channel(name, uri)?.channel_uris();
+    uris.into_iter().next().ok_or_else(expected)
+}
+
+/// A secret variable from `NAME`, whose value is in this shell, or `NAME=FILE`.
+pub fn secret(text: &str) -> Result<(String, Secret)> {
+    let Some((name, file)) = text.split_once('=') else {
+        let value = std::env::var(text);
+        let value = value.or_usage(format!("--secret {text}: this shell has no such variable"))?;
+        return Ok((text.to_owned(), Secret::new(value)));
+    };
+    let value = std::fs::read_to_string(file).or_usage(format!("--secret {name}: `{file}`"))?;
+    Ok((name.to_owned(), Secret::new(value.trim_end_matches('\n'))))
+}
+
+/// Encrypts secrets for the workers of the cluster.
+pub fn encrypt(access: &Access, secrets: &[(String, Secret)]) -> Result<BTreeMap<String, String>> {
+    let token = access.token()?;
+    let encrypted = secrets.iter().map(|(name, value)| {
+        let too_long = || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
+        Ok((name.clone(), seal_secret(&token, name, value).ok_or_else(too_long)?))
+    });
+    encrypted.collect()
+}
+
+/// The name of a metric and its regular expression from `NAME=REGEX`.
+fn metric(text: &str) -> Result<(String, String)> {
+    let expected = || CliError::usage(format!("--metric '{text}': expected NAME=REGEX"));
+    let (name, pattern) = text.split_once('=').ok_or_else(expected)?;
+    Regex::new(pattern).or_usage(format!("--metric {name}: the regular expression is invalid"))?;
+    Ok((name.to_owned(), pattern.to_owned()))
+}
+
+/// An environment variable from `KEY=VALUE` or `KEY`.
+fn variable(text: &str) -> Result<(String, String)> {
+    let (key, value) = match text.split_once('=') {
+        Some((key, value)) => (key, value.to_owned()),
+        None => {
+            let value = std::env::var(text);
+            (text, value.or_usage(format!("--env {text}: this shell has no such variable"))?)
+        }
+    };
+    if key.is_empty() {
+        return Err(CliError::usage(format!("--env {text}: expected KEY=VALUE")));
+    }
+    Ok((key.to_owned(), value))
+}

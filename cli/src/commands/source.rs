@@ -1,0 +1,144 @@
+//! Sends the current folder along with a command.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use api::config::StoreSection;
+use api::spec::command::SourceId;
+use ignore::{DirEntry, WalkBuilder};
+use indicatif::{ProgressBar, ProgressStyle};
+use store::{Store, Tree, largest, save_source};
+
+use crate::args::Global;
+use crate::context::{Access, DIR_DEFAULT};
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// The largest folders are named if more than this is sent.
+const ANNOUNCED_BYTES: u64 = 64 << 20;
+/// Patterns of files that stay here, or with `!` of files that are sent although `.gitignore` names them.
+const IGNORE_FILE: &str = ".clusterignore";
+
+/// Copies the folder to the cluster's store. `image` is sent even if it is ignored.
+pub(super) async fn send(
+    global: &Global,
+    folder: &Path,
+    image: Option<&Path>,
+    access: &Access,
+    section: &StoreSection,
+) -> Result<SourceId> {
+    let store = Store::open(section, &section.uri)?;
+    let secrets = [&access.token_file, &access.tls.key].map(|path| path.parent().unwrap_or(path));
+    let mut tree = list(folder, &secrets.map(|path| path.canonicalize().unwrap_or_default()))?;
+    for entry in
+        image.into_iter().flat_map(|image| WalkBuilder::new(image).standard_filters(false).build())
+    {
+        tree.add(folder, entry.map_err(unreadable)?.path())?;
+    }
+    let bar = ProgressBar::new(0);
+    if let Ok(style) = ProgressStyle::with_template("  sending {bytes} of {total_bytes} ({eta})") {
+        bar.set_style(style);
+    }
+    let begin = |files: &[(&str, u64)]| {
+        let bytes = files.iter().map(|(_, bytes)| bytes).sum();
+        bar.set_length(bytes);
+        if bytes > ANNOUNCED_BYTES && !global.json {
+            let name =
+                |(folder, bytes): &(String, u64)| format!("{folder} ({})", output::bytes(*bytes));
+            let largest: Vec<String> = largest(files).iter().map(name).collect();
+            let (bytes, largest) = (output::bytes(bytes), largest.join(", "));
+            eprintln!(
+                "sending {bytes} to the cluster: {largest}; list what is not needed in {IGNORE_FILE}"
+            );
+        }
+    };
+    let id = save_source(&store, folder, tree, begin, &mut |bytes| bar.inc(bytes)).await;
+    bar.finish_and_clear();
+    Ok(id?)
+}
+
+/// What is sent: everything except what `.gitignore` and `.clusterignore` name. `secrets`: the folders with the keys of
+/// the cluster. Of these, only files that others may read are sent.
+fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
+    let mut tree = Tree::default();
+    let mut walk = WalkBuilder::new(folder);
+    walk.hidden(false).ignore(false).require_git(false).add_custom_ignore_filename(IGNORE_FILE);
+    for entry in walk.filter_entry(is_wanted).build() {
+        let entry = entry.map_err(unreadable)?;
+        let path = entry.path();
+        let is_secret = || {
+            let found = path.parent().and_then(|parent| parent.canonicalize().ok());
+            let is_private = path.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
+            is_private && found.is_some_and(|parent| secrets.contains(&parent))
+        };
+        if entry.depth() > 0 && !is_secret() {
+            tree.add(folder, path)?;
+        }
+    }
+    Ok(tree)
+}
+
+fn unreadable(error: ignore::Error) -> CliError {
+    CliError::usage(format!("cannot send this folder: {error}"))
+}
+
+/// False for folders that are of no use on another host.
+fn is_wanted(entry: &DirEntry) -> bool {
+    let is_virtual_environment = || entry.path().join("pyvenv.cfg").exists();
+    let name = entry.file_name();
+    entry.depth() == 0
+        || ![".git", "__pycache__", DIR_DEFAULT].iter().any(|unwanted| name == *unwanted)
+            && !is_virtual_environment()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn ignored_files_stay_here() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let files = [
+            (".gitignore", "data/*\n*.log\n"),
+            (IGNORE_FILE, "!data/words\nlarge\n"),
+            (".hidden", ""),
+            ("train.py", ""),
+            ("out.log", ""),
+            ("large/1", ""),
+            ("data/words", ""),
+            ("data/images", ""),
+            ("sub/.gitignore", "secret"),
+            ("sub/secret", ""),
+            ("sub/model.bin", "\0\u{1}"),
+            (".git/config", ""),
+            ("tls/token", ""),
+            ("tls/ca.pem", ""),
+            ("venv/pyvenv.cfg", ""),
+            ("venv/bin/python", ""),
+        ];
+        for (name, text) in files {
+            let path = folder.path().join(name);
+            fs::create_dir_all(path.parent().expect("one")).expect("created");
+            fs::write(&path, text).expect("written");
+            let mode = if name == "tls/token" { 0o600 } else { 0o644 };
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set");
+        }
+        let secrets = [folder.path().join("tls").canonicalize().expect("there")];
+        let tree = list(folder.path(), &secrets).expect("listed");
+        let sent: Vec<&String> = tree.files().map(|(path, _)| path).collect();
+        let expected = [
+            IGNORE_FILE,
+            ".gitignore",
+            ".hidden",
+            "data/words",
+            "sub/.gitignore",
+            "sub/model.bin",
+            "tls/ca.pem",
+            "train.py",
+        ];
+        assert_eq!(sent, expected);
+    }
+}

@@ -1,0 +1,297 @@
+//! `cluster submit` and `cluster resume`, with and without a running cluster.
+
+use std::ffi::OsStr;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use algorithms::BASE_CHANNEL;
+use api::JobSpec;
+use api::job::Channel;
+use api::records::{JobStatus, KIND_JOB, Phase};
+use client::ClusterClient;
+
+use crate::args::{Global, JobFile, Resume, Submit};
+use crate::commands::{cost, data, jobs, models, run};
+use crate::context::{Access, DIR_DEFAULT};
+use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::error::{CliError, Result};
+use crate::follow::{follow, outcome};
+use crate::output;
+use crate::signals::{EXIT_INTERRUPTED, Signals};
+
+/// Data up to this size are checked before a job is submitted. This takes well under a second.
+const CHECKED_BYTES_MAX: u64 = 64 << 20;
+
+/// How often to look whether a job has stopped.
+const STOP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Reads and checks a job file. Also checks the data if they are small.
+pub async fn load_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+    let spec = read_job(global, file).await?;
+    data::read(&spec, Some(CHECKED_BYTES_MAX))?;
+    Ok(spec)
+}
+
+/// Like [`load_job`], but does not read the data.
+pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+    let runner = match file.path.extension().and_then(OsStr::to_str) {
+        Some("py") => Some("python3"),
+        Some("sh") => Some("bash"),
+        _ => None,
+    };
+    if let Some(runner) = runner {
+        let path = file.path.display();
+        return Err(CliError::usage(format!("`{path}` is a program, not a job file"))
+            .with_hint(format!("`cluster run -- {runner} {path}` runs it")));
+    }
+    let mut spec = resolve_job(global, file).await?;
+    trainer::plan::settle(&mut spec)?;
+    spec.validate()?;
+    trainer::open_device(spec.resources.device, 0)?;
+    for (name, channel) in &spec.channels {
+        let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
+        // If a pack has a recipe beside it, it is created if it is missing. If it is out of date,
+        // this is an error.
+        if ::data::ensure_recipe(path, &mut pack_progress())? || path.exists() {
+            continue;
+        }
+        let text = format!("channels.{name}.uri: `{}` does not exist", path.display());
+        let hint = "relative paths start in the folder of the job file";
+        return Err(CliError::usage(text).with_hint(hint));
+    }
+    Ok(spec)
+}
+
+/// A job file with all defaults, and with the sizes of the model from which it starts.
+pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+    let mut spec = JobSpec::load(&file.path, &file.overrides)?;
+    let algorithm = algorithms::algorithm(&spec.algorithm)?;
+    if let Some(model) = &mut spec.model {
+        let folder = file.path.parent().unwrap_or(Path::new(""));
+        let (uri, descriptor) = models::base(global, folder, model).await?;
+        algorithm.adopt(&descriptor, &mut spec.hyperparameters)?;
+        spec.channels.insert(BASE_CHANNEL.into(), Channel { uri, content_type: None });
+    }
+    spec.resolve(&algorithm.schema())?;
+    Ok(spec)
+}
+
+/// Shows a progress bar while a pack is created. It stays hidden if there is no terminal.
+pub fn pack_progress() -> impl FnMut(u64, u64) {
+    let bar = output::progress_bar("packing");
+    move |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+        if done >= total {
+            bar.finish_and_clear();
+        }
+    }
+}
+
+/// `cluster submit`.
+pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
+    if let Some(run) = run::of_file(args)? {
+        return run::run(global, &run).await;
+    }
+    let spec = read_job(global, &args.job).await?;
+    // With --follow or --local, the output shows the report of the ranks, so only small data are
+    // checked here.
+    let is_watched = args.local || args.follow;
+    let found = data::read(&spec, is_watched.then_some(CHECKED_BYTES_MAX))?;
+    if args.local {
+        let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
+        let slots = spec.resources.ranks.max();
+        return run_local(global, dir, slots, What::Submit(&spec)).await;
+    }
+    let (access, _) = Access::find(global)?;
+    let client = access.connect().await?;
+    let name = spec.name.as_str();
+    client.submit(&spec).await?;
+    if args.follow {
+        let status = follow(&client, name, global.json).await?;
+        return conclude(global, name, &status, &access.store_uri);
+    }
+    let reports = match &found {
+        Some(found) => found.iter().map(|report| format!("{report}\n")).collect(),
+        None => {
+            format!("the ranks will check the data; `cluster job {name}` shows the result\n")
+        }
+    };
+    let document = serde_json::json!({ "job": name, "state": "queued", "data": found });
+    let text =
+        format!("{reports}submitted job `{name}`; `cluster follow {name}` shows its progress");
+    output::result(global, &document, &text);
+    Ok(())
+}
+
+/// `cluster resume`.
+pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
+    let name = args.name.as_str();
+    if args.local {
+        let dir = global.dir.clone().ok_or_else(|| {
+            CliError::usage("`cluster resume --local` needs --dir with the folder of the first run")
+        })?;
+        // Fails if no cluster has ever run in this folder.
+        Access::read(&dir)?;
+        let what = What::Resume(name, &args.overrides);
+        return run_local(global, dir, api::job::LANES_MAX, what).await;
+    }
+    let (access, _) = Access::find(global)?;
+    let client = access.connect().await?;
+    resume_changed(&client, name, &args.overrides).await?;
+    let is_job = client.job(name).await.is_ok();
+    if args.follow {
+        let status = follow(&client, name, global.json).await?;
+        if !is_job {
+            return outcome(name, &status);
+        }
+        return conclude(global, name, &status, &access.store_uri);
+    }
+    let document = serde_json::json!({ "job": name, "state": "queued" });
+    output::result(global, &document, &format!("`{name}` is queued again"));
+    Ok(())
+}
+
+/// The job of a local run.
+#[derive(Clone, Copy)]
+enum What<'a> {
+    Submit(&'a JobSpec),
+    /// A job of an earlier run, by its name, and the values to change.
+    Resume(&'a str, &'a [String]),
+}
+
+/// Runs a job until it ends, on its own cluster in `dir`.
+async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) -> Result<()> {
+    let name = match what {
+        What::Submit(spec) => spec.name.as_str(),
+        What::Resume(name, _) => name,
+    };
+    let config = super::roles::load_config(global)?;
+    let mut signals = Signals::new()?;
+    let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
+    let command = Embedded::run(options, &mut signals, async |access, client, signals| {
+        match what {
+            What::Submit(spec) => drop(client.submit(spec).await?),
+            What::Resume(_, overrides) => {
+                let found = jobs::find(&client, name, |_| true).await?;
+                resume_unless_done(&client, name, overrides).await?;
+                if let Some(started) = run::Started::again(&found) {
+                    let ended = run::follow(global, &client, &started, signals, false).await?;
+                    return Ok(Some((found.name, ended)));
+                }
+            }
+        }
+        if !global.json {
+            eprintln!("running job `{name}` in `{}`", dir.display());
+        }
+        let status = follow_or_stop(global, &client, name, signals).await?;
+        let concluded = conclude(global, name, &status, &access.store_uri);
+        if status.phase == Phase::Stopped && !global.json {
+            eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
+        }
+        concluded.map(|()| None)
+    })
+    .await?;
+    match command {
+        Some((name, ended)) => run::conclude(global, &name, Some(&dir), ended),
+        None => Ok(()),
+    }
+}
+
+/// Follows a job. The first Ctrl-C stops the job, which saves a checkpoint. The second one ends
+/// this process.
+async fn follow_or_stop(
+    global: &Global,
+    client: &ClusterClient,
+    name: &str,
+    signals: &mut Signals,
+) -> Result<JobStatus> {
+    let watching = follow(client, name, global.json);
+    tokio::pin!(watching);
+    tokio::select! {
+        status = &mut watching => return status,
+        () = signals.wait() => {}
+    }
+    // This fails if the terminal has closed. The error does not matter then.
+    let text = "stopping, and saving a checkpoint; press Ctrl-C again to stop at once";
+    let _ = writeln!(std::io::stderr(), "{text}");
+    client.stop::<JobSpec>(KIND_JOB, name).await?;
+    tokio::select! {
+        status = &mut watching => status,
+        () = signals.wait() => std::process::exit(EXIT_INTERRUPTED),
+    }
+}
+
+/// Resumes a job or command that failed or was stopped. If the whole cluster was interrupted, the job
+/// continues without this. If the job has succeeded, only its result is printed again.
+async fn resume_unless_done(
+    client: &ClusterClient,
+    name: &str,
+    overrides: &[String],
+) -> Result<()> {
+    let phase = async || Ok::<_, CliError>(jobs::find(client, name, |_| true).await?.status.phase);
+    let mut now = phase().await?;
+    // It was told to stop, and the process ended before it had stopped.
+    while now == Phase::Stopping {
+        tokio::time::sleep(STOP_INTERVAL).await;
+        now = phase().await?;
+    }
+    if !overrides.is_empty() || now.is_terminal() && now != Phase::Succeeded {
+        resume_changed(client, name, overrides).await?;
+    }
+    Ok(())
+}
+
+/// Resumes a job or a command. Only the values of a job can change.
+async fn resume_changed(client: &ClusterClient, name: &str, overrides: &[String]) -> Result<()> {
+    let spec = match overrides {
+        [] => None,
+        changes => Some(client.job(name).await?.1.spec.changed(changes)?.into()),
+    };
+    client.resume(name, spec).await?;
+    Ok(())
+}
+
+/// Prints where the model is and how to serve it. Returns an error if the job failed or was
+/// stopped. With --json, the last line contains `state`, `model` and `sha256`.
+fn conclude(global: &Global, name: &str, status: &JobStatus, store_uri: &str) -> Result<()> {
+    let fact = status.model.as_ref();
+    // The path of the weights file, or its URI on S3.
+    let store = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
+    let folder = fact.map(|fact| format!("{store}/{}", fact.key));
+    if global.json {
+        output::json(&serde_json::json!({
+            "job": name,
+            "state": status.phase,
+            "reason": status.reason,
+            "generation": status.generation,
+            "restarts": status.restarts,
+            "regroups": status.regroups,
+            "goodput": status.goodput,
+            "cost": cost::document(status),
+            "history": status.history,
+            "model": folder.map(|folder| format!("{folder}/model.safetensors")),
+            "sha256": fact.map(|fact| &fact.sha256),
+            "steps": fact.map(|fact| fact.step),
+            "metrics": fact.map(|fact| &fact.metrics),
+            "samples": fact.map(|fact| fact.samples),
+            "first_cause": status.first_cause,
+        }));
+    } else if let (Some(fact), Some(folder)) = (fact, folder) {
+        let (step, metrics) = (fact.step.0, output::metrics(&fact.metrics));
+        output::line(&format!("job `{name}` succeeded at step {step}: {metrics}"));
+        output::line(&format!("model: {folder}/model.safetensors"));
+        output::line(&format!("sha256: {}", fact.sha256));
+        output::line(&format!("serve it with: cluster serve {folder}"));
+    }
+    outcome(name, status).map_err(CliError::told_by_result)
+}
+
+/// A new folder for a local run: `.cohort/runs/NAME`, with a number if that already exists.
+pub(super) fn free_run_folder(name: &str) -> PathBuf {
+    let runs = Path::new(DIR_DEFAULT).join("runs");
+    let numbered = (2u32..).map(|number| runs.join(format!("{name}-{number}")));
+    let mut folders = std::iter::once(runs.join(name)).chain(numbered);
+    folders.find(|folder| !folder.exists()).unwrap_or_else(|| runs.join(name))
+}

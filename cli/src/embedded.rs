@@ -1,0 +1,415 @@
+//! Runs a cluster in this process: coordinators, workers, and a folder as the object store. It uses
+//! the same code and protocols as a cluster of several hosts. Ranks run as separate processes.
+
+use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::config::{ClusterConfig, Member};
+use api::protocol::data_plane::DataPlane;
+use api::units::Span;
+use api::{ExitClass, JobSpec, Name, NodeId};
+use client::ClusterClient;
+use coordinator::{Coordinator, CoordinatorOptions};
+use nix::fcntl::{Flock, FlockArg};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use worker::{Worker, WorkerOptions};
+
+use crate::args::Global;
+use crate::aws;
+use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
+use crate::commands::own_program;
+use crate::context::{Access, CLIENT_FILE};
+use crate::error::{CliError, Context, Result};
+use crate::signals::Signals;
+
+/// The process that runs the cluster holds a lock on this file.
+const LOCK_FILE: &str = "cluster.lock";
+/// Whoever uses the records holds a lock on this file.
+const RECORDS_LOCK_FILE: &str = "records.lock";
+/// How often to look whether a lock is free.
+const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+/// Attempts to lock the cluster: `is_running` holds the lock for a moment.
+const LOCK_ATTEMPTS: u32 = 10;
+/// Attempts to lock the records, for about a minute.
+const RECORDS_ATTEMPTS: u32 = 3_000;
+
+/// Extra time for a shutdown, after the time that ranks have to stop. In this time, workers kill
+/// the remaining ranks and report the last events and log lines.
+const STOP_MARGIN: Duration = Duration::from_secs(30);
+
+/// What to run.
+pub struct EmbeddedOptions {
+    /// The cluster's folder: raft logs, certificates, token, store.
+    pub dir: PathBuf,
+    /// The settings. Addresses, certificates and folders in them are replaced.
+    pub config: ClusterConfig,
+    /// The file with the settings, if any.
+    pub config_file: Option<PathBuf>,
+    /// Coordinators: 1, 3 or 5.
+    pub coordinators: u32,
+    /// Workers.
+    pub workers: u32,
+    /// Number of ranks that each worker can run at once.
+    pub slots: u32,
+    /// Port of the first coordinator. 0 chooses free ports.
+    pub port: u16,
+    /// Whether the cluster starts only so that somebody can read its records.
+    pub is_reader: bool,
+}
+
+impl EmbeddedOptions {
+    /// One coordinator and one worker on free ports, for a single job or command.
+    pub fn local(global: &Global, dir: PathBuf, config: ClusterConfig, slots: u32) -> Self {
+        let config_file = global.config.clone();
+        Self {
+            dir,
+            config,
+            config_file,
+            coordinators: 1,
+            workers: 1,
+            slots,
+            port: 0,
+            is_reader: false,
+        }
+    }
+
+    /// The coordinators of a cluster that does not run, to read its records.
+    pub fn reader(dir: PathBuf, access: &Access) -> Result<Self> {
+        let config_file = access.config.clone();
+        let config = config_file.as_deref().map(ClusterConfig::load).transpose()?;
+        let coordinators = access.coordinators.len() as u32;
+        for node in 1..=coordinators {
+            let log = dir.join(format!("raft/n{node}/raft.redb"));
+            if !log.exists() {
+                let text =
+                    format!("the records of coordinator {node} are missing: `{}`", log.display());
+                return Err(CliError::new(ExitClass::Corrupt, text));
+            }
+        }
+        let mut config = config.unwrap_or_default();
+        // Reading must not change anything: the jobs of lost workers stay as they are, and nothing expires.
+        config.coordinator.grace_period = Span::seconds(24 * 3600);
+        config.coordinator.retention = Span::seconds(0);
+        Ok(Self {
+            dir,
+            config,
+            config_file,
+            coordinators,
+            workers: 0,
+            slots: 0,
+            port: 0,
+            is_reader: true,
+        })
+    }
+}
+
+/// A running cluster.
+pub struct Embedded {
+    /// How clients reach it.
+    pub access: Access,
+    /// Its settings.
+    pub config: ClusterConfig,
+    workers: Parts,
+    coordinators: Parts,
+    _locks: Vec<Flock<File>>,
+}
+
+/// All coordinators or all workers. They stop together.
+struct Parts {
+    running: JoinSet<Result<()>>,
+    shutdown: CancellationToken,
+}
+
+impl Parts {
+    fn new() -> Self {
+        Self { running: JoinSet::new(), shutdown: CancellationToken::new() }
+    }
+
+    /// Waits until one of them fails. Ignores those that end without an error.
+    async fn failed(&mut self) -> CliError {
+        loop {
+            match self.running.join_next().await {
+                Some(Ok(Ok(()))) => {}
+                Some(Ok(Err(error))) => return error,
+                Some(Err(panic)) => {
+                    return CliError::internal(format!("a coordinator or worker crashed: {panic}"));
+                }
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Stops all of them and waits until they have ended. Returns the first error.
+    async fn stop(mut self, what: &str, limit: Duration) -> Result<()> {
+        self.shutdown.cancel();
+        let mut first = Ok(());
+        let drained = tokio::time::timeout(limit, async {
+            while let Some(ended) = self.running.join_next().await {
+                if let (Ok(Err(error)), true) = (ended, first.is_ok()) {
+                    first = Err(error);
+                }
+            }
+        });
+        if drained.await.is_err() {
+            return Err(CliError::internal(format!("{what} did not stop within {limit:?}")));
+        }
+        first
+    }
+}
+
+impl Embedded {
+    /// Starts the cluster. Binds the ports and locks the folder before it writes any file, so that
+    /// a failed start does not damage a cluster that already runs there.
+    pub async fn start(options: EmbeddedOptions) -> Result<Self> {
+        let dir = absolute(&options.dir)?;
+        let listeners = bind(options.coordinators, options.port)?;
+        make_private_folder(&dir)?;
+        let locks = lock(&dir, options.is_reader).await?;
+        let mut config = options.config;
+        config.cluster.dir = dir.clone();
+        config.cluster.token_file = dir.join("token");
+        ensure_token(&config.cluster.token_file)?;
+        let authority = Authority::open(&dir.join("tls"))?;
+        config.tls = authority.issue("host")?;
+        config.store.uri = config.store_uri();
+        probe_store(&config).await?;
+        probe_data_plane(&config)?;
+
+        config.coordinator.members = members(&listeners)?;
+        if options.port == 0 {
+            config.http.listen.set_port(0);
+        }
+        let access = Access {
+            coordinators: config.coordinator.addresses(),
+            tls: authority.issue("client")?,
+            token_file: config.cluster.token_file.clone(),
+            store_uri: config.store.uri.clone(),
+            config: options.config_file.as_deref().map(absolute).transpose()?,
+            pid: std::process::id(),
+        };
+        let mut embedded = Self {
+            access,
+            config,
+            workers: Parts::new(),
+            coordinators: Parts::new(),
+            _locks: locks,
+        };
+        embedded.start_coordinators(listeners, options.is_reader)?;
+        embedded.start_workers(options.workers, options.slots)?;
+        if !options.is_reader {
+            let document = serde_json::to_vec_pretty(&embedded.access)
+                .or_internal("cannot describe the cluster")?;
+            write_private(&dir.join(CLIENT_FILE), &document)?;
+        }
+        Ok(embedded)
+    }
+
+    /// Whether a cluster runs in a folder.
+    pub fn is_running(dir: &Path) -> bool {
+        let file = File::open(dir.join(LOCK_FILE)).ok();
+        file.is_some_and(|file| Flock::lock(file, FlockArg::LockSharedNonblock).is_err())
+    }
+
+    fn start_coordinators(&mut self, listeners: Vec<TcpListener>, is_reader: bool) -> Result<()> {
+        let token = self.access.token()?;
+        for (index, listener) in listeners.into_iter().enumerate() {
+            let mut config = self.config.clone();
+            config.coordinator.node = NodeId(index as u64 + 1);
+            // Each coordinator has its own HTTP port.
+            let port = config.http.listen.port();
+            if port > 0 {
+                config.http.listen.set_port(port.saturating_add(index as u16));
+            }
+            let options = CoordinatorOptions {
+                aws: match is_reader {
+                    true => None,
+                    false => aws::router(&config, &self.access.coordinators, &token)?,
+                },
+                config,
+                token: token.clone(),
+                validate: Arc::new(validate_job),
+                listener: Some(listener),
+                sweeps: !is_reader,
+            };
+            let shutdown = self.coordinators.shutdown.clone();
+            let run = async move { Ok(Coordinator::run(options, shutdown).await?) };
+            self.coordinators.running.spawn(run);
+        }
+        Ok(())
+    }
+
+    fn start_workers(&mut self, workers: u32, slots: u32) -> Result<()> {
+        let program = own_program()?;
+        for index in 1..=workers {
+            let name: Name = format!("w{index}").parse()?;
+            let options = WorkerOptions {
+                config: self.config.clone(),
+                dir: self.config.cluster.dir.join(format!("worker-{name}")),
+                name,
+                slots,
+                coordinators: self.access.coordinators.clone(),
+                token: self.access.token()?,
+                program: program.clone(),
+            };
+            let shutdown = self.workers.shutdown.clone();
+            let run = async move { Ok(Worker::run(options, shutdown).await?) };
+            self.workers.running.spawn(run);
+        }
+        Ok(())
+    }
+
+    /// Starts a cluster, runs `work` and stops the cluster. `work` prints its own result, so that
+    /// the result is visible even if the cluster does not stop cleanly.
+    pub async fn run<T>(
+        options: EmbeddedOptions,
+        signals: &mut Signals,
+        work: impl AsyncFnOnce(Access, ClusterClient, &mut Signals) -> Result<T>,
+    ) -> Result<T> {
+        let mut embedded = signals.or_exit(Self::start(options)).await?;
+        let access = embedded.access.clone();
+        let worked = async {
+            let client = access.connect().await?;
+            work(access, client, signals).await
+        };
+        let ended = tokio::select! {
+            ended = worked => ended,
+            error = embedded.failed() => Err(error),
+        };
+        let stopped = signals.or_exit(embedded.stop()).await;
+        ended.and_then(|done| stopped.map(|()| done))
+    }
+
+    /// Waits until a coordinator or worker fails.
+    pub async fn failed(&mut self) -> CliError {
+        tokio::select! {
+            error = self.workers.failed() => error,
+            error = self.coordinators.failed() => error,
+        }
+    }
+
+    /// Stops the cluster and returns the first error. The workers stop first, so that the
+    /// coordinators can record the last checkpoints. Jobs continue from these when the cluster runs
+    /// again.
+    pub async fn stop(self) -> Result<()> {
+        let limit = self.config.worker.stop_timeout.0 + STOP_MARGIN;
+        let workers = self.workers.stop("the workers", limit).await;
+        let coordinators = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
+        workers.and(coordinators)
+    }
+}
+
+/// Locks a cluster's folder for this process. The kernel releases the locks when the process ends, even after a crash.
+/// A reader only locks the records. Other processes wait until it has finished.
+async fn lock(dir: &Path, is_reader: bool) -> Result<Vec<Flock<File>>> {
+    let running = match is_reader {
+        true => None,
+        false => Some(
+            wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS).await?.ok_or_else(|| already_runs(dir))?,
+        ),
+    };
+    // A reader looks again whether the cluster runs now.
+    let attempts = if is_reader { 1 } else { RECORDS_ATTEMPTS };
+    let records = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts).await?;
+    let records = records.ok_or_else(|| {
+        let text = format!("another command reads the records in `{}`", dir.display());
+        CliError::new(ExitClass::Conflict, text).with_hint("try again when it has ended")
+    })?;
+    Ok(running.into_iter().chain([records]).collect())
+}
+
+/// `None` if another process still holds the lock after some attempts.
+async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<Flock<File>>> {
+    for _ in 0..attempts {
+        if let Some(lock) = try_lock(dir, name)? {
+            return Ok(Some(lock));
+        }
+        tokio::time::sleep(LOCK_INTERVAL).await;
+    }
+    Ok(None)
+}
+
+/// `None` if another process holds the lock.
+fn try_lock(dir: &Path, name: &str) -> Result<Option<Flock<File>>> {
+    let path = dir.join(name);
+    let file = File::options().create(true).truncate(false).write(true).open(&path);
+    let file = file.or_usage(format!("cannot open `{}`", path.display()))?;
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => Ok(Some(lock)),
+        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(None),
+        Err((_, error)) => {
+            Err(CliError::internal(format!("cannot lock `{}`: {error}", path.display())))
+        }
+    }
+}
+
+fn already_runs(dir: &Path) -> CliError {
+    let holder = Access::read(dir).map_or(String::new(), |a| format!(" (process {})", a.pid));
+    let text = format!("a cluster is already running in `{}`{holder}", dir.display());
+    CliError::new(ExitClass::Conflict, text)
+        .with_hint("use that cluster without --local, or choose another folder with --dir")
+}
+
+/// Checks a job against the schema of its algorithm. The coordinator does not know the algorithms,
+/// so it gets this function.
+pub fn validate_job(spec: &JobSpec) -> std::result::Result<(), String> {
+    let schema = algorithms::algorithm(&spec.algorithm).map_err(|e| e.to_string())?.schema();
+    schema.resolve(&spec.hyperparameters).map_err(|e| e.to_string())?;
+    schema.check_channels(&spec.channels).map_err(|e| e.to_string())
+}
+
+/// Returns an error if the store cannot be used for checkpoints.
+pub async fn probe_store(config: &ClusterConfig) -> Result<()> {
+    let store = store::Store::open(&config.store, &config.store_uri())?;
+    Ok(store.probe().await?)
+}
+
+/// Returns an error if ranks could not use the certificates and addresses.
+pub fn probe_data_plane(config: &ClusterConfig) -> Result<()> {
+    trainer::tcp_options(&DataPlane::of(config))?;
+    Ok(())
+}
+
+fn absolute(path: &Path) -> Result<PathBuf> {
+    std::path::absolute(path).or_usage(format!("cannot use `{}`", path.display()))
+}
+
+fn bind(coordinators: u32, port: u16) -> Result<Vec<TcpListener>> {
+    if ![1, 3, 5].contains(&coordinators) {
+        let text = format!("--coordinators {coordinators}: expected 1, 3 or 5");
+        return Err(CliError::usage(text)
+            .with_hint("an even number tolerates no more failures than the next smaller odd one"));
+    }
+    (0..coordinators)
+        .map(|index| {
+            let wanted = if port == 0 { Some(0) } else { port.checked_add(index as u16) };
+            let wanted = wanted.ok_or_else(|| {
+                let last = u16::MAX - (coordinators as u16 - 1);
+                CliError::usage(format!(
+                    "--port {port}: expected at most {last}, as each of the {coordinators} \
+                     coordinators needs a port"
+                ))
+            })?;
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, wanted));
+            let listener = TcpListener::bind(address).map_err(|error| {
+                let text = format!("cannot listen on {address}: {error}");
+                CliError::new(ExitClass::Unavailable, text).with_hint(
+                    "another cluster may be running: stop it, or choose another port with --port",
+                )
+            })?;
+            listener.set_nonblocking(true).or_internal(format!("cannot use {address}"))?;
+            Ok(listener)
+        })
+        .collect()
+}
+
+fn members(listeners: &[TcpListener]) -> Result<Vec<Member>> {
+    let member = |(node, listener): (u64, &TcpListener)| {
+        let address = listener.local_addr().or_internal("a listener has no address")?;
+        Ok(Member { node: NodeId(node), address: address.into() })
+    };
+    (1..).zip(listeners).map(member).collect()
+}

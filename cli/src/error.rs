@@ -1,0 +1,175 @@
+//! The error message and the exit code of a failed command.
+//!
+//! A message says what was found, what was expected and what to do.
+
+use std::fmt;
+
+use api::ExitClass;
+
+/// A failed command.
+#[derive(Debug)]
+pub struct CliError {
+    class: ExitClass,
+    message: String,
+    hint: Option<String>,
+    in_result: bool,
+}
+
+/// What every command returns.
+pub type Result<T> = std::result::Result<T, CliError>;
+
+impl CliError {
+    /// A failure of one class.
+    pub fn new(class: ExitClass, message: impl Into<String>) -> Self {
+        Self { class, message: message.into(), hint: None, in_result: false }
+    }
+
+    /// A mistake in the command line or a file.
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self::new(ExitClass::Usage, message)
+    }
+
+    /// A failure that the user did not cause.
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(ExitClass::Internal, message)
+    }
+
+    /// Adds a hint about what to do.
+    #[must_use]
+    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+
+    /// Marks an error that the printed result already contains. With --json it is not printed
+    /// again, so that the result stays the last line.
+    #[must_use]
+    pub fn told_by_result(mut self) -> Self {
+        self.in_result = true;
+        self
+    }
+
+    /// Whether the printed result already contains the error.
+    pub fn is_told_by_result(&self) -> bool {
+        self.in_result
+    }
+
+    /// What happened, without the hint.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// The class that decides the exit code.
+    pub fn class(&self) -> ExitClass {
+        self.class
+    }
+
+    /// The error as a JSON document, for `--json`.
+    pub fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({ "error": self.message, "class": self.class, "hint": self.hint })
+    }
+}
+
+impl fmt::Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.message)?;
+        match &self.hint {
+            Some(hint) => write!(f, "\nhint: {hint}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Adds to an error what was tried, such as "cannot read `x`: no such file".
+pub trait Context<T> {
+    /// For mistakes in the command line, a file or a value.
+    fn or_usage(self, tried: impl fmt::Display) -> Result<T>;
+
+    /// For all other errors.
+    fn or_internal(self, tried: impl fmt::Display) -> Result<T>;
+}
+
+impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
+    fn or_usage(self, tried: impl fmt::Display) -> Result<T> {
+        self.map_err(|error| CliError::usage(format!("{tried}: {error}")))
+    }
+
+    fn or_internal(self, tried: impl fmt::Display) -> Result<T> {
+        self.map_err(|error| CliError::internal(format!("{tried}: {error}")))
+    }
+}
+
+/// Converts errors whose text is already a complete message. `$class` returns the exit class.
+macro_rules! from_errors {
+    ($class:expr; $($error:ty),+ $(,)?) => {$(
+        impl From<$error> for CliError {
+            fn from(error: $error) -> Self {
+                let class: fn(&$error) -> ExitClass = $class;
+                Self::new(class(&error), error.to_string())
+            }
+        }
+    )+};
+}
+
+from_errors!(
+    |error| error.exit_class();
+    client::ClientError,
+    coordinator::CoordinatorError,
+    serve::ServeError,
+);
+from_errors!(
+    |_| ExitClass::Usage;
+    api::job::JobError,
+    api::config::ConfigError,
+    api::protocol::connect::ConnectError,
+    api::ids::NameError,
+    api::ids::ModelIdError,
+    data::DataError,
+    algorithms::AlgorithmError,
+    algorithms::RequestError,
+    trainer::TrainError,
+    trainer::DataPlaneError,
+    trainer::plan::DeviceError,
+    trainer::plan::PlanError,
+);
+
+impl From<store::StoreError> for CliError {
+    fn from(error: store::StoreError) -> Self {
+        use store::StoreError as E;
+        let class = match &error {
+            E::NotFound { .. } | E::NoBucket(_) => ExitClass::NotFound,
+            E::Uri { .. } | E::Settings(_) | E::Key { .. } => ExitClass::Usage,
+            E::Denied { .. } => ExitClass::Denied,
+            E::Corrupt { .. } | E::TooLarge { .. } => ExitClass::Corrupt,
+            E::Host { .. } => ExitClass::Internal,
+            _ => ExitClass::Unavailable,
+        };
+        Self::new(class, error.to_string())
+    }
+}
+
+/// For commands that read a checkpoint outside of a job. There, a mismatch means that the
+/// checkpoint is damaged.
+impl From<checkpoint::RestoreError> for CliError {
+    fn from(error: checkpoint::RestoreError) -> Self {
+        use checkpoint::RestoreError as E;
+        match error {
+            E::Store(error) => error.into(),
+            E::Runtime(_) => Self::internal(error.to_string()),
+            _ => Self::new(ExitClass::Corrupt, error.to_string()),
+        }
+    }
+}
+
+impl From<worker::WorkerError> for CliError {
+    fn from(error: worker::WorkerError) -> Self {
+        use worker::WorkerError::{Connect, Denied, Locked, Options};
+        let class = match &error {
+            Denied { .. } => ExitClass::Denied,
+            Locked { .. } => ExitClass::Conflict,
+            Options(_) | Connect(_) => ExitClass::Usage,
+            _ => ExitClass::Internal,
+        };
+        Self::new(class, error.to_string())
+    }
+}

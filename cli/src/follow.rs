@@ -1,0 +1,206 @@
+//! Shows the progress of a job until it ends: as JSON events with --json, as a progress bar on a
+//! terminal, and otherwise as lines of text.
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use api::ExitClass;
+use api::protocol::events::{JobEvent, StepMetrics};
+use api::records::{Failure, JobStatus, Phase};
+use client::ClusterClient;
+use indicatif::{ProgressBar, ProgressStyle};
+use tokio_stream::StreamExt;
+
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// Shortest time between two printed steps, so that log files stay short.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Shows a job's events until it ends, and returns its last status.
+pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
+    let mut events = client.watch(job).await?;
+    let mut view = View::new(json);
+    let mut last: Option<JobStatus> = None;
+    while let Some(event) = events.next().await {
+        let event = event?;
+        view.show(&event);
+        if let JobEvent::Status(status) = event {
+            if last.as_ref().is_none_or(|last| last.data != status.data) {
+                status.data.iter().for_each(|report| view.say(&report.to_string()));
+            }
+            let ended = status.phase.is_terminal();
+            last = Some(*status);
+            if ended {
+                break;
+            }
+        }
+    }
+    view.finish();
+    last.filter(|status| status.phase.is_terminal()).ok_or_else(|| {
+        let text = format!("the connection closed before job `{job}` ended");
+        CliError::new(ExitClass::Unavailable, text)
+            .with_hint(format!("the job continues: `cluster follow {job}` shows its progress"))
+    })
+}
+
+/// "rank 1 on w2: exited with code 3".
+pub fn first_failure(failure: &Failure) -> String {
+    let rank = failure.rank.map_or_else(String::new, |rank| format!("rank {} on ", rank.0));
+    format!("{rank}{}: {}", failure.worker, failure.cause)
+}
+
+/// The phase and the reason, such as "succeeded: its model is recorded". If the reason already
+/// starts with the phase, it is not repeated.
+pub fn sentence(phase: Phase, reason: &str) -> String {
+    match reason.starts_with(&phase.to_string()) {
+        true => reason.to_owned(),
+        false => format!("{phase}: {reason}"),
+    }
+}
+
+/// Returns an error if the job has failed or was stopped.
+pub fn outcome(job: &str, status: &JobStatus) -> Result<()> {
+    let text = format!("job `{job}` {}", sentence(status.phase, &status.reason));
+    match status.phase {
+        Phase::Failed => Err(with_first_cause(CliError::new(ExitClass::JobFailed, text), status)),
+        Phase::Stopped => Err(CliError::new(ExitClass::JobStopped, text)),
+        _ => Ok(()),
+    }
+}
+
+/// Adds the first failure as a hint, unless the reason already contains it.
+pub fn with_first_cause(error: CliError, status: &JobStatus) -> CliError {
+    match &status.first_cause {
+        Some(failure) if !status.reason.contains(&failure.cause.to_string()) => {
+            error.with_hint(format!("the first failure was {}", first_failure(failure)))
+        }
+        _ => error,
+    }
+}
+
+/// One of the three ways to show events.
+enum View {
+    Json,
+    Bar(ProgressBar, Rate),
+    /// `last` is the time when a step was last printed. `said` is the last printed status.
+    Lines {
+        last: Option<Instant>,
+        said: String,
+    },
+}
+
+/// Measures the steps per second since the first update.
+#[derive(Default)]
+struct Rate {
+    first: Option<(Instant, u64)>,
+}
+
+impl Rate {
+    fn update(&mut self, step: u64) -> f64 {
+        let (since, first) = *self.first.get_or_insert((Instant::now(), step));
+        let elapsed = since.elapsed().as_secs_f64();
+        if elapsed > 0.0 { step.saturating_sub(first) as f64 / elapsed } else { 0.0 }
+    }
+}
+
+impl View {
+    fn new(json: bool) -> Self {
+        if json {
+            return Self::Json;
+        }
+        if std::io::stderr().is_terminal() {
+            let bar = ProgressBar::new(0);
+            let style =
+                ProgressStyle::with_template("{prefix:>9} [{bar:32}] {pos}/{len} {msg} eta {eta}");
+            if let Ok(style) = style {
+                bar.set_style(style.progress_chars("=> "));
+            }
+            bar.enable_steady_tick(Duration::from_millis(200));
+            return Self::Bar(bar, Rate::default());
+        }
+        Self::Lines { last: None, said: String::new() }
+    }
+
+    fn show(&mut self, event: &JobEvent) {
+        match event {
+            _ if matches!(self, Self::Json) => output::json(event),
+            JobEvent::Status(status) => self.show_status(status),
+            JobEvent::Step(metrics) => self.show_step(metrics),
+            JobEvent::Evaluation(evaluation) => {
+                let metrics = output::metrics(&evaluation.metrics);
+                self.say(&format!("step {}: {metrics}", evaluation.step.0));
+            }
+            JobEvent::Note { rank: Some(rank), text, .. } => {
+                self.say(&format!("rank {}: {text}", rank.0));
+            }
+            JobEvent::Note { text, .. } => self.say(text),
+            JobEvent::Checkpoint(fact) => {
+                // Above a progress bar, these would be too many lines.
+                if let Self::Lines { .. } = self {
+                    let size = output::bytes(fact.bytes);
+                    self.say(&format!("checkpoint at step {} ({size})", fact.step.0));
+                }
+            }
+        }
+    }
+
+    fn show_status(&mut self, status: &JobStatus) {
+        match self {
+            Self::Json => {}
+            Self::Bar(bar, _) => {
+                bar.set_prefix(status.phase.to_string());
+                if status.phase != Phase::Running {
+                    bar.set_message(status.reason.clone());
+                }
+            }
+            // The command prints the last status as its result.
+            Self::Lines { .. } if status.phase.is_terminal() => {}
+            Self::Lines { said, .. } => {
+                let text = sentence(status.phase, &status.reason);
+                if *said != text {
+                    eprintln!("{text}");
+                    *said = text;
+                }
+            }
+        }
+    }
+
+    fn show_step(&mut self, metrics: &StepMetrics) {
+        let (step, last_step, loss) = (metrics.step.0, metrics.last_step.0, metrics.loss);
+        match self {
+            Self::Json => {}
+            Self::Bar(bar, rate) => {
+                bar.set_length(last_step);
+                bar.set_position(step);
+                bar.set_message(format!("loss {loss:.4}, {:.1} steps/s", rate.update(step)));
+            }
+            Self::Lines { last, .. } => {
+                if step != last_step && last.is_some_and(|at| at.elapsed() < LINE_INTERVAL) {
+                    return;
+                }
+                *last = Some(Instant::now());
+                let speed = match metrics.tokens_per_second {
+                    0.0 => format!("{:.0} samples/s", metrics.samples_per_second),
+                    tokens => format!("{tokens:.0} tokens/s"),
+                };
+                eprintln!("step {step}/{last_step}: loss {loss:.4}, {speed}");
+            }
+        }
+    }
+
+    /// Prints a line, above the progress bar if there is one.
+    fn say(&self, text: &str) {
+        match self {
+            Self::Json => {}
+            Self::Bar(bar, _) => bar.println(text),
+            Self::Lines { .. } => eprintln!("{text}"),
+        }
+    }
+
+    fn finish(&self) {
+        if let Self::Bar(bar, _) = self {
+            bar.abandon();
+        }
+    }
+}

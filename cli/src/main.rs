@@ -1,0 +1,84 @@
+//! The `cluster` program of Cohort. It contains all roles and all commands.
+
+#![forbid(unsafe_code)]
+
+mod args;
+mod aws;
+mod certificates;
+mod commands;
+mod context;
+mod embedded;
+mod error;
+mod follow;
+mod output;
+mod processes;
+mod signals;
+
+use std::io::IsTerminal;
+use std::process::ExitCode;
+
+use api::ExitClass;
+use clap::Parser;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tracing_subscriber::EnvFilter;
+
+use crate::args::{Cli, Command, Global};
+use crate::error::Context;
+
+/// Files that a process may open. Some programs take long to start if this is much larger.
+const FILES_MAX: u64 = 1 << 16;
+
+fn main() -> ExitCode {
+    // Must come before any use of TLS.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    raise_file_limit();
+    let cli = Cli::parse();
+    start_logging(&cli.global);
+    match cli.command {
+        Command::Exec => return commands::exec(),
+        Command::StartOnHost(args) => return commands::start_on_host(&args),
+        Command::Rank => return trainer::run_rank(),
+        Command::Replica => return serve::run_replica(),
+        Command::SelfTest => return trainer::run_self_test(),
+        _ => {}
+    }
+    let json = cli.global.json;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.or_internal("cannot start threads");
+    match runtime.and_then(|runtime| runtime.block_on(commands::run(cli))) {
+        Ok(()) => ExitCode::from(ExitClass::Success.code()),
+        Err(error) => {
+            if json && !error.is_told_by_result() {
+                output::json(&error.to_json());
+            }
+            eprintln!("error: {error}");
+            ExitCode::from(error.class().code())
+        }
+    }
+}
+
+/// Lets this process open more files than the usual 1,024, if the system allows it. Each connection needs one.
+fn raise_file_limit() {
+    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        // If it fails, there is only room for fewer connections.
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(FILES_MAX)), hard);
+    }
+}
+
+/// Logs go to standard error; only results go to standard output.
+fn start_logging(global: &Global) {
+    let level = match global.verbose {
+        0 => "warn",
+        1 => "info",
+        2 => "debug",
+        _ => "trace",
+    };
+    let filter = EnvFilter::try_from_env("COHORT_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        // If the terminal has closed, the logger's own errors cannot be printed either.
+        .log_internal_errors(false)
+        .with_ansi(std::io::stderr().is_terminal())
+        .init();
+}

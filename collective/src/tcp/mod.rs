@@ -1,0 +1,20 @@
+//! The transport between hosts: connections, frames, and the calls over them.
+
+pub(crate) mod connect;
+pub(crate) mod direct;
+pub(crate) mod exchange;
+pub(crate) mod frame;
+pub(crate) mod handshake;
+pub(crate) mod inbox;
+pub(crate) mod link;
+pub(crate) mod listener;
+pub(crate) mod payload;
+pub(crate) mod peers;
+pub(crate) mod pipeline;
+pub(crate) mod reduce;
+pub(crate) mod schedule;
+pub(crate) mod stripes;
+pub(crate) mod tcp_options;
+pub(crate) mod tls;
+pub(crate) mod verdict;
+pub(crate) mod wire;

@@ -1,0 +1,139 @@
+//! Executes commands on the leader. Commands that change something go to the leader's queue and are answered
+//! after the commit. Commands that only read use the newest records.
+//!
+//! A leader that has lost its connection to the others can still answer reads for one election timeout.
+
+use std::sync::Arc;
+
+use api::protocol::command::{COMMAND_BYTES_MAX, Command, REPLY_BYTES_MAX, Recorded};
+use api::records::{JobRecord, KIND_JOB, KIND_WORKLOAD};
+use api::spec::Spec;
+use api::{Generation, JobSpec, pb};
+use coordinator_core::Records;
+use serde_json::value::RawValue;
+use tonic::Status;
+
+use crate::flight::{FlightDesk, WantedStacks};
+use crate::leader::leadership::Leadership;
+use crate::raft_node::RaftHandle;
+use crate::rpc::reply::{find, find_any, recorded, to_json};
+
+/// Largest size of an answer besides the records.
+const REPLY_MARGIN: usize = 1 << 20;
+/// Size that a list adds to each record: its version and the names of two fields.
+const RECORD_OVERHEAD: usize = 48;
+/// Longest request id.
+const REQUEST_ID_MAX: usize = 64;
+
+/// Checks a job against the schema of its algorithm. The error is a message for the user.
+pub type Validate = Arc<dyn Fn(&JobSpec) -> Result<(), String> + Send + Sync>;
+
+/// What commands need.
+pub(crate) struct Commands {
+    pub(crate) raft: RaftHandle,
+    pub(crate) desk: Arc<FlightDesk>,
+    pub(crate) validate: Validate,
+}
+
+impl Commands {
+    /// Executes one command.
+    pub(crate) async fn execute(
+        &self,
+        leadership: Leadership,
+        request: pb::ExecuteRequest,
+    ) -> Result<pb::ExecuteReply, Status> {
+        let command = parse(&request.command_json)?;
+        let request_id = request_id(command.name(), &request.request_id)?;
+        match &command {
+            Command::Submit { spec: Spec::Job(job), .. } => {
+                job.validate().map_err(|error| Status::invalid_argument(error.to_string()))?;
+                (self.validate)(job).map_err(Status::invalid_argument)?;
+            }
+            Command::Get { kind, id } => return self.get(kind, id),
+            Command::List { kind, id_prefix } => return self.list(kind, id_prefix),
+            Command::Workers => return reply(to_json(&leadership.workers().await?)),
+            Command::Flight { job, generation, stacks } => {
+                return self.flight(&leadership, job, *generation, *stacks).await;
+            }
+            _ => {}
+        }
+        reply(leadership.request(command, request_id).await)
+    }
+
+    fn get(&self, kind: &str, id: &str) -> Result<pb::ExecuteReply, Status> {
+        let records = self.raft.records();
+        let key = match kind {
+            KIND_WORKLOAD => find_any(&records, id)?.0,
+            _ => find(&records, kind, id)?,
+        };
+        let found =
+            records.get(&key.kind, &key.id).ok_or_else(|| Status::not_found("it was deleted"))?;
+        reply(to_json(&recorded(found)?))
+    }
+
+    fn list(&self, kind: &str, id_prefix: &str) -> Result<pb::ExecuteReply, Status> {
+        let records = self.raft.records();
+        let mut bytes = 0;
+        let mut listed: Vec<Recorded<&RawValue>> = Vec::new();
+        for (_, found) in records.list(kind, id_prefix) {
+            bytes += found.json.len() + RECORD_OVERHEAD;
+            if bytes > REPLY_BYTES_MAX - REPLY_MARGIN {
+                return Err(Status::resource_exhausted(format!(
+                    "there are more than {REPLY_BYTES_MAX} bytes of `{kind}` records: use a longer id \
+                     prefix"
+                )));
+            }
+            listed.push(recorded(found)?);
+        }
+        reply(to_json(&listed))
+    }
+
+    async fn flight(
+        &self,
+        leadership: &Leadership,
+        name: &str,
+        generation: Option<Generation>,
+        stacks: bool,
+    ) -> Result<pb::ExecuteReply, Status> {
+        let job = find_job(&self.raft.records(), name)?;
+        let stacks = if stacks { WantedStacks::Live } else { WantedStacks::Kept };
+        reply(to_json(&self.desk.report(leadership, &job, generation, stacks).await?))
+    }
+}
+
+/// The job with this name or id.
+fn find_job(records: &Records, name: &str) -> Result<JobRecord, Status> {
+    let key = find(records, KIND_JOB, name)?;
+    let job = records.read::<JobRecord>(KIND_JOB, &key.id);
+    let job = job.map_err(|error| Status::internal(error.to_string()))?;
+    job.map(|(_, job)| job).ok_or_else(|| Status::not_found("it was deleted"))
+}
+
+fn reply(json: Result<Vec<u8>, Status>) -> Result<pb::ExecuteReply, Status> {
+    json.map(|json| pb::ExecuteReply { json })
+}
+
+fn parse(json: &[u8]) -> Result<Command, Status> {
+    if json.len() > COMMAND_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "the command has {} bytes: expected at most {COMMAND_BYTES_MAX}",
+            json.len()
+        )));
+    }
+    serde_json::from_slice(json).map_err(|error| {
+        Status::invalid_argument(format!("this coordinator cannot read the command: {error}"))
+    })
+}
+
+/// The id under which a request is remembered. It begins with the command, so that it differs from the
+/// leader's own ids and from those of other commands.
+fn request_id(command: &str, id: &str) -> Result<String, Status> {
+    let legal =
+        !id.is_empty() && id.len() <= REQUEST_ID_MAX && id.bytes().all(|b| b.is_ascii_graphic());
+    if !legal {
+        return Err(Status::invalid_argument(format!(
+            "request_id: expected 1 to {REQUEST_ID_MAX} printable characters"
+        )));
+    }
+    Ok(format!("client-{command}-{id}"))
+}

@@ -1,0 +1,105 @@
+//! Leads while Raft says so: begins a term, gives it inputs and ticks, and ends it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+
+use crate::leader::leadership::{INPUTS_MAX, LeaderInput, Leadership};
+use crate::leader::term::{Term, TermEnded, TermOptions};
+
+/// How often the leader looks at leases and waiting work.
+const TICK: Duration = Duration::from_millis(200);
+/// Pause before the next term, so that Raft's status shows what ended the last one.
+const REST: Duration = Duration::from_millis(50);
+
+/// The part of a coordinator that leads.
+pub(crate) struct LeaderLoop {
+    pub(crate) options: TermOptions,
+    pub(crate) leaderships: watch::Sender<Option<Leadership>>,
+}
+
+impl LeaderLoop {
+    /// Runs until `shutdown`.
+    pub(crate) async fn run(self, shutdown: CancellationToken) {
+        let mut terms: u64 = 0;
+        let node = self.options.node;
+        let mut status = self.options.raft.watch_status();
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                leads = status.wait_for(|status| status.is_leader) => {
+                    if leads.is_err() {
+                        return;
+                    }
+                }
+            }
+            terms += 1;
+            let term = status.borrow_and_update().term;
+            info!(%node, term, "leading");
+            let ended = self.lead(format!("{node}-{term}-{terms}"), &shutdown).await;
+            match ended {
+                None => return,
+                Some(why @ TermEnded::NotLeader) => info!(%node, "stopped leading: {why}"),
+                Some(why) => error!(%node, "started over as leader: {why}"),
+            }
+            tokio::time::sleep(REST).await;
+        }
+    }
+
+    /// One term; `None` at shutdown.
+    async fn lead(&self, office: String, shutdown: &CancellationToken) -> Option<TermEnded> {
+        let (inputs, mut queue) = mpsc::channel(INPUTS_MAX);
+        let over = CancellationToken::new();
+        let leadership = Leadership { inputs, feeds: Arc::default(), over: over.clone() };
+        let begun = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return None,
+            begun = Term::begin(self.options.clone(), leadership.clone(), office) => begun,
+        };
+        let mut term = match begun {
+            Ok(term) => term,
+            Err(ended) => return Some(ended),
+        };
+        self.leaderships.send_replace(Some(leadership));
+        let ended = tokio::select! {
+            biased;
+            // This may interrupt a commit: for the others it is as if this process had died.
+            () = shutdown.cancelled() => None,
+            ended = serve_term(&mut term, &mut queue) => Some(ended),
+        };
+        // First new callers are refused, then the answers and sessions of the term end.
+        self.leaderships.send_replace(None);
+        over.cancel();
+        ended
+    }
+}
+
+/// Feeds the term until it ends.
+async fn serve_term(term: &mut Term, queue: &mut mpsc::Receiver<LeaderInput>) -> TermEnded {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let has_room = term.has_room();
+        let acted = tokio::select! {
+            biased;
+            settled = term.settle() => settled,
+            _ = ticks.tick() => {
+                if queue.is_empty() && has_room {
+                    term.reads();
+                }
+                if has_room { term.tick() } else { Ok(()) }
+            }
+            Some(input) = queue.recv(), if has_room => {
+                term.reads();
+                term.act(input)
+            }
+        };
+        if let Err(ended) = acted {
+            return ended;
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The queue through which the services send inputs to the leader while this coordinator leads.
+//!
+//! Every term has its own queue. When the term ends, all callers that still wait for an answer get an error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::protocol::command::Command;
+use api::protocol::events::CheckpointFact;
+use api::protocol::session::{WorkerHello, WorkerMessage};
+use api::records::WorkerView;
+use api::{Generation, Name, Rank};
+use coordinator_core::{SessionId, TaskPlace};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::leader::watch::Feeds;
+use crate::rpc::session_handle::SessionHandle;
+use crate::rpc::status::leadership_lost;
+
+/// Largest number of inputs that wait for the leader. If the queue is full, the callers wait.
+pub(crate) const INPUTS_MAX: usize = 1024;
+/// Longest time until a request is committed.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// An input of the leader.
+pub(crate) enum LeaderInput {
+    /// A request of a client.
+    Client(Box<ClientRequest>),
+    /// A worker has connected. Its token and cluster id are already checked.
+    Attach { session: SessionId, hello: Box<WorkerHello>, sequence: u64, handle: SessionHandle },
+    /// A message of a worker.
+    Message { session: SessionId, sequence: u64, message: Box<WorkerMessage> },
+    /// A worker has disconnected.
+    Detached { session: SessionId },
+    /// The unrecorded checkpoints that were found in the store.
+    Adopted { job: Name, generation: Generation, facts: Vec<CheckpointFact> },
+    /// The diagnosis of a job that hangs.
+    Diagnosed { job: Name, generation: Generation, suspect: Option<Rank>, text: String },
+    /// Asks for the workers.
+    Workers { reply: oneshot::Sender<Vec<WorkerView>> },
+    /// Sends a question to the ranks of a job, and returns their tasks and workers.
+    Ranks {
+        job: Name,
+        generation: Generation,
+        /// The number of the question.
+        request: u64,
+        question: LeaderQuestion,
+        reply: oneshot::Sender<Vec<TaskPlace>>,
+    },
+}
+
+/// A question to the ranks of a job. The answers are never recorded.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LeaderQuestion {
+    /// Their flight logs, with at most this number of operations.
+    Flight { entries: u32 },
+    /// The stacks of all ranks or of one; `keep`: the workers also save them in the store.
+    Stacks { only: Option<Rank>, keep: bool },
+}
+
+/// A request of a client.
+pub(crate) struct ClientRequest {
+    pub(crate) command: Command,
+    /// A request with the id of an earlier one is only answered again.
+    pub(crate) request_id: String,
+    /// Receives the answer as JSON, after the commit.
+    pub(crate) reply: oneshot::Sender<Result<Vec<u8>, Status>>,
+}
+
+/// One term of this coordinator as leader.
+#[derive(Clone)]
+pub(crate) struct Leadership {
+    pub(crate) inputs: mpsc::Sender<LeaderInput>,
+    pub(crate) feeds: Arc<Feeds>,
+    /// Cancelled when the term ends.
+    pub(crate) over: CancellationToken,
+}
+
+/// The current term, if this coordinator leads.
+pub(crate) type Leaderships = watch::Receiver<Option<Leadership>>;
+
+impl Leadership {
+    /// Sends a request to the leader. Returns the answer as JSON after the commit.
+    pub(crate) async fn request(
+        &self,
+        command: Command,
+        request_id: String,
+    ) -> Result<Vec<u8>, Status> {
+        let (reply, answer) = oneshot::channel();
+        let request = Box::new(ClientRequest { command, request_id, reply });
+        self.ask(LeaderInput::Client(request), answer).await?
+    }
+
+    /// The workers.
+    pub(crate) async fn workers(&self) -> Result<Vec<WorkerView>, Status> {
+        let (reply, answer) = oneshot::channel();
+        self.ask(LeaderInput::Workers { reply }, answer).await
+    }
+
+    /// Sends a question to ranks of a job. Returns their tasks and workers.
+    pub(crate) async fn ask_ranks(
+        &self,
+        job: Name,
+        generation: Generation,
+        request: u64,
+        question: LeaderQuestion,
+    ) -> Result<Vec<TaskPlace>, Status> {
+        let (reply, answer) = oneshot::channel();
+        self.ask(LeaderInput::Ranks { job, generation, request, question, reply }, answer).await
+    }
+
+    async fn ask<T>(&self, input: LeaderInput, answer: oneshot::Receiver<T>) -> Result<T, Status> {
+        let asked = async {
+            self.inputs.send(input).await.map_err(|_| leadership_lost())?;
+            answer.await.map_err(|_| leadership_lost())
+        };
+        tokio::time::timeout(ANSWER_WAIT, asked).await.unwrap_or_else(|_| {
+            let wait = ANSWER_WAIT.as_secs();
+            Err(Status::unavailable(format!(
+                "the leader did not answer within {wait} s: try again with the same request id"
+            )))
+        })
+    }
+}

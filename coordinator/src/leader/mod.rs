@@ -1,0 +1,12 @@
+//! What a coordinator does while it leads: it feeds the core and carries out its decisions.
+
+pub(crate) mod adopt;
+pub(crate) mod attempts;
+pub(crate) mod commands;
+pub(crate) mod leader_loop;
+pub(crate) mod leadership;
+pub(crate) mod office;
+pub(crate) mod secrets;
+pub(crate) mod sweep;
+pub(crate) mod term;
+pub(crate) mod watch;

@@ -1,0 +1,329 @@
+//! Deletes objects that are no longer needed from the store: checkpoints that the job's policy does not keep,
+//! checkpoints and models that killed ranks have left, old flight logs, and old source folders of commands.
+//!
+//! Sweeps run beside the leader, one per job at a time, and go on after its term: [`Retention`] decides by the
+//! newest records what may be deleted, and such a decision stays right. Shards that a remaining checkpoint
+//! refers to are not deleted. If a sweep fails, the job's next one makes up for it, because it looks at the
+//! whole folder again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use api::records::{JobRecord, KIND_JOB, Workload};
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::{Generation, Name};
+use checkpoint::{References, Stays, StoredCheckpoint, delete_checkpoint, list_checkpoints};
+use coordinator_core::{RecordKey, Records, Retention};
+use store::{Store, StoreError, delete_old_sources, keys};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{info, warn};
+
+use crate::flight::drop_old_flights;
+use crate::leader::attempts::{AttemptError, in_time, retry};
+
+/// Jobs swept at once: deletions must not slow down those who write to the store.
+const SWEEPS_AT_ONCE: usize = 4;
+/// A listing that takes longer counts as failed.
+const LIST_WAIT: Duration = Duration::from_secs(30);
+/// The same for the deletion of one checkpoint, which is one request per shard.
+const DELETE_WAIT: Duration = Duration::from_secs(120);
+/// A new leader repeats the last sweeps of this many jobs, those that ended last: the former leader may not
+/// have done them. Jobs that go on are swept after one of their next checkpoints.
+const REPEATED_MAX: usize = 16;
+/// How often old source folders are looked for.
+const SOURCES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// Jobs whose references are kept in memory; for further ones, manifests are read again.
+const REFERENCES_MAX: usize = 256;
+
+/// Gives the newest records.
+type ReadRecords = Box<dyn Fn() -> Arc<Records> + Send + Sync>;
+
+/// What is asked for a job.
+#[derive(Debug)]
+struct Asked {
+    /// Another sweep is needed.
+    is_waiting: bool,
+    /// The newest generation that is known to have ended.
+    ended: Option<Generation>,
+}
+
+/// Sweeps on behalf of whoever leads. Clones share their work.
+#[derive(Clone)]
+pub(crate) struct Sweeper(Arc<Shared>);
+
+struct Shared {
+    store: Store,
+    records: ReadRecords,
+    /// What the remaining checkpoints refer to, so that no manifest is read twice.
+    references: Mutex<BTreeMap<Name, References>>,
+    /// Jobs with a sweep that runs or waits. Each has one task.
+    jobs: Mutex<BTreeMap<Name, Asked>>,
+    slots: Semaphore,
+    /// Whether old source folders are looked for.
+    sweeps_sources: AtomicBool,
+    tasks: TaskTracker,
+    /// No more pauses.
+    closing: CancellationToken,
+    /// No more waiting.
+    over: CancellationToken,
+}
+
+impl Sweeper {
+    pub(crate) fn new(
+        store: Store,
+        records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            store,
+            records: Box::new(records),
+            references: Mutex::default(),
+            jobs: Mutex::default(),
+            slots: Semaphore::new(SWEEPS_AT_ONCE),
+            sweeps_sources: AtomicBool::new(false),
+            tasks: TaskTracker::new(),
+            closing: CancellationToken::new(),
+            over: CancellationToken::new(),
+        }))
+    }
+
+    /// Begins a sweep, or repeats the one that is under way once it has ended. Call it inside a
+    /// tokio runtime, after the commit that calls for it.
+    pub(crate) fn ask(&self, job: Name, ended: Option<Generation>) {
+        {
+            let mut jobs = self.0.lock();
+            if let Some(asked) = jobs.get_mut(&job) {
+                asked.is_waiting = true;
+                asked.ended = asked.ended.max(ended);
+                return;
+            }
+            jobs.insert(job.clone(), Asked { is_waiting: true, ended });
+        }
+        let shared = Arc::clone(&self.0);
+        self.0.tasks.spawn(async move {
+            tokio::select! {
+                () = shared.over.cancelled() => shared.lock().clear(),
+                () = shared.run(&job) => {}
+            }
+        });
+    }
+
+    /// Deletes what a workload has in the store except its models, or only the model with this key.
+    pub(crate) fn delete(&self, workload: Name, model: Option<String>) {
+        let shared = Arc::clone(&self.0);
+        self.0.tasks.spawn(async move {
+            let folders = match model {
+                Some(model) => vec![model],
+                None => keys::owned(&workload).to_vec(),
+            };
+            // Never closed.
+            let Ok(_slot) = shared.slots.acquire().await else { return };
+            for folder in folders {
+                let what = format!("delete `{folder}` of a deleted workload");
+                let delete = || delete_folder(&shared.store, &folder);
+                // The reason is logged.
+                let _ = retry(&what, &shared.closing, delete).await;
+            }
+        });
+    }
+
+    /// A new leader begins: repeats sweeps that the former one may not have done.
+    pub(crate) fn take_over(&self) {
+        if !self.0.sweeps_sources.swap(true, Ordering::Relaxed) {
+            self.0.tasks.spawn(Arc::clone(&self.0).sweep_sources());
+        }
+        let sweeper = self.clone();
+        // Not on a thread that answers: there may be thousands of jobs to read.
+        self.0.tasks.spawn_blocking(move || {
+            let records = (sweeper.0.records)();
+            let ended = |(key, _): (&RecordKey, _)| {
+                let (_, job) = records.read::<JobRecord>(KIND_JOB, &key.id).ok()??;
+                Some((job.status.ended_ms?, job.id))
+            };
+            let mut jobs: Vec<(u64, Name)> = records.list(KIND_JOB, "").filter_map(ended).collect();
+            jobs.sort();
+            for (_, job) in jobs.into_iter().rev().take(REPEATED_MAX) {
+                sweeper.ask(job, None);
+            }
+        });
+    }
+
+    /// Waits until all sweeps have ended, but not longer than `wait`.
+    pub(crate) async fn finish(&self, wait: Duration) {
+        self.0.closing.cancel();
+        self.0.tasks.close();
+        if tokio::time::timeout(wait, self.0.tasks.wait()).await.is_err() {
+            let jobs: Vec<String> = self.0.lock().keys().map(ToString::to_string).collect();
+            warn!(jobs = jobs.join(", "), "stopping before all old checkpoints are deleted");
+            self.0.over.cancel();
+        }
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, Asked>> {
+        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sweeps until nothing more is asked.
+    async fn run(&self, job: &Name) {
+        while let Some(ended) = self.next(job) {
+            // Never closed.
+            let Ok(_slot) = self.slots.acquire().await else { return };
+            let what = format!("delete old checkpoints of `{job}`");
+            // The reason is logged.
+            let _ = retry(&what, &self.closing, || self.sweep(job, ended)).await;
+        }
+    }
+
+    /// Deletes old source folders of commands, once a day.
+    async fn sweep_sources(self: Arc<Self>) {
+        loop {
+            let delete = || async {
+                let records = (self.records)();
+                let mut needed = BTreeSet::new();
+                for (key, _) in records.list(KIND_COMMAND, "") {
+                    let found = records.read::<Workload<CommandSpec>>(KIND_COMMAND, &key.id)?;
+                    let live = found.filter(|(_, command)| !command.status.phase.is_terminal());
+                    let folders =
+                        live.map(|(_, command)| [command.spec.source, command.spec.checkpoints]);
+                    needed.extend(folders.into_iter().flatten().flatten().map(|id| id.week));
+                }
+                in_time(DELETE_WAIT, delete_old_sources(&self.store, &needed)).await
+            };
+            // The reason is logged.
+            let _ = retry("delete old source folders", &self.closing, delete).await;
+            tokio::select! {
+                () = self.closing.cancelled() => return,
+                () = tokio::time::sleep(SOURCES_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// What is asked for the job, taken; when nothing is, its task ends.
+    fn next(&self, job: &Name) -> Option<Option<Generation>> {
+        let mut jobs = self.lock();
+        match jobs.get_mut(job) {
+            Some(asked) if asked.is_waiting => {
+                asked.is_waiting = false;
+                Some(asked.ended)
+            }
+            _ => {
+                jobs.remove(job);
+                None
+            }
+        }
+    }
+
+    async fn sweep(&self, job: &Name, ended: Option<Generation>) -> Result<(), AttemptError> {
+        // The records are read first: what they contain is in the listing, and checkpoints that are written later
+        // only refer to ones that stay according to these records.
+        let retention = Retention::of(&(self.records)(), job)?;
+        let found = in_time(LIST_WAIT, list_checkpoints(&self.store, job)).await?;
+        let may_go = |found: &StoredCheckpoint| {
+            let StoredCheckpoint { step, generation, is_complete, .. } = *found;
+            retention.as_ref().is_some_and(|r| r.may_go(step, generation, is_complete, ended))
+        };
+        let (go, stay): (Vec<_>, Vec<_>) = found.into_iter().partition(may_go);
+        let refused = match go.is_empty() {
+            true => None,
+            false => {
+                // A recorded checkpoint stays even if this listing lacks its manifest.
+                let recorded = retention.iter().flat_map(Retention::manifests).collect();
+                self.delete(job, go, &stay, recorded).await?
+            }
+        };
+        if let Some(retention) = &retention {
+            in_time(DELETE_WAIT, self.drop_left_models(job, retention)).await?;
+        }
+        // These are few and small: one limit for all of them.
+        in_time(DELETE_WAIT, drop_old_flights(&self.store, job)).await?;
+        refused.map_or(Ok(()), Err)
+    }
+
+    /// Deletes models of generations that were lost before their model was recorded.
+    async fn drop_left_models(&self, job: &Name, retention: &Retention) -> Result<(), StoreError> {
+        for object in self.store.list(&keys::models(job)).await? {
+            let generation = keys::parse_model(job, &object.key);
+            let is_left =
+                |generation| retention.model_may_go(&keys::model(job, generation), generation);
+            if generation.is_some_and(is_left) {
+                self.store.delete(&object.key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes checkpoints except the shards that others refer to; returns why one of them could not be deleted.
+    /// What was read of manifests is kept for the next attempt, however this one ends.
+    async fn delete(
+        &self,
+        job: &Name,
+        go: Vec<StoredCheckpoint>,
+        stay: &[StoredCheckpoint],
+        recorded: BTreeMap<&str, &str>,
+    ) -> Result<Option<AttemptError>, AttemptError> {
+        let is_recorded = |found: &&StoredCheckpoint| recorded.contains_key(&*found.manifest_key);
+        let others = stay.iter().filter(|stays| stays.is_complete && !is_recorded(stays));
+        let mut needed: Vec<Stays<'_>> =
+            others.map(|stays| stays.manifest_key.as_str().into()).collect();
+        let recorded = recorded.iter();
+        needed.extend(
+            recorded.map(|(key, digest)| Stays { manifest_key: key, digest: Some(digest) }),
+        );
+        let mut references = self.references().remove(job).unwrap_or_default();
+        let done = self.delete_by(&mut references, job, go, &needed).await;
+        let mut known = self.references();
+        if known.len() >= REFERENCES_MAX {
+            known.clear();
+        }
+        known.insert(job.clone(), references);
+        done
+    }
+
+    async fn delete_by(
+        &self,
+        references: &mut References,
+        job: &Name,
+        go: Vec<StoredCheckpoint>,
+        stay: &[Stays<'_>],
+    ) -> Result<Option<AttemptError>, AttemptError> {
+        let (mut deleted, mut refused) = (0, None);
+        in_time(LIST_WAIT, references.read(&self.store, stay)).await?;
+        // The newest first: a manifest goes before what it refers to.
+        for found in go.into_iter().rev() {
+            let key = found.manifest_key.as_str();
+            match in_time(DELETE_WAIT, delete_checkpoint(&self.store, key, references)).await {
+                Ok(was_there) => deleted += usize::from(was_there),
+                Err(error) if error.is_retryable() => return Err(error),
+                // This one stays, with what it refers to. The others are deleted all the same.
+                Err(error) => {
+                    refused.get_or_insert(error);
+                    in_time(LIST_WAIT, references.add(&self.store, key)).await?;
+                }
+            }
+        }
+        if deleted > 0 {
+            info!(%job, deleted, "deleted checkpoints that are no longer needed");
+        }
+        Ok(refused)
+    }
+
+    fn references(&self) -> MutexGuard<'_, BTreeMap<Name, References>> {
+        self.references.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn delete_folder(store: &Store, folder: &str) -> Result<(), AttemptError> {
+    for object in in_time(LIST_WAIT, store.list(folder)).await? {
+        in_time(DELETE_WAIT, store.delete(&object.key)).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

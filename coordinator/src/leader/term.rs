@@ -1,0 +1,538 @@
+//! One term of a leader: for each input the core decides, the transaction is committed, and the effects are
+//! carried out.
+//!
+//! Commits overlap: the next input is decided while earlier transactions are not committed yet, with records
+//! that already contain them. Invariants:
+//! - effects, answers and acknowledgements wait for the commit of their own transaction and of all before it,
+//!   and keep the order of the decisions;
+//! - if a transaction is not committed as expected, the term ends, and nothing that was decided after it has any
+//!   effect.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use api::diagnosis::stacks::StackDump;
+use api::ids::Step;
+use api::protocol::command::Command;
+use api::protocol::events::{CheckpointFact, JobEvent};
+use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
+use api::random::RandomError;
+use api::records::{JobRecord, KIND_JOB, KIND_WORKER};
+use api::{Generation, Name};
+
+use coordinator_core::flight::suspect;
+use coordinator_core::{
+    Decision, Effect, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
+    Transaction,
+};
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use tonic::Status;
+use tracing::{debug, info, warn};
+
+use crate::flight::{FlightDesk, WantedStacks};
+use crate::leader::adopt::find_unrecorded;
+use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
+use crate::leader::office::{take_office, tie};
+use crate::leader::secrets::GangSecrets;
+use crate::leader::sweep::Sweeper;
+use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
+use crate::rpc::reply::{recorded, to_json};
+use crate::rpc::session_handle::SessionHandle;
+use crate::rpc::status::refused;
+
+/// Uncommitted transactions before the next input has to wait. One write to the disk takes many.
+const UNDER_WAY_MAX: usize = 64;
+/// Ticks in a row before waiting inputs get their turn. If there is more to do, it is done after the next input.
+const TICKS_AT_ONCE: usize = 64;
+// Each tick after an input may add a transaction.
+const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE < PROPOSALS_MAX);
+
+/// A leader that has read no messages for this long was paused. It reads none while a commit is that slow.
+const AWAY: Duration = Duration::from_millis(500);
+
+/// Why a term of office ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TermEnded {
+    #[error("another coordinator leads now")]
+    NotLeader,
+    #[error("another leader has written `{key}`: expected {expected}, found {found}")]
+    Conflict { key: String, expected: String, found: String },
+    #[error("a decision could not be recorded: {0}")]
+    Unencodable(ProposeError),
+    #[error("Raft has stopped")]
+    RaftStopped,
+    #[error(transparent)]
+    Random(#[from] RandomError),
+}
+
+impl From<ProposeError> for TermEnded {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            // A proposal without a deadline only times out when this node no longer leads.
+            ProposeError::NotLeader { .. } | ProposeError::Timeout => Self::NotLeader,
+            ProposeError::Stopped => Self::RaftStopped,
+            ProposeError::TooLarge { .. } => Self::Unencodable(error),
+        }
+    }
+}
+
+/// Milliseconds since the epoch. They never go back during a term.
+struct Clock {
+    began: Instant,
+    began_ms: u64,
+}
+
+impl Clock {
+    fn start() -> Self {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self { began: Instant::now(), began_ms: since_epoch.as_millis() as u64 }
+    }
+
+    fn now(&self) -> Millis {
+        Millis(self.began_ms + self.began.elapsed().as_millis() as u64)
+    }
+}
+
+/// What every term needs.
+#[derive(Clone)]
+pub(crate) struct TermOptions {
+    pub(crate) leader: coordinator_core::LeaderOptions,
+    pub(crate) node: api::NodeId,
+    pub(crate) raft: RaftHandle,
+    pub(crate) sweeper: Sweeper,
+    /// Whether a new leader repeats the sweeps of the former one.
+    pub(crate) sweeps: bool,
+    pub(crate) desk: Arc<FlightDesk>,
+}
+
+/// What is done after a commit.
+type Then = Box<dyn FnOnce(&mut Term) -> Result<(), TermEnded> + Send>;
+
+/// A transaction that is proposed but not yet committed.
+struct UnderWay {
+    since: Instant,
+    applied: oneshot::Receiver<Applied>,
+    then: Vec<Then>,
+}
+
+/// A term of this coordinator as leader.
+pub(crate) struct Term {
+    leader: Leader,
+    clock: Clock,
+    sessions: BTreeMap<SessionId, SessionHandle>,
+    secrets: GangSecrets,
+    status: watch::Receiver<RaftStatus>,
+    raft_term: u64,
+    /// With everything that was decided, committed or not.
+    records: Records,
+    /// In the order of the log.
+    under_way: VecDeque<UnderWay>,
+    transactions: u64,
+    /// Until when all messages were read, or the leader was told that they were not.
+    read: Millis,
+    last_reason: String,
+    options: TermOptions,
+    /// The queue of this term, for the results of effects.
+    leadership: Leadership,
+    /// The unique name of this term, with which the request ids of its transactions begin.
+    office: String,
+}
+
+impl Term {
+    /// Begins a term.
+    pub(crate) async fn begin(
+        options: TermOptions,
+        leadership: Leadership,
+        office: String,
+    ) -> Result<Self, TermEnded> {
+        let status = options.raft.watch_status();
+        let raft_term = status.borrow().term;
+        let records = take_office(&options.raft, &office).await?;
+        let clock = Clock::start();
+        let now = clock.now();
+        let leader = Leader::new(options.leader.clone(), options.node, &records, now);
+        if options.sweeps {
+            options.sweeper.take_over();
+        }
+        Ok(Self {
+            leader,
+            clock,
+            sessions: BTreeMap::new(),
+            secrets: GangSecrets::default(),
+            status,
+            raft_term,
+            records,
+            under_way: VecDeque::new(),
+            transactions: 0,
+            read: now,
+            last_reason: String::new(),
+            options,
+            leadership,
+            office,
+        })
+    }
+
+    /// Waits for the next commit and does what had to wait for it. An error if another coordinator leads.
+    pub(crate) async fn settle(&mut self) -> Result<(), TermEnded> {
+        let term = self.raft_term;
+        let first = self.under_way.front_mut();
+        let applied = async {
+            match first {
+                Some(first) => (&mut first.applied).await,
+                None => std::future::pending().await,
+            }
+        };
+        let applied = tokio::select! {
+            biased;
+            lost = self.status.wait_for(|now| !now.is_leader || now.term != term) => {
+                return Err(if lost.is_ok() { TermEnded::NotLeader } else { TermEnded::RaftStopped });
+            }
+            applied = applied => applied,
+        };
+        let outcome = applied.unwrap_or(Err(ProposeError::Stopped))?;
+        let Some(done) = self.under_way.pop_front() else { return Ok(()) };
+        committed(outcome)?;
+        done.then.into_iter().try_for_each(|then| then(self))
+    }
+
+    /// Whether the next input may be decided now: not while a commit is slow or many are waited for.
+    pub(crate) fn has_room(&self) -> bool {
+        self.under_way.len() < UNDER_WAY_MAX
+            && self.under_way.front().is_none_or(|first| first.since.elapsed() < AWAY)
+    }
+
+    /// Does something after everything decided so far is committed.
+    fn then(
+        &mut self,
+        act: impl FnOnce(&mut Self) -> Result<(), TermEnded> + Send + 'static,
+    ) -> Result<(), TermEnded> {
+        match self.under_way.back_mut() {
+            Some(last) => {
+                last.then.push(Box::new(act));
+                Ok(())
+            }
+            None => act(self),
+        }
+    }
+
+    /// Answers a caller, who may be gone, after everything decided so far is committed.
+    fn reply<T: Send + 'static>(
+        &mut self,
+        reply: oneshot::Sender<T>,
+        answer: T,
+    ) -> Result<(), TermEnded> {
+        self.then(move |_| {
+            let _ = reply.send(answer);
+            Ok(())
+        })
+    }
+
+    /// All messages up to now are read.
+    pub(crate) fn reads(&mut self) {
+        let now = self.clock.now();
+        // The leader is told of a longer pause before the next decision.
+        if u128::from(now.since(self.read)) <= AWAY.as_millis() {
+            self.read = now;
+        }
+    }
+
+    /// Acts on one input, then ticks until nothing is left to commit.
+    pub(crate) fn act(&mut self, input: LeaderInput) -> Result<(), TermEnded> {
+        let has_written = match input {
+            LeaderInput::Client(request) => self.answer(*request)?,
+            LeaderInput::Attach { session, hello, sequence, handle } => {
+                self.sessions.insert(session, handle);
+                let hello = Input::WorkerHello { session, hello: *hello };
+                self.decide_and_acknowledge(hello, session, sequence)?
+            }
+            LeaderInput::Message { session, sequence, message } => {
+                if !self.sessions.contains_key(&session) {
+                    return Ok(());
+                }
+                let message = Input::WorkerMessage { session, message: *message };
+                self.decide_and_acknowledge(message, session, sequence)?
+            }
+            LeaderInput::Detached { session } => {
+                self.sessions.remove(&session);
+                self.decide(Input::WorkerDetached { session }, None)?.has_written
+            }
+            LeaderInput::Adopted { job, generation, facts } => {
+                self.decide(Input::Adopted { job, generation, facts }, None)?.has_written
+            }
+            LeaderInput::Diagnosed { job, generation, suspect, text } => {
+                let input = Input::Diagnosed { job, generation, suspect, text };
+                self.decide(input, None)?.has_written
+            }
+            LeaderInput::Ranks { job, generation, request, question, reply } => {
+                let mut places = self.leader.places(&job, generation);
+                if let LeaderQuestion::Stacks { only: Some(only), .. } = question {
+                    places.retain(|place| place.rank == only);
+                }
+                let asked = places.clone();
+                self.then(move |term| term.ask_ranks(&asked, request, question))?;
+                self.reply(reply, places)?;
+                false
+            }
+            LeaderInput::Workers { reply } => {
+                let workers = self.leader.workers(self.clock.now());
+                self.reply(reply, workers)?;
+                false
+            }
+        };
+        if has_written { self.tick() } else { Ok(()) }
+    }
+
+    fn ask_ranks(
+        &mut self,
+        places: &[TaskPlace],
+        request: u64,
+        question: LeaderQuestion,
+    ) -> Result<(), TermEnded> {
+        for place in places {
+            let Some(session) = place.session else { continue };
+            let task = place.task.clone();
+            let message = match question {
+                LeaderQuestion::Flight { entries } => {
+                    let order = RankOrder::Flight { request, entries };
+                    CoordinatorMessage::Deliver { task, order }
+                }
+                LeaderQuestion::Stacks { keep, .. } => {
+                    CoordinatorMessage::Stacks { request, task, keep }
+                }
+            };
+            self.send(session, message)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the leader act on the time, and repeats this while there is something to commit.
+    pub(crate) fn tick(&mut self) -> Result<(), TermEnded> {
+        let mut input = Input::Tick;
+        for _ in 0..TICKS_AT_ONCE {
+            if !self.decide(input, None)?.has_written {
+                break;
+            }
+            input = Input::Committed;
+        }
+        Ok(())
+    }
+
+    fn decide_and_acknowledge(
+        &mut self,
+        input: Input,
+        session: SessionId,
+        sequence: u64,
+    ) -> Result<bool, TermEnded> {
+        let decided = self.decide(input, None)?;
+        self.then(move |term| {
+            if let Some(handle) = term.sessions.get(&session) {
+                handle.acknowledge(sequence);
+            }
+            Ok(())
+        })?;
+        Ok(decided.has_written)
+    }
+
+    fn answer(&mut self, request: ClientRequest) -> Result<bool, TermEnded> {
+        let ClientRequest { command, request_id, reply } = request;
+        let is_submission = matches!(command, Command::Submit { .. });
+        let is_deletion =
+            matches!(command, Command::Delete { .. } | Command::Write { record: None, .. });
+        let mut has_written = false;
+        // A repeated request is answered with the record of the first attempt.
+        if self.records.outcome(&request_id).is_none() {
+            let decided = self.decide(Input::Command(command), Some(request_id.clone()))?;
+            if let Some(Err(refusal)) = decided.reply {
+                self.reply(reply, Err(refused(refusal, is_submission)))?;
+                return Ok(decided.has_written);
+            }
+            has_written = decided.has_written;
+        }
+        let answer = match (self.records.outcome(&request_id), self.records.subject(&request_id)) {
+            (Some(Outcome::Committed), Some(key)) if is_deletion => to_json(&key.id),
+            (Some(Outcome::Committed), Some(key)) => self.describe(key),
+            _ => {
+                Err(Status::aborted("the request met a conflict: repeat it with a new request id"))
+            }
+        };
+        self.reply(reply, answer)?;
+        Ok(has_written)
+    }
+
+    /// A record, or a worker, as it stands now.
+    fn describe(&self, key: &RecordKey) -> Result<Vec<u8>, Status> {
+        let gone = || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
+        if key.kind == KIND_WORKER {
+            let mut workers = self.leader.workers(self.clock.now()).into_iter();
+            return to_json(&workers.find(|view| view.name.as_str() == key.id).ok_or_else(gone)?);
+        }
+        to_json(&recorded(self.records.get(&key.kind, &key.id).ok_or_else(gone)?)?)
+    }
+
+    fn decide(&mut self, input: Input, request_id: Option<String>) -> Result<Decided, TermEnded> {
+        let now = self.clock.now();
+        let milliseconds = now.since(self.read);
+        if u128::from(milliseconds) > AWAY.as_millis() {
+            self.read = now;
+            warn!("the coordinator paused for {milliseconds} ms (slow disk or busy processor)");
+            // This only extends leases and other waits.
+            self.leader.decide(&self.records, now, Input::WasAway { milliseconds });
+        }
+        let decision = self.leader.decide(&self.records, now, input);
+        let Decision { transaction, effects, reply, reason } = decision;
+        if let Some(reason) = reason {
+            self.log_reason(reason);
+        }
+        let has_written = transaction.is_some();
+        if let Some(transaction) = transaction {
+            self.commit(transaction, request_id)?;
+        }
+        if !effects.is_empty() {
+            let version = self.records.applied();
+            self.then(move |term| {
+                effects.into_iter().try_for_each(|effect| term.carry_out(effect, version))
+            })?;
+        }
+        Ok(Decided { has_written, reply })
+    }
+
+    /// Logs the reason of a decision if it is not the same as before.
+    fn log_reason(&mut self, reason: String) {
+        if reason != self.last_reason {
+            info!("{reason}");
+            self.last_reason = reason;
+        }
+    }
+
+    /// Applies a transaction to the term's records and puts it into the log.
+    fn commit(
+        &mut self,
+        mut transaction: Transaction,
+        request_id: Option<String>,
+    ) -> Result<(), TermEnded> {
+        self.transactions += 1;
+        let own = || format!("{}-{}", self.office, self.transactions);
+        transaction.request_id = request_id.unwrap_or_else(own);
+        tie(&self.records, &mut transaction);
+        let index = self.records.applied() + 1;
+        committed(self.records.apply(index, &transaction))?;
+        let applied = self.options.raft.begin(&transaction)?;
+        let since = Instant::now();
+        self.under_way.push_back(UnderWay { since, applied, then: Vec::new() });
+        Ok(())
+    }
+
+    /// `version`: that of the records that were written with the effect.
+    fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
+        match effect {
+            Effect::Send { session, message } => self.send(session, message)?,
+            Effect::CloseSession { session, reason } => {
+                if let Some(handle) = self.sessions.remove(&session) {
+                    info!(session = session.0, reason, "closing a worker session");
+                    handle.close(Status::aborted(reason));
+                }
+            }
+            Effect::Publish { job, event } => {
+                let version = matches!(event, JobEvent::Status(_)).then_some(version);
+                self.leadership.feeds.publish(&job, event, version);
+            }
+            Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
+            Effect::Diagnose { job, generation } => self.diagnose(job, generation),
+            Effect::Sweep { job, ended } => self.options.sweeper.ask(job, ended),
+            Effect::Delete { workload, model } => self.options.sweeper.delete(workload, model),
+            Effect::ForgetSecret { job, generation } => self.secrets.forget(&job, generation),
+        }
+        Ok(())
+    }
+
+    fn send(
+        &mut self,
+        session: SessionId,
+        mut message: CoordinatorMessage,
+    ) -> Result<(), TermEnded> {
+        if let CoordinatorMessage::Start { assignment, .. } = &mut message
+            && let Assignment::Train(train) = assignment.as_mut()
+        {
+            train.secret = self.secrets.of(&train.spec.name, train.generation)?;
+        }
+        if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
+            &mut message
+        {
+            regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
+        }
+        match self.sessions.get(&session) {
+            Some(handle) => handle.send(message),
+            None => debug!(session = session.0, "dropped an order for a closed session"),
+        }
+        Ok(())
+    }
+
+    /// Compares the flight logs of a gang that hangs. The result comes back as an input.
+    fn diagnose(&self, job: Name, generation: Generation) {
+        let records = self.options.raft.records();
+        let Ok(Some((_, record))) = records.read::<JobRecord>(KIND_JOB, job.as_str()) else {
+            return;
+        };
+        let (desk, leadership) = (Arc::clone(&self.options.desk), self.leadership.clone());
+        tokio::spawn(async move {
+            let (suspect, mut text) =
+                match desk.report(&leadership, &record, None, WantedStacks::None).await {
+                    Ok(report) => {
+                        let text = report.verdict.first().cloned();
+                        let text = text.unwrap_or_else(|| "the flight logs show no reason".into());
+                        (suspect(&report.findings), text)
+                    }
+                    Err(status) => (None, format!("no flight logs: {}", status.message())),
+                };
+            // The rank is killed after this.
+            let dumps = match suspect {
+                None => Ok(Vec::new()),
+                only => desk.ask_stacks(&leadership, &job, generation, only, true).await,
+            };
+            let dumps = dumps.unwrap_or_default();
+            if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
+                text = format!("{text}; its {innermost}");
+            }
+            let answer = LeaderInput::Diagnosed { job, generation, suspect, text };
+            // If the term has ended, the next leader compares them again.
+            let _ = leadership.inputs.send(answer).await;
+        });
+    }
+
+    fn adopt(&self, job: Name, generation: Generation, after: Option<Step>) {
+        let (desk, leadership) = (Arc::clone(&self.options.desk), self.leadership.clone());
+        tokio::spawn(async move {
+            let found = find_unrecorded(&desk.store, &job, generation, after).await;
+            let facts = found.unwrap_or_else(|error| {
+                let text = format!(
+                    "the store cannot be searched for newer checkpoints ({error}): training continues \
+                     from the last recorded one"
+                );
+                let note = JobEvent::Note { generation, rank: None, text };
+                leadership.feeds.publish(&job, note, None);
+                Vec::<CheckpointFact>::new()
+            });
+            // If the term has ended, the next leader searches again.
+            let _ = leadership.inputs.send(LeaderInput::Adopted { job, generation, facts }).await;
+        });
+    }
+}
+
+struct Decided {
+    /// Something is to be committed.
+    has_written: bool,
+    reply: Option<Result<RecordKey, coordinator_core::Refusal>>,
+}
+
+/// The leader is the only writer: a conflict is a bug, or another leader has written.
+fn committed(outcome: Outcome) -> Result<(), TermEnded> {
+    match outcome {
+        Outcome::Committed => Ok(()),
+        Outcome::Conflict { key, expected, found } => {
+            Err(TermEnded::Conflict { key: key.to_string(), expected, found })
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The newest events of every job, for clients that follow it. They are kept while this coordinator leads.
+//!
+//! Older events may be missing. Status events always come from committed records.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use api::Name;
+use api::protocol::events::JobEvent;
+use tokio::sync::watch;
+
+/// Largest number of step events per job.
+const STEPS_MAX: usize = 512;
+/// Largest number of other events per job.
+const OTHERS_MAX: usize = 256;
+/// Largest number of jobs with events. Those without new events for the longest time are dropped first.
+const FEEDS_MAX: usize = 1024;
+/// Largest number of events that are copied at once under the lock.
+const BATCH_MAX: usize = 128;
+
+/// One event of a job.
+#[derive(Clone, Debug)]
+pub(crate) struct FeedEntry {
+    /// Its number, from 0.
+    index: u64,
+    /// The version of the record, for status events.
+    pub(crate) version: Option<u64>,
+    pub(crate) event: Arc<JobEvent>,
+}
+
+#[derive(Default)]
+struct Feed {
+    events: VecDeque<FeedEntry>,
+    next: u64,
+    changed: watch::Sender<u64>,
+    touched: u64,
+}
+
+impl Feed {
+    fn push(&mut self, event: JobEvent, version: Option<u64>) {
+        let is_step = matches!(event, JobEvent::Step(_));
+        let max = if is_step { STEPS_MAX } else { OTHERS_MAX };
+        let mut same = (0..).zip(&self.events).filter_map(|(place, entry)| {
+            (matches!(*entry.event, JobEvent::Step(_)) == is_step).then_some(place)
+        });
+        // The first one is the oldest.
+        if let Some(oldest) = same.next()
+            && same.count() + 1 == max
+        {
+            self.events.remove(oldest);
+        }
+        self.events.push_back(FeedEntry { index: self.next, version, event: Arc::new(event) });
+        self.next += 1;
+        self.changed.send_replace(self.next);
+    }
+
+    /// Up to [`BATCH_MAX`] events from number `cursor` on.
+    fn read(&self, cursor: u64) -> Vec<FeedEntry> {
+        let from = self.events.partition_point(|entry| entry.index < cursor);
+        self.events.range(from..).take(BATCH_MAX).cloned().collect()
+    }
+}
+
+/// The feeds of all jobs.
+#[derive(Default)]
+pub(crate) struct Feeds {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    feeds: HashMap<Name, Feed>,
+    clock: u64,
+}
+
+impl State {
+    fn feed(&mut self, job: &Name) -> &mut Feed {
+        self.clock += 1;
+        if !self.feeds.contains_key(job) && self.feeds.len() >= FEEDS_MAX {
+            let idle = self.feeds.iter().filter(|(_, feed)| feed.changed.receiver_count() == 0);
+            let oldest = idle.min_by_key(|(_, feed)| feed.touched).map(|(name, _)| name.clone());
+            if let Some(oldest) = oldest {
+                self.feeds.remove(&oldest);
+            }
+        }
+        let feed = self.feeds.entry(job.clone()).or_default();
+        feed.touched = self.clock;
+        feed
+    }
+}
+
+impl Feeds {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // The state is always valid, also after a panic.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds an event; `version` is that of the record of a status event.
+    pub(crate) fn publish(&self, job: &Name, event: JobEvent, version: Option<u64>) {
+        self.lock().feed(job).push(event, version);
+    }
+
+    /// A reader that starts with the oldest event.
+    pub(crate) fn subscribe(self: &Arc<Self>, job: &Name) -> FeedReader {
+        let changed = self.lock().feed(job).changed.subscribe();
+        FeedReader { feeds: Arc::clone(self), job: job.clone(), cursor: 0, changed }
+    }
+}
+
+/// The position of a client in the events of a job.
+pub(crate) struct FeedReader {
+    feeds: Arc<Feeds>,
+    job: Name,
+    cursor: u64,
+    changed: watch::Receiver<u64>,
+}
+
+impl FeedReader {
+    /// The next events; empty if there are none yet. A slow reader misses events that were dropped.
+    pub(crate) fn read(&mut self) -> Vec<FeedEntry> {
+        self.changed.mark_unchanged();
+        let batch = self.feeds.lock().feeds.get(&self.job).map(|feed| feed.read(self.cursor));
+        let batch = batch.unwrap_or_default();
+        if let Some(last) = batch.last() {
+            self.cursor = last.index + 1;
+        }
+        batch
+    }
+
+    /// Waits for new events.
+    pub(crate) async fn changed(&mut self) {
+        if self.changed.changed().await.is_err() {
+            // The events were dropped. The end of the term will end the client's stream.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::Generation;
+    use api::ids::Step;
+    use api::protocol::events::StepMetrics;
+
+    use super::*;
+
+    fn step(step: u64) -> JobEvent {
+        JobEvent::Step(StepMetrics { step: Step(step), ..StepMetrics::default() })
+    }
+
+    fn drain(reader: &mut FeedReader) -> Vec<String> {
+        let mut seen = Vec::new();
+        loop {
+            let batch = reader.read();
+            if batch.is_empty() {
+                return seen;
+            }
+            seen.extend(batch.iter().map(|entry| match &*entry.event {
+                JobEvent::Step(metrics) => metrics.step.to_string(),
+                JobEvent::Note { text, .. } => text.clone(),
+                other => format!("{other:?}"),
+            }));
+        }
+    }
+
+    #[test]
+    fn a_late_reader_gets_the_newest_steps_and_all_notes_in_order() {
+        let feeds = Arc::new(Feeds::default());
+        let job: Name = "a".parse().expect("a name");
+        for number in 1..=600 {
+            feeds.publish(&job, step(number), None);
+            if number == 10 || number == 590 {
+                let text = format!("note {number}");
+                let note = JobEvent::Note { generation: Generation(1), rank: None, text };
+                feeds.publish(&job, note, None);
+            }
+        }
+        let mut reader = feeds.subscribe(&job);
+        let seen = drain(&mut reader);
+        assert_eq!(seen.len(), STEPS_MAX + 2);
+        assert_eq!(seen[..2], ["note 10".to_owned(), "s89".to_owned()]);
+        assert_eq!(seen[seen.len() - 11..][..2], ["note 590".to_owned(), "s591".to_owned()]);
+        feeds.publish(&job, step(601), None);
+        assert_eq!(drain(&mut reader), ["s601"]);
+    }
+
+    #[test]
+    fn feeds_are_bounded_and_the_idle_ones_go_first() {
+        let feeds = Arc::new(Feeds::default());
+        let name = |n: usize| format!("job-{n}").parse::<Name>().expect("a name");
+        let watched = feeds.subscribe(&name(0));
+        for number in 1..=FEEDS_MAX + 10 {
+            feeds.publish(&name(number), step(1), None);
+        }
+        let state = feeds.lock();
+        assert_eq!(state.feeds.len(), FEEDS_MAX);
+        assert!(state.feeds.contains_key(&watched.job), "a watched feed was dropped");
+        assert!(!state.feeds.contains_key(&name(1)), "the oldest idle feed was kept");
+    }
+}

@@ -1,0 +1,186 @@
+//! Sends the log lines of a job to a client. A client that follows it gets new lines until the job has ended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::protocol::session::LogStream;
+use api::{Generation, Name, Rank, pb};
+use coordinator_core::Records;
+use store::Store;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::leader::leadership::Leadership;
+use crate::logs::log_history::{History, LineSink, Positions, TaskLines, to_wire};
+use crate::logs::{LogReader, LogWindow, WindowLine};
+use crate::raft_node::RaftHandle;
+use crate::rpc::reply::find_any;
+use crate::rpc::status::leadership_lost;
+
+/// Largest number of lines that wait for a slow client.
+const LINES_MAX: usize = 64;
+/// After the end of a job, its workers may still send lines. The stream ends when there was none for this time.
+const DRAIN_QUIET: Duration = Duration::from_millis(300);
+/// The stream ends at the latest this long after the end of the job.
+const DRAIN_MAX: Duration = Duration::from_secs(3);
+
+/// The present state of the workload.
+struct Workload {
+    id: Name,
+    generation: Generation,
+    ranks: u32,
+    ended: bool,
+}
+
+impl Workload {
+    /// The workload with this name or id.
+    fn find(records: &Records, text: &str) -> Result<Self, Status> {
+        let (_, found, _) = find_any(records, text)?;
+        let status = found.status;
+        // The logs of spares are numbered after those of the ranks.
+        let ranks = status.ranks_most.saturating_add(status.spares_most);
+        let ended = status.phase.is_terminal();
+        Ok(Self { id: found.id, generation: status.generation, ranks, ended })
+    }
+}
+
+/// What log lines are read from.
+#[derive(Clone)]
+pub(crate) struct LogSources {
+    pub(crate) store: Store,
+    pub(crate) window: Arc<LogWindow>,
+    pub(crate) raft: RaftHandle,
+}
+
+impl LogSources {
+    /// Starts to send the lines of a workload.
+    pub(crate) fn open(
+        self,
+        leadership: &Leadership,
+        request: &pb::LogsRequest,
+    ) -> Result<mpsc::Receiver<Result<pb::LogLine, Status>>, Status> {
+        let workload = Workload::find(&self.raft.records(), &request.job)?;
+        let (sink, lines) = mpsc::channel(LINES_MAX);
+        tokio::spawn(self.stream(workload, request.clone(), leadership.over.clone(), sink));
+        Ok(lines)
+    }
+
+    /// Sends the lines to `sink`. If the client follows them, it continues until the workload has ended, the client leaves, or
+    /// `over` is cancelled.
+    async fn stream(
+        self,
+        workload: Workload,
+        request: pb::LogsRequest,
+        over: CancellationToken,
+        sink: LineSink,
+    ) {
+        let rank = request.rank.map(Rank);
+        let ranks = rank.map_or(0..workload.ranks, |rank| rank.0..rank.0.saturating_add(1));
+        let (window, reader) = self.window.snapshot(&workload.id);
+        let (job, generation) = (workload.id.clone(), workload.generation);
+        let start = (Generation(request.generation.max(1)), request.sequence);
+        let history = History { job, ranks, generation, window, start };
+        let reader_left = sink.clone();
+        let positions = tokio::select! {
+            positions = history.replay(&self.store, &sink) => positions,
+            () = reader_left.closed() => return,
+            () = over.cancelled() => return give_up(&sink).await,
+        };
+        if request.follow {
+            let applied = self.raft.watch_applied();
+            let Self { store, raft, .. } = self;
+            let follower = Follower { workload, rank, reader, positions, applied, raft, store };
+            tokio::select! {
+                () = follower.run(&sink) => {}
+                () = reader_left.closed() => {}
+                () = over.cancelled() => give_up(&sink).await,
+            }
+        }
+    }
+}
+
+async fn give_up(sink: &LineSink) {
+    // A client that does not read this error finds the stream closed.
+    let _ = sink.try_send(Err(leadership_lost()));
+}
+
+struct Follower {
+    workload: Workload,
+    rank: Option<Rank>,
+    reader: LogReader,
+    positions: Positions,
+    applied: watch::Receiver<u64>,
+    raft: RaftHandle,
+    store: Store,
+}
+
+impl Follower {
+    async fn run(mut self, sink: &LineSink) {
+        let mut ended_at = None;
+        loop {
+            let lines = self.reader.read();
+            if !lines.is_empty() {
+                for line in lines {
+                    if !self.give(line, sink).await {
+                        return;
+                    }
+                }
+                continue;
+            }
+            if self.has_ended() && ended_at.is_none() {
+                ended_at = Some(Instant::now());
+            }
+            let quiet_until = ended_at.map(|at| (at + DRAIN_MAX).min(Instant::now() + DRAIN_QUIET));
+            tokio::select! {
+                () = self.reader.changed() => {}
+                changed = self.applied.changed(), if ended_at.is_none() => {
+                    if changed.is_err() {
+                        return give_up(sink).await;
+                    }
+                }
+                () = sleep_until(quiet_until) => return,
+            }
+            if ended_at.is_some_and(|at| at.elapsed() > DRAIN_MAX) {
+                return;
+            }
+        }
+    }
+
+    /// Sends one line, and before it those that are only in the store. False if the client has left.
+    async fn give(&mut self, entry: WindowLine, sink: &LineSink) -> bool {
+        if self.rank.is_some_and(|rank| rank != entry.rank) {
+            return true;
+        }
+        let (generation, rank, sequence) = (entry.generation, entry.rank, entry.line.sequence);
+        let next = self.positions.entry((generation, rank)).or_insert(0);
+        if sequence < *next {
+            return true;
+        }
+        if sequence == *next && entry.line.stream != LogStream::Gap {
+            *next = sequence.saturating_add(1);
+            return sink.send(Ok(to_wire(entry))).await.is_ok();
+        }
+        let mut lines = TaskLines::up_to(&self.store, &self.workload.id, entry, *next).await;
+        while let Some(line) = lines.next(&self.store).await {
+            if sink.send(Ok(to_wire(WindowLine { generation, rank, line }))).await.is_err() {
+                return false;
+            }
+        }
+        *next = lines.next;
+        true
+    }
+
+    fn has_ended(&self) -> bool {
+        let found = Workload::find(&self.raft.records(), &format!("@{}", self.workload.id));
+        found.map_or(true, |found| found.ended)
+    }
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,51 @@
+//! Gives hosts with an invitation what a worker needs. All other services ask for the cluster's token, which these
+//! hosts do not have yet.
+
+use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use api::Secret;
+use api::config::ClusterConfig;
+use api::pb;
+use api::protocol::invitation::{EXPIRY, WorkerSettings};
+use store::open_secret;
+use tonic::{Request, Response, Status};
+
+pub(crate) struct EnrolmentService {
+    pub(crate) token: Secret,
+    pub(crate) config: ClusterConfig,
+}
+
+#[tonic::async_trait]
+impl pb::enrolment_server::Enrolment for EnrolmentService {
+    async fn join(
+        &self,
+        request: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::JoinReply>, Status> {
+        let expires = open_secret(&self.token, EXPIRY, &request.get_ref().pass);
+        let expires = expires.and_then(|text| text.reveal().parse::<u128>().ok());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let refuse = |what: &str| {
+            Status::unauthenticated(format!("{what}: `cluster invite` creates another one"))
+        };
+        match expires {
+            None => return Err(refuse("the invitation is damaged or belongs to another cluster")),
+            Some(expires) if expires < now => return Err(refuse("the invitation has expired")),
+            Some(_) => {}
+        }
+        let mut config = self.config.clone();
+        config.store.uri = config.store_uri();
+        let read = |path: &PathBuf| {
+            let text = std::fs::read_to_string(path).map(Secret::new);
+            text.map_err(|error| Status::internal(format!("`{}`: {error}", path.display())))
+        };
+        let tls = &config.tls;
+        let tls = match tls.is_enabled() {
+            true => Some([read(&tls.ca)?, read(&tls.certificate)?, read(&tls.key)?]),
+            false => None,
+        };
+        let json = serde_json::to_vec(&WorkerSettings { token: self.token.clone(), tls, config });
+        let json = json.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(pb::JoinReply { json }))
+    }
+}

@@ -1,0 +1,105 @@
+//! Sends the events of a job to a client that follows it, until the job has ended.
+
+use std::sync::Arc;
+
+use api::pb;
+use api::protocol::events::JobEvent;
+use api::records::JobStatus;
+use coordinator_core::Records;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::leader::leadership::Leadership;
+use crate::leader::watch::FeedReader;
+use crate::rpc::reply::find_any;
+use crate::rpc::status::leadership_lost;
+
+/// Largest number of events that wait for a slow client.
+const EVENTS_MAX: usize = 64;
+
+/// Starts to send the events of a job. `records` returns the newest ones.
+pub(crate) fn watch(
+    leadership: &Leadership,
+    records: impl Fn() -> Arc<Records>,
+    job: &str,
+) -> Result<mpsc::Receiver<Result<pb::JobEvent, Status>>, Status> {
+    let id = find_any(&records(), job)?.1.id;
+    // The reader is created before the record is read, so that no change is missed.
+    let reader = leadership.feeds.subscribe(&id);
+    let (_, record, version) = find_any(&records(), &format!("@{id}"))?;
+    let (sink, events) = mpsc::channel(EVENTS_MAX);
+    let watcher = Watcher { reader, version, status: record.status, sink };
+    tokio::spawn(watcher.run(leadership.over.clone()));
+    Ok(events)
+}
+
+/// Sends the present status, the recent events and all new ones, until the job has ended.
+struct Watcher {
+    reader: FeedReader,
+    version: u64,
+    status: JobStatus,
+    sink: mpsc::Sender<Result<pb::JobEvent, Status>>,
+}
+
+impl Watcher {
+    async fn run(mut self, over: CancellationToken) {
+        let sink = self.sink.clone();
+        tokio::select! {
+            () = self.watch() => {}
+            () = sink.closed() => {}
+            () = over.cancelled() => {
+                // A client that does not read this error finds the stream closed.
+                let _ = sink.try_send(Err(leadership_lost()));
+            }
+        }
+    }
+
+    async fn watch(&mut self) {
+        let current = JobEvent::Status(Box::new(self.status.clone()));
+        if !self.send(&current).await {
+            return;
+        }
+        let mut sent_more = false;
+        loop {
+            let batch = self.reader.read();
+            if batch.is_empty() {
+                if self.status.phase.is_terminal() {
+                    // The last event is always the final status, also after older events.
+                    if sent_more {
+                        self.send(&JobEvent::Status(Box::new(self.status.clone()))).await;
+                    }
+                    return;
+                }
+                self.reader.changed().await;
+                continue;
+            }
+            for entry in batch {
+                if let JobEvent::Status(status) = &*entry.event {
+                    // Older than the status that was sent first.
+                    if entry.version.is_some_and(|version| version <= self.version) {
+                        continue;
+                    }
+                    self.version = entry.version.unwrap_or(self.version);
+                    self.status = (**status).clone();
+                    if self.status.phase.is_terminal() {
+                        sent_more = true;
+                        continue;
+                    }
+                }
+                sent_more = true;
+                if !self.send(&entry.event).await {
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn send(&self, event: &JobEvent) -> bool {
+        let event = match serde_json::to_vec(event) {
+            Ok(json) => Ok(pb::JobEvent { json }),
+            Err(error) => Err(Status::internal(format!("cannot encode an event: {error}"))),
+        };
+        self.sink.send(event).await.is_ok()
+    }
+}

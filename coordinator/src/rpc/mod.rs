@@ -1,0 +1,13 @@
+//! The gRPC services for clients, workers and other coordinators.
+
+pub(crate) mod cluster_service;
+pub(crate) mod enrolment;
+pub(crate) mod event_stream;
+pub(crate) mod forward;
+pub(crate) mod peers;
+pub(crate) mod reply;
+pub(crate) mod server;
+pub(crate) mod session;
+pub(crate) mod session_handle;
+pub(crate) mod status;
+pub(crate) mod token;

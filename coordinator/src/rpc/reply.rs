@@ -1,0 +1,51 @@
+//! Answers with records.
+
+use api::protocol::command::Recorded;
+use api::records::Workload;
+use api::spec::Spec;
+use coordinator_core::{RecordKey, Records, Versioned};
+use serde::Serialize;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+use tonic::Status;
+
+use crate::rpc::status::refused;
+
+/// A record in an answer. Its JSON is copied, not read.
+pub(crate) fn recorded(found: &Versioned) -> Result<Recorded<&RawValue>, Status> {
+    let record = serde_json::from_slice(&found.json)
+        .map_err(|error| Status::internal(format!("a record is not valid JSON: {error}")))?;
+    Ok(Recorded { version: found.version, record })
+}
+
+/// An answer as JSON.
+pub(crate) fn to_json<T: Serialize>(answer: &T) -> Result<Vec<u8>, Status> {
+    serde_json::to_vec(answer)
+        .map_err(|error| Status::internal(format!("cannot encode an answer: {error}")))
+}
+
+/// The key of the record with this name or id.
+pub(crate) fn find(records: &Records, kind: &str, text: &str) -> Result<RecordKey, Status> {
+    coordinator_core::find(records, kind, text).map_err(|refusal| refused(refusal, false))
+}
+
+/// The workload of any kind with this name or id, and the version of its record. If there are several, it is
+/// one that has not ended.
+pub(crate) fn find_any(
+    records: &Records,
+    text: &str,
+) -> Result<(RecordKey, Workload<IgnoredAny>, u64), Status> {
+    let read = |kind: &&str| {
+        let key = find(records, kind, text)?;
+        let read = records.read::<Workload<IgnoredAny>>(&key.kind, &key.id);
+        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let (version, record) = read.ok_or_else(|| Status::not_found("it was deleted"))?;
+        Ok((key, record, version))
+    };
+    let mut found: Vec<Result<_, Status>> = Spec::KINDS.iter().map(read).collect();
+    found.sort_by_key(|found| match found {
+        Ok((_, record, _)) => u8::from(record.status.phase.is_terminal()),
+        Err(_) => 2,
+    });
+    found.into_iter().next().unwrap_or_else(|| Err(Status::not_found("there are no workloads")))
+}

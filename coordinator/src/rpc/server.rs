@@ -1,0 +1,134 @@
+//! The server of a coordinator for the other coordinators, clients and workers.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use api::config::ClusterConfig;
+use api::pb::cluster_server::ClusterServer;
+use api::pb::enrolment_server::EnrolmentServer;
+use api::pb::worker_session_server::WorkerSessionServer;
+use api::protocol::command::REPLY_BYTES_MAX;
+use api::protocol::connect::ConnectError;
+use api::protocol::session::MESSAGE_BYTES_MAX;
+use axum::Router;
+use gateway::{ConnectionLimits, coordinator_tls};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+
+use crate::coordinator_error::CoordinatorError;
+use crate::flight::FlightDesk;
+use crate::http::HttpAddress;
+use crate::leader::commands::{Commands, Validate};
+use crate::leader::leadership::Leaderships;
+use crate::logs::log_stream::LogSources;
+use crate::raft_node::RaftService;
+use crate::rpc::cluster_service::ClusterService;
+use crate::rpc::enrolment::EnrolmentService;
+use crate::rpc::forward::Forwarder;
+use crate::rpc::peers::Peers;
+use crate::rpc::session::SessionService;
+use crate::rpc::token::TokenCheck;
+
+/// Largest number of connections: one for each worker, each other coordinator and each running command.
+const CONNECTIONS_MAX: usize = 16_384;
+/// Longest time that running requests get when the coordinator stops. Usually it ends them earlier.
+const DRAIN_MAX: Duration = Duration::from_secs(60);
+/// How often a peer is asked for a sign of life, and how long it may take to answer. Finds out that a host is
+/// gone.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Largest size that a frame adds to its message.
+const FRAME_MARGIN: usize = 64 << 10;
+
+/// What the server needs.
+pub(crate) struct Services {
+    pub(crate) cluster_id: String,
+    pub(crate) token: TokenCheck,
+    pub(crate) validate: Validate,
+    pub(crate) leaderships: Leaderships,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) logs: LogSources,
+    pub(crate) desk: Arc<FlightDesk>,
+    pub(crate) raft: RaftService,
+    pub(crate) http: HttpAddress,
+}
+
+impl Services {
+    /// Serves until `shutdown`.
+    pub(crate) fn serve(
+        self,
+        config: &ClusterConfig,
+        listener: TcpListener,
+        shutdown: CancellationToken,
+    ) -> Result<JoinHandle<()>, CoordinatorError> {
+        let questions = Arc::clone(&self.desk.questions);
+        let sessions = SessionService {
+            cluster_id: self.cluster_id,
+            token: self.token.clone(),
+            leaderships: self.leaderships.clone(),
+            peers: Arc::clone(&self.peers),
+            window: Arc::clone(&self.logs.window),
+            questions,
+            next_session: Arc::new(AtomicU64::new(1)),
+        };
+        let sessions = WorkerSessionServer::new(sessions)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX + FRAME_MARGIN)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX + FRAME_MARGIN);
+        let raft = self.logs.raft.clone();
+        let cluster = ClusterServer::new(ClusterService {
+            forwarder: Forwarder {
+                leaderships: self.leaderships,
+                peers: self.peers,
+                raft: raft.clone(),
+            },
+            commands: Commands { raft, desk: self.desk, validate: self.validate },
+            logs: self.logs,
+            http: self.http,
+        })
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(REPLY_BYTES_MAX);
+        let enrolment = EnrolmentService { token: self.token.secret(), config: config.clone() };
+        // Raft checks the token itself, and enrolment an invitation.
+        let routes = Routes::new(self.raft.into_server())
+            .add_service(InterceptedService::new(cluster, self.token.clone()))
+            .add_service(InterceptedService::new(sessions, self.token))
+            .add_service(EnrolmentServer::new(enrolment));
+        let router = routes.prepare().into_axum_router();
+        serve(config, listener, router, shutdown)
+    }
+}
+
+/// Answers every request with `status`, which names the reason why this coordinator cannot take part.
+pub(crate) fn refuse_all(
+    config: &ClusterConfig,
+    listener: TcpListener,
+    status: Status,
+) -> Result<JoinHandle<()>, CoordinatorError> {
+    let answer = move || std::future::ready(status.clone().into_http::<Body>());
+    serve(config, listener, Router::new().fallback(answer), CancellationToken::new())
+}
+
+fn serve(
+    config: &ClusterConfig,
+    listener: TcpListener,
+    router: Router,
+    shutdown: CancellationToken,
+) -> Result<JoinHandle<()>, CoordinatorError> {
+    let failed = |error: std::io::Error| CoordinatorError::Serve(error.to_string());
+    let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
+    let mut limits = ConnectionLimits {
+        http2: true,
+        http2_age_max: None,
+        http2_probe_interval: PROBE_INTERVAL,
+        ..ConnectionLimits::new(CONNECTIONS_MAX, DRAIN_MAX)
+    };
+    if config.tls.is_enabled() {
+        limits.tls = Some(coordinator_tls(&config.tls).map_err(ConnectError::File)?);
+    }
+    Ok(tokio::spawn(gateway::serve(listener, router, limits, shutdown)))
+}

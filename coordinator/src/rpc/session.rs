@@ -1,0 +1,309 @@
+//! The sessions of workers: one bidirectional stream between each worker and the leader.
+//!
+//! A frame is acknowledged after everything that follows from it is committed. Neither side can fill the
+//! memory of the other: frames wait for room in the leader's queue, and a worker that does not read its
+//! orders loses its session. It then connects again and reports its running tasks.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api::Secret;
+use api::pb::worker_session_server::WorkerSession;
+use api::pb::{CoordinatorFrame, WorkerFrame};
+use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
+use coordinator_core::SessionId;
+use futures::stream::{self, Stream};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::{Request, Response, Status, Streaming};
+use tracing::{debug, info, warn};
+
+use crate::flight::{Answer, Questions};
+use crate::leader::leadership::{LeaderInput, Leadership, Leaderships};
+use crate::logs::LogWindow;
+use crate::rpc::peers::Peers;
+use crate::rpc::session_handle::{Acknowledgements, Closing, OUTBOX_MAX, SessionHandle};
+use crate::rpc::status::{leadership_lost, not_leading};
+use crate::rpc::token::{TokenCheck, refused};
+
+/// Longest time until the first message of a worker.
+const HELLO_WAIT: Duration = Duration::from_secs(10);
+
+/// The service.
+#[derive(Clone)]
+pub(crate) struct SessionService {
+    pub(crate) cluster_id: String,
+    pub(crate) token: TokenCheck,
+    pub(crate) leaderships: Leaderships,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) window: Arc<LogWindow>,
+    pub(crate) questions: Arc<Questions>,
+    pub(crate) next_session: Arc<AtomicU64>,
+}
+
+type Frames = Pin<Box<dyn Stream<Item = Result<CoordinatorFrame, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl WorkerSession for SessionService {
+    type AttachStream = Frames;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<WorkerFrame>>,
+    ) -> Result<Response<Frames>, Status> {
+        let leadership = self.leaderships.borrow().clone();
+        let Some(leadership) = leadership else {
+            return Err(not_leading(self.peers.leader_address()));
+        };
+        let (handle, writer) = open_session(&leadership.over);
+        let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
+        let reader = Reader { session, service: self.clone(), leadership, handle };
+        tokio::spawn(reader.run(request.into_inner()));
+        Ok(Response::new(Box::pin(stream::unfold(writer, Writer::next))))
+    }
+}
+
+/// A new session, which ends with the term at the latest.
+fn open_session(over: &CancellationToken) -> (SessionHandle, Writer) {
+    let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
+    let (acknowledgements, acknowledged) = Acknowledgements::new();
+    let closing = Closing::new(over);
+    let _guard = closing.token.clone().drop_guard();
+    let handle = SessionHandle { outbox, acknowledgements, closing: closing.clone() };
+    (handle, Writer { messages, acknowledged, ended: false, _guard, closing })
+}
+
+/// Sends orders and acknowledgements to the worker.
+struct Writer {
+    messages: mpsc::Receiver<CoordinatorMessage>,
+    acknowledged: watch::Receiver<u64>,
+    closing: Closing,
+    ended: bool,
+    /// Ends the reader when the connection is closed.
+    _guard: DropGuard,
+}
+
+impl Writer {
+    async fn next(mut self) -> Option<(Result<CoordinatorFrame, Status>, Self)> {
+        if self.ended {
+            return None;
+        }
+        let json = tokio::select! {
+            biased;
+            // Orders from before the end of the session are still sent.
+            Some(message) = self.messages.recv() => Some(serde_json::to_vec(&message)),
+            () = self.closing.token.cancelled() => None,
+            Ok(()) = self.acknowledged.changed() => Some(Ok(Vec::new())),
+            else => None,
+        };
+        let frame = match json {
+            Some(Ok(json)) => {
+                let acknowledged = *self.acknowledged.borrow_and_update();
+                Ok(CoordinatorFrame { acknowledged, json })
+            }
+            Some(Err(error)) => Err(Status::internal(format!("cannot encode an order: {error}"))),
+            None => Err(self.closing.status()),
+        };
+        self.ended = frame.is_err();
+        Some((frame, self))
+    }
+}
+
+/// Reads the frames of a worker in order, and passes them on to the leader.
+struct Reader {
+    session: SessionId,
+    service: SessionService,
+    leadership: Leadership,
+    handle: SessionHandle,
+}
+
+impl Reader {
+    async fn run(self, mut frames: Streaming<WorkerFrame>) {
+        match self.attach(&mut frames).await {
+            Ok((worker, hello)) => {
+                let ended = self.read(&mut frames, hello).await;
+                let why = ended.as_ref().err().map_or("closed by the worker", Status::message);
+                info!(session = self.session.0, %worker, why, "a worker has disconnected");
+                self.handle.close(ended.err().unwrap_or_else(|| Status::cancelled("closed")));
+                let detached = LeaderInput::Detached { session: self.session };
+                // An error means that this coordinator no longer leads.
+                let _ = self.leadership.inputs.send(detached).await;
+            }
+            Err(status) => {
+                warn!(session = self.session.0, why = status.message(), "refused a worker");
+                self.handle.close(status);
+            }
+        }
+    }
+
+    /// Reads the first frame, which must be a hello with the right cluster id and token. Returns the name of
+    /// the worker and the sequence number of the frame.
+    async fn attach(&self, frames: &mut Streaming<WorkerFrame>) -> Result<(String, u64), Status> {
+        let first = tokio::select! {
+            first = tokio::time::timeout(HELLO_WAIT, frames.message()) => first,
+            () = self.handle.closing.token.cancelled() => return Err(self.handle.closing.status()),
+        };
+        let first = first.map_err(|_| {
+            let wait = HELLO_WAIT.as_secs();
+            Status::deadline_exceeded(format!("the worker sent no hello within {wait} s"))
+        })??;
+        let frame = first.ok_or_else(|| Status::invalid_argument("the worker sent no hello"))?;
+        let (sequence, message) = parse(&frame)?;
+        let WorkerMessage::Hello(mut hello) = message else {
+            return Err(Status::invalid_argument("the first message of a session must be a hello"));
+        };
+        self.check(&hello)?;
+        // The leader must not know the secret.
+        hello.token = Secret::new("");
+        let (worker, tasks) = (hello.name.to_string(), hello.tasks.len());
+        info!(session = self.session.0, %worker, tasks, "a worker has connected");
+        self.handle.acknowledgements.forwarded(sequence);
+        let (session, handle) = (self.session, self.handle.clone());
+        self.hand_over(LeaderInput::Attach { session, hello, sequence, handle }).await?;
+        Ok((worker, sequence))
+    }
+
+    fn check(&self, hello: &WorkerHello) -> Result<(), Status> {
+        let SessionService { token, cluster_id, .. } = &self.service;
+        if !token.accepts(hello.token.reveal().as_bytes()) {
+            return Err(refused("the worker has a wrong cluster token"));
+        }
+        if hello.cluster_id != *cluster_id {
+            return Err(Status::permission_denied(format!(
+                "the worker belongs to cluster `{}`, but the coordinator to `{cluster_id}`: check \
+                 `cluster.id`",
+                hello.cluster_id.chars().take(80).collect::<String>(),
+            )));
+        }
+        Ok(())
+    }
+
+    async fn read(&self, frames: &mut Streaming<WorkerFrame>, hello: u64) -> Result<(), Status> {
+        let mut last = hello;
+        loop {
+            let frame = tokio::select! {
+                frame = frames.message() => frame?,
+                () = self.handle.closing.token.cancelled() => {
+                    return Err(self.handle.closing.status());
+                }
+            };
+            let Some(frame) = frame else { return Ok(()) };
+            let (sequence, message) = parse(&frame)?;
+            if sequence <= last {
+                return Err(Status::invalid_argument(format!(
+                    "frame {sequence} came after frame {last}: the numbers must increase"
+                )));
+            }
+            last = sequence;
+            self.act(sequence, message).await?;
+        }
+    }
+
+    async fn act(&self, sequence: u64, message: WorkerMessage) -> Result<(), Status> {
+        match message {
+            WorkerMessage::Logs { task, lines } => {
+                debug!(%task, lines = lines.len(), "log lines");
+                self.service.window.push(&task, lines);
+                self.handle.acknowledgements.logged(sequence);
+                Ok(())
+            }
+            // Answers are not recorded, so they are not acknowledged.
+            WorkerMessage::Flight { request, task, log, why } => {
+                self.service.questions.answer(request, &task, log.map(Answer::Flight).ok_or(why));
+                Ok(())
+            }
+            WorkerMessage::Stacks { request, task, dump, why } => {
+                self.service.questions.answer(request, &task, dump.map(Answer::Stacks).ok_or(why));
+                Ok(())
+            }
+            WorkerMessage::Hello(_) => {
+                Err(Status::invalid_argument("the worker sent a second hello in one session"))
+            }
+            message => {
+                self.handle.acknowledgements.forwarded(sequence);
+                let (session, message) = (self.session, Box::new(message));
+                self.hand_over(LeaderInput::Message { session, sequence, message }).await
+            }
+        }
+    }
+
+    async fn hand_over(&self, input: LeaderInput) -> Result<(), Status> {
+        tokio::select! {
+            sent = self.leadership.inputs.send(input) => sent.map_err(|_| leadership_lost()),
+            () = self.handle.closing.token.cancelled() => Err(self.handle.closing.status()),
+        }
+    }
+}
+
+fn parse(frame: &WorkerFrame) -> Result<(u64, WorkerMessage), Status> {
+    let message = serde_json::from_slice(&frame.json).map_err(|error| {
+        Status::invalid_argument(format!(
+            "frame {} is not a message that this version knows: {error}",
+            frame.sequence
+        ))
+    })?;
+    Ok((frame.sequence, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use api::NodeId;
+    use api::units::Span;
+
+    use super::*;
+
+    fn session() -> (SessionHandle, Writer) {
+        open_session(&CancellationToken::new())
+    }
+
+    fn order(node: u64) -> CoordinatorMessage {
+        CoordinatorMessage::Welcome { node: NodeId(node), heartbeat: Span::seconds(1) }
+    }
+
+    #[tokio::test]
+    async fn orders_and_acknowledgements_become_frames_until_the_session_closes() {
+        let (handle, writer) = session();
+        handle.acknowledge(3);
+        handle.send(order(1));
+        let (frame, writer) = writer.next().await.expect("a frame");
+        let frame = frame.expect("an order");
+        assert_eq!(frame.acknowledged, 3);
+        let parsed = serde_json::from_slice::<CoordinatorMessage>(&frame.json).expect("parses");
+        assert_eq!(parsed, order(1));
+        // An older acknowledgement is ignored.
+        handle.acknowledge(2);
+        handle.acknowledge(5);
+        let (frame, writer) = writer.next().await.expect("a frame");
+        let frame = frame.expect("an acknowledgement");
+        assert_eq!((frame.acknowledged, frame.json.len()), (5, 0));
+        // Earlier orders are still sent, and the first reason counts.
+        handle.send(order(2));
+        handle.close(Status::aborted("superseded"));
+        handle.close(Status::aborted("later"));
+        let (frame, writer) = writer.next().await.expect("a frame");
+        assert!(frame.is_ok());
+        let (frame, writer) = writer.next().await.expect("the reason");
+        assert_eq!(frame.expect_err("closed").message(), "superseded");
+        assert!(writer.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_worker_that_takes_no_orders_loses_its_session() {
+        let (handle, mut writer) = session();
+        for _ in 0..OUTBOX_MAX {
+            handle.send(order(1));
+        }
+        assert!(!writer.closing.token.is_cancelled());
+        handle.send(order(1));
+        assert!(writer.closing.token.is_cancelled());
+        for _ in 0..OUTBOX_MAX {
+            let (frame, next) = writer.next().await.expect("a frame");
+            assert!(frame.is_ok());
+            writer = next;
+        }
+        let (frame, _) = writer.next().await.expect("the reason");
+        assert_eq!(frame.expect_err("closed").code(), tonic::Code::ResourceExhausted);
+    }
+}

@@ -1,0 +1,141 @@
+//! The leader's side of a worker's session.
+
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use api::protocol::session::CoordinatorMessage;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::rpc::status::leadership_lost;
+
+/// Largest number of orders that wait for a slow worker.
+pub(crate) const OUTBOX_MAX: usize = 256;
+
+/// Ends a session and tells the worker why.
+#[derive(Clone)]
+pub(crate) struct Closing {
+    pub(crate) token: CancellationToken,
+    status: Arc<OnceLock<Status>>,
+}
+
+impl Closing {
+    pub(crate) fn new(over: &CancellationToken) -> Self {
+        Self { token: over.child_token(), status: Arc::default() }
+    }
+
+    pub(crate) fn close(&self, status: Status) {
+        // Only the first reason counts.
+        let _ = self.status.set(status);
+        self.token.cancel();
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.status.get().cloned().unwrap_or_else(leadership_lost)
+    }
+}
+
+/// The last frames of a session that were handled.
+#[derive(Default)]
+struct Progress {
+    /// The last frame that was passed on to the leader.
+    forwarded: u64,
+    /// The last frame whose changes are committed.
+    committed: u64,
+    /// The last frame with log lines, which need no commit.
+    logged: u64,
+}
+
+/// The acknowledgements of a session. The worker keeps each frame until it is acknowledged. Log lines are
+/// acknowledged when all frames before them are committed.
+pub(crate) struct Acknowledgements {
+    progress: Mutex<Progress>,
+    acknowledged: watch::Sender<u64>,
+}
+
+impl Acknowledgements {
+    pub(crate) fn new() -> (Arc<Self>, watch::Receiver<u64>) {
+        let (acknowledged, receiver) = watch::channel(0);
+        (Arc::new(Self { progress: Mutex::default(), acknowledged }), receiver)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        // The three numbers are always valid, also after a panic.
+        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut progress);
+        let is_idle = progress.committed >= progress.forwarded;
+        let logged = if is_idle { progress.logged } else { 0 };
+        let sequence = progress.committed.max(logged);
+        self.acknowledged.send_if_modified(|value| {
+            let is_newer = sequence > *value;
+            *value = sequence.max(*value);
+            is_newer
+        });
+    }
+
+    pub(crate) fn forwarded(&self, sequence: u64) {
+        self.update(|progress| progress.forwarded = sequence);
+    }
+
+    fn committed(&self, sequence: u64) {
+        self.update(|progress| progress.committed = progress.committed.max(sequence));
+    }
+
+    pub(crate) fn logged(&self, sequence: u64) {
+        self.update(|progress| progress.logged = sequence);
+    }
+}
+
+/// Sends orders and acknowledgements through a session.
+#[derive(Clone)]
+pub(crate) struct SessionHandle {
+    pub(crate) outbox: mpsc::Sender<CoordinatorMessage>,
+    pub(crate) acknowledgements: Arc<Acknowledgements>,
+    pub(crate) closing: Closing,
+}
+
+impl SessionHandle {
+    /// Queues an order. The session ends if too many orders wait.
+    pub(crate) fn send(&self, message: CoordinatorMessage) {
+        if let Err(mpsc::error::TrySendError::Full(_)) = self.outbox.try_send(message) {
+            self.close(Status::resource_exhausted(format!(
+                "the worker did not read its last {OUTBOX_MAX} orders: connect again"
+            )));
+        }
+    }
+
+    /// Acknowledges all frames up to `sequence`, because their changes are committed.
+    pub(crate) fn acknowledge(&self, sequence: u64) {
+        self.acknowledgements.committed(sequence);
+    }
+
+    /// Ends the session.
+    pub(crate) fn close(&self, status: Status) {
+        self.closing.close(status);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_lines_are_acknowledged_after_the_frames_before_them() {
+        let (acknowledgements, acknowledged) = Acknowledgements::new();
+        let now = || *acknowledged.borrow();
+        acknowledgements.forwarded(1);
+        acknowledgements.logged(2);
+        assert_eq!(now(), 0, "the frame before the lines is not committed yet");
+        acknowledgements.committed(1);
+        assert_eq!(now(), 2, "all frames are committed");
+        acknowledgements.logged(3);
+        assert_eq!(now(), 3);
+        acknowledgements.forwarded(4);
+        acknowledgements.logged(5);
+        acknowledgements.forwarded(6);
+        acknowledgements.committed(4);
+        assert_eq!(now(), 4, "frame 6 still waits");
+        acknowledgements.committed(6);
+        assert_eq!(now(), 6);
+    }
+}

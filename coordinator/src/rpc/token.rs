@@ -1,0 +1,80 @@
+//! Checks the cluster token of callers. It is compared in constant time and never part of a message.
+
+use std::hint::black_box;
+use std::sync::Arc;
+
+use api::Secret;
+use api::protocol::connect::TOKEN_KEY;
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
+
+/// Refuses every call without the cluster token.
+#[derive(Clone)]
+pub(crate) struct TokenCheck {
+    token: Arc<Secret>,
+}
+
+impl TokenCheck {
+    /// Accepts only `token`.
+    pub(crate) fn new(token: Secret) -> Self {
+        Self { token: Arc::new(token) }
+    }
+
+    pub(crate) fn secret(&self) -> Secret {
+        Secret::clone(&self.token)
+    }
+
+    /// Whether `shown` is the cluster token.
+    pub(crate) fn accepts(&self, shown: &[u8]) -> bool {
+        equal_in_constant_time(self.token.reveal().as_bytes(), shown)
+    }
+}
+
+impl Interceptor for TokenCheck {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        let shown = request.metadata().get(TOKEN_KEY);
+        match shown {
+            Some(shown) if self.accepts(shown.as_bytes()) => Ok(request),
+            Some(_) => Err(refused("wrong cluster token")),
+            None => Err(refused("no cluster token")),
+        }
+    }
+}
+
+/// The answer to a caller without the right token.
+pub(crate) fn refused(what: &str) -> Status {
+    Status::unauthenticated(format!(
+        "{what}: set `cluster.token_file` to a copy of the coordinator's token file"
+    ))
+}
+
+/// The time does not depend on the position of the first difference.
+fn equal_in_constant_time(expected: &[u8], shown: &[u8]) -> bool {
+    if expected.len() != shown.len() {
+        return false;
+    }
+    let difference = expected.iter().zip(shown).fold(0_u8, |sum, (a, b)| black_box(sum | (a ^ b)));
+    difference == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_token_passes_and_no_refusal_shows_it() {
+        let mut check = TokenCheck::new(Secret::new("correct-horse"));
+        for (shown, passes) in [
+            ("correct-horse", true),
+            ("correct-hors", false),
+            ("Correct-horse", false),
+            ("", false),
+        ] {
+            assert_eq!(check.accepts(shown.as_bytes()), passes, "{shown:?}");
+        }
+        let refusal = check.call(Request::new(())).expect_err("no token");
+        assert_eq!(refusal.code(), tonic::Code::Unauthenticated);
+        assert!(refusal.message().contains("cluster.token_file"), "{refusal}");
+        assert!(!format!("{refusal:?}").contains("correct-horse"));
+    }
+}

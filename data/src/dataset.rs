@@ -1,0 +1,70 @@
+//! Where microbatches come from. Which samples one holds is decided by the trainer from (seed,
+//! step, index); a data set only fetches and prepares them.
+
+use api::data_report::ChannelReport;
+use burn::tensor::{Device, Int, Tensor};
+
+use crate::error::DataError;
+use ops::StepKey;
+
+/// The input of a block.
+#[derive(Clone, Debug)]
+pub enum BlockInput {
+    /// Token ids `[batch, sequence]`, for the first block of a language model.
+    Tokens(Tensor<2, Int>),
+    /// The images of a microbatch, or the previous block's output: `[batch, features]`.
+    Features(Tensor<2>),
+}
+
+impl BlockInput {
+    /// The features.
+    ///
+    /// # Panics
+    /// If the input is tokens: then the model's blocks are in the wrong order.
+    pub fn features(self) -> Tensor<2> {
+        match self {
+            Self::Features(features) => features,
+            Self::Tokens(_) => panic!("only the first block of a language model takes tokens"),
+        }
+    }
+}
+
+/// Samples prepared for one forward pass.
+#[derive(Clone, Debug)]
+pub struct Microbatch {
+    /// The input of the first block.
+    pub input: BlockInput,
+    /// The right answers: a class per image, or a token per position.
+    pub targets: Tensor<1, Int>,
+    /// Samples in it.
+    pub samples: u64,
+    /// Tokens in it; 0 where samples have none.
+    pub tokens: u64,
+}
+
+/// A data set held or mapped in memory.
+pub trait Dataset: Send + Sync {
+    /// Number of samples; never 0.
+    fn len(&self) -> u64;
+
+    /// Whether it holds nothing; opening such a set is an error, so: no.
+    fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The samples at `indices` (each below `len()`), on `device`. With `augment`, training-time
+    /// augmentation is applied, a pure function of the key and the position within `indices`.
+    fn microbatch(
+        &self,
+        indices: &[u64],
+        augment: Option<StepKey>,
+        device: &Device,
+    ) -> Result<Microbatch, DataError>;
+
+    /// BLAKE3 over what was read (file names excluded, contents and order included), hex. Part of
+    /// the job's identity: a resume on other data is refused.
+    fn digest(&self) -> &str;
+
+    /// What was found in the channel, the part that was split off included.
+    fn report(&self) -> &ChannelReport;
+}

@@ -1,0 +1,31 @@
+//! Errors about a job's data, written for the person who submitted the job.
+
+use std::path::PathBuf;
+
+/// Data that cannot be read or does not fit.
+#[derive(Debug, thiserror::Error)]
+pub enum DataError {
+    /// A path of a channel does not exist or cannot be read.
+    #[error("channel `{channel}`: cannot read `{}`: {source}", path.display())]
+    Unreadable {
+        /// Which channel.
+        channel: String,
+        /// Which path.
+        path: PathBuf,
+        /// Why.
+        source: std::io::Error,
+    },
+    /// A file's content is not what it should be.
+    #[error("channel `{channel}`: `{}`: {message}", path.display())]
+    Malformed {
+        /// Which channel.
+        channel: String,
+        /// Which file.
+        path: PathBuf,
+        /// What was found, what was expected, where.
+        message: String,
+    },
+    /// The data and the hyperparameters do not fit each other.
+    #[error("{0}")]
+    Mismatch(String),
+}

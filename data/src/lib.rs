@@ -1,0 +1,38 @@
+//! Reads the data that jobs train on: images and tokens, from untrusted files.
+//!
+//! Nothing here knows of ranks, lanes or epochs. Invariants: every decoded size is bounded before
+//! it is allocated, and a digest depends on contents and their order only, never on file names,
+//! compression or the machine.
+
+mod channel;
+mod check;
+mod dataset;
+mod error;
+#[cfg(test)]
+mod examples;
+mod files;
+mod findings;
+mod images;
+mod rows;
+#[cfg(test)]
+mod testing;
+mod text;
+mod tokenizer;
+
+pub use channel::{Channel, LocalChannels};
+pub use check::check;
+pub use dataset::{BlockInput, Dataset, Microbatch};
+pub use error::DataError;
+pub use images::augment::AugmentOptions;
+pub use images::geometry::ImageGeometry;
+pub use images::geometry::Shape;
+pub use images::{IMAGE_CONTENT_TYPES, ImageDataset, ImageOptions, open_images};
+pub use text::crates::{crate_sources, read_crate_names};
+pub use text::packer::open_tokenizer;
+pub use text::packer::{PackOptions, PackReport, pack};
+pub use text::recipe::ensure_recipe;
+pub use text::tokens::open_text;
+pub use text::tokens::{TokenDataset, open_tokens};
+pub use tokenizer::{TOKENIZER_BYTES_MAX, TextStream, TextTokenizer};
+#[doc(hidden)]
+pub use tokenizer::{byte_level_json, json_with_start};

@@ -1,0 +1,219 @@
+//! Columns of a Parquet file, read some rows at a time.
+//!
+//! The record reader of the `parquet` crate is not used: it copies the name of every column for
+//! every row.
+
+use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use parquet::basic::{LogicalType, TimeUnit};
+use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
+use parquet::data_type::DataType;
+use parquet::errors::{ParquetError, Result};
+use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::serialized_reader::SerializedPageReader;
+use parquet::record::Field;
+use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
+
+/// An open file.
+pub(crate) struct ParquetFile {
+    file: Arc<File>,
+    pub(crate) metadata: ParquetMetaData,
+}
+
+impl ParquetFile {
+    pub(crate) fn new(file: File) -> Result<Self> {
+        let metadata = ParquetMetaDataReader::new().parse_and_finish(&file)?;
+        Ok(Self { file: Arc::new(file), metadata })
+    }
+
+    /// A column by its place in the schema, where a struct has one column for each of its fields.
+    pub(crate) fn column(&self, place: usize) -> Column<'_> {
+        let kind = self.metadata.file_metadata().schema_descr().column(place);
+        Column { file: self, place, kind, row_group: 0, rows_read: 0, reader: None }
+    }
+}
+
+/// Reads one column from its first row to its last.
+pub(crate) struct Column<'a> {
+    file: &'a ParquetFile,
+    place: usize,
+    kind: ColumnDescPtr,
+    row_group: usize,
+    /// Of this row group.
+    rows_read: usize,
+    /// None before the first row of a row group.
+    reader: Option<ColumnReader>,
+}
+
+/// What a column holds in some rows.
+pub(crate) struct Cells<V> {
+    /// One value per row, or all values of its lists.
+    pub(crate) values: Vec<V>,
+    /// For each value, which of the nested lists it continues: 1 is the outermost one. 0 begins a
+    /// row.
+    pub(crate) continued: Vec<i16>,
+}
+
+impl Column<'_> {
+    /// How deep the lists in this column are nested; 0 where it has none.
+    pub(crate) fn depth(&self) -> usize {
+        usize::try_from(self.kind.max_rep_level()).unwrap_or(0)
+    }
+
+    /// The next rows, `rows` at most, and none only after the last one. Columns that are asked for
+    /// the same numbers of rows give the same rows.
+    pub(crate) fn read<V>(
+        &mut self,
+        rows: usize,
+        convert: impl Fn(Field) -> V,
+    ) -> Result<Cells<V>> {
+        while let Some(group) = self.file.metadata.row_groups().get(self.row_group) {
+            let group_rows = usize::try_from(group.num_rows()).unwrap_or(0);
+            let rows = rows.min(group_rows - self.rows_read);
+            if rows == 0 {
+                (self.row_group, self.rows_read, self.reader) = (self.row_group + 1, 0, None);
+                continue;
+            }
+            self.rows_read += rows;
+            // The decoders panic on some damaged pages.
+            let cells = catch_unwind(AssertUnwindSafe(|| {
+                let reader = match &mut self.reader {
+                    Some(reader) => reader,
+                    none => {
+                        let (file, chunk) = (self.file.file.clone(), group.column(self.place));
+                        let pages = SerializedPageReader::new(file, chunk, group_rows, None)?;
+                        none.insert(get_column_reader(self.kind.clone(), Box::new(pages)))
+                    }
+                };
+                read(reader, &self.kind, rows, convert)
+            }));
+            let damaged = || format!("column `{}` is damaged", self.kind.path().string());
+            return cells.unwrap_or_else(|_| Err(ParquetError::General(damaged())));
+        }
+        Ok(Cells { values: Vec::new(), continued: Vec::new() })
+    }
+}
+
+fn read<V>(
+    reader: &mut ColumnReader,
+    kind: &ColumnDescPtr,
+    rows: usize,
+    convert: impl Fn(Field) -> V,
+) -> Result<Cells<V>> {
+    match reader {
+        ColumnReader::BoolColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::Bool(value)))
+        }
+        ColumnReader::Int32ColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::convert_int32(kind, value)))
+        }
+        ColumnReader::Int64ColumnReader(reader) => {
+            // The crate takes times in nanoseconds for plain numbers.
+            let is_nanoseconds = matches!(kind.logical_type_ref(),
+                Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS);
+            cells(reader, kind, rows, convert, |value| {
+                Ok(match is_nanoseconds {
+                    true => Field::TimestampMicros(value / 1000),
+                    false => Field::convert_int64(kind, value),
+                })
+            })
+        }
+        ColumnReader::Int96ColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::convert_int96(kind, value)))
+        }
+        ColumnReader::FloatColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::Float(value)))
+        }
+        ColumnReader::DoubleColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::Double(value)))
+        }
+        ColumnReader::ByteArrayColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| {
+                // The error of the crate holds the whole text.
+                let field = Field::convert_byte_array(kind, value);
+                field.map_err(|_| ParquetError::General("a text is not UTF-8".into()))
+            })
+        }
+        ColumnReader::FixedLenByteArrayColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| {
+                Field::convert_byte_array(kind, value.into())
+            })
+        }
+    }
+}
+
+fn cells<T: DataType, V>(
+    reader: &mut ColumnReaderImpl<T>,
+    kind: &ColumnDescriptor,
+    rows: usize,
+    convert: impl Fn(Field) -> V,
+    field: impl Fn(T::T) -> Result<Field>,
+) -> Result<Cells<V>> {
+    let (mut found, mut definitions, mut continued) = (Vec::new(), Vec::new(), Vec::new());
+    let levels = (Some(&mut definitions), Some(&mut continued));
+    let (found_rows, _, count) = reader.read_records(rows, levels.0, levels.1, &mut found)?;
+    if found_rows != rows {
+        return Err(ParquetError::General(format!("{found_rows} rows, expected {rows}")));
+    }
+    // Both are empty where each row has one value.
+    let defined = kind.max_def_level();
+    definitions.resize(count, defined);
+    continued.resize(count, 0);
+    let mut found = found.into_iter();
+    let values = definitions.into_iter().map(|level| {
+        let value = if level == defined { found.next() } else { None };
+        Ok(convert(value.map_or(Ok(Field::Null), &field)?))
+    });
+    Ok(Cells { values: values.collect::<Result<_>>()?, continued })
+}
+
+/// Writes files for tests.
+#[cfg(test)]
+pub(crate) mod writing {
+    use parquet::file::metadata::KeyValue;
+    use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
+    use parquet::schema::parser::parse_message_type;
+
+    use super::*;
+
+    /// Writes the values of one column.
+    pub(crate) type Values = Box<dyn Fn(&mut SerializedColumnWriter<'_>) -> Result<usize>>;
+
+    /// Values of a column without gaps and lists.
+    pub(crate) fn values<T: DataType>(values: Vec<T::T>) -> Values {
+        Box::new(move |column| column.typed::<T>().write_batch(&values, None, None))
+    }
+
+    /// Values with a definition level and, in lists, a repetition level for each of them and for each gap.
+    pub(crate) fn levels<T: DataType>(
+        values: Vec<T::T>,
+        definitions: Vec<i16>,
+        repetitions: Vec<i16>,
+    ) -> Values {
+        Box::new(move |column| {
+            let repetitions = Some(&repetitions[..]).filter(|levels| !levels.is_empty());
+            column.typed::<T>().write_batch(&values, Some(&definitions), repetitions)
+        })
+    }
+
+    /// A file with these columns, the types of which `schema` tells; `huggingface` is what that
+    /// library writes beside them.
+    pub(crate) fn file(schema: &str, columns: &[Values], huggingface: &str) -> Vec<u8> {
+        let schema =
+            parse_message_type(&format!("message table {{ {schema} }}")).expect("a schema");
+        let mut writer = SerializedFileWriter::new(Vec::new(), schema.into(), Arc::default())
+            .expect("begins a file");
+        let mut group = writer.next_row_group().expect("begins a row group");
+        for write in columns {
+            let mut column = group.next_column().expect("begins a column").expect("in the schema");
+            write(&mut column).expect("writes");
+            column.close().expect("ends a column");
+        }
+        group.close().expect("ends a row group");
+        let pair = KeyValue::new("huggingface".to_owned(), huggingface.to_owned());
+        writer.append_key_value_metadata(pair);
+        writer.into_inner().expect("ends a file")
+    }
+}

@@ -1,0 +1,54 @@
+//! The tensor operations that the models are made of, each with its gradient.
+//!
+//! On the processor each is one pass over slices with a hand-written gradient, registered with
+//! burn's autodiff; on any other device the same function is composed of burn's operations. Both
+//! forms are tested against each other. Rules that keep results independent of the cluster: no
+//! global state that changes a result but [`round_factors`], sums in a fixed order, no result that depends on the number of
+//! threads.
+
+mod attention;
+mod convolution;
+mod cross_entropy;
+mod dropout;
+mod embedding;
+mod flat;
+mod fused;
+mod group_norm;
+mod hook;
+mod linear;
+mod matmul;
+mod matrices;
+mod mode;
+mod norm;
+mod parallel;
+pub mod random;
+mod rotary;
+mod row;
+mod tensor;
+mod tensor_group;
+pub mod testing;
+mod vector;
+
+#[cfg(test)]
+mod tests;
+
+pub use attention::{Heads, causal_attention};
+pub use convolution::{Convolution, convolution};
+pub use cross_entropy::cross_entropy;
+pub use dropout::dropout;
+pub use embedding::embedding;
+pub use flat::Flat;
+pub use group_norm::{EPSILON as GROUP_NORM_EPSILON, GroupNorm, group_norm};
+pub use hook::{enter_group, leave_group, with_gradient};
+pub use linear::{Activation, CUBE as GELU_CUBE, SLOPE as GELU_SLOPE, linear, linear_transposed};
+pub use matmul::{bf16_instructions, round_factors};
+pub use matrices::{Matrices, PostponedGradient, stand_in};
+pub use mode::{Mode, StepKey};
+pub use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};
+pub use rotary::{Turns, rotary};
+pub use tensor::{
+    emulate_gpu, is_processor, tensor_from_slice, tensor_from_vec, tensor_into_vec, with_slice,
+};
+pub use tensor_group::TensorGroup;
+pub use vector::run as with_simd;
+pub use vector::{add_scaled, dot, softmax_in_place};

@@ -1,0 +1,353 @@
+//! Every fused operation against the same operation composed of burn's: outputs and all gradients.
+
+use burn::tensor::{Device, Int, Tensor};
+use half::bf16;
+
+use crate::convolution::Convolution;
+use crate::group_norm::GroupNorm;
+use crate::linear::Activation;
+use crate::matmul::{self, Factor, Matrix, Plus};
+use crate::row::few_rows_product;
+use crate::tensor::{tensor_from_slice, tensor_into_vec};
+use crate::tensor_group::TensorGroup;
+use crate::testing::{check_threads, noise};
+use crate::{
+    Heads, attention, causal_attention, convolution, cross_entropy, embedding, group_norm,
+    layer_norm, linear, linear_transposed, norm, rms_norm, rotary,
+};
+
+/// Runs both forms on leaves of the given lengths and compares. `shape` turns the leaves and a
+/// flag (fused?) into the output.
+fn compare(lengths: &[usize], run: impl Fn(Vec<Tensor<1>>, bool) -> Tensor<2>) {
+    let device = Device::flex().autodiff();
+    let outcome = |fused: bool| {
+        let leaves: Vec<Tensor<1>> = lengths
+            .iter()
+            .enumerate()
+            .map(|(i, &n)| {
+                tensor_from_slice(&noise(&format!("input {i}"), n), &device).require_grad()
+            })
+            .collect();
+        let output = run(leaves.clone(), fused);
+        let values = tensor_into_vec(output.clone());
+        let weights = tensor_from_slice(&noise("weights", values.len()), &device);
+        let gradients = (output.clone() * weights.reshape(output.dims())).sum().backward();
+        let mut all = vec![values];
+        for leaf in leaves {
+            all.push(tensor_into_vec(leaf.grad(&gradients).expect("a gradient")));
+        }
+        all
+    };
+    for (part, (fused, composed)) in outcome(true).iter().zip(&outcome(false)).enumerate() {
+        assert_eq!(fused.len(), composed.len(), "part {part}");
+        let size = composed.iter().fold(1e-3f32, |a, &b| a.max(b.abs()));
+        for (i, (a, b)) in fused.iter().zip(composed).enumerate() {
+            assert!((a - b).abs() < 2e-5 * size, "part {part}, element {i}: {a}, expected {b}");
+        }
+    }
+}
+
+#[test]
+fn layer_norm_is_exact() {
+    compare(&[501 * 37, 37, 37], |leaves, fused| {
+        let [x, weight, bias] = leaves.try_into().expect("three");
+        let x = x.reshape([501, 37]) * 3.0 + 1.0;
+        let run = if fused { layer_norm } else { norm::composed_layer_norm };
+        run(x, weight, bias)
+    });
+}
+
+#[test]
+fn rms_norm_is_exact() {
+    compare(&[501 * 37, 37], |leaves, fused| {
+        let [x, weight] = leaves.try_into().expect("two");
+        let x = x.reshape([501, 37]) * 3.0 + 1.0;
+        let run = if fused { rms_norm } else { norm::composed_rms_norm };
+        run(x, weight, 1e-3)
+    });
+}
+
+#[test]
+fn linear_is_exact_with_and_without_bias_and_activation() {
+    for activation in [Activation::None, Activation::Gelu, Activation::SwiGlu] {
+        // So many rows are divided among several tasks.
+        compare(&[801 * 13, 13 * 22, 22], |leaves, fused| {
+            let [x, weight, bias] = leaves.try_into().expect("three");
+            let x = x.reshape([801, 13]) * 2.0;
+            if fused {
+                return linear(x, weight, Some(bias), activation);
+            }
+            linear::composed(x, weight.reshape([13, 22]), Some(bias), activation)
+        });
+    }
+    compare(&[9 * 13, 13 * 21], |leaves, fused| {
+        let [x, weight] = leaves.try_into().expect("two");
+        let x = x.reshape([9, 13]);
+        if fused {
+            return linear(x, weight, None, Activation::None);
+        }
+        linear::composed(x, weight.reshape([13, 21]), None, Activation::None)
+    });
+}
+
+#[test]
+fn a_transposed_weight_gives_the_same() {
+    compare(&[9 * 13, 13 * 21], |leaves, fused| {
+        let [x, weight] = leaves.try_into().expect("two");
+        let x = x.reshape([9, 13]);
+        if fused {
+            return linear_transposed(x, weight);
+        }
+        linear::composed(x, weight.reshape([21, 13]).transpose(), None, Activation::None)
+    });
+}
+
+#[test]
+fn products_are_exact_for_any_size_and_place_in_memory() {
+    let sizes = [
+        [1, 1, 1],
+        [7, 300, 33],
+        [13, 5, 100],
+        [97, 601, 31],
+        [200, 64, 129],
+        [99, 387, 389],
+        [1543, 3, 70],
+    ];
+    for (rounds, [rows, depth, columns]) in
+        sizes.map(|sizes| (false, sizes)).into_iter().chain(sizes.map(|sizes| (true, sizes)))
+    {
+        let (a, b) = (noise("a", rows * depth), noise("b", depth * columns));
+        if rounds {
+            // nextest gives each test a process of its own.
+            matmul::round_factors();
+        }
+        let rounded = |x| if rounds { bf16::from_f32(x).to_f64() } else { f64::from(x) };
+        let by_rows = [Matrix::dense(&a, depth), Matrix::dense(&b, columns)];
+        let by_columns =
+            [Matrix::dense(&a, rows), Matrix::dense(&b, depth)].map(Matrix::transposed);
+        for (in_columns, [a_matrix, b_matrix]) in [(false, by_rows), (true, by_columns)] {
+            let found = matmul::product(&a_matrix, &b_matrix, None);
+            for (i, &found) in found.iter().enumerate() {
+                let (row, column) = (i / columns, i % columns);
+                let term = |k: usize| {
+                    let (a, b) = match in_columns {
+                        false => (a[row * depth + k], b[k * columns + column]),
+                        true => (a[k * rows + row], b[column * depth + k]),
+                    };
+                    rounded(a) * rounded(b)
+                };
+                let exact: f64 = (0..depth).map(term).sum();
+                assert!((f64::from(found) - exact).abs() < 1e-4, "{found}, expected {exact}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_division_of_a_product_changes_no_bit() {
+    // The right factor has 3 × 3 strips, and the last tiles are incomplete.
+    let [rows, depth, columns] = [203, 771, 397];
+    let (a, b, bias) =
+        (noise("a", rows * depth), noise("b", depth * columns), noise("bias", columns));
+    let (a, b) = (Matrix::dense(&a, depth), Matrix::dense(&b, columns));
+    for rounds in [false, true] {
+        if rounds {
+            matmul::round_factors();
+        }
+        check_threads(|| (0.0, matmul::product(&a, &b, Some(&bias))));
+        let kept = Factor::kept(b.clone());
+        for [depth, columns] in [[depth, columns], [402, 195], [6, 3]] {
+            let (a, b) = (a.part(0..rows, 0..depth), b.part(0..depth, 0..columns));
+            let mut found = vec![f32::NAN; rows * columns];
+            kept.multiply(&a, Plus::Nothing, &mut found.chunks_mut(columns).collect::<Vec<_>>());
+            found.iter_mut().zip(bias[..columns].iter().cycle()).for_each(|(x, bias)| *x += bias);
+            assert!(
+                found == matmul::product(&a, &b, Some(&bias[..columns])),
+                "{depth} × {columns}"
+            );
+        }
+    }
+}
+
+#[test]
+fn few_rows_give_the_same_alone_and_together() {
+    // Large enough for several threads, and no multiple of anything.
+    for (inputs, outputs) in [(13, 21), (501, 703)] {
+        let (x, weight) = (noise("x", 7 * inputs), noise("weight", inputs * outputs));
+        let rows = Matrix::dense(&x, inputs);
+        for transposed in [false, true] {
+            let together = few_rows_product(&x, inputs, &weight, transposed);
+            let rows_alone = x.chunks(inputs);
+            let alone = rows_alone.flat_map(|x| few_rows_product(x, inputs, &weight, transposed));
+            assert_eq!(together, alone.collect::<Vec<_>>());
+            let tiled = match transposed {
+                true => matmul::product(&rows, &Matrix::dense(&weight, inputs).transposed(), None),
+                false => matmul::product(&rows, &Matrix::dense(&weight, outputs), None),
+            };
+            let is_close =
+                |(a, b): (&f32, &f32)| if transposed { (a - b).abs() < 1e-4 } else { a == b };
+            assert!(together.iter().zip(&tiled).all(is_close));
+        }
+    }
+}
+
+#[test]
+fn rotary_is_exact_and_keeps_the_distance() {
+    let heads = Heads { queries: 4, keys: 2, size: 6 };
+    let turns = |positions: std::ops::Range<usize>| -> rotary::Turns {
+        let angles = positions.flat_map(|t| [1.0, 0.3, 0.05].map(|speed| speed * t as f32));
+        angles.map(|angle| [angle.cos(), angle.sin()]).collect()
+    };
+    compare(&[2 * 5 * heads.packed()], |leaves, fused| {
+        let packed = leaves[0].clone().reshape([2 * 5, heads.packed()]);
+        if fused {
+            return rotary(packed, heads, turns(0..5));
+        }
+        rotary::composed(packed, heads, &turns(0..5))
+    });
+    let packed = tensor_from_slice(&noise("packed", 5 * heads.packed()), &Device::flex());
+    let attended = |from| {
+        let packed = packed.clone().reshape([5, heads.packed()]);
+        tensor_into_vec(causal_attention(rotary(packed, heads, turns(from..from + 5)), 5, heads))
+    };
+    let (near, far) = (attended(0), attended(100));
+    assert!(near.iter().zip(&far).all(|(a, b)| (a - b).abs() < 1e-4), "{near:?} {far:?}");
+}
+
+#[test]
+fn attention_is_exact_with_and_without_shared_keys() {
+    // More rows than are computed together, and more keys than a strip has columns.
+    let (batch, sequence) = (2, 201);
+    for keys in [6, 2, 1] {
+        let heads = Heads { queries: 6, keys, size: 5 };
+        compare(&[batch * sequence * heads.packed()], |leaves, fused| {
+            let packed = leaves[0].clone().reshape([batch * sequence, heads.packed()]) * 2.0;
+            match fused {
+                true => causal_attention(packed, sequence, heads),
+                false => attention::composed(packed, sequence, heads),
+            }
+        });
+    }
+}
+
+#[test]
+fn attention_does_not_see_the_future() {
+    let device = Device::flex();
+    let mut values = noise("packed", 8 * 12);
+    let run = |values: &[f32]| {
+        let packed = tensor_from_slice(values, &device).reshape([8, 12]);
+        tensor_into_vec(causal_attention(packed, 8, Heads { queries: 2, keys: 2, size: 2 }))
+    };
+    let before = run(&values);
+    values[5 * 12..].fill(9.0);
+    let after = run(&values);
+    assert_eq!(before[..5 * 4], after[..5 * 4]);
+    assert_ne!(before[5 * 4..], after[5 * 4..]);
+}
+
+#[test]
+fn cross_entropy_is_exact_and_counts_right_answers() {
+    let device = Device::flex().autodiff();
+    let targets = Tensor::<1, Int>::from_ints([0, 4, 2, 2, 1, 3], &device);
+    compare(&[6 * 5], |leaves, fused| {
+        let logits = leaves[0].clone().reshape([6, 5]) * 4.0;
+        let run = if fused { cross_entropy } else { cross_entropy::composed };
+        run(logits, &targets, &TensorGroup::alone()).0.reshape([1, 1])
+    });
+    let logits = Tensor::<2>::from_floats(
+        [[1.0, 1.0, 0.0], [0.0, 2.0, 3.0], [0.0, 5.0, 1.0]],
+        &Device::flex(),
+    );
+    let targets = Tensor::<1, Int>::from_ints([0, 1, 1], &Device::flex());
+    // Row 0 has two largest: the first counts.
+    for run in [cross_entropy, cross_entropy::composed] {
+        let (sum, right) = run(logits.clone(), &targets, &TensorGroup::alone());
+        assert_eq!(right, 2);
+        assert!((sum.into_scalar::<f32>() - 2.235_752).abs() < 1e-5);
+    }
+}
+
+#[test]
+fn embedding_is_exact_with_repeated_tokens() {
+    let device = Device::flex().autodiff();
+    let tokens = Tensor::<2, Int>::from_ints([[1, 4, 1], [0, 4, 4]], &device);
+    compare(&[5 * 6, 4 * 6], |leaves, fused| {
+        let [table, positions] = leaves.try_into().expect("two");
+        if fused {
+            return embedding(tokens.clone(), table, Some(positions), 6, &TensorGroup::alone());
+        }
+        let positions = positions.reshape([4, 6]).narrow(0, 0, 3).repeat_dim(0, 2);
+        table.reshape([5, 6]).select(0, tokens.clone().reshape([6])) + positions
+    });
+    compare(&[5 * 6], |leaves, fused| {
+        let [table] = leaves.try_into().expect("one");
+        if fused {
+            return embedding(tokens.clone(), table, None, 6, &TensorGroup::alone());
+        }
+        embedding::composed(tokens.clone().reshape([6]), table, 6, &TensorGroup::alone())
+    });
+}
+
+#[test]
+fn convolution_is_exact_for_every_shape_in_use() {
+    let first = Convolution {
+        batch: 2,
+        height: 7,
+        width: 6,
+        channels: 3,
+        outputs: 4,
+        kernel: 3,
+        stride: 1,
+        padding: 1,
+    };
+    let shapes = [
+        first,
+        Convolution { stride: 2, ..first },
+        Convolution { kernel: 5, padding: 1, stride: 3, ..first },
+        Convolution { kernel: 1, padding: 0, stride: 2, ..first },
+        Convolution { kernel: 1, padding: 0, ..first },
+        Convolution { height: 1, width: 1, stride: 2, ..first },
+    ];
+    for sizes in shapes {
+        let image = sizes.height * sizes.width * sizes.channels;
+        let weights = sizes.kernel * sizes.kernel * sizes.channels * sizes.outputs;
+        compare(&[sizes.batch * image, weights], |leaves, fused| {
+            let [x, weight] = leaves.try_into().expect("two");
+            let x = x.reshape([sizes.batch, image]);
+            let run = if fused { convolution } else { convolution::composed };
+            run(x, weight, sizes)
+        });
+    }
+}
+
+#[test]
+fn group_norm_is_exact_with_and_without_shortcut() {
+    // More pixels than are taken at a time.
+    let sizes = GroupNorm { pixels: 100, channels: 6, groups: 3 };
+    compare(&[3 * 600, 6, 6, 3 * 600], |leaves, fused| {
+        let [x, weight, bias, shortcut] = leaves.try_into().expect("four");
+        let (x, shortcut) = (x.reshape([300, 6]) * 2.0 + 0.5, shortcut.reshape([300, 6]));
+        let run = if fused { group_norm } else { group_norm::composed };
+        run(x, weight, bias, Some(shortcut), sizes)
+    });
+    compare(&[3 * 600, 6, 6], |leaves, fused| {
+        let [x, weight, bias] = leaves.try_into().expect("three");
+        let run = if fused { group_norm } else { group_norm::composed };
+        run(x.reshape([300, 6]), weight, bias, None, sizes)
+    });
+}
+
+#[test]
+fn a_diverged_activation_stays_visible() {
+    let device = Device::flex();
+    let x = tensor_from_slice(&[f32::NAN, 1.0, 2.0, 3.0], &device).reshape([1, 4]);
+    let one = || tensor_from_slice(&[1.0; 4], &device);
+    let sizes = GroupNorm { pixels: 1, channels: 4, groups: 1 };
+    let normed = group_norm(x.clone(), one(), one(), None, sizes);
+    assert!(tensor_into_vec(normed)[0].is_nan());
+    let normed = layer_norm(x.clone(), one(), one());
+    assert!(tensor_into_vec(normed)[0].is_nan());
+    let target = Tensor::<1, Int>::from_ints([1], &device);
+    let (sum, _) = cross_entropy(x, &target, &TensorGroup::alone());
+    assert!(sum.into_scalar::<f32>().is_nan());
+}

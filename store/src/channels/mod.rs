@@ -1,0 +1,6 @@
+//! Data channels in buckets, and their copies on this host.
+
+pub(crate) mod bucket;
+pub(crate) mod copies;
+pub(crate) mod download;
+pub(crate) mod local_names;

@@ -1,0 +1,6 @@
+//! Encryption of objects and of secrets.
+
+pub(crate) mod sealed_store;
+pub(crate) mod sealing;
+pub(crate) mod secrets;
+pub(crate) mod store_key;

@@ -1,0 +1,32 @@
+//! The object store, a folder or an S3 bucket: its keys, its encryption, the folders of users in it,
+//! and the copies of data channels. It knows nothing of tensors.
+
+#![forbid(unsafe_code)]
+
+pub mod ahead;
+mod channels;
+mod direct;
+mod encryption;
+mod error;
+pub mod keys;
+pub mod local;
+mod nonce;
+mod probe;
+mod s3;
+mod store;
+mod trees;
+pub mod upload;
+
+pub use channels::bucket::{Bucket, Object};
+pub use channels::download::Progress;
+pub use encryption::sealing::is_encrypted;
+pub use encryption::secrets::{derive_secret, open_secret, seal_secret};
+pub use encryption::store_key::StoreKey;
+pub use error::{Place, StoreError};
+pub use nonce::nonce;
+pub use store::{ObjectInfo, Store, retry, with_retries};
+pub use trees::import::{import_model, import_weights, sha256_of};
+pub use trees::saved::{EXIT_MESSAGE, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
+pub use trees::source::{delete_old_sources, largest, restore_source, save_source};
+pub use trees::tree::{Entry, StoredFile, Tree};
+pub use upload::{copy_file_to_store, copy_to_store};

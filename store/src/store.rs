@@ -1,0 +1,373 @@
+//! The object store: a folder or an S3 bucket, with the few operations that Cohort needs.
+//!
+//! [`Store`] wraps the `object_store` library. Keys are relative to the store's root, reads into memory
+//! have a size limit, and a repeated put-if-absent recognises the caller's own earlier write. Clones
+//! are cheap and share everything.
+
+use std::fmt;
+use std::ops::Range;
+use std::path::Path as FsPath;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::config::StoreSection;
+use bytes::Bytes;
+use futures::TryStreamExt;
+use object_store::path::Path;
+use object_store::{
+    Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, PutMode, PutOptions,
+    PutPayload,
+};
+use tokio::sync::OnceCell;
+
+use crate::encryption::sealed_store::SealedStore;
+use crate::encryption::sealing::is_encrypted;
+use crate::encryption::store_key::StoreKey;
+use crate::error::{Attempt, Place, StoreError};
+use crate::{local, s3};
+
+/// Largest object that [`Store::get`] reads into memory. Larger ones are read by ranges.
+const GET_BYTES_MAX: u64 = 16 << 30;
+/// Most objects in one listing: a year of a job's log segments and then some.
+pub(crate) const LIST_MAX: usize = 1_000_000;
+/// Attempts at a put-if-absent whose outcome is unknown. The library retries within each.
+const CREATE_ATTEMPTS_MAX: u32 = 4;
+/// Attempts at other operations. The library retries within each.
+const ATTEMPTS_MAX: u32 = 3;
+/// Half the pause after the first failed attempt; doubled after each further one.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// Doublings of BACKOFF, so that the longest pause is 3.2 seconds.
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
+
+/// The store of checkpoints, models and logs.
+#[derive(Clone)]
+pub struct Store {
+    inner: Arc<dyn ObjectStore>,
+    /// The prefix in `s3://bucket/prefix`, which is added to every key. Empty for a folder.
+    prefix: Path,
+    place: Arc<Place>,
+    /// How long a failed write of a checkpoint is repeated. Training continues meanwhile, so an outage
+    /// of some minutes need not end the job.
+    pub patience: Duration,
+    /// The id of the encryption key, where checkpoints and models are encrypted.
+    key_id: Option<Arc<str>>,
+    /// Set once the key was compared with the store's.
+    pub(crate) key_checked: Arc<OnceCell<()>>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The Debug of `inner` would show credentials.
+        write!(f, "Store({}, {})", self.place, self.prefix)
+    }
+}
+
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ObjectInfo {
+    /// Its key, relative to the store's root.
+    pub key: String,
+    /// Its size.
+    pub bytes: u64,
+}
+
+impl Store {
+    /// Opens `file:///absolute/folder` (created if absent) or `s3://bucket/prefix`, with the encryption
+    /// key if one is configured. Sends no request; [`probe`](Self::probe) does.
+    pub fn open(section: &StoreSection, uri: &str) -> Result<Self, StoreError> {
+        let store = Self::open_plain(section, uri)?;
+        Ok(match StoreKey::load(&section.encryption)? {
+            Some(key) => store.encrypted(&key),
+            None => store,
+        })
+    }
+
+    fn open_plain(section: &StoreSection, uri: &str) -> Result<Self, StoreError> {
+        let bad = |problem: &str| StoreError::Uri { uri: uri.to_owned(), problem: problem.into() };
+        if let Some(path) = uri.strip_prefix("file://") {
+            let (inner, folder) = local::open(uri, FsPath::new(path))?;
+            let place = Arc::new(Place::Folder(folder));
+            return Ok(Self::plain(inner, Path::default(), place, section.patience.0));
+        }
+        let Some(rest) = uri.strip_prefix("s3://") else {
+            return Err(bad("expected `file:///folder` or `s3://bucket/prefix`"));
+        };
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        if bucket.is_empty() {
+            return Err(bad("it names no bucket, expected `s3://bucket/prefix`"));
+        }
+        let prefix = Path::parse(prefix).map_err(|error| bad(&error.to_string()))?;
+        let (inner, place) = s3::open(&section.s3, bucket)?;
+        Ok(Self::plain(inner, prefix, Arc::new(place), section.patience.0))
+    }
+
+    fn plain(
+        inner: Arc<dyn ObjectStore>,
+        prefix: Path,
+        place: Arc<Place>,
+        patience: Duration,
+    ) -> Self {
+        Self { inner, prefix, place, patience, key_id: None, key_checked: Arc::default() }
+    }
+
+    /// Wraps a store of the `object_store` library, such as one for tests. `name` appears in errors.
+    pub fn with_inner(inner: Arc<dyn ObjectStore>, name: &str) -> Self {
+        let place = Arc::new(Place::Other(name.to_owned()));
+        Self::plain(inner, Path::default(), place, Duration::ZERO)
+    }
+
+    /// The same store, which encrypts checkpoints and models with `key`.
+    pub fn encrypted(self, key: &StoreKey) -> Self {
+        let sealed = SealedStore::new(self.inner, self.prefix.clone(), key.0.clone());
+        let key_checked = Arc::default();
+        Self { inner: Arc::new(sealed), key_id: Some(key.id().into()), key_checked, ..self }
+    }
+
+    /// The id of the encryption key, if there is one.
+    pub(crate) fn key_id(&self) -> Option<&str> {
+        self.key_id.as_deref()
+    }
+
+    /// The store's name for messages.
+    pub fn place(&self) -> &Place {
+        &self.place
+    }
+
+    /// The folder, if the store is one and does not encrypt: its files can be used directly.
+    pub(crate) fn plain_folder(&self) -> Option<&FsPath> {
+        self.folder().filter(|_| self.key_id.is_none())
+    }
+
+    /// The folder, if the store is one.
+    pub fn folder(&self) -> Option<&FsPath> {
+        match &*self.place {
+            Place::Folder(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Writes an object, or replaces it. Readers see the old object or the new one. It is durable when
+    /// this returns.
+    pub async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
+        self.put_payload(key, bytes.into()).await
+    }
+
+    pub(crate) async fn put_payload(
+        &self,
+        key: &str,
+        payload: PutPayload,
+    ) -> Result<(), StoreError> {
+        let attempt = self.attempt("write", key);
+        let result = self.inner.put_opts(&self.path(key)?, payload, PutOptions::default()).await;
+        result.map(drop).map_err(|error| attempt.failed(error))
+    }
+
+    /// Begins an upload in parts. The object is not visible until the upload is completed.
+    pub(crate) async fn put_multipart(
+        &self,
+        key: &str,
+    ) -> Result<Box<dyn MultipartUpload>, StoreError> {
+        let attempt = self.attempt("write", key);
+        let result = self.inner.put_multipart(&self.path(key)?).await;
+        result.map_err(|error| attempt.failed(error))
+    }
+
+    /// Writes an object unless one with this key exists. Returns whether the object in the store is now
+    /// the one that this call wrote.
+    ///
+    /// `bytes` must be unique to the caller (contain a nonce): if an answer is lost, the object is read
+    /// back and compared, so two callers with equal bytes would both get `true`.
+    pub async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<bool, StoreError> {
+        let attempt = self.attempt("create", key);
+        let path = self.path(key)?;
+        let mut unknown = attempt.unavailable("it answers conflicts without end".into(), true);
+        for tries in 0..CREATE_ATTEMPTS_MAX {
+            if tries > 0 {
+                tokio::time::sleep(BACKOFF * (1 << tries)).await;
+            }
+            let options = PutOptions::from(PutMode::Create);
+            match self.inner.put_opts(&path, bytes.clone().into(), options).await {
+                Ok(_) => return Ok(true),
+                // Another writer's object, or that of an earlier attempt here whose answer was lost. S3
+                // also answers so (409) to two writes at once, after which there may be no object.
+                Err(Error::AlreadyExists { .. }) => {
+                    match self.get_bounded(key, bytes.len() as u64).await {
+                        Ok(found) => return Ok(found == bytes),
+                        Err(StoreError::TooLarge { .. }) => return Ok(false),
+                        Err(error) if error.is_retryable() => unknown = error,
+                        Err(StoreError::NotFound { .. }) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+                Err(error) => {
+                    let error = attempt.failed(error);
+                    if !error.is_retryable() {
+                        return Err(error);
+                    }
+                    unknown = error;
+                }
+            }
+        }
+        Err(unknown)
+    }
+
+    /// Reads a whole object of at most 16 GiB.
+    pub async fn get(&self, key: &str) -> Result<Bytes, StoreError> {
+        self.get_bounded(key, GET_BYTES_MAX).await
+    }
+
+    /// Reads a whole object of at most `max` bytes. A larger one is an error and is not read.
+    pub async fn get_bounded(&self, key: &str, max: u64) -> Result<Bytes, StoreError> {
+        let attempt = self.attempt("read", key);
+        let found = self.inner.get(&self.path(key)?).await;
+        let found = found.map_err(|error| attempt.failed(error))?;
+        let bytes = found.meta.size;
+        if bytes > max {
+            return Err(StoreError::TooLarge { key: key.to_owned(), bytes, max });
+        }
+        let content = found.bytes().await.map_err(|error| attempt.failed(error))?;
+        let content = attempt.complete(content, bytes)?;
+        if is_encrypted(&content) {
+            return Err(attempt.encryption("it is encrypted, and no key is configured".into()));
+        }
+        Ok(content)
+    }
+
+    /// Reads a range of an object that must have `bytes` bytes in all, so that one that was cut off or
+    /// replaced is noticed.
+    pub async fn get_range(
+        &self,
+        key: &str,
+        range: Range<u64>,
+        bytes: u64,
+    ) -> Result<Bytes, StoreError> {
+        let attempt = self.attempt("read", key);
+        let expected = range.end.saturating_sub(range.start);
+        let options = GetOptions::new().with_range(Some(range));
+        let found = self.inner.get_opts(&self.path(key)?, options).await;
+        let found = found.map_err(|error| attempt.failed(error))?;
+        if found.meta.size != bytes {
+            let problem = format!("it has {} bytes, expected {bytes}", found.meta.size);
+            return Err(StoreError::corrupt(key, problem));
+        }
+        let content = found.bytes().await.map_err(|error| attempt.failed(error))?;
+        attempt.complete(content, expected)
+    }
+
+    /// The size of an object.
+    pub async fn size(&self, key: &str) -> Result<u64, StoreError> {
+        let attempt = self.attempt("look up", key);
+        let found = self.inner.head(&self.path(key)?).await;
+        found.map(|meta| meta.size).map_err(|error| attempt.failed(error))
+    }
+
+    /// Every object below the folder `prefix`, sorted by key: `a/b` does not list `a/bc`. A folder that
+    /// does not exist is empty.
+    pub async fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
+        let attempt = self.attempt("list", prefix);
+        let path = self.path(prefix)?;
+        let mut stream = self.inner.list(Some(&path));
+        let mut found = Vec::new();
+        while let Some(meta) = stream.try_next().await.map_err(|error| attempt.failed(error))? {
+            if found.len() == LIST_MAX {
+                let (key, max) = (prefix.to_owned(), LIST_MAX);
+                let problem = format!("more than {max} objects lie below it");
+                return Err(StoreError::Key { key, problem });
+            }
+            if let Some(key) = self.key(&meta.location) {
+                found.push(ObjectInfo { key, bytes: meta.size });
+            }
+        }
+        found.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(found)
+    }
+
+    /// Whether there is an object below a folder.
+    pub(crate) async fn list_any(&self, prefix: &str) -> Result<bool, StoreError> {
+        let path = self.path(prefix)?;
+        let first = self.inner.list(Some(&path)).try_next().await;
+        let first = first.map_err(|error| self.attempt("list", prefix).failed(error))?;
+        Ok(first.is_some())
+    }
+
+    /// Deletes an object. It is no error if there is none.
+    pub async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        let attempt = self.attempt("delete", key);
+        match self.inner.delete(&self.path(key)?).await {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(attempt.failed(error)),
+        }
+    }
+
+    /// Deletes the objects below a folder except those that `stays` selects, and then the folder if it
+    /// is empty. Returns whether anything was deleted or the folder was empty before.
+    pub async fn delete_below(
+        &self,
+        prefix: &str,
+        stays: impl Fn(&str) -> bool,
+    ) -> Result<bool, StoreError> {
+        let found = self.list(prefix).await?;
+        let (kept, deleted): (Vec<_>, Vec<_>) = found.iter().partition(|object| stays(&object.key));
+        for object in &deleted {
+            self.delete(&object.key).await?;
+        }
+        if let Some(folder) = self.folder() {
+            local::remove_leftovers(&folder.join(prefix));
+        }
+        Ok(!deleted.is_empty() || kept.is_empty())
+    }
+
+    /// An operation on an object, which its errors name.
+    pub fn attempt<'a>(&'a self, operation: &'static str, key: &'a str) -> Attempt<'a> {
+        Attempt { place: &self.place, operation, key }
+    }
+
+    fn path(&self, key: &str) -> Result<Path, StoreError> {
+        let parsed = Path::parse(key).map_err(|error| StoreError::Key {
+            key: key.chars().take(200).collect(),
+            problem: error.to_string(),
+        })?;
+        Ok(self.prefix.parts().chain(parsed.parts()).collect())
+    }
+
+    /// The reverse of `path`; `None` for a path outside the prefix.
+    fn key(&self, location: &Path) -> Option<String> {
+        let parts = location.prefix_match(&self.prefix)?;
+        let path: Path = parts.collect();
+        Some(path.to_string())
+    }
+}
+
+/// Repeats an operation that failed for a reason that may pass, a few times.
+pub async fn with_retries<T, Work>(work: impl FnMut() -> Work) -> Result<T, StoreError>
+where
+    Work: Future<Output = Result<T, StoreError>>,
+{
+    retry(Duration::ZERO, work).await
+}
+
+/// Repeats an operation that failed for a reason that may pass, a few times and at least for the
+/// duration `patience`.
+pub async fn retry<T, Work>(
+    patience: Duration,
+    mut work: impl FnMut() -> Work,
+) -> Result<T, StoreError>
+where
+    Work: Future<Output = Result<T, StoreError>>,
+{
+    let begun = Instant::now();
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match work().await {
+            Err(error)
+                if error.is_retryable()
+                    && (attempts < ATTEMPTS_MAX || begun.elapsed() < patience) =>
+            {
+                tracing::warn!(%error, attempts, "the store failed, trying again");
+                tokio::time::sleep(BACKOFF * (1 << attempts.min(BACKOFF_DOUBLINGS_MAX))).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}

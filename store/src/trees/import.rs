@@ -1,0 +1,79 @@
+//! Models that were not trained here.
+
+use std::fs::File;
+use std::io::{self, BufRead};
+use std::path::Path;
+
+use api::Name;
+use api::protocol::events::ModelFact;
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use crate::upload::copy_file_to_store;
+use crate::{Entry, Store, StoreError, Tree, keys};
+
+/// The SHA-256 of the rest of a file, in hex, and its length.
+pub fn sha256_of(file: &File) -> io::Result<(String, u64)> {
+    let (mut hasher, mut bytes) = (Sha256::new(), 0);
+    let mut file = io::BufReader::with_capacity(1 << 20, file);
+    while let chunk @ [_, ..] = file.fill_buf()? {
+        hasher.update(chunk);
+        let length = chunk.len();
+        file.consume(length);
+        bytes += length as u64;
+    }
+    Ok((api::hex(hasher.finalize()), bytes))
+}
+
+/// The host that seems to have written the files.
+const WRITER: &str = "import";
+
+/// Copies a folder to the store as the files of a model. The same files get the same key.
+///
+/// # Errors
+/// Those of the store, and if a file cannot be read or changes meanwhile.
+pub async fn import_model(store: &Store, folder: &Path) -> Result<ModelFact, StoreError> {
+    let mut tree = Tree::of_folder(folder)?;
+    tree.identify(folder, "").await?;
+    let sha256 = tree.digest();
+    let key = keys::imported_model(&sha256);
+    for entry in tree.entries.values_mut() {
+        if let Entry::File(file) = entry {
+            file.key = format!("{key}/content{}", file.key);
+        }
+    }
+    if let Some(path) = tree.upload(store, folder, |_| false, &mut |_| ()).await?.first() {
+        return Err(StoreError::Host {
+            path: folder.join(path).display().to_string(),
+            problem: "it has changed while it was copied".to_owned(),
+        });
+    }
+    tree.write(store, &format!("{key}/files-{WRITER}.json")).await?;
+    Ok(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() })
+}
+
+/// Copies a model of an algorithm to the store, as if a job called `name` had trained it: its descriptor,
+/// and its weights from a file. The same model gets the same key. `sent` is told the bytes of each part.
+///
+/// # Errors
+/// Those of the store, and if the file cannot be read.
+pub async fn import_weights(
+    store: &Store,
+    name: &Name,
+    descriptor: Bytes,
+    weights: &Path,
+    sent: &(dyn Fn(u64) + Sync),
+) -> Result<ModelFact, StoreError> {
+    let path = weights.to_owned();
+    let hashing = tokio::task::spawn_blocking(move || sha256_of(&File::open(path)?));
+    let hashed = hashing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+    let (sha256, bytes) = hashed.map_err(|error| StoreError::host(weights, &error))?;
+    let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
+    let key = keys::imported_model(&blake3::hash(&identity).to_hex());
+    let weights_key = format!("{key}/{}", keys::MODEL_WEIGHTS);
+    store.check_key_once().await?;
+    copy_file_to_store(store, &weights_key, weights, sent).await?;
+    // The weights are there before the descriptor.
+    store.put(&format!("{key}/{}", keys::MODEL_DESCRIPTOR), descriptor).await?;
+    Ok(ModelFact { key, sha256, bytes, ..ModelFact::default() })
+}

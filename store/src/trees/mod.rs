@@ -1,0 +1,6 @@
+//! Folders of users in the store: sources, saved files and imported models.
+
+pub(crate) mod import;
+pub(crate) mod saved;
+pub(crate) mod source;
+pub(crate) mod tree;

@@ -1,0 +1,134 @@
+//! The state that a process keeps from one generation of its gang to the next.
+
+use std::collections::BTreeMap;
+
+use algorithms::{Problem, Table};
+use api::samples::SampleTally;
+use api::{JobSpec, Step};
+use burn::tensor::Device;
+use ops::Flat;
+use serde::{Deserialize, Serialize};
+
+use crate::state::TrainState;
+use crate::train::optimizer::Optimizer;
+
+/// The state that a process keeps from generation to generation.
+pub struct Held {
+    /// The job.
+    pub spec: JobSpec,
+    /// Model and data.
+    pub problem: Problem,
+    /// Where the parameters are in flat buffers.
+    pub table: Table,
+    /// Update rule.
+    pub optimizer: Optimizer,
+    /// Where tensors live.
+    pub device: Device,
+    /// The same device for NCCL, if it is a GPU and the job can have several ranks.
+    pub gpu: Option<collective::nccl::Device>,
+    /// The step at which the job ends.
+    pub last_step: u64,
+    /// What this rank has of the job's state; none before the first generation.
+    pub state: Option<TrainState>,
+    /// A copy of what another rank has, if no third one has it.
+    pub copy: Option<TrainState>,
+    /// What this rank had before it received its parts for another mesh. The others may still need it, until
+    /// all have theirs.
+    pub former: Vec<TrainState>,
+    /// What the next update applies.
+    pub update: Update,
+    /// The job's progress besides its state.
+    pub progress: Progress,
+}
+
+/// The sum of the gradients of a step, before it is applied: one buffer for each part of a layout.
+#[derive(Debug, Default)]
+pub struct Update {
+    /// Of the elements of [`Held::state`].
+    pub gradient: Vec<Flat>,
+    /// Of the elements of [`Held::copy`].
+    pub copy: Vec<Flat>,
+    /// Both are complete. If another rank has finished this step, this one can do so too, even after the
+    /// group has broken.
+    pub is_ready: bool,
+}
+
+/// A job's progress besides its state; the same on every rank.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The last value of each metric.
+    #[serde(with = "by_bits")]
+    pub metrics: BTreeMap<String, f64>,
+    /// Steps in a row that changed nothing.
+    pub skipped: u32,
+    /// The last step at which validation ran.
+    pub evaluated: Option<Step>,
+    /// Which samples the state was trained on.
+    #[serde(default)]
+    pub samples: SampleTally,
+    /// What the last gradient was multiplied by; none if the step changed nothing.
+    pub scale: Option<f32>,
+}
+
+/// Metrics on the wire: JSON has neither NaN nor infinity, and a loss may be either.
+mod by_bits {
+    use std::collections::BTreeMap;
+
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(
+        metrics: &BTreeMap<String, f64>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(metrics.iter().map(|(name, value)| (name, value.to_bits())))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<BTreeMap<String, f64>, D::Error> {
+        let bits: BTreeMap<String, u64> = BTreeMap::deserialize(deserializer)?;
+        Ok(bits.into_iter().map(|(name, value)| (name, f64::from_bits(value))).collect())
+    }
+}
+
+impl Held {
+    /// Steps applied; 0 without a state.
+    pub fn step(&self) -> Step {
+        self.state.as_ref().map(|state| state.step).unwrap_or_default()
+    }
+
+    /// Whether a checkpoint is due after this step.
+    pub fn checkpoint_is_due(&self, step: Step) -> bool {
+        let every = self.spec.checkpoint.every_steps;
+        every > 0 && step.0.is_multiple_of(every) && step.0 != self.last_step
+    }
+
+    /// Whether validation is due before the last step, which has one in any case.
+    pub fn evaluation_is_due(&self, step: Step, progress: &Progress) -> bool {
+        let every = self.spec.evaluate.every_steps;
+        let is_due = every > 0 && step.0.is_multiple_of(every) && step.0 < self.last_step;
+        is_due && progress.evaluated != Some(step)
+    }
+
+    /// Ends a step: applies the gradient times `scale`, or changes nothing if there is no `scale`.
+    pub fn apply(&mut self, scale: Option<f32>) {
+        self.progress.scale = scale;
+        let update = std::mem::take(&mut self.update);
+        let Self { table, optimizer, state, copy, .. } = self;
+        for (state, gradient) in [(state, &update.gradient), (copy, &update.copy)] {
+            match (state, scale) {
+                (Some(state), Some(scale)) => optimizer.apply(table, state, gradient, scale),
+                (Some(state), None) => state.step = Step(state.step.0 + 1),
+                (None, _) => {}
+            }
+        }
+    }
+}
+
+/// The step at which a job ends.
+pub fn last_step(spec: &JobSpec, samples: u64) -> u64 {
+    let by_epochs = spec.stop.max_epochs.map(|epochs| {
+        (epochs.saturating_mul(samples)).div_ceil(u64::from(spec.batch.global.get()))
+    });
+    [spec.stop.max_steps, by_epochs].into_iter().flatten().min().unwrap_or(0)
+}

@@ -1,0 +1,319 @@
+//! Before the first step of a generation, the ranks settle on a state: each gets its part of it from
+//! its own memory, from other ranks, from the store, or from the job's seed.
+
+use api::protocol::control::ControlError;
+use api::{JobSpec, Rank, Step};
+use checkpoint::{Manifest, ManifestInfo, Restore};
+use collective::{CollectiveError, Communicator, this_host};
+use ops::Flat;
+use store::Store;
+
+use crate::error::TrainError;
+use crate::parallel::{Layout, Mesh};
+use crate::recovery::held::{Held, Progress};
+use crate::recovery::place::Place;
+use crate::recovery::{Move, Offer, Origin, origin};
+use crate::state::TrainState;
+use crate::train::optimizer::Optimizer;
+use crate::train::samples;
+
+/// Where checkpoints are, and what those of this job say about it.
+type Saved<'a> = (&'a Store, &'a ManifestInfo);
+
+/// What a generation begins with.
+pub struct Settled {
+    /// Where the state comes from.
+    pub origin: Origin,
+    /// The manifest of the checkpoint that the state came from, if it did.
+    pub base: Option<Manifest>,
+}
+
+/// Gives every member its part of the newest state that they have together, or else of the one in
+/// the store.
+pub fn settle(
+    held: &mut Held,
+    mesh: &mut Mesh,
+    communicator: &mut dyn Communicator,
+    place: &Place,
+    saved: Saved<'_>,
+) -> Result<Settled, TrainError> {
+    let step = held.state.as_ref().map(|state| state.step);
+    let former = held.former.iter().filter(|state| Some(state.step) == step);
+    let states = [held.state.as_ref(), held.copy.as_ref()].into_iter().chain(former.map(Some));
+    let offer = Offer {
+        step,
+        is_ready: held.update.is_ready,
+        layouts: states.map(|state| state.map(|state| state.layout.clone())).collect(),
+        host: this_host().unwrap_or_else(|| format!("rank {}", place.rank)),
+    };
+    let mine = serde_json::to_vec(&(offer, &held.progress)).map_err(unreadable)?;
+    let mut offers: Vec<Offer> = Vec::new();
+    let mut newest = Progress::default();
+    for bytes in communicator.gather_bytes(&mine)? {
+        let (offer, progress): (Offer, Progress) =
+            serde_json::from_slice(&bytes).map_err(unreadable)?;
+        if offer.step.is_some() && offers.iter().all(|other| other.step < offer.step) {
+            newest = progress;
+        }
+        offers.push(offer);
+    }
+    let recorded = place.restore.as_ref().map(|fact| fact.step);
+    let hosts: Vec<String> = offers.iter().map(|offer| offer.host.clone()).collect();
+    *mesh = mesh.clone().on_hosts(&hosts);
+    let wanted: Vec<Vec<Layout>> =
+        (0..place.world_size).map(|rank| mesh.holdings(&held.table, rank)).collect();
+    let origin = origin(&offers, &wanted, recorded);
+    let mut wanted = wanted[place.rank.0 as usize].clone().into_iter();
+    let mut base = None;
+    if let Some(lost) = offers.iter().filter_map(|offer| offer.step).max()
+        && !matches!(origin, Origin::Members { .. })
+        && place.rank == Rank(0)
+    {
+        let from = recorded
+            .map_or("its beginning, because there is no checkpoint".into(), |step| {
+                format!("the checkpoint at step {}", step.0)
+            });
+        println!("a part of the state of step {} is lost: the job continues from {from}", lost.0);
+    }
+    match &origin {
+        Origin::Members { step, moves } => {
+            if held.state.as_ref().is_some_and(|state| state.step < *step)
+                && offers[place.rank.0 as usize].reaches(*step)
+            {
+                held.apply(newest.scale);
+                held.progress = newest.clone();
+            }
+            // The gradient is that of the former parts.
+            held.update = Default::default();
+            let parts = ([&mut held.state, &mut held.copy], &mut held.former);
+            let what = (*step, moves.as_slice());
+            exchange(parts, wanted.collect(), &held.optimizer, communicator, what)?;
+            held.progress = newest;
+            if !moves.is_empty() {
+                // If one rank comes out of this, all have their parts.
+                communicator.barrier()?;
+            }
+            held.former.clear();
+        }
+        Origin::Checkpoint(step) => {
+            (held.state, held.copy) = (None, None);
+            held.former.clear();
+            let restored = |layout| restored(held, layout, place, saved);
+            let (state, manifest) = match wanted.next() {
+                Some(layout) => restored(layout)?,
+                None => {
+                    return Err(ControlError("a rank without a part of the state".into()).into());
+                }
+            };
+            let copy = wanted.next().map(restored).transpose()?;
+            let drawn = step.0 * u64::from(held.spec.batch.global.get());
+            let kept = manifest.as_ref().and_then(|manifest| manifest.samples);
+            held.progress = Progress {
+                samples: kept
+                    .unwrap_or_else(|| samples::beginning_at(drawn, held.problem.train.len())),
+                ..Default::default()
+            };
+            (held.state, held.copy) = (Some(state), copy.map(|(copy, _)| copy));
+            base = manifest;
+        }
+        Origin::Beginning => {
+            held.progress = Progress::default();
+            held.former.clear();
+            let mut next = || wanted.next().map(|part| TrainState::initial(part, held)).transpose();
+            let parts = (next()?, next()?);
+            (held.state, held.copy) = parts;
+        }
+    }
+    held.update = Default::default();
+    for state in held.state.iter_mut().chain(&mut held.copy) {
+        state.buffers_mut().into_iter().for_each(|buffer| buffer.move_to(&held.device));
+    }
+    Ok(Settled { origin, base })
+}
+
+/// A part of the state of the checkpoint that the leader named; one of other data or settings is
+/// refused. If it seems damaged, it is read a second time, because giving it up costs the job all
+/// steps since the checkpoint before.
+fn restored(
+    held: &Held,
+    layout: Layout,
+    place: &Place,
+    saved: Saved<'_>,
+) -> Result<(TrainState, Option<Manifest>), TrainError> {
+    let read = read_state(held, layout.clone(), place, saved);
+    match &read {
+        Err(error) if error.damaged().is_some() => {
+            tracing::warn!(%error, "reading the checkpoint once more");
+            read_state(held, layout, place, saved)
+        }
+        _ => read,
+    }
+}
+
+fn read_state(
+    held: &Held,
+    layout: Layout,
+    place: &Place,
+    saved: Saved<'_>,
+) -> Result<(TrainState, Option<Manifest>), TrainError> {
+    let mut state = TrainState::blank(layout, &held.optimizer);
+    let Some(fact) = &place.restore else { return Ok((state, None)) };
+    let failed = |error| TrainError::restore(fact.step, error);
+    let mut restore = Restore::with_store(saved.0.clone(), fact).map_err(failed)?;
+    check(&held.spec, restore.manifest(), saved.1, fact.step)?;
+    state.restore(&held.table, &mut restore, place.rank)?;
+    Ok((state, Some(restore.manifest().clone())))
+}
+
+/// Gives this rank the parts that it wants. If the transfer breaks off, it still has its old ones. After it,
+/// they are in `old`, because other ranks may still need them.
+fn exchange(
+    (held, old): ([&mut Option<TrainState>; 2], &mut Vec<TrainState>),
+    wanted: Vec<Layout>,
+    optimizer: &Optimizer,
+    communicator: &mut dyn Communicator,
+    (step, moves): (Step, &[Move]),
+) -> Result<(), CollectiveError> {
+    let current = |state: &&TrainState| state.step == step;
+    let former = held.each_ref().map(|state| state.as_ref().filter(current));
+    let blank = |(layout, former): (&Layout, &Option<&TrainState>)| match former {
+        Some(former) if former.layout == *layout => None,
+        _ => Some(TrainState::blank(layout.clone(), optimizer)),
+    };
+    let mut new: Vec<Option<TrainState>> = wanted.iter().zip(&former).map(blank).collect();
+    let rank = communicator.rank();
+    for Move { tensor, range, from, to, part } in moves {
+        let all = former.iter().copied().flatten().chain(old.iter().filter(current));
+        let mut held = all.filter(|state| *from == rank && state.layout.tensor == *tensor);
+        let source = held.find_map(|state| Some((state.buffers(), state.layout.local(range)?)));
+        let target = new.get_mut(*part).and_then(Option::as_mut).filter(|_| *to == rank);
+        let at = target.as_ref().and_then(|state| state.layout.local(range));
+        let Some((target, at)) = target.zip(at) else {
+            let Some((buffers, at)) = source else { continue };
+            for buffer in buffers.into_iter().filter(|buffer| !buffer.is_empty()) {
+                communicator.send((&*buffer.view(at.clone()).read()).into(), *to)?;
+            }
+            continue;
+        };
+        for (index, buffer) in target.buffers_mut().map(Flat::on_host).into_iter().enumerate() {
+            match &source {
+                _ if buffer.is_empty() => {}
+                Some((own, from)) => {
+                    buffer[at.clone()].copy_from_slice(&own[index].view(from.clone()).read());
+                }
+                None => communicator.recv((&mut buffer[at.clone()]).into(), *from)?,
+            }
+        }
+    }
+    for (index, state) in held.into_iter().enumerate() {
+        let complete = match new.get_mut(index).map(Option::take) {
+            Some(None) => continue,
+            complete => complete.flatten().map(|new| TrainState { step, ..new }),
+        };
+        old.extend(std::mem::replace(state, complete).filter(|state| state.step == step));
+    }
+    Ok(())
+}
+
+/// An error if a checkpoint was made with other data, settings or, in a strict job, numerics.
+fn check(
+    spec: &JobSpec,
+    found: &Manifest,
+    info: &ManifestInfo,
+    step: Step,
+) -> Result<(), TrainError> {
+    for (what, found, expected) in [
+        ("training data", &found.data_digest, &info.data_digest),
+        ("settings", &found.spec_digest, &info.spec_digest),
+    ] {
+        if found != expected {
+            return Err(TrainError::Job(format!(
+                "the checkpoint at step {} was made with other {what} (digest {found}, now \
+                 {expected}): restore them, or submit a new job",
+                step.0
+            )));
+        }
+    }
+    let strict = spec.parallel.determinism == api::job::Determinism::Strict;
+    if found.fingerprint != info.fingerprint {
+        let message = format!(
+            "the checkpoint at step {} was made under the numeric fingerprint `{}`, this rank has \
+             `{}`: the result would differ in its last bits",
+            step.0, found.fingerprint, info.fingerprint
+        );
+        if strict {
+            return Err(TrainError::Job(format!(
+                "{message}; run on the same kind of host, or set parallel.determinism = \"relaxed\""
+            )));
+        }
+        eprintln!("warning: {message}");
+    }
+    Ok(())
+}
+
+fn unreadable(error: serde_json::Error) -> TrainError {
+    ControlError(format!("a member's offer: {error}")).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::run_ranks;
+    use crate::train::optimizer::Rule;
+    use crate::train::schedule::{Schedule, Shape};
+
+    const OPTIMIZER: Optimizer = Optimizer {
+        rule: Rule::AdamW { beta1: 0.9, beta2: 0.99, epsilon: 1e-8 },
+        weight_decay: 0.0,
+        clip_norm: 0.0,
+        schedule: Schedule {
+            shape: Shape::Constant,
+            peak: 0.1,
+            min_ratio: 0.0,
+            warmup: 0,
+            total: 1,
+        },
+    };
+
+    fn state(step: u64, value: f32) -> TrainState {
+        let mut state = TrainState::blank(Layout::of(0..1000), &OPTIMIZER);
+        state.step = Step(step);
+        state.buffers_mut().into_iter().for_each(|buffer| buffer.on_host().fill(value));
+        state
+    }
+
+    /// Rank 0 holds step 5 and leaves after it has sent `sent` of its three buffers. The state that
+    /// rank 1 holds then; it held step 4 before if `has_state`.
+    fn received(has_state: bool, sent: usize) -> Option<TrainState> {
+        let mut states = run_ranks(2, |rank, mut group| {
+            if rank == Rank(0) {
+                let mut state = state(5, 1.5);
+                for buffer in state.buffers_mut().into_iter().take(sent) {
+                    group.send((&*buffer.read()).into(), Rank(1)).expect("sent");
+                }
+                return None;
+            }
+            let (mut held, mut copy) = (has_state.then(|| state(4, 0.5)), None);
+            let moves = [Move { tensor: 0, range: 0..1000, from: Rank(0), to: Rank(1), part: 0 }];
+            let mut old = Vec::new();
+            let parts = ([&mut held, &mut copy], &mut old);
+            let wanted = vec![Layout::of(0..1000)];
+            let outcome = exchange(parts, wanted, &OPTIMIZER, &mut group, (Step(5), &moves));
+            assert_eq!(outcome.is_ok(), sent == 3, "{outcome:?}");
+            held
+        });
+        states.pop().flatten()
+    }
+
+    #[test]
+    fn a_transfer_that_breaks_off_leaves_what_was_held_before() {
+        for sent in 0..3 {
+            assert!(received(false, sent).is_none(), "half a state was kept");
+            let kept = received(true, sent).expect("its own");
+            assert_eq!((kept.step, kept.values.read()[0]), (Step(4), 0.5));
+        }
+        let whole = received(true, 3).expect("the sender's");
+        assert_eq!((whole.step, whole.values.read()[999]), (Step(5), 1.5));
+        assert_eq!(whole.optimizer.v.read()[0], 1.5);
+    }
+}

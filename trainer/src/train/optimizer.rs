@@ -1,0 +1,333 @@
+//! AdamW and SGD over flat buffers. Element by element, so the result depends neither on threads
+//! nor on how the buffers are cut.
+
+use std::collections::BTreeMap;
+use std::ops::{Add, Div, Mul, Range, Sub};
+
+use algorithms::Table;
+use api::Step;
+use api::schema::Value;
+use burn::tensor::Tensor;
+use ops::{Flat, with_simd};
+use rayon::prelude::*;
+
+use crate::parallel::Part;
+use crate::state::TrainState;
+use crate::train::schedule::{Schedule, Shape};
+
+/// Elements that one task updates; a multiple of the norm's block.
+const CHUNK: usize = 1 << 16;
+
+/// Which rule.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Rule {
+    /// Adam with decoupled weight decay (Loshchilov and Hutter, 2019).
+    AdamW {
+        /// Decay of the first moment.
+        beta1: f32,
+        /// Decay of the second moment.
+        beta2: f32,
+        /// Added to the root of the second moment.
+        epsilon: f32,
+    },
+    /// Stochastic gradient descent with heavy-ball momentum (0: none).
+    Sgd {
+        /// Share of the last update that is kept.
+        momentum: f32,
+    },
+}
+
+/// An optimiser with its settings; [`OptimizerState`] holds its state.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Optimizer {
+    /// Which rule.
+    pub rule: Rule,
+    /// Weight decay, for parameters that ask for it.
+    pub weight_decay: f32,
+    /// Largest gradient norm; larger ones are scaled down. 0: no limit.
+    pub clip_norm: f64,
+    /// Learning rate over steps.
+    pub schedule: Schedule,
+}
+
+/// Moments, one buffer each of the parameters' length; empty where the rule has none.
+#[derive(Clone, Debug, Default)]
+pub struct OptimizerState {
+    /// First moment, or momentum.
+    pub m: Flat,
+    /// Second moment.
+    pub v: Flat,
+}
+
+impl Optimizer {
+    /// Reads the common hyperparameters that every algorithm's schema has; they are resolved, so
+    /// each is present and in range.
+    pub fn from_hyperparameters(values: &BTreeMap<String, Value>, total_steps: u64) -> Self {
+        let float = |name: &str| match values.get(name) {
+            Some(Value::Float(v)) => *v,
+            Some(Value::Integer(v)) => *v as f64,
+            _ => 0.0,
+        };
+        let text = |name: &str| match values.get(name) {
+            Some(Value::Text(v)) => v.as_str(),
+            _ => "",
+        };
+        let rule = if text("optimizer") == "sgd" {
+            Rule::Sgd { momentum: float("momentum") as f32 }
+        } else {
+            Rule::AdamW {
+                beta1: float("beta1") as f32,
+                beta2: float("beta2") as f32,
+                epsilon: float("epsilon") as f32,
+            }
+        };
+        let shape = match text("schedule") {
+            "linear" => Shape::Linear,
+            "cosine" => Shape::Cosine,
+            _ => Shape::Constant,
+        };
+        let schedule = Schedule {
+            shape,
+            peak: float("learning_rate"),
+            min_ratio: float("min_learning_rate_ratio"),
+            warmup: float("warmup_steps") as u64,
+            total: total_steps,
+        };
+        Self {
+            rule,
+            weight_decay: float("weight_decay") as f32,
+            clip_norm: float("clip_norm"),
+            schedule,
+        }
+    }
+
+    /// Moments for `len` parameters, all 0.
+    pub fn initial_state(&self, len: usize) -> OptimizerState {
+        match self.rule {
+            Rule::AdamW { .. } => {
+                OptimizerState { m: vec![0.0; len].into(), v: vec![0.0; len].into() }
+            }
+            Rule::Sgd { momentum } if momentum > 0.0 => {
+                OptimizerState { m: vec![0.0; len].into(), v: Flat::default() }
+            }
+            Rule::Sgd { .. } => OptimizerState::default(),
+        }
+    }
+
+    /// Factor that brings a gradient of this norm within the limit.
+    pub fn clip_factor(&self, norm: f64) -> f32 {
+        if self.clip_norm > 0.0 && norm > self.clip_norm {
+            (self.clip_norm / norm) as f32
+        } else {
+            1.0
+        }
+    }
+
+    /// Applies the step that follows. `gradient` has a buffer for each part of the state; it is multiplied by `scale`
+    /// (for the mean, and for clipping) on the way.
+    pub fn apply(&self, table: &Table, state: &mut TrainState, gradient: &[Flat], scale: f32) {
+        let TrainState { step, layout, values, optimizer: OptimizerState { m, v } } = state;
+        assert_eq!(layout.parts(table).count(), gradient.len(), "a gradient for each part");
+        let rate = self.schedule.rate(step.0);
+        *step = Step(step.0 + 1);
+        let correction = |beta: f32| 1.0 - libm::pow(f64::from(beta), step.0 as f64);
+        for (Part { entry, local, .. }, gradient) in layout.parts(table).zip(gradient) {
+            let decay = if entry.spec.decay { self.weight_decay } else { 0.0 };
+            let keep = (1.0 - rate * f64::from(decay)) as f32;
+            let part = (local, gradient, scale);
+            match self.rule {
+                Rule::AdamW { beta1, beta2, epsilon } => {
+                    let rate = (rate / correction(beta1)) as f32;
+                    let inverse_root = (1.0 / correction(beta2).sqrt()) as f32;
+                    let formula = AdamW { keep, rate, beta1, beta2, inverse_root, epsilon };
+                    update(formula, [&mut *values, m, v], part);
+                }
+                Rule::Sgd { momentum } => {
+                    let formula = Sgd { keep, rate: rate as f32, momentum };
+                    match m.is_empty() {
+                        true => update(formula, [&mut *values], part),
+                        false => update(formula, [&mut *values, m], part),
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// One number on the processor, or a tensor of them on another device.
+trait Number:
+    Clone
+    + Add<Output = Self>
+    + Add<f32, Output = Self>
+    + Sub<Output = Self>
+    + Mul<Output = Self>
+    + Mul<f32, Output = Self>
+    + Div<Output = Self>
+{
+    fn root(self) -> Self;
+}
+
+impl Number for f32 {
+    #[inline(always)]
+    fn root(self) -> Self {
+        self.sqrt()
+    }
+}
+
+impl Number for Tensor<1> {
+    fn root(self) -> Self {
+        self.sqrt()
+    }
+}
+
+/// A rule with the constants of one step and parameter.
+trait Formula<const N: usize>: Copy + Send + Sync {
+    /// The next weight and moments, for the gradient `g`.
+    fn next<T: Number>(self, state: [T; N], g: T) -> [T; N];
+}
+
+#[derive(Clone, Copy)]
+struct AdamW {
+    keep: f32,
+    rate: f32,
+    beta1: f32,
+    beta2: f32,
+    inverse_root: f32,
+    epsilon: f32,
+}
+
+impl Formula<3> for AdamW {
+    #[inline(always)]
+    fn next<T: Number>(self, [w, m, v]: [T; 3], g: T) -> [T; 3] {
+        let m = m * self.beta1 + g.clone() * (1.0 - self.beta1);
+        let v = v * self.beta2 + g.clone() * g * (1.0 - self.beta2);
+        let denominator = v.clone().root() * self.inverse_root + self.epsilon;
+        [w * self.keep - m.clone() / denominator * self.rate, m, v]
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Sgd {
+    keep: f32,
+    rate: f32,
+    momentum: f32,
+}
+
+impl Formula<1> for Sgd {
+    #[inline(always)]
+    fn next<T: Number>(self, [w]: [T; 1], g: T) -> [T; 1] {
+        [w * self.keep - g * self.rate]
+    }
+}
+
+impl Formula<2> for Sgd {
+    #[inline(always)]
+    fn next<T: Number>(self, [w, m]: [T; 2], g: T) -> [T; 2] {
+        let m = m * self.momentum + g;
+        [w * self.keep - m.clone() * self.rate, m]
+    }
+}
+
+/// Applies a formula to a range of the buffers, on their device.
+fn update<const N: usize>(
+    formula: impl Formula<N>,
+    buffers: [&mut Flat; N],
+    (range, gradient, scale): (Range<usize>, &Flat, f32),
+) {
+    if gradient.is_on_device() {
+        let state = buffers.each_ref().map(|buffer| buffer.view(range.clone()).tensor());
+        let next = formula.next(state, gradient.clone().tensor() * scale);
+        return buffers
+            .into_iter()
+            .zip(next)
+            .for_each(|(buffer, next)| buffer.assign(range.clone(), next));
+    }
+    let gradient = gradient.read();
+    let mut chunks = buffers.map(|buffer| buffer.on_host()[range.clone()].chunks_mut(CHUNK));
+    let task = |gradient| (chunks.each_mut().map(|all| all.next().unwrap_or_default()), gradient);
+    let tasks: Vec<_> = gradient.chunks(CHUNK).map(task).collect();
+    tasks.into_par_iter().for_each(|(state, gradient)| {
+        with_simd(
+            #[inline(always)]
+            || update_slices(formula, state, gradient, scale),
+        );
+    });
+}
+
+#[inline(always)]
+fn update_slices<const N: usize>(
+    formula: impl Formula<N>,
+    state: [&mut [f32]; N],
+    gradient: &[f32],
+    scale: f32,
+) {
+    for (i, g) in gradient.iter().enumerate() {
+        let mut values = [0.0; N];
+        for buffer in 0..N {
+            values[buffer] = state[buffer][i];
+        }
+        let values = formula.next(values, g * scale);
+        for buffer in 0..N {
+            state[buffer][i] = values[buffer];
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use algorithms::{Init, ParamSpec};
+
+    use super::*;
+    use crate::parallel::Layout;
+
+    fn table(len: usize) -> Table {
+        let spec = ParamSpec { decay: true, ..ParamSpec::vector("w".into(), len, Init::Zeros) };
+        Table::new([vec![spec]])
+    }
+
+    fn optimizer(rule: Rule) -> Optimizer {
+        let schedule =
+            Schedule { shape: Shape::Constant, peak: 0.1, min_ratio: 0.0, warmup: 0, total: 10 };
+        Optimizer { rule, weight_decay: 0.1, clip_norm: 1.0, schedule }
+    }
+
+    fn state(optimizer: &Optimizer, values: &[f32]) -> TrainState {
+        let mut state = TrainState::blank(Layout::of(0..values.len()), optimizer);
+        state.values = values.to_vec().into();
+        state
+    }
+
+    #[test]
+    fn adamw_follows_its_definition() {
+        let rule = Rule::AdamW { beta1: 0.9, beta2: 0.99, epsilon: 1e-8 };
+        let adam = optimizer(rule);
+        let mut state = state(&adam, &[1.0, -2.0]);
+        let (mut m, mut v, mut expected) = ([0f64; 2], [0f64; 2], [1.0f64, -2.0]);
+        for step in 0..5u16 {
+            let g = [0.5 - f32::from(step) * 0.2, 0.3];
+            adam.apply(&table(2), &mut state, &[g.to_vec().into()], 1.0);
+            for i in 0..2 {
+                let g = f64::from(g[i]);
+                m[i] = 0.9 * m[i] + 0.1 * g;
+                v[i] = 0.99 * v[i] + 0.01 * g * g;
+                let t = f64::from(step + 1);
+                let m_hat = m[i] / (1.0 - 0.9f64.powf(t));
+                let v_hat = v[i] / (1.0 - 0.99f64.powf(t));
+                expected[i] *= 1.0 - 0.1 * 0.1;
+                expected[i] -= 0.1 * m_hat / (v_hat.sqrt() + 1e-8);
+            }
+        }
+        for i in 0..2 {
+            assert!((f64::from(state.values.read()[i]) - expected[i]).abs() < 1e-5, "{expected:?}");
+        }
+    }
+
+    #[test]
+    fn sgd_with_momentum_follows_its_definition() {
+        let sgd = optimizer(Rule::Sgd { momentum: 0.5 });
+        let mut state = state(&sgd, &[1.0]);
+        sgd.apply(&table(1), &mut state, &[vec![1.0].into()], 0.5);
+        assert!((state.values.read()[0] - (0.99 - 0.05)).abs() < 1e-6);
+        assert_eq!((sgd.clip_factor(0.5), sgd.clip_factor(4.0)), (1.0, 0.25));
+    }
+}

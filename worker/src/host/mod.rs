@@ -1,0 +1,9 @@
+//! This host: its resources, its health, and notices that it will go away.
+
+pub(crate) mod cgroup;
+pub(crate) mod folder;
+pub(crate) mod health;
+pub(crate) mod leave;
+pub(crate) mod notice;
+pub mod procfs;
+pub(crate) mod resources;

@@ -1,0 +1,357 @@
+//! Uploads the output of tasks to the object store, so that `logs` can still read it when this host
+//! or the leader has been lost. While the store is down, the lines wait on disk.
+//!
+//! Each object has the name `<number of its first line>.jsonl.zst`. After a crash, a chunk may be
+//! uploaded again, with the same name and perhaps more lines. Readers skip lines that they have.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use api::{Generation, Rank, TaskId};
+use bytes::Bytes;
+use store::{Store, keys};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, sleep_until, timeout};
+use tracing::{info, warn};
+
+use crate::host::folder::log_folder;
+use crate::output::spool::Tail;
+
+/// Longest time between uploads while the store answers.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// An upload that takes longer is tried again.
+const PUT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest pause between two attempts while the store is down.
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Orders that can wait during an upload.
+const ORDER_QUEUE: usize = 1_024;
+/// Folders of ended tasks that stay on disk after the upload, for users.
+const UPLOADED_FOLDERS_MAX: usize = 64;
+/// Folders of ended tasks that can wait for a store that is down. If there are more, the oldest are
+/// deleted.
+const WAITING_FOLDERS_MAX: usize = 1_024;
+
+/// Chunks uploaded per task before the next task has its turn, as much as a task has on disk by default. A
+/// task that prints faster than the store accepts must not keep the others waiting.
+const CHUNKS_PER_TURN: usize = 64;
+
+enum Order {
+    Follow(TaskId),
+    Ended(TaskId),
+    Flush { done: oneshot::Sender<()>, is_forced: bool },
+}
+
+/// Gives orders to the task that uploads. That task ends when the last clone of this is dropped.
+#[derive(Clone)]
+pub(crate) struct Archive {
+    orders: mpsc::Sender<Order>,
+}
+
+impl Archive {
+    /// Also uploads what was left by the worker that used this folder before.
+    pub(crate) fn start(store: Store, logs: PathBuf, grown: Arc<Notify>) -> Self {
+        let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
+        let uploader = Uploader {
+            store,
+            logs,
+            tails: BTreeMap::new(),
+            ended: VecDeque::new(),
+            is_down: false,
+            has_more: false,
+        };
+        tokio::spawn(uploader.run(inbox, grown));
+        Self { orders }
+    }
+
+    pub(crate) async fn follow(&self, task: &TaskId) {
+        // It can only fail when the process ends.
+        let _ = self.orders.send(Order::Follow(task.clone())).await;
+    }
+
+    pub(crate) async fn ended(&self, task: &TaskId) {
+        let _ = self.orders.send(Order::Ended(task.clone())).await;
+    }
+
+    /// Tries once to upload what is on disk. While the store is down, only a forced flush tries it.
+    pub(crate) async fn flush(&self, is_forced: bool) {
+        let (done, flushed) = oneshot::channel();
+        if self.orders.send(Order::Flush { done, is_forced }).await.is_ok() {
+            let _ = flushed.await;
+        }
+    }
+}
+
+/// What failed during an upload.
+enum Failure {
+    Disk(String),
+    Store(String),
+}
+
+struct Uploader {
+    store: Store,
+    logs: PathBuf,
+    tails: BTreeMap<TaskId, Arc<std::sync::Mutex<Tail>>>,
+    /// Tasks that have ended, the oldest first.
+    ended: VecDeque<TaskId>,
+    is_down: bool,
+    /// Some tasks have more lines than were uploaded in their turn.
+    has_more: bool,
+}
+
+impl Uploader {
+    async fn run(mut self, mut inbox: mpsc::Receiver<Order>, grown: Arc<Notify>) {
+        for task in former_tasks(&self.logs) {
+            self.follow(task.clone());
+            self.ended.push_back(task);
+        }
+        let mut pause = INTERVAL;
+        let mut next = Instant::now();
+        loop {
+            let mut flushed = None;
+            let (mut has_ended, mut is_due) = (false, false);
+            tokio::select! {
+                order = inbox.recv() => match order {
+                    None => return,
+                    Some(Order::Follow(task)) => {
+                        self.follow(task);
+                        continue;
+                    }
+                    Some(Order::Ended(task)) => {
+                        self.ended.push_back(task);
+                        has_ended = true;
+                    }
+                    Some(Order::Flush { done, is_forced }) => {
+                        is_due = is_forced;
+                        flushed = Some(done);
+                    }
+                },
+                () = grown.notified() => {}
+                () = sleep_until(next) => {}
+            }
+            // While the store is down, new lines do not cause an upload.
+            if !self.is_down || is_due || Instant::now() >= next {
+                self.is_down = !self.upload().await;
+                pause = if self.is_down { (pause * 2).min(BACKOFF_MAX) } else { INTERVAL };
+                next = Instant::now() + if self.has_more { Duration::ZERO } else { pause };
+            }
+            if has_ended {
+                self.let_go().await;
+            }
+            if let Some(done) = flushed {
+                let _ = done.send(());
+            }
+        }
+    }
+
+    fn follow(&mut self, task: TaskId) {
+        let tail = Tail::open(log_folder(&self.logs, &task));
+        self.tails.insert(task, Arc::new(std::sync::Mutex::new(tail)));
+    }
+
+    /// Uploads new lines of each task. Returns false if the store failed.
+    async fn upload(&mut self) -> bool {
+        self.has_more = false;
+        let (mut done, mut has_more) = (Vec::new(), false);
+        for (task, tail) in &self.tails {
+            match self.upload_task(task, tail).await {
+                Ok(true) => done.push(task.clone()),
+                Ok(false) => has_more = true,
+                Err(Failure::Disk(error)) => {
+                    // The next upload tries it again.
+                    warn!(%task, error, "cannot read the output of a task from disk");
+                }
+                Err(Failure::Store(error)) => {
+                    if !self.is_down {
+                        warn!(%task, error, "cannot upload the output of tasks: it waits on disk");
+                    }
+                    return false;
+                }
+            }
+        }
+        self.has_more = has_more;
+        if self.is_down {
+            info!("the output of tasks is uploaded again");
+        }
+        for task in done {
+            if let Some(index) = self.ended.iter().position(|ended| *ended == task) {
+                self.ended.remove(index);
+                self.tails.remove(&task);
+            }
+        }
+        true
+    }
+
+    /// Returns whether there are no more lines.
+    async fn upload_task(
+        &self,
+        task: &TaskId,
+        tail: &Arc<std::sync::Mutex<Tail>>,
+    ) -> Result<bool, Failure> {
+        let prefix = keys::logs(&task.workload, task.generation, task.rank);
+        let prefix = prefix.trim_end_matches('/');
+        for _ in 0..CHUNKS_PER_TURN {
+            let chunk = on_tail(tail, |tail| tail.next_chunk()).await?;
+            let Some(mut chunk) = chunk else { return Ok(true) };
+            let key = format!("{prefix}/{:012}.jsonl.zst", chunk.first);
+            let bytes = Bytes::from(std::mem::take(&mut chunk.compressed));
+            match timeout(PUT_TIMEOUT, self.store.put(&key, bytes)).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(error)) => return Err(Failure::Store(error.to_string())),
+                Err(_) => {
+                    let text = format!("no answer within {} s", PUT_TIMEOUT.as_secs());
+                    return Err(Failure::Store(text));
+                }
+            }
+            on_tail(tail, move |tail| tail.advance(&chunk)).await?;
+        }
+        Ok(false)
+    }
+
+    /// Deletes old folders of ended tasks if there are too many.
+    async fn let_go(&mut self) {
+        while self.ended.len() > WAITING_FOLDERS_MAX {
+            let Some(task) = self.ended.pop_front() else { break };
+            self.tails.remove(&task);
+            warn!(%task, "the output of an ended task is lost: the store was down for too long");
+        }
+        let (logs, live) = (self.logs.clone(), self.tails.keys().cloned().collect::<Vec<_>>());
+        let pruned = tokio::task::spawn_blocking(move || prune(&logs, &live)).await;
+        if let Err(error) = pruned {
+            warn!(%error, "cannot remove old output of tasks");
+        }
+    }
+}
+
+async fn on_tail<T: Send + 'static>(
+    tail: &Arc<std::sync::Mutex<Tail>>,
+    act: impl FnOnce(&mut Tail) -> std::io::Result<T> + Send + 'static,
+) -> Result<T, Failure> {
+    let tail = tail.clone();
+    let acted = tokio::task::spawn_blocking(move || {
+        act(&mut tail.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
+    });
+    let result = acted.await.map_err(|error| Failure::Disk(error.to_string()))?;
+    result.map_err(|error| Failure::Disk(error.to_string()))
+}
+
+/// Tasks with output on disk, the oldest first.
+fn former_tasks(logs: &Path) -> Vec<TaskId> {
+    let mut found: Vec<(SystemTime, TaskId)> = Vec::new();
+    let below = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+    for workload in below(logs) {
+        let Some(name) = workload.file_name().to_str().and_then(|n| n.parse().ok()) else {
+            continue;
+        };
+        for generation in below(&workload.path()) {
+            let Some(number) = numbered(&generation, 'g') else { continue };
+            for rank in below(&generation.path()) {
+                let Some(rank_number) = numbered(&rank, 'r') else { continue };
+                let Ok(rank_number) = u32::try_from(rank_number) else { continue };
+                let modified = rank.metadata().and_then(|m| m.modified());
+                let (generation, rank) = (Generation(number), Rank(rank_number));
+                let task = TaskId { workload: Clone::clone(&name), generation, rank };
+                found.push((modified.unwrap_or(SystemTime::UNIX_EPOCH), task));
+            }
+        }
+    }
+    found.sort();
+    found.into_iter().map(|(_, task)| task).collect()
+}
+
+fn numbered(entry: &fs::DirEntry, letter: char) -> Option<u64> {
+    entry.file_name().to_str()?.strip_prefix(letter)?.parse().ok()
+}
+
+/// Deletes the oldest folders if there are too many. Keeps those of `live` tasks.
+fn prune(logs: &Path, live: &[TaskId]) {
+    let mut tasks = former_tasks(logs);
+    tasks.retain(|task| !live.contains(task));
+    let excess = tasks.len().saturating_sub(UPLOADED_FOLDERS_MAX);
+    for task in tasks.drain(..excess) {
+        let folder = log_folder(logs, &task);
+        if let Err(error) = fs::remove_dir_all(&folder) {
+            warn!(folder = %folder.display(), %error, "cannot remove old output");
+        }
+        // The folders above it, if they are empty now.
+        for parent in folder.ancestors().skip(1).take(2) {
+            let _ = fs::remove_dir(parent);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::config::StoreSection;
+    use api::protocol::session::{LogLine, LogStream};
+
+    use super::*;
+    use crate::output::spool::Spooler;
+
+    fn task(generation: u64) -> TaskId {
+        let workload = "job".parse().expect("a name");
+        TaskId { workload, generation: Generation(generation), rank: Rank(0) }
+    }
+
+    async fn print(spooler: &Spooler, task: &TaskId, sequence: u64) {
+        let text = format!("line {sequence}");
+        let line = LogLine { sequence, time_ms: 1, stream: LogStream::Stdout, text };
+        assert!(spooler.offer(task, vec![line]));
+        spooler.settle(task, true).await;
+    }
+
+    #[tokio::test]
+    async fn output_waits_on_disk_while_the_store_is_down() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (logs, place) = (folder.path().join("logs"), folder.path().join("store"));
+        fs::create_dir(&place).expect("creates");
+        let uri = format!("file://{}", place.display());
+        let store = Store::open(&StoreSection::default(), &uri).expect("opens");
+        let spooler = Spooler::start(logs.clone(), 1 << 20).expect("starts");
+        let archive = Archive::start(store.clone(), logs.clone(), spooler.grown.clone());
+        archive.follow(&task(1)).await;
+        // With a file in place of the store's folder, every write fails.
+        fs::remove_dir_all(&place).expect("removes");
+        fs::write(&place, "").expect("writes");
+        print(&spooler, &task(1), 0).await;
+        archive.flush(true).await;
+        archive.ended(&task(1)).await;
+        archive.flush(true).await;
+
+        fs::remove_file(&place).expect("removes");
+        fs::create_dir(&place).expect("creates");
+        archive.flush(true).await;
+        let key = "jobs/job/logs/g1/r0/000000000000.jsonl.zst";
+        let stored = store.get(key).await.expect("the object is there");
+        let text = zstd::decode_all(stored.as_ref()).expect("zstd");
+        assert!(String::from_utf8_lossy(&text).contains("line 0"));
+
+        // The next worker does not upload it again.
+        store.delete(key).await.expect("deletes");
+        let next = Archive::start(store.clone(), logs, Arc::new(Notify::new()));
+        next.flush(true).await;
+        assert!(store.get(key).await.is_err(), "it was uploaded again");
+    }
+
+    #[test]
+    fn only_the_newest_folders_of_ended_tasks_are_kept() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let logs = folder.path();
+        let count = UPLOADED_FOLDERS_MAX as u64 + 3;
+        for generation in 0..count {
+            let path = log_folder(logs, &task(generation));
+            fs::create_dir_all(&path).expect("creates");
+            fs::write(path.join("000000000000.jsonl"), "").expect("writes");
+            let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(generation);
+            fs::File::open(path).and_then(|f| f.set_modified(modified)).expect("sets its time");
+        }
+        prune(logs, &[task(1)]);
+        let mut kept: Vec<u64> =
+            former_tasks(logs).into_iter().map(|task| task.generation.0).collect();
+        kept.sort_unstable();
+        let expected: Vec<u64> = std::iter::once(1).chain(3..count).collect();
+        assert_eq!(kept, expected, "0 and 2 are deleted, 1 is live");
+    }
+}

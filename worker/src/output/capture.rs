@@ -1,0 +1,221 @@
+//! Reads the standard output and error of a task, numbers the lines, and passes them on to the
+//! leader and to the disk. Training never waits for its output. A user's program waits, as it would if
+//! the reader of a pipe were slow, so that none of its output is lost.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::process;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use api::TaskId;
+use api::protocol::events::Evaluation;
+use api::protocol::session::{LogLine, LogStream, RankLine, RankReport};
+use tokio::io::AsyncReadExt;
+use tokio::process::{ChildStderr, ChildStdout};
+use tokio_util::sync::CancellationToken;
+
+use crate::output::archive::Archive;
+use crate::output::lines::LineSplitter;
+use crate::output::metrics::Metrics;
+use crate::output::spool::{Spooler, gap};
+use crate::tasks::ledger::Ledger;
+
+/// Bytes read from a pipe at a time.
+const READ_BYTES: usize = 16 << 10;
+/// The kernel's buffer of a pipe, unless a program has enlarged it.
+const PIPE_BYTES: usize = 64 << 10;
+/// Bytes that a line has on disk besides its text.
+const LINE_BYTES: usize = 96;
+
+/// How often the file with a program's metrics is read.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+/// A user's program waits when this much of its output is not in the object store yet.
+const UNSTORED_BYTES_MAX: u64 = 2 << 20;
+
+/// Reads the output of one task.
+pub(crate) struct Capture {
+    task: TaskId,
+    ledger: Arc<Ledger>,
+    spooler: Spooler,
+    next: u64,
+    last_error: String,
+    /// Lines that did not fit into the queue of the disk: the number of the last one, and how many.
+    lost: Option<(u64, u64)>,
+    /// Given for programs that wait until their output is in the object store.
+    archive: Option<Archive>,
+    /// Finds the metrics of a user's program.
+    metrics: Option<Metrics>,
+    /// Bytes on disk that may not be in the object store yet.
+    unstored: u64,
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+impl Capture {
+    pub(crate) fn new(
+        task: TaskId,
+        ledger: Arc<Ledger>,
+        spooler: Spooler,
+        archive: Option<Archive>,
+        metrics: Option<Metrics>,
+    ) -> Self {
+        Self {
+            task,
+            ledger,
+            spooler,
+            next: 0,
+            last_error: String::new(),
+            lost: None,
+            archive,
+            metrics,
+            unstored: 0,
+        }
+    }
+
+    /// Reads until both pipes end or until `give_up`. Returns the last line of standard error.
+    pub(crate) async fn run(
+        mut self,
+        stdout: process::ChildStdout,
+        stderr: process::ChildStderr,
+        give_up: CancellationToken,
+    ) -> io::Result<String> {
+        let mut stdout = ChildStdout::from_std(stdout)?;
+        let mut stderr = ChildStderr::from_std(stderr)?;
+        let mut buffers = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
+        let mut splitters = (LineSplitter::default(), LineSplitter::default());
+        let mut open = (true, true);
+        let mut measuring = tokio::time::interval(MEASURE_INTERVAL);
+        while open.0 || open.1 {
+            // After an error there is nothing more to read.
+            tokio::select! {
+                biased;
+                () = give_up.cancelled() => break,
+                () = self.wait_for_store() => {}
+            }
+            tokio::select! {
+                read = stdout.read(&mut buffers.0), if open.0 => {
+                    let bytes = read.unwrap_or(0);
+                    open.0 = bytes > 0;
+                    self.take(LogStream::Stdout, &mut splitters.0, &buffers.0[..bytes]);
+                }
+                read = stderr.read(&mut buffers.1), if open.1 => {
+                    let bytes = read.unwrap_or(0);
+                    open.1 = bytes > 0;
+                    self.take(LogStream::Stderr, &mut splitters.1, &buffers.1[..bytes]);
+                }
+                _ = measuring.tick(), if self.metrics.is_some() => {
+                    let found = self.metrics.as_mut().map(|metrics| metrics.of_file(false));
+                    self.measured(found.unwrap_or_default());
+                    let last = self.metrics.as_mut().and_then(|all| all.due(Instant::now()));
+                    if let Some(metrics) = last {
+                        self.report(RankReport::Measured { metrics });
+                    }
+                }
+                () = give_up.cancelled() => break,
+            }
+        }
+        open.0 = open.0 && self.drain(LogStream::Stdout, &mut splitters.0, &stdout);
+        open.1 = open.1 && self.drain(LogStream::Stderr, &mut splitters.1, &stderr);
+        let found = self.metrics.as_mut().map(|metrics| metrics.of_file(true));
+        self.measured(found.unwrap_or_default());
+        if open.0 || open.1 {
+            let text = "the task has ended, but a process that it detached still has its output open: \
+                        what that process writes is not kept";
+            self.emit(vec![gap(self.next, now_ms(), text.into())]);
+        }
+        Ok(self.last_error)
+    }
+
+    /// Reads what is in a pipe without waiting. Returns whether a process still has it open.
+    fn drain(&mut self, stream: LogStream, splitter: &mut LineSplitter, pipe: impl AsFd) -> bool {
+        let mut buffer = vec![0; PIPE_BYTES];
+        let mut is_open = true;
+        // The second read finds the end.
+        for _ in 0..2 {
+            let Ok(count) = nix::unistd::read(&pipe, &mut buffer) else { break };
+            is_open = count > 0;
+            self.take(stream, splitter, &buffer[..count]);
+        }
+        self.take(stream, splitter, &[]);
+        is_open
+    }
+
+    /// Adds a line that the worker writes itself.
+    pub(crate) fn note(&mut self, text: String) {
+        let line =
+            LogLine { sequence: self.next, time_ms: now_ms(), stream: LogStream::Stderr, text };
+        self.next += 1;
+        self.emit(vec![line]);
+    }
+
+    /// Waits until there is room for more output. If much of it is not in the object store yet, waits for an
+    /// upload, unless the last one failed.
+    async fn wait_for_store(&mut self) {
+        let Some(archive) = &self.archive else { return };
+        self.spooler.ready().await;
+        if self.unstored >= UNSTORED_BYTES_MAX.min(self.spooler.bytes_max / 4) {
+            self.spooler.settle(&self.task, false).await;
+            archive.flush(false).await;
+            self.unstored = 0;
+        }
+    }
+
+    /// `bytes` is empty when the stream has ended.
+    fn take(&mut self, stream: LogStream, splitter: &mut LineSplitter, bytes: &[u8]) {
+        let time_ms = now_ms();
+        let (mut lines, mut measured) = (Vec::new(), Vec::new());
+        let mut line = |text: String| {
+            let metrics = self.metrics.as_mut();
+            measured.extend(metrics.and_then(|metrics| metrics.of_output(&text)));
+            // Rust prints a hint about backtraces after the message of a panic.
+            let hint = text.trim().is_empty() || text.starts_with("note: ");
+            if stream == LogStream::Stderr && !hint {
+                self.last_error.clone_from(&text);
+            }
+            lines.push(LogLine { sequence: self.next, time_ms, stream, text });
+            self.next += 1;
+        };
+        splitter.push(bytes, &mut line);
+        if bytes.is_empty()
+            && let Some(text) = splitter.finish()
+        {
+            line(text);
+        }
+        if !lines.is_empty() {
+            let bytes: usize = lines.iter().map(|line| line.text.len() + LINE_BYTES).sum();
+            self.unstored += bytes as u64;
+            self.emit(lines);
+        }
+        self.measured(measured);
+    }
+
+    fn measured(&self, found: Vec<Evaluation>) {
+        for evaluation in found {
+            self.report(RankReport::Evaluation(evaluation));
+        }
+    }
+
+    fn report(&self, report: RankReport) {
+        self.ledger.report(&self.task, RankLine { generation: self.task.generation, report });
+    }
+
+    fn emit(&mut self, lines: Vec<LogLine>) {
+        let mut batch = Vec::with_capacity(lines.len() + 1);
+        if let Some((last, count)) = self.lost {
+            let text = format!("{count} lines are missing here: the disk is too slow for them");
+            batch.push(gap(last, now_ms(), text));
+        }
+        batch.extend(lines.iter().cloned());
+        if self.spooler.offer(&self.task, batch) {
+            self.lost = None;
+        } else {
+            let before = self.lost.map_or(0, |(_, before)| before);
+            self.lost = lines.last().map(|last| (last.sequence, before + lines.len() as u64));
+        }
+        self.ledger.lines(&self.task, lines);
+    }
+}

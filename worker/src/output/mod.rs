@@ -1,0 +1,8 @@
+//! What tasks print and report, on its way to the leader and to the store.
+
+pub(crate) mod archive;
+pub(crate) mod capture;
+pub(crate) mod flight;
+pub(crate) mod lines;
+pub(crate) mod metrics;
+pub(crate) mod spool;

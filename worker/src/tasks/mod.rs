@@ -1,0 +1,14 @@
+//! Starts, watches and ends the processes of tasks.
+
+pub(crate) mod agent;
+pub(crate) mod ledger;
+pub(crate) mod memory;
+pub(crate) mod process;
+pub(crate) mod program;
+pub(crate) mod run_folder;
+pub(crate) mod saved_files;
+pub(crate) mod stacks;
+pub(crate) mod stopped;
+pub(crate) mod strays;
+pub(crate) mod task;
+pub(crate) mod threads;

@@ -1,0 +1,162 @@
+//! What is started for an assignment. All that differs between kinds of workload stands here; how a
+//! process is started, watched, captured and ended is the same for each.
+//!
+//! A new kind is a variant of [`Assignment`], a file that makes a [`Program`] of it, and an arm below.
+
+mod command;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use api::protocol::environment::{TaskPlace, task_environment};
+use api::protocol::session::{Assignment, RankOrder};
+use api::spec::command::{CommandAssignment, CommandSpec, SourceId};
+use api::{Generation, Rank, TaskId};
+use store::derive_secret;
+
+use crate::output::metrics::Metrics;
+use crate::tasks::task::Surroundings;
+
+/// A program and its part in the cluster.
+pub(crate) struct Program {
+    pub(crate) path: PathBuf,
+    pub(crate) arguments: Vec<String>,
+    /// What it can read on its standard input, unless that is its control socket.
+    pub(crate) input: Vec<u8>,
+    /// Where it runs; absent: where the worker does.
+    pub(crate) folder: Option<PathBuf>,
+    /// What is copied there before.
+    pub(crate) source: Option<SourceId>,
+    /// The checkpoints that it finds if nothing was saved before.
+    pub(crate) checkpoints: Option<SourceId>,
+    /// Something to say in front of its output.
+    pub(crate) note: Option<String>,
+    /// The file in which it may say why it has failed.
+    pub(crate) failure: Option<PathBuf>,
+    /// How the model that it leaves is served.
+    pub(crate) serving: Option<Serving>,
+    /// Where its metrics are found; absent: it reports them.
+    pub(crate) metrics: Option<Metrics>,
+    /// Over the worker's own environment.
+    pub(crate) environment: BTreeMap<String, String>,
+    /// The GPUs that it sees; absent: those that it was granted.
+    pub(crate) gpus: Option<Vec<u32>>,
+    pub(crate) control: Control,
+    /// The generation that it begins in.
+    pub(crate) generation: Generation,
+    /// The rank that it begins as.
+    pub(crate) rank: Rank,
+    /// It waits beside its gang for a place in it.
+    pub(crate) is_spare: bool,
+}
+
+/// How a model is served.
+pub(crate) struct Serving {
+    pub(crate) program: CommandSpec,
+    /// The file with the packages that it needs. It becomes a part of the model.
+    pub(crate) requirements: Option<PathBuf>,
+}
+
+/// How a task hears its orders.
+pub(crate) enum Control {
+    /// On a socket, which is its standard input, and it reports there.
+    Socket {
+        first: Box<RankOrder>,
+        /// It answers questions too, and its work can be handed over to others.
+        is_rank: bool,
+    },
+    /// It knows nothing of this cluster: to stop is a SIGTERM.
+    Signals,
+}
+
+impl Control {
+    pub(crate) fn is_socket(&self) -> bool {
+        matches!(self, Self::Socket { .. })
+    }
+
+    pub(crate) fn is_rank(&self) -> bool {
+        matches!(self, Self::Socket { is_rank: true, .. })
+    }
+}
+
+impl Program {
+    pub(crate) fn of(task: &TaskId, assignment: Box<Assignment>, shared: &Surroundings) -> Self {
+        let alone =
+            TaskPlace { task, world_size: 1, local_rank: 0, local_world_size: 1, threads: 1 };
+        // One that waited for room may begin as another rank of a later generation than its name says.
+        let (role, rank, place) = match &*assignment {
+            Assignment::Train(train) => {
+                let place = TaskPlace {
+                    task,
+                    world_size: train.world_size,
+                    local_rank: train.local_rank,
+                    local_world_size: train.local_world_size,
+                    threads: train.spec.resources.threads_per_rank.get(),
+                };
+                ("rank", train.rank, place)
+            }
+            Assignment::Serve(_) => {
+                let threads = match shared.serve.threads {
+                    0 => std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
+                    threads => threads,
+                };
+                ("replica", task.rank, TaskPlace { threads, ..alone })
+            }
+            Assignment::Command(command) => {
+                return command::program(task, command.clone(), None, shared);
+            }
+        };
+        let own = task_environment(&place).into_iter().map(|(key, value)| (key.into(), value));
+        let (mut environment, mut exec) = (own.collect::<BTreeMap<String, String>>(), None);
+        if let Assignment::Serve(serve) = &*assignment
+            && let Some(spec) = serve.model.program.as_deref().cloned()
+        {
+            let command = CommandAssignment {
+                spec,
+                generation: serve.generation,
+                rank: Rank(0),
+                local_rank: 0,
+                local_world_size: 1,
+                local_gpus: Vec::new(),
+                peers: Vec::new(),
+            };
+            let program = command::program(task, command, Some(&serve.model), shared);
+            environment.extend(program.environment);
+            exec = serde_json::from_slice(&program.input).ok();
+        }
+        if role == "rank" {
+            // Every step needs the memory of the one before. To return it and to ask for it again takes time.
+            environment.insert("MIMALLOC_PURGE_DELAY".into(), "-1".into());
+        }
+        let secret = derive_secret(&shared.token, &format!("replicas of {}", task.workload));
+        Self {
+            path: shared.program.clone(),
+            // Nothing else is ever in argv.
+            arguments: vec![role.into()],
+            input: Vec::new(),
+            folder: None,
+            source: None,
+            checkpoints: None,
+            metrics: None,
+            note: None,
+            failure: None,
+            serving: None,
+            environment,
+            generation: assignment.generation(),
+            rank,
+            gpus: None,
+            is_spare: assignment.is_spare(),
+            control: Control::Socket {
+                is_rank: matches!(*assignment, Assignment::Train(_)),
+                first: Box::new(RankOrder::Assignment {
+                    assignment,
+                    store: shared.store.clone(),
+                    data: shared.data.clone(),
+                    serve: shared.serve.clone(),
+                    exec,
+                    secret,
+                }),
+            },
+        }
+    }
+}

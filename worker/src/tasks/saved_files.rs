@@ -1,0 +1,359 @@
+//! What the processes of a command save, such as checkpoints: it is copied to the store while they run, and each host gets
+//! all of it before the next generation starts (`store/src/trees/saved.rs`).
+//!
+//! Each host writes a tree of its own, and only after the content of its files.
+//!
+//! A file that may be incomplete stays as it was in the tree before, and files that were deleted since then come back.
+//! So a program finds its former checkpoint if it was killed while it replaced that by a new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use api::{Generation, Name, Rank};
+use store::{Entry, Store, StoreError, Tree, keys};
+
+use crate::host::procfs::OpenFiles;
+
+/// What a process wrote within this time before it was killed by others may be incomplete.
+const LAST_WRITES: Duration = Duration::from_secs(2);
+/// A process that is killed writes until the kernel has ended it.
+const DYING: Duration = Duration::from_millis(200);
+/// A file that was written more recently is left for the next time: another write could give it the same time.
+const SETTLED: Duration = Duration::from_millis(10);
+/// How long content stays that only an earlier tree needs. The next generation may just read that tree.
+const DROPPED_STAYS: Duration = Duration::from_secs(10);
+
+/// The files of one host in one generation.
+pub(crate) struct SavedFiles {
+    store: Store,
+    command: Name,
+    generation: Generation,
+    worker: Name,
+    folder: PathBuf,
+    /// What the folder contained at the start.
+    base: Tree,
+    /// What the store has.
+    last: Tree,
+    /// Files that were open when the folder was last looked at.
+    open: OpenFiles,
+    /// What `last` contains and the folder did not when it was last looked at.
+    gone: BTreeSet<String>,
+    /// Content that `last` no longer needs.
+    dropped: Vec<(Instant, String)>,
+    /// A newer generation has begun. It reads nothing more of this one.
+    is_superseded: bool,
+    /// Whether objects of earlier generations are left.
+    has_former: bool,
+}
+
+/// Which files may be incomplete because of how the processes of this host have ended.
+#[derive(Default)]
+pub(crate) struct Ends {
+    /// Signals that a process got from this worker, with the files that it had open just before.
+    signalled: BTreeMap<Rank, Signalled>,
+    /// The same for processes that have died of it.
+    died: Vec<Signalled>,
+    /// When processes were killed by others.
+    killed: Vec<SystemTime>,
+    /// Whether a process has not succeeded.
+    pub(crate) has_failed: bool,
+}
+
+struct Signalled {
+    when: SystemTime,
+    open: OpenFiles,
+    /// Whether the signal leaves the process no choice.
+    is_kill: bool,
+}
+
+impl Ends {
+    /// Call this just before a signal is sent. `open`: files that the process has open.
+    pub(crate) fn signalled(&mut self, rank: Rank, open: OpenFiles, is_kill: bool) {
+        self.signalled.insert(rank, Signalled { when: SystemTime::now(), open, is_kill });
+    }
+
+    /// The process has just ended because of a signal (`Some(is_kill)`) or with an exit code other than 0.
+    pub(crate) fn died(&mut self, rank: Rank, signal: Option<bool>) {
+        let is_cause = |known: &Signalled| known.is_kill == signal.unwrap_or(false);
+        match self.signalled.remove(&rank).filter(is_cause) {
+            Some(known) => self.died.push(known),
+            None => self.killed.extend(signal.map(|_| SystemTime::now())),
+        }
+    }
+
+    fn may_be_incomplete(&self, id: (u64, u64), written: SystemTime, was_open: bool) -> bool {
+        let is_cut_off =
+            |died: &Signalled| died.open.rewritten.contains(&id) && written < died.when + DYING;
+        let is_last = |killed: &SystemTime| written <= *killed && written + LAST_WRITES > *killed;
+        self.has_failed && was_open && self.died.is_empty()
+            || self.died.iter().any(is_cut_off)
+            || self.killed.iter().any(is_last)
+    }
+}
+
+impl SavedFiles {
+    /// Makes `folder` contain what the former generations have saved.
+    pub(crate) async fn restore(
+        store: &Store,
+        command: &Name,
+        generation: Generation,
+        worker: &Name,
+        folder: &Path,
+    ) -> Result<Self, StoreError> {
+        let base = Tree::at_start(store, command, generation).await?;
+        base.restore(store, folder, false).await?;
+        Ok(Self {
+            store: store.clone(),
+            command: command.clone(),
+            generation,
+            worker: worker.clone(),
+            folder: folder.to_owned(),
+            last: base.clone(),
+            has_former: generation > Generation(1) || !base.entries.is_empty(),
+            base,
+            open: OpenFiles::default(),
+            gone: BTreeSet::new(),
+            dropped: Vec::new(),
+            is_superseded: false,
+        })
+    }
+
+    /// Whether nothing was saved before.
+    pub(crate) fn is_first(&self) -> bool {
+        self.base.entries.is_empty()
+    }
+
+    /// Copies what is new to the store. `ends` is given when all processes of this host have ended.
+    pub(crate) async fn save(&mut self, ends: Option<&Ends>) -> Result<(), StoreError> {
+        if self.is_superseded {
+            return Ok(());
+        }
+        let begun = SystemTime::now();
+        let mut now = Tree::of_folder(&self.folder)?;
+        let last = &self.last.entries;
+        let gone: BTreeSet<String> =
+            last.keys().filter(|path| !now.entries.contains_key(*path)).cloned().collect();
+        let mut changed = Vec::new();
+        for (path, entry) in &mut now.entries {
+            let Entry::File(file) = entry else { continue };
+            match last.get(path) {
+                Some(Entry::File(known)) if known.is_same(file) => file.key.clone_from(&known.key),
+                _ => changed.push((path.clone(), file.modified())),
+            }
+        }
+        let open = match (ends, changed.is_empty()) {
+            (None, false) => OpenFiles::of(|_| true),
+            _ => OpenFiles::default(),
+        };
+        changed.retain(|(path, written)| {
+            let Ok(found) = fs::metadata(self.folder.join(path)) else { return true };
+            let id = (found.dev(), found.ino());
+            match ends {
+                None => open.rewritten.contains(&id) || *written + SETTLED > begun,
+                Some(ends) => {
+                    ends.may_be_incomplete(id, *written, self.open.rewritten.contains(&id))
+                }
+            }
+        });
+        let mut incomplete: Vec<String> = changed.into_iter().map(|(path, _)| path).collect();
+        self.take_back(&mut now, &incomplete);
+        let content = keys::files_content_of_host(&self.command, self.generation, &self.worker);
+        now.identify(&self.folder, &content).await?;
+        let known: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
+        let is_there = |key: &str| known.contains(key);
+        let mut sent = now.upload(&self.store, &self.folder, is_there, &mut |_| ()).await?;
+        sent.retain(|path| {
+            let found = fs::metadata(self.folder.join(path));
+            !found.is_ok_and(|found| open.appended.contains(&(found.dev(), found.ino())))
+        });
+        let unused =
+            sent.iter().filter_map(|path| now.entries.get(path)).filter_map(|entry| match entry {
+                Entry::File(file) => Some((Instant::now(), file.key.clone())),
+                Entry::Link { .. } | Entry::Folder => None,
+            });
+        self.dropped.extend(unused.filter(|(_, key)| !known.contains(key.as_str())));
+        self.take_back(&mut now, &sent);
+        incomplete.extend(sent);
+        // What has only just been deleted stays: it may have been replaced by what is incomplete, here or on another host.
+        if !incomplete.is_empty() || ends.is_none_or(|ends| ends.has_failed) {
+            let deleted = gone.difference(&self.gone);
+            let deleted = deleted.filter_map(|path| self.last.entries.get_key_value(path));
+            now.entries.extend(deleted.map(|(path, entry)| (path.clone(), entry.clone())));
+        }
+        let is_over = ends.is_some_and(|ends| !ends.has_failed);
+        if now != self.last || is_over && !self.dropped.is_empty() {
+            self.write(now, &content, is_over).await?;
+        }
+        (self.open, self.gone) = (open, gone);
+        Ok(())
+    }
+
+    /// Files that may be incomplete stay as they were.
+    fn take_back(&self, now: &mut Tree, incomplete: &[String]) {
+        for path in incomplete {
+            match self.last.entries.get(path) {
+                Some(before) => now.entries.insert(path.clone(), before.clone()),
+                None => now.entries.remove(path),
+            };
+        }
+    }
+
+    /// Replaces the tree of this host, and deletes what is no longer needed. `is_over`: no generation follows.
+    async fn write(&mut self, now: Tree, content: &str, is_over: bool) -> Result<(), StoreError> {
+        // This host may have been cut off for so long that others continue its work.
+        let trees = self.store.list(&keys::files_trees(&self.command)).await?;
+        let of = |key: &str| keys::parse_files(&self.command, key);
+        self.is_superseded = trees.iter().any(|tree| of(&tree.key) > Some(self.generation));
+        if self.is_superseded {
+            return Ok(());
+        }
+        let key = keys::files_of_host(&self.command, self.generation, &self.worker);
+        now.write(&self.store, &key).await?;
+        let former = std::mem::replace(&mut self.last, now);
+        let needed: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
+        let dropped =
+            former.files().map(|(_, file)| &file.key).filter(|key| key.starts_with(content));
+        self.dropped.extend(dropped.map(|key| (Instant::now(), key.clone())));
+        self.dropped.retain(|(_, key)| !needed.contains(key.as_str()));
+        let is_due =
+            |(since, _): &mut (Instant, String)| is_over || since.elapsed() >= DROPPED_STAYS;
+        for (_, key) in self.dropped.extract_if(.., is_due) {
+            self.store.delete(&key).await?;
+        }
+        if std::mem::take(&mut self.has_former) {
+            let is_former = |key: &str| of(key).is_some_and(|of| of < self.generation);
+            let base: BTreeSet<&str> =
+                self.base.files().map(|(_, file)| file.key.as_str()).collect();
+            let contents = self.store.list(&keys::files_content(&self.command)).await?;
+            let unneeded = contents.iter().filter(|object| !base.contains(object.key.as_str()));
+            for object in trees.iter().chain(unneeded).filter(|object| is_former(&object.key)) {
+                self.store.delete(&object.key).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A store, and one host after the other.
+    struct Hosts {
+        folder: tempfile::TempDir,
+        store: Store,
+    }
+
+    impl Hosts {
+        fn new() -> Self {
+            let folder = tempfile::tempdir().expect("a folder");
+            let uri = format!("file://{}", folder.path().join("store").display());
+            let store = Store::open(&Default::default(), &uri).expect("opens");
+            Self { folder, store }
+        }
+
+        fn command() -> Name {
+            "a".parse().expect("a name")
+        }
+
+        /// The folder of a generation, on a host of its own.
+        async fn restore(&self, generation: u64) -> SavedFiles {
+            let worker = format!("w{generation}").parse().expect("a name");
+            let folder = self.folder.path().join(generation.to_string());
+            let generation = Generation(generation);
+            let command = Self::command();
+            let restored = SavedFiles::restore(&self.store, &command, generation, &worker, &folder);
+            restored.await.expect("restored")
+        }
+    }
+
+    impl SavedFiles {
+        fn put(&self, name: &str, text: &str) {
+            fs::write(self.folder.join(name), text).expect("written");
+        }
+
+        fn get(&self, name: &str) -> Option<String> {
+            fs::read_to_string(self.folder.join(name)).ok()
+        }
+
+        async fn end(&mut self, ends: Ends) {
+            self.save(Some(&ends)).await.expect("saved");
+        }
+    }
+
+    fn killed() -> Ends {
+        let mut ends = Ends { has_failed: true, ..Ends::default() };
+        ends.died(Rank(0), Some(true));
+        ends
+    }
+
+    #[tokio::test]
+    async fn a_killed_program_finds_its_former_checkpoint() {
+        let hosts = Hosts::new();
+        let mut first = hosts.restore(1).await;
+        first.put("step-1", "1");
+        first.put("latest", "old");
+        first.end(Ends::default()).await;
+        // It is killed just after it has replaced one checkpoint by another.
+        first.put("step-2", "2");
+        fs::remove_file(first.folder.join("step-1")).expect("removed");
+        first.put("latest", "hal");
+        first.end(killed()).await;
+        let second = hosts.restore(2).await;
+        let found = ["step-1", "step-2", "latest"].map(|name| second.get(name));
+        assert_eq!(found, [Some("1".into()), None, Some("old".into())]);
+        assert_eq!(second.last, second.base);
+    }
+
+    #[tokio::test]
+    async fn what_a_process_writes_when_it_is_told_to_end_is_kept() {
+        let hosts = Hosts::new();
+        let mut first = hosts.restore(1).await;
+        let half = fs::File::create(first.folder.join("half")).expect("created");
+        let found = half.metadata().expect("there");
+        let mut ends = Ends { has_failed: true, ..Ends::default() };
+        let rewritten = [(found.dev(), found.ino())].into();
+        let open = OpenFiles { rewritten, ..OpenFiles::default() };
+        ends.signalled(Rank(0), open, false);
+        ends.signalled(Rank(1), OpenFiles::default(), false);
+        first.put("last", "1");
+        // Rank 0 ends at once, and rank 1 after it has written a checkpoint.
+        ends.died(Rank(0), Some(false));
+        first.end(ends).await;
+        let second = hosts.restore(2).await;
+        assert_eq!((second.get("half"), second.get("last")), (None, Some("1".into())));
+    }
+
+    #[tokio::test]
+    async fn a_host_that_was_cut_off_changes_nothing_any_more() {
+        let hosts = Hosts::new();
+        let mut first = hosts.restore(1).await;
+        first.put("state", "1");
+        first.end(Ends::default()).await;
+        let mut second = hosts.restore(2).await;
+        first.put("state", "late");
+        first.end(Ends::default()).await;
+        second.put("new", "2");
+        second.end(Ends::default()).await;
+        let third = hosts.restore(3).await;
+        assert_eq!((third.get("state"), third.get("new")), (Some("1".into()), Some("2".into())));
+    }
+
+    #[tokio::test]
+    async fn the_store_keeps_only_what_is_needed() {
+        let hosts = Hosts::new();
+        for generation in 1..=5 {
+            let mut files = hosts.restore(generation).await;
+            for version in 0..3 {
+                files.put("checkpoint", &format!("{generation}{}", "x".repeat(version)));
+                files.end(Ends::default()).await;
+            }
+        }
+        let contents = hosts.store.list(&keys::files_content(&Hosts::command())).await;
+        // The newest one, and that with which the generation began.
+        assert_eq!(contents.expect("listed").len(), 2);
+    }
+}

@@ -1,0 +1,672 @@
+//! Runs one task from start to end: its process, its control socket and its output. There is always
+//! an exit event.
+
+mod exit;
+mod reports;
+
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use api::config::{ServeSection, StoreSection};
+use api::diagnosis::flight::FLIGHT_ENTRIES_MAX;
+use api::diagnosis::stacks::StackDump;
+use api::protocol::data_plane::DataPlane;
+use api::protocol::environment::SCRATCH_VARIABLE;
+use api::protocol::events::ModelFact;
+use api::protocol::session::{
+    ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport,
+};
+use api::resources::{GrantedResources, HostResources};
+use api::{Generation, Name, Rank, Secret, TaskId};
+use nix::sys::signal::Signal;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{info, warn};
+
+use self::exit::{clip, exit_cause, not_started};
+use self::reports::Reader;
+use crate::host::cgroup::{ControlGroups, TaskGroup};
+use crate::host::resources::device_environment;
+use crate::output::archive::Archive;
+use crate::output::capture::Capture;
+use crate::output::flight::FlightKeeper;
+use crate::output::metrics::{Metrics, open_regular};
+use crate::output::spool::Spooler;
+use crate::tasks::ledger::Ledger;
+use crate::tasks::memory;
+use crate::tasks::process::{Group, Launch, Spawner, Started};
+use crate::tasks::program::{Control, Program};
+use crate::tasks::run_folder::{METRICS_FILE, RunFolders};
+use crate::tasks::stacks::{self, Answer, Subject};
+use crate::tasks::stopped::StopWatch;
+use crate::tasks::strays::{RankRecord, is_stopped};
+
+/// Number of orders that can wait for a rank. A rank that reads none of them hangs.
+pub(crate) const ORDER_QUEUE: usize = 1_024;
+/// Longest report. It must fit into one frame of the session.
+const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
+/// After the end of a rank, how long to wait for the end of its pipes and its socket. A process
+/// that has left the rank's group may keep them open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Before a rank is killed, how long to wait for its flight log.
+const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often to look whether a full disk has room again.
+const ROOM_POLL: Duration = Duration::from_secs(1);
+/// Longest message of an exit cause, which is recorded in the transaction log.
+const MESSAGE_CHARS_MAX: usize = 1_024;
+/// Credentials that are removed from the environment, because ranks get them through the socket.
+const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+
+/// When a rank has to leave, how long the leader can take to hand its work over before the rank is
+/// asked to save a checkpoint.
+const HAND_OVER_MAX: Duration = Duration::from_secs(15);
+/// The reason for killing a task that did not stop.
+pub(crate) const OVERSTAYED: &str = "it did not stop in time";
+
+/// What all tasks of a worker share.
+pub(crate) struct Surroundings {
+    pub(crate) program: PathBuf,
+    /// What this host offers.
+    pub(crate) resources: HostResources,
+    pub(crate) control_groups: ControlGroups,
+    /// Time between asking a task to stop and killing it.
+    pub(crate) stop_timeout: Duration,
+    /// Time after which a task whose process is suspended is killed; zero: never.
+    pub(crate) stopped_timeout: Duration,
+    /// Folder for data that ranks fetch.
+    pub(crate) scratch: PathBuf,
+    /// How ranks reach each other.
+    pub(crate) data: DataPlane,
+    pub(crate) store: StoreSection,
+    pub(crate) serve: ServeSection,
+    /// The cluster's token.
+    pub(crate) token: Secret,
+    pub(crate) spawner: Spawner,
+    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) spooler: Spooler,
+    pub(crate) archive: Archive,
+    pub(crate) flights: FlightKeeper,
+    /// Where commands leave their results.
+    pub(crate) folders: Arc<RunFolders>,
+}
+
+/// What is known about a task's process. Its generation and rank are those that it was last given,
+/// which may differ from those that it was started with.
+struct Now {
+    /// 0 until the process runs.
+    pid: AtomicU32,
+    generation: AtomicU64,
+    rank: AtomicU32,
+    /// Where it sends its stacks.
+    stacks: Answer,
+}
+
+impl Now {
+    fn subject(&self) -> Subject {
+        Subject {
+            pid: self.pid.load(Ordering::Relaxed),
+            generation: self.generation(),
+            rank: Rank(self.rank.load(Ordering::Relaxed)),
+        }
+    }
+
+    fn generation(&self) -> Generation {
+        Generation(self.generation.load(Ordering::Relaxed))
+    }
+
+    /// The id of its process, if that is suspended and can do nothing.
+    fn stopped(&self) -> Option<u32> {
+        let pid = self.pid.load(Ordering::Relaxed);
+        (pid > 0 && is_stopped(pid)).then_some(pid)
+    }
+}
+
+/// How the agent controls a running task.
+pub(crate) struct TaskHandle {
+    orders: mpsc::Sender<RankOrder>,
+    kill: watch::Sender<Option<String>>,
+    stop_timeout: Duration,
+    now: Arc<Now>,
+    /// Why this worker has asked it to stop, if it has. This remains valid in later generations.
+    sent_away: Arc<OnceLock<String>>,
+    /// It is a spare. It waits for a place among the ranks, in any generation.
+    is_spare: AtomicBool,
+    is_rank: bool,
+}
+
+impl TaskHandle {
+    /// Its current generation, which may be later than the one that it was started in.
+    pub(crate) fn generation(&self) -> Generation {
+        self.now.generation()
+    }
+
+    /// It gets a place in another generation, perhaps with another rank.
+    pub(crate) fn joins(&self, generation: Generation, rank: Rank) {
+        self.now.generation.store(generation.0, Ordering::Relaxed);
+        self.now.rank.store(rank.0, Ordering::Relaxed);
+        self.is_spare.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether it belongs to an earlier generation than this one.
+    pub(crate) fn is_older(&self, generation: Generation) -> bool {
+        self.generation() < generation && !self.is_spare.load(Ordering::Relaxed)
+    }
+
+    /// Passes an order on. A rank that does not read its orders, or does not stop in time when
+    /// asked to, is killed. An order to stop is valid in the current generation only: a place in
+    /// the next one cancels it.
+    pub(crate) fn deliver(&self, order: RankOrder) {
+        if matches!(order, RankOrder::Stop { .. }) {
+            self.kill_later(self.stop_timeout, Some(self.generation()));
+        }
+        let joins = matches!(order, RankOrder::Regroup(_));
+        self.send(order);
+        if let Some(reason) = self.sent_away.get().filter(|_| joins) {
+            self.send(RankOrder::Stop { reason: reason.clone() });
+        }
+    }
+
+    /// Makes it stop, and kills it if it still runs after `limit`. A rank continues at first,
+    /// because the leader may hand its work over without a pause. If that has not happened after a
+    /// part of the time, the rank is asked to save a checkpoint and stop.
+    pub(crate) fn stop(&self, reason: &str, limit: Duration) {
+        self.kill_later(limit, None);
+        let order = RankOrder::Stop { reason: reason.to_owned() };
+        if !self.is_rank {
+            return self.send(order);
+        }
+        let (kill, orders) = (self.kill.clone(), self.orders.clone());
+        let (sent_away, reason) = (Arc::clone(&self.sent_away), reason.to_owned());
+        let patience = (limit / 2).min(HAND_OVER_MAX);
+        tokio::spawn(async move {
+            if timeout(patience, kill.closed()).await.is_err() {
+                // Set first: if a new generation cancels this order, it is sent again.
+                sent_away.get_or_init(|| reason);
+                // Fails if the rank reads no orders. It is killed when its time is over.
+                let _ = orders.try_send(order);
+            }
+        });
+    }
+
+    /// Passes the stacks of its threads to `told`, without blocking. With `keep` they are also
+    /// saved, under this job's name.
+    pub(crate) fn tell_stacks(
+        &self,
+        keep: Option<(FlightKeeper, Name)>,
+        told: impl FnOnce(Result<StackDump, String>) + Send + 'static,
+    ) {
+        let (now, subject) = (self.now.clone(), self.now.subject());
+        let (orders, is_rank) = (self.orders.clone(), self.is_rank);
+        tokio::spawn(async move {
+            let ask = || is_rank && orders.try_send(RankOrder::Stacks).is_ok();
+            let dump = match subject.pid {
+                0 => Err("it is being started".to_owned()),
+                _ => stacks::dump(subject, &now.stacks, ask).await,
+            };
+            if let (Some((keeper, job)), Ok(dump)) = (&keep, &dump) {
+                keeper.keep_stacks(job, dump);
+            }
+            told(dump);
+        });
+    }
+
+    fn send(&self, order: RankOrder) {
+        // Questions must not fill the queue, because a rank with a full queue is killed.
+        if matches!(order, RankOrder::Flight { .. }) && self.orders.capacity() < ORDER_QUEUE / 2 {
+            return;
+        }
+        if let Err(mpsc::error::TrySendError::Full(_)) = self.orders.try_send(order) {
+            self.kill(&format!("it has not read its last {ORDER_QUEUE} orders"));
+        }
+    }
+
+    /// Kills it. The first reason counts.
+    pub(crate) fn kill(&self, reason: &str) {
+        kill(&self.kill, reason);
+    }
+
+    /// Kills it if it still runs after `limit` and, if given, still belongs to generation `of`.
+    fn kill_later(&self, limit: Duration, of: Option<Generation>) {
+        let (sender, now) = (self.kill.clone(), Arc::clone(&self.now));
+        tokio::spawn(async move {
+            let stays = timeout(limit, sender.closed()).await.is_err();
+            if stays && of.is_none_or(|of| now.generation() == of) {
+                kill(&sender, OVERSTAYED);
+            }
+        });
+    }
+
+    /// The id of its process, if that is suspended and can do nothing.
+    pub(crate) fn stopped(&self) -> Option<u32> {
+        self.now.stopped()
+    }
+
+    /// Whether the task has ended.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.kill.is_closed()
+    }
+
+    pub(crate) fn is_dying(&self) -> bool {
+        self.kill.borrow().is_some()
+    }
+}
+
+fn kill(sender: &watch::Sender<Option<String>>, reason: &str) {
+    sender.send_if_modified(|held| {
+        let is_first = held.is_none();
+        held.get_or_insert_with(|| reason.to_owned());
+        is_first
+    });
+}
+
+/// A task to be run.
+pub(crate) struct Task {
+    id: TaskId,
+    program: Program,
+    granted: GrantedResources,
+    record: PathBuf,
+    shared: Arc<Surroundings>,
+    orders: mpsc::Receiver<RankOrder>,
+    /// For orders of this worker itself.
+    own_orders: mpsc::Sender<RankOrder>,
+    kill: watch::Receiver<Option<String>>,
+    now: Arc<Now>,
+}
+
+/// The settings of the store for ranks. Credentials that the configuration lacks come from the
+/// worker's environment.
+pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSection {
+    store.uri = uri;
+    // A rank may have another current folder.
+    let key_file = &mut store.encryption.key_file;
+    if let Ok(absolute) = std::path::absolute(&*key_file) {
+        *key_file = absolute;
+    }
+    let from_environment = |name: &str| std::env::var(name).ok().map(Secret::new);
+    let s3 = &mut store.s3;
+    if s3.access_key_id.is_empty() {
+        s3.access_key_id = std::env::var("AWS_ACCESS_KEY_ID").unwrap_or_default();
+    }
+    if s3.secret_access_key.is_none() {
+        s3.secret_access_key = from_environment(SECRET_VARIABLES[0]);
+        if s3.session_token.is_none() {
+            s3.session_token = from_environment(SECRET_VARIABLES[1]);
+        }
+    }
+    store
+}
+
+impl Task {
+    pub(crate) fn new(
+        id: TaskId,
+        program: Program,
+        granted: GrantedResources,
+        record: PathBuf,
+        shared: Arc<Surroundings>,
+    ) -> (Self, TaskHandle) {
+        let (own_orders, orders) = mpsc::channel(ORDER_QUEUE);
+        let (kill_sender, kill) = watch::channel(None);
+        let now = Arc::new(Now {
+            pid: AtomicU32::new(0),
+            generation: AtomicU64::new(program.generation.0),
+            rank: AtomicU32::new(program.rank.0),
+            stacks: Answer::default(),
+        });
+        let handle = TaskHandle {
+            orders: own_orders.clone(),
+            kill: kill_sender,
+            stop_timeout: shared.stop_timeout,
+            now: Arc::clone(&now),
+            sent_away: Arc::default(),
+            is_spare: AtomicBool::new(program.is_spare),
+            is_rank: program.control.is_rank(),
+        };
+        let task = Self { id, program, granted, record, shared, orders, own_orders, kill, now };
+        (task, handle)
+    }
+
+    /// Runs it to its end. Its exit event is in the ledger when this returns.
+    pub(crate) async fn run(self) -> TaskId {
+        let (id, ledger) = (self.id.clone(), self.shared.ledger.clone());
+        let cause = match self.live().await {
+            Ok(cause) => cause,
+            Err(error) => not_started(error),
+        };
+        info!(task = %id, %cause, "task ended");
+        ledger.exited(&id, cause);
+        id
+    }
+
+    async fn live(mut self) -> io::Result<ExitCause> {
+        if self.program.control.is_socket() {
+            // A replica that starts a program of the user has folders, too. They must stay while it runs.
+            let has_folders = self.program.environment.contains_key(METRICS_FILE);
+            let folders = has_folders.then(|| self.shared.folders.enter(&self.id));
+            let ended = self.run_process().await;
+            if let Some(folders) = folders {
+                // It saves nothing.
+                let _ = folders.leave(&ExitCause::Completed, None).await;
+            }
+            return ended;
+        }
+        let (id, shared, mut kill) = (self.id.clone(), self.shared.clone(), self.kill.clone());
+        let killed = async {
+            let reason =
+                kill.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+            match reason {
+                Some(reason) => ExitCause::Killed { reason: clip(&reason) },
+                // Nobody can kill it any more.
+                None => std::future::pending().await,
+            }
+        };
+        let mut killed = std::pin::pin!(killed);
+        let metrics = self.program.metrics.as_ref().map(Metrics::last);
+        let serving = self.program.serving.take();
+        let requirements = serving.as_ref().and_then(|serving| serving.requirements.clone());
+        let folders = shared.folders.enter(&id);
+        let prepared = tokio::select! {
+            prepared = folders.prepare(&self.program) => prepared.map(|()| None),
+            cause = &mut killed => Ok(Some(cause)),
+        };
+        let ended = match prepared {
+            Ok(None) => self.run_process().await,
+            Ok(Some(cause)) => Ok(cause),
+            Err(error) => Err(io::Error::other(error)),
+        };
+        let cause = ended.unwrap_or_else(not_started);
+        let left = folders.leave(&cause, requirements.as_deref()).await;
+        let metrics =
+            metrics.map(|last| last.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let metrics = metrics.unwrap_or_default();
+        let report = |report| {
+            shared.ledger.report(&id, RankLine { generation: id.generation, report });
+        };
+        if !metrics.is_empty() {
+            report(RankReport::Measured { metrics: metrics.clone() });
+        }
+        match left {
+            Ok(None) => {}
+            Ok(Some(model)) => {
+                let program = serving.map(|serving| Box::new(serving.program));
+                report(RankReport::Finished(ModelFact { metrics, program, ..model }));
+            }
+            Err(error) if cause == ExitCause::Completed => {
+                let message = clip(&format!("cannot save its results: {error}"));
+                return Ok(ExitCause::Code { code: 1, message, retryable: true, damaged: None });
+            }
+            Err(error) => warn!(task = %id, %error, "the last files of a command are lost"),
+        }
+        Ok(cause)
+    }
+
+    async fn run_process(self) -> io::Result<ExitCause> {
+        let limits = self.shared.control_groups.create(&self.id, &self.granted)?;
+        let ended = self.live_within(&limits).await;
+        // Takes a while if processes are left in them.
+        let _ = tokio::task::spawn_blocking(move || limits.remove()).await;
+        ended
+    }
+
+    async fn live_within(mut self, limits: &TaskGroup) -> io::Result<ExitCause> {
+        let (id, shared) = (self.id.clone(), self.shared.clone());
+        let started = shared.spawner.spawn(self.launch(limits.clone())).await?;
+        let Started { pid, record, guard, control, stdout, stderr, mut ended } = started;
+
+        self.record(record).await?;
+        info!(task = %id, pid, "task started");
+        self.now.pid.store(pid, Ordering::Relaxed);
+        shared.ledger.started(&id, pid);
+
+        let give_up = CancellationToken::new();
+        let is_ours = self.program.control.is_socket();
+        let archive = (!is_ours).then(|| shared.archive.clone());
+        let (ledger, spooler) = (shared.ledger.clone(), shared.spooler.clone());
+        let metrics = self.program.metrics.take();
+        let mut capture = Capture::new(id.clone(), ledger, spooler, archive, metrics);
+        if let Some(note) = self.program.note.take() {
+            capture.note(note);
+        }
+        let mut capture = tokio::spawn(capture.run(stdout, stderr, give_up.clone()));
+        let failed = Arc::new(Mutex::new(None));
+        let said_last = Arc::new(Notify::new());
+        let reader = Reader {
+            id: id.clone(),
+            ledger: shared.ledger.clone(),
+            flights: shared.flights.clone(),
+            kill: self.kill.clone(),
+            failed: failed.clone(),
+            said_last: said_last.clone(),
+            now: self.now.clone(),
+        };
+        let (_, nothing) = mpsc::channel(1);
+        let orders = std::mem::replace(&mut self.orders, nothing);
+        let (mut reports, writer) = match (&self.program.control, control) {
+            (Control::Socket { first, .. }, Some(control)) => {
+                let (read, write) = UnixStream::from_std(control)?.into_split();
+                let writer = tokio::spawn(write_orders(write, (**first).clone(), orders));
+                (tokio::spawn(reader.run(read)), writer)
+            }
+            _ => {
+                let writer = tokio::spawn(signal_orders(
+                    id.clone(),
+                    shared.folders.clone(),
+                    guard.0.clone(),
+                    orders,
+                ));
+                (tokio::spawn(async { Ok(()) }), writer)
+            }
+        };
+        shared.archive.follow(&id).await;
+
+        let mut broken = None;
+        let mut listening = true;
+        // Until when a rank that will be killed can send its flight log.
+        let mut dying: Option<Instant> = None;
+        let mut stop_watch = StopWatch::new(pid, shared.stopped_timeout);
+        let mut is_watched = true;
+        let mut halted = None;
+        let memory = tokio::spawn(memory::exceeded(pid, limits.watched));
+        let mut memory = AbortOnDropHandle::new(memory);
+        let mut exceeded = None;
+        let status = loop {
+            tokio::select! {
+                status = &mut ended => break status.unwrap_or_else(|_| {
+                    // Cannot happen: the waiting thread always answers.
+                    ExitStatus::from_raw(Signal::SIGKILL as i32)
+                }),
+                Ok(()) = self.kill.changed() => match self.ask_for_last_words() {
+                    true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
+                    false => {
+                        if !is_ours {
+                            before_signal(&shared.folders, &id, true).await;
+                        }
+                        guard.0.kill();
+                    }
+                },
+                reason = stop_watch.stopped(), if is_watched => {
+                    is_watched = false;
+                    warn!(task = %id, reason, "killing a suspended task");
+                    // It cannot report its stacks, but the kernel has some information about them.
+                    if let Ok(dump) = stacks::from_kernel(self.now.subject(), &reason) {
+                        shared.flights.keep_stacks(&id.workload, &dump);
+                    }
+                    halted = Some(reason);
+                    guard.0.kill();
+                }
+                limit = &mut memory, if exceeded.is_none() => {
+                    exceeded = limit.ok();
+                    guard.0.kill();
+                }
+                () = said_last.notified(), if dying.is_some() => {
+                    dying = None;
+                    guard.0.kill();
+                }
+                () = sleep_until(dying.unwrap_or_else(Instant::now)), if dying.is_some() => {
+                    dying = None;
+                    guard.0.kill();
+                }
+                finished = &mut reports, if listening => {
+                    listening = false;
+                    if let Ok(Err(reason)) = finished {
+                        warn!(task = %id, reason, "killing a rank that violates the protocol");
+                        broken = Some(reason);
+                        guard.0.kill();
+                    }
+                }
+            }
+        };
+        if !is_ours && !status.success() {
+            let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
+            shared.folders.after_failure(&id, signal);
+        }
+        // Also of a replica, if it has started a program of the user.
+        if self.program.environment.contains_key(METRICS_FILE) {
+            let (folders, id) = (Arc::clone(&shared.folders), id.clone());
+            let cleaned = tokio::task::spawn_blocking(move || folders.clean(&id));
+            drop(cleaned.await);
+        }
+        if listening && timeout(DRAIN_TIMEOUT, &mut reports).await.is_err() {
+            reports.abort();
+        }
+        writer.abort();
+        let last_error = match timeout(DRAIN_TIMEOUT, &mut capture).await {
+            Ok(finished) => finished,
+            Err(_) => {
+                give_up.cancel();
+                capture.await
+            }
+        };
+        let last_error = last_error.map_err(io::Error::other).and_then(|read| read);
+        shared.spooler.settle(&id, true).await;
+        shared.archive.ended(&id).await;
+        let record = self.record.clone();
+        if let Err(error) = tokio::fs::remove_file(&record).await {
+            // This is harmless: the next run of this worker will not find the process.
+            warn!(file = %record.display(), %error, "cannot delete the record of a rank");
+        }
+        let ordered = self.kill.borrow().clone().or(halted).or(broken);
+        let failed = failed.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(limit) =
+            exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success())
+        {
+            return Ok(ExitCause::OutOfMemory { limit });
+        }
+        let told = self.program.failure.as_deref().and_then(open_regular).map(|file| {
+            let mut told = Vec::new();
+            // What cannot be read is no reason.
+            let _ = io::Read::read_to_end(
+                &mut io::Read::take(file, MESSAGE_CHARS_MAX as u64),
+                &mut told,
+            );
+            String::from_utf8_lossy(&told).into_owned()
+        });
+        let last_error = told.filter(|told| !told.is_empty()).or(last_error.ok());
+        Ok(exit_cause(status, ordered, failed, &last_error.unwrap_or_default()))
+    }
+
+    /// Writes the record of the process, before a rank gets its assignment, so that no rank computes without one.
+    /// While the disk is full, it waits. If it fails, the process must be killed.
+    async fn record(&mut self, record: RankRecord) -> io::Result<()> {
+        let record = Arc::new(record);
+        loop {
+            let (path, writing) = (self.record.clone(), Arc::clone(&record));
+            let written = tokio::task::spawn_blocking(move || writing.write(&path));
+            let written = written.await.map_err(io::Error::other).and_then(|written| written);
+            let Err(error) = written else { return Ok(()) };
+            let is_full = error.kind() == io::ErrorKind::StorageFull;
+            let file = self.record.display();
+            if !is_full || timeout(ROOM_POLL, self.kill.changed()).await.is_ok() {
+                let text = format!("cannot write {file}: {error}");
+                return Err(io::Error::new(error.kind(), text));
+            }
+            warn!(%file, "a task waits until there is room on the disk");
+        }
+    }
+
+    /// Asks a rank for its last flight log; false if it cannot answer.
+    fn ask_for_last_words(&self) -> bool {
+        let order = RankOrder::Flight { request: FLIGHT_LAST, entries: FLIGHT_ENTRIES_MAX as u32 };
+        let can_answer = self.program.control.is_rank() && self.now.stopped().is_none();
+        can_answer && self.own_orders.try_send(order).is_ok()
+    }
+
+    fn launch(&self, limits: TaskGroup) -> Launch {
+        let Program { path, arguments, folder, environment, gpus, control, input, .. } =
+            &self.program;
+        let mut environment = environment.clone();
+        let scratch = self.shared.scratch.to_string_lossy().into_owned();
+        environment.insert(SCRATCH_VARIABLE.into(), scratch);
+        let devices =
+            device_environment(&self.shared.resources, gpus.as_ref().unwrap_or(&self.granted.gpus));
+        environment.extend(devices.into_iter().map(|(key, value)| (key.into(), value)));
+        Launch {
+            task: self.id.clone(),
+            program: path.clone(),
+            arguments: arguments.clone(),
+            folder: folder.clone(),
+            environment,
+            without: &SECRET_VARIABLES,
+            is_controlled: control.is_socket(),
+            input: input.clone(),
+            limits,
+        }
+    }
+}
+
+/// Writes orders until the rank closes its end of the socket.
+async fn write_orders(
+    mut socket: OwnedWriteHalf,
+    first: RankOrder,
+    mut orders: mpsc::Receiver<RankOrder>,
+) {
+    let mut next = Some(first);
+    while let Some(order) = next {
+        // Cannot fail: an order has no map with keys other than text.
+        let Ok(mut line) = serde_json::to_vec(&order) else { return };
+        line.push(b'\n');
+        if socket.write_all(&line).await.is_err() {
+            break;
+        }
+        next = orders.recv().await;
+    }
+    // Discards further orders, so that the queue does not fill up.
+    while orders.recv().await.is_some() {}
+    drop(socket);
+}
+
+/// Handles the orders for a program that does not read them. It only gets the order to stop, as a
+/// signal, and only once: many programs end at once after a second one.
+async fn signal_orders(
+    task: TaskId,
+    folders: Arc<RunFolders>,
+    group: Group,
+    mut orders: mpsc::Receiver<RankOrder>,
+) {
+    let mut was_asked = false;
+    while let Some(order) = orders.recv().await {
+        if matches!(order, RankOrder::Stop { .. }) && !std::mem::replace(&mut was_asked, true) {
+            before_signal(&folders, &task, false).await;
+            group.terminate();
+        }
+    }
+}
+
+/// Notes which files the process has open. This takes some milliseconds.
+async fn before_signal(folders: &Arc<RunFolders>, task: &TaskId, is_kill: bool) {
+    let (folders, task) = (Arc::clone(folders), task.clone());
+    let noted = tokio::task::spawn_blocking(move || folders.before_signal(&task, is_kill));
+    drop(noted.await);
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,92 @@
+//! Reads what a rank reports on its control socket.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use api::diagnosis::flight::FlightLog;
+use api::protocol::session::{FLIGHT_LAST, RankLine, RankReport, WorkerMessage};
+use api::{Step, TaskId};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::unix::OwnedReadHalf;
+use tokio::sync::{Notify, watch};
+
+use super::{Now, REPORT_BYTES_MAX};
+use crate::output::flight::FlightKeeper;
+use crate::tasks::ledger::Ledger;
+
+/// What a rank reports before it exits with a code.
+pub(super) struct Failed {
+    pub(super) message: String,
+    pub(super) retryable: bool,
+    pub(super) damaged: Option<Step>,
+}
+
+/// Reads the reports of a rank into the ledger.
+pub(super) struct Reader {
+    pub(super) id: TaskId,
+    pub(super) ledger: Arc<Ledger>,
+    pub(super) flights: FlightKeeper,
+    /// Why the task will be killed, if it will.
+    pub(super) kill: watch::Receiver<Option<String>>,
+    pub(super) failed: Arc<Mutex<Option<Failed>>>,
+    /// Notified when the last flight log has arrived.
+    pub(super) said_last: Arc<Notify>,
+    pub(super) now: Arc<Now>,
+}
+
+impl Reader {
+    /// Reads until the rank closes its end of the socket. Fails if a report cannot be read.
+    pub(super) async fn run(self, socket: OwnedReadHalf) -> Result<(), String> {
+        let mut socket = BufReader::new(socket);
+        let mut line = Vec::new();
+        loop {
+            line.clear();
+            let mut bounded = (&mut socket).take(REPORT_BYTES_MAX as u64 + 1);
+            let read = bounded.read_until(b'\n', &mut line).await;
+            if line.last() != Some(&b'\n') {
+                if line.len() > REPORT_BYTES_MAX {
+                    return Err(format!("it sent a report of more than {REPORT_BYTES_MAX} bytes"));
+                }
+                // The socket is closed, perhaps in the middle of a line because the rank was
+                // killed.
+                drop(read);
+                return Ok(());
+            }
+            let line: RankLine = serde_json::from_slice(&line)
+                .map_err(|error| format!("it sent something that is not a report: {error}"))?;
+            match line {
+                RankLine { report: RankReport::Flight { request, log }, .. } => {
+                    self.flight(request, log);
+                }
+                RankLine { report: RankReport::Stacks { threads, absent }, .. } => {
+                    self.now.stacks.give((threads, absent));
+                }
+                line => {
+                    if let RankReport::Failed { message, retryable, damaged, .. } = &line.report {
+                        let (message, retryable) = (message.clone(), *retryable);
+                        let failed = Failed { message, retryable, damaged: *damaged };
+                        *self.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(failed);
+                    }
+                    self.ledger.report(&self.id, line);
+                }
+            }
+        }
+    }
+
+    /// A flight log goes to whoever asked for it, and the last one to the store.
+    fn flight(&self, request: u64, log: Option<Box<FlightLog>>) {
+        if request != FLIGHT_LAST {
+            let task = self.id.clone();
+            let why = match log {
+                Some(_) => String::new(),
+                None => "it has just been started".to_owned(),
+            };
+            return self.ledger.answer(&WorkerMessage::Flight { request, task, log, why });
+        }
+        if let Some(mut log) = log {
+            let killed = || self.kill.borrow().as_ref().map(|why| format!("killed: {why}"));
+            log.ending = log.ending.take().or_else(killed);
+            self.flights.keep(&self.id, &log);
+        }
+        self.said_last.notify_one();
+    }
+}
