@@ -1,4 +1,4 @@
-//! The exit codes of `cluster`, see `docs/cli.md`.
+//! The exit codes of `cluster`, see `docs/reference/exit-codes.md`.
 
 use serde::{Deserialize, Serialize};
 

@@ -145,7 +145,7 @@ pub(crate) fn check_weights(mut weights: impl Iterator<Item = f64>) -> Result<()
 pub(crate) fn refuse(missing: &[(&str, bool)]) -> Result<(), ApiError> {
     match missing.iter().find(|(_, is_used)| *is_used) {
         Some((what, _)) => Err(ApiError::validation(format!(
-            "{what} is not available here yet; see docs/sagemaker.md"
+            "{what} is not available here yet; see docs/guides/sagemaker.md"
         ))),
         None => Ok(()),
     }

@@ -270,20 +270,65 @@ mod tests {
         assert_eq!(unread.len(), 3, "{unread:#?}");
     }
 
-    /// Run it with `UPDATE_GOLDEN=1` to write the list again.
+    /// The features of SageMaker, each with words from the names of its operations. The first match counts.
+    const FEATURES: [(&str, &[&str]); 22] = [
+        ("Tuning", &["Tuning"]),
+        ("Training jobs", &["TrainingJob"]),
+        ("Processing jobs", &["ProcessingJob"]),
+        ("Batch transform", &["TransformJob"]),
+        ("Model registry", &["ModelPackage"]),
+        ("Monitoring", &["Monitoring", "JobDefinition"]),
+        ("Endpoints", &["Endpoint"]),
+        ("Models", &["Model"]),
+        ("Tags", &["Tags"]),
+        ("Inference components", &["InferenceComponent"]),
+        ("Inference recommendations", &["InferenceRecommendations"]),
+        ("Compilation", &["Compilation"]),
+        ("Pipelines", &["Pipeline"]),
+        ("Experiments", &["Experiment", "Trial"]),
+        ("Lineage", &["Action", "Artifact", "Association", "Context", "Lineage"]),
+        ("Search", &["Search"]),
+        ("Feature store", &["Feature"]),
+        ("AutoML", &["AutoML"]),
+        ("Marketplace algorithms", &["Algorithm"]),
+        ("Labelling", &["Labeling", "Workteam", "HumanTask", "FlowDefinition"]),
+        ("Notebooks", &["Notebook"]),
+        ("HyperPod", &["Cluster"]),
+    ];
+
+    fn feature_of(operation: &str) -> &'static str {
+        let matches = |words: &[&str]| words.iter().any(|word| operation.contains(word));
+        let found = FEATURES.iter().find(|(_, words)| matches(words));
+        found.unwrap_or_else(|| panic!("add a feature for {operation}")).0
+    }
+
+    /// Run it with `UPDATE_GOLDEN=1` to write the table again.
     #[test]
     fn the_documentation_lists_all_operations() {
         const MARK: &str = "<!-- operations -->\n";
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sagemaker.md");
+        let path =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/sagemaker-operations.md");
         let text = std::fs::read_to_string(path).expect("readable");
         let (intro, found) = text.split_once(MARK).expect("a mark");
-        let is_there = |name: &&String| crate::operations::is_available(name);
-        let (here, missing): (Vec<_>, Vec<_>) = MODEL.operations.keys().partition(is_there);
-        let list = |names: Vec<&String>| {
-            let names: Vec<String> = names.into_iter().map(|name| format!("`{name}`")).collect();
-            names.join(", ")
+        let list = |feature: Option<&str>, is_available: bool| {
+            let names = MODEL.operations.keys().filter(|name| {
+                crate::operations::is_available(name) == is_available
+                    && feature.is_none_or(|feature| feature == feature_of(name))
+            });
+            names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
         };
-        let expected = format!("\nAvailable: {}.\n\nNot yet: {}.\n", list(here), list(missing));
+        let mut features = FEATURES.map(|(feature, _)| feature);
+        features.sort_by_key(|feature| list(Some(feature), true).is_empty());
+        let rows = features.map(|feature| {
+            let (here, missing) = (list(Some(feature), true), list(Some(feature), false));
+            format!("| {feature} | {here} | {missing} |\n")
+        });
+        // tests/cluster/sagemaker/operations.py reads the last line.
+        let expected = format!(
+            "\n| feature | available | not available |\n|---|---|---|\n{}\nAvailable: {}.\n",
+            rows.concat(),
+            list(None, true)
+        );
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(path, format!("{intro}{MARK}{expected}")).expect("written");
         } else {

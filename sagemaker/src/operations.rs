@@ -60,7 +60,7 @@ async fn attempt(
             let is_known = model::is_operation(operation);
             let what = if is_known { "is not available here yet" } else { "does not exist" };
             let text = format!(
-                "the operation `{operation}` {what}; docs/sagemaker.md lists all operations"
+                "the operation `{operation}` {what}; see docs/reference/sagemaker-operations.md"
             );
             Err(ApiError::new("UnknownOperationException", text))
         }

@@ -54,7 +54,7 @@ pub struct S3Section {
     /// Region; empty: AWS_REGION, or us-east-1.
     pub region: String,
     /// Access key; empty: AWS_ACCESS_KEY_ID, or the role of the container or the EC2 instance; see
-    /// docs/guide.md.
+    /// docs/guides/storage.md.
     pub access_key_id: String,
     /// Secret key; without this line: AWS_SECRET_ACCESS_KEY.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -12,7 +12,7 @@ from support import *
 
 ROOT = pathlib.Path(__file__).parents[3]
 MODEL = json.loads((ROOT / "sagemaker/src/api-model.json").read_text())
-AVAILABLE = re.search("^Available: .*", (ROOT / "docs/sagemaker.md").read_text(), re.M)[0].split("`")[1::2]
+AVAILABLE = re.search("^Available: .*", (ROOT / "docs/reference/sagemaker-operations.md").read_text(), re.M)[0].split("`")[1::2]
 KEYS, HTTP = boto3.Session().get_credentials().get_frozen_credentials(), requests.Session()
 INVALID, ODD = "ValidationException", "a b\n\0"
 
