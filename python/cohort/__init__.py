@@ -1,0 +1,1 @@
+"""Cohort's Python code."""

@@ -1,0 +1,41 @@
+"""Lists the tests that skipped themselves, and fails in CI unless each has a recorded reason.
+
+Usage: python -m cohort.skips REPORT ALLOWED, with nextest's JUnit report and `tests/skips.toml`.
+"""
+
+import os
+import sys
+import tomllib
+from pathlib import Path
+from xml.etree import ElementTree
+
+
+def skipped(report: str) -> dict[str, str]:
+    """The name of each test that printed `SKIPPED`, with what it printed on that line."""
+    cases = list(ElementTree.fromstring(report).iter("testcase"))
+    if not any(case.find("system-out") is not None for case in cases):
+        raise ValueError("the report has no output of tests: set `store-success-output`")
+    return {
+        case.attrib["name"]: line[line.index("SKIPPED") :]
+        for case in cases
+        for line in "\n".join(case.itertext()).splitlines()
+        if "SKIPPED" in line
+    }
+
+
+def main(report: Path, allowed: Path, in_ci: bool) -> int:
+    """Prints the skipped tests, and returns the exit code."""
+    reasons = tomllib.loads(allowed.read_text())
+    found = skipped(report.read_text())
+    for name, line in found.items():
+        print(f"{name}: {line}")
+    unexplained = [name for name in found if not reasons.get(name)]
+    if in_ci and unexplained:
+        print(f"error: install what these tests need, or give the reason in {allowed}:")
+        print(*unexplained, sep="\n")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), Path(sys.argv[2]), bool(os.environ.get("CI"))))
