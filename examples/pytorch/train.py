@@ -1,7 +1,7 @@
 """Trains a small network with PyTorch on several processes. Nothing in this file is specific to Cohort:
 
-cluster run --ranks 2 -- python3 examples/pytorch/train.py
-torchrun --nproc-per-node 2 examples/pytorch/train.py
+cluster run --local --ranks 2 -- python3 train.py
+torchrun --nproc-per-node 2 train.py
 """
 
 import torch

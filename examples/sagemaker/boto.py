@@ -2,7 +2,7 @@
 
     cluster up &
     eval "$(cluster env)"
-    python examples/sagemaker/boto.py
+    python boto.py
 """
 
 import io

@@ -2,7 +2,7 @@
 
     cluster up &
     eval "$(cluster env)"
-    python examples/sagemaker/sdk.py
+    python sdk.py
 """
 
 import pathlib

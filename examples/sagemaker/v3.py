@@ -3,7 +3,7 @@
     cluster up &
     eval "$(cluster env)"
     pip install 'sagemaker>=3'
-    python examples/sagemaker/v3.py
+    python v3.py
 """
 
 import json

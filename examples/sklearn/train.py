@@ -1,6 +1,5 @@
 """Trains a decision tree with scikit-learn. The script was written for SageMaker, with its paths and variables:
 
-cd examples/sklearn
 cluster run --name iris --sagemaker --data train=iris.csv --requirements requirements.txt -- python train.py --max-depth 3
 cluster deploy iris
 """

@@ -1,0 +1,44 @@
+//! Finds the commit that `cluster --version` names, and passes the text as `COHORT_VERSION`.
+
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs};
+
+fn main() {
+    println!("cargo:rerun-if-env-changed=COHORT_COMMIT");
+    let given = env::var("COHORT_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let origin = match given.or_else(packaged_commit) {
+        Some(commit) => commit.chars().take(12).collect(),
+        // Naming the commit would compile the program again after each commit, and an old name would mislead.
+        None if env::var("PROFILE").as_deref() == Ok("debug") => "debug build".to_owned(),
+        None => checked_out_commit().unwrap_or_else(|| "unknown commit".to_owned()),
+    };
+    println!("cargo:rustc-env=COHORT_VERSION={} ({origin})", env!("CARGO_PKG_VERSION"));
+}
+
+/// The commit that `cargo package` has recorded.
+fn packaged_commit() -> Option<String> {
+    let text = fs::read_to_string(".cargo_vcs_info.json").ok()?;
+    Some(text.split('"').skip_while(|word| *word != "sha1").nth(2)?.to_owned())
+}
+
+/// The commit of a checkout. `cargo install --git` also builds in one.
+fn checked_out_commit() -> Option<String> {
+    // The sources may have been unpacked inside of another repository.
+    git(&["ls-files", "--error-unmatch", "build.rs"])?;
+    // The log of HEAD also changes if the branch has no file of its own, as after `git gc`.
+    let branch = git(&["symbolic-ref", "HEAD"]);
+    for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
+        let path = git(&["rev-parse", "--git-path", name])?;
+        // Cargo takes a missing file as changed in every build.
+        if Path::new(&path).exists() {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "--short=12", "HEAD"])
+}
+
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(args).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}

@@ -1,0 +1,30 @@
+//! The commands that complete an installation: examples, shell completions and manual pages.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+/// `cluster example`.
+#[derive(Debug, Args)]
+pub struct Example {
+    /// The example to write, such as `digits`. Without a name, the examples are listed.
+    pub name: Option<String>,
+    /// Folder to write to. Existing files are never overwritten [default: the example's name].
+    #[arg(long, short, value_name = "FOLDER", requires = "name")]
+    pub output: Option<PathBuf>,
+}
+
+/// `cluster completions`.
+#[derive(Debug, Args)]
+pub struct Completions {
+    /// The shell.
+    pub shell: clap_complete::Shell,
+}
+
+/// `cluster manual`.
+#[derive(Debug, Args)]
+pub struct Manual {
+    /// Folder to write to, such as ~/.local/share/man/man1. Older pages are replaced.
+    #[arg(long, short, value_name = "FOLDER")]
+    pub output: PathBuf,
+}

@@ -1,0 +1,51 @@
+//! What an installed program offers without a checkout: examples, completions and manual pages.
+
+use std::fs;
+use std::process::Command;
+
+use crate::common::{cluster, run, scratch};
+
+#[test]
+fn every_listed_example_is_written() {
+    let folder = &*scratch();
+    let listed = run(cluster().args(["example", "--json"])).expect_code(0).stdout;
+    for line in listed.lines() {
+        let example: serde_json::Value = serde_json::from_str(line).expect("JSON");
+        let name = example["name"].as_str().expect("a name");
+        let written = run(cluster().current_dir(folder).args(["example", name, "--json"]));
+        for file in written.expect_code(0).last_json()["files"].as_array().expect("files") {
+            let path = folder.join(name).join(file.as_str().expect("a path"));
+            let bytes = fs::read(&path).expect("written");
+            let text = String::from_utf8_lossy(&bytes);
+            assert!(!text.contains("examples/"), "{path:?} needs a checkout");
+        }
+    }
+    let train = ["submit", "--local", "job.toml", "--set", "stop.max_epochs=1"];
+    run(cluster().current_dir(folder.join("digits")).args(train)).expect_code(0);
+    let unknown = run(cluster().args(["example", "digit"])).expect_code(2);
+    assert!(unknown.stderr.contains("digits"), "{unknown:?}");
+}
+
+#[test]
+fn an_example_overwrites_nothing() {
+    let folder = &*scratch();
+    fs::write(folder.join("sample.json"), "mine").expect("written");
+    run(cluster().args(["example", "digits", "--output"]).arg(folder)).expect_code(4);
+    assert_eq!(fs::read_to_string(folder.join("sample.json")).expect("there"), "mine");
+    assert_eq!(fs::read_dir(folder).expect("there").count(), 1);
+}
+
+#[test]
+fn bash_completes_flags_and_commands_have_manual_pages() {
+    let folder = &*scratch();
+    let script = run(cluster().args(["completions", "bash"])).expect_code(0).stdout;
+    fs::write(folder.join("script"), script).expect("written");
+    let complete = "source ./script; COMP_WORDS=(cluster submit --loc); COMP_CWORD=2; \
+                    _cluster cluster --loc submit; echo $COMPREPLY";
+    let completed = run(Command::new("bash").current_dir(folder).args(["-c", complete]));
+    assert_eq!(completed.stdout.trim(), "--local");
+
+    run(cluster().args(["manual", "--output"]).arg(folder)).expect_code(0);
+    assert!(folder.join("cluster-checkpoint-verify.1").exists());
+    assert!(!folder.join("cluster-rank.1").exists(), "a hidden command");
+}
