@@ -169,6 +169,11 @@ impl Embedded {
         let listeners = bind(options.coordinators, options.port)?;
         make_private_folder(&dir)?;
         let locks = lock(&dir, options.is_reader).await?;
+        // Before the store and the workers' folders are used, which a newer release may have changed, too.
+        for node in 1..=options.coordinators {
+            coordinator::check_format(&dir.join(format!("raft/n{node}")))
+                .map_err(|error| CliError::new(ExitClass::Usage, error.to_string()))?;
+        }
         let mut config = options.config;
         config.cluster.dir = dir.clone();
         config.cluster.token_file = dir.join("token");

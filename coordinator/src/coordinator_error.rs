@@ -8,7 +8,7 @@ use api::random::RandomError;
 use api::{Address, ExitClass, NodeId};
 use store::StoreError;
 
-use crate::raft_node::{StartError, StopReason};
+use crate::raft_node::{FolderError, StartError, StopReason};
 
 /// Why a coordinator did not start, or ended.
 #[derive(Debug, thiserror::Error)]
@@ -93,9 +93,12 @@ impl CoordinatorError {
                 StoreError::Uri { .. } | StoreError::Settings(_) => ExitClass::Usage,
                 _ => ExitClass::Unavailable,
             },
-            Self::Raft { .. } | Self::Random(_) | Self::Serve(_) | Self::RaftStopped { .. } => {
-                ExitClass::Internal
-            }
+            Self::Raft { source, .. } => match &**source {
+                StartError::Folder(FolderError::Format { .. }) => ExitClass::Usage,
+                StartError::Folder(FolderError::Unreadable { .. }) => ExitClass::Corrupt,
+                _ => ExitClass::Internal,
+            },
+            Self::Random(_) | Self::Serve(_) | Self::RaftStopped { .. } => ExitClass::Internal,
         }
     }
 }

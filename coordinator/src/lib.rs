@@ -19,5 +19,5 @@ pub use coordinator_error::CoordinatorError;
 pub use leader::commands::Validate;
 pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
-    StartError, StopReason,
+    StartError, StopReason, check_format,
 };

@@ -108,8 +108,15 @@ impl Variant {
     }
 }
 
-pub(crate) fn state(resource: &Resource) -> State {
-    serde_json::from_value(resource.state.clone()).unwrap_or_default()
+pub(crate) fn state(resource: &Resource) -> Result<State, ApiError> {
+    State::deserialize(&resource.state).map_err(|error| {
+        let name = text(&resource.request, "EndpointName");
+        let message = format!(
+            "The record of endpoint {name} is damaged, or a newer release wrote it: {error}."
+        );
+        tracing::error!("{message}");
+        ApiError::new("InternalFailure", message)
+    })
 }
 
 async fn write(api: &Api, resource: &mut Resource, state: &State) -> Result<(), ApiError> {
@@ -192,7 +199,8 @@ pub(crate) async fn answer(
         }
         "ListEndpoints" => {
             let all = ENDPOINT.all(api).await?;
-            let all = all.iter().map(|one| summary(caller, one, &state(one))).collect();
+            let all = all.iter().map(|one| Ok(summary(caller, one, &state(one)?)));
+            let all = all.collect::<Result<_, ApiError>>()?;
             page(request, "Endpoint", "Endpoints", all)
         }
         _ => describe(api, caller, name).await,
@@ -202,7 +210,7 @@ pub(crate) async fn answer(
 /// An endpoint that does not change now.
 async fn changeable(api: &Api, caller: &Caller, name: &str) -> Result<(Resource, State), ApiError> {
     let resource = ENDPOINT.find(api, caller, name).await?;
-    let state = state(&resource);
+    let state = state(&resource)?;
     match is_changing(&state) {
         true => {
             Err(ApiError::validation(format!("Cannot update in-progress endpoint \"{name}\".")))
@@ -218,7 +226,7 @@ pub(crate) fn is_changing(state: &State) -> bool {
 /// Records that an endpoint is to be deleted. Whoever attends to it already does that, too.
 async fn delete(api: &Arc<Api>, caller: &Caller, name: &str) -> Result<(), ApiError> {
     let mut resource = ENDPOINT.find(api, caller, name).await?;
-    let mut state = state(&resource);
+    let mut state = state(&resource)?;
     if !is_changing(&state) {
         (state.change, resource.keeper) = (change_id(), Some(api.options.node));
     }
@@ -235,7 +243,8 @@ async fn wait(api: &Api, name: &str) -> Result<Option<Resource>, ApiError> {
     let begun = Instant::now();
     loop {
         let found = ENDPOINT.read(api, name).await?;
-        if begun.elapsed() > HOLD || found.as_ref().is_none_or(|one| !is_changing(&state(one))) {
+        let state = found.as_ref().map(state).transpose()?;
+        if begun.elapsed() > HOLD || !state.as_ref().is_some_and(is_changing) {
             return Ok(found);
         }
         tokio::time::sleep(INTERVAL).await;
@@ -287,7 +296,7 @@ async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value, ApiEr
         wait(api, name).await?;
     }
     let resource = ENDPOINT.find(api, caller, name).await?;
-    let state = state(&resource);
+    let state = state(&resource)?;
     let mut reply = summary(caller, &resource, &state);
     // An update shows the new configuration when it is over.
     let config = state.former.as_ref().unwrap_or(&state.config);
@@ -322,7 +331,10 @@ fn change_id() -> String {
 /// Attends to the endpoints whose change was left by this coordinator, or by one that is not `present`.
 pub(crate) async fn resume(api: &Arc<Api>, present: &[NodeId]) -> Result<(), ApiError> {
     for mut resource in ENDPOINT.all(api).await? {
-        if is_changing(&state(&resource)) && resource.keep(api, present).await? {
+        // An unreadable one is logged, and does not hold up the others.
+        if state(&resource).is_ok_and(|state| is_changing(&state))
+            && resource.keep(api, present).await?
+        {
             begin(api, &Caller::of_cluster(), resource);
         }
     }
@@ -330,14 +342,15 @@ pub(crate) async fn resume(api: &Arc<Api>, present: &[NodeId]) -> Result<(), Api
 }
 
 fn begin(api: &Arc<Api>, caller: &Caller, resource: Resource) {
-    let change = state(&resource).change;
-    api.attend(&change, attend(Arc::clone(api), caller.clone(), resource));
+    // Every caller has just read or written this state.
+    let Ok(state) = state(&resource) else { return };
+    api.attend(&state.change.clone(), attend(Arc::clone(api), caller.clone(), resource, state));
 }
 
 /// Brings an endpoint to its configuration.
-async fn attend(api: Arc<Api>, caller: Caller, begun: Resource) {
+async fn attend(api: Arc<Api>, caller: Caller, begun: Resource, state: State) {
     let name = text(&begun.request, "EndpointName");
-    let mut last = (state(&begun), Instant::now());
+    let mut last = (state, Instant::now());
     loop {
         match advance(&api, &caller, name, &mut last).await {
             Ok(true) => return,
@@ -363,7 +376,7 @@ async fn advance(
         // The last step may have started something after it was deleted.
         return stop_all(api, last).await;
     };
-    let mut now = state(&resource);
+    let mut now = state(&resource)?;
     if !is_changing(&now) || now.change != last.change {
         return Ok(true);
     }
@@ -428,7 +441,7 @@ enum Next {
 
 /// Whether the new variants are ready.
 async fn check(api: &Api, resource: &Resource, wanted: &[Variant]) -> Result<Next, ApiError> {
-    let (mut is_ready, scaling) = (true, state(resource).scaling);
+    let (mut is_ready, scaling) = (true, state(resource)?.scaling);
     for variant in wanted {
         let (_, found) = api.client().await?.endpoint(variant.endpoint.as_str()).await?;
         let status = &found.status;

@@ -119,7 +119,7 @@ async fn streams(
     match group.strip_prefix(ENDPOINTS) {
         Some(name) => {
             let found = ENDPOINT.read(api, name).await?.ok_or_else(missing)?;
-            for variant in state(&found).variants {
+            for variant in state(&found)?.variants {
                 let endpoint = client.workload(KIND_ENDPOINT, variant.endpoint.as_str()).await?;
                 all.push((format!("{}/instance", variant.name.to_lowercase()), endpoint));
             }

@@ -121,7 +121,7 @@ async fn variants(api: &Api, caller: &Caller, name: &str) -> Result<Arc<Vec<Vari
     let wait = last.as_ref().map_or(Duration::MAX, |_| VARIANTS_STAY);
     let found = timeout(wait, ENDPOINT.find(api, caller, name)).await;
     let variants = match (found.unwrap_or_else(|late| Err(ApiError::unavailable(&late))), last) {
-        (Ok(found), _) => Arc::new(state(&found).variants),
+        (Ok(found), _) => Arc::new(state(&found)?.variants),
         (Err(error), Some((_, variants))) if error.is_temporary() => variants,
         (Err(error), None) if error.is_temporary() => return Err(error),
         (Err(_), _) => {

@@ -100,7 +100,7 @@ async fn change(
     };
     let mut resource =
         ENDPOINT.read(api, endpoint).await?.ok_or_else(|| missing("scalable target"))?;
-    let mut state = state(&resource);
+    let mut state = state(&resource)?;
     let is_there = state.variants.iter().any(|known| known.name == variant);
     let name = text(request, "PolicyName");
     let (target, reply) = match (operation, state.scaling.remove(variant)) {
@@ -198,7 +198,7 @@ async fn describe(
     require(request, NAMESPACE)?;
     let mut all = Vec::new();
     for resource in ENDPOINT.all(api).await? {
-        for (variant, target) in state(&resource).scaling {
+        for (variant, target) in state(&resource)?.scaling {
             let id =
                 format!("endpoint/{}/variant/{variant}", text(&resource.request, "EndpointName"));
             let mut one = match (list, &target.policy) {
@@ -255,8 +255,8 @@ async fn step(api: &Arc<Api>) -> Result<(), ApiError> {
     // Requests that cannot be recorded now are dropped. Later they would look like a burst.
     let seen = api.invocations.take();
     for mut resource in ENDPOINT.all(api).await? {
-        while !state(&resource).scaling.is_empty() {
-            let state = state(&resource);
+        // An unreadable one is logged, and does not hold up the others.
+        while let Some(state) = state(&resource).ok().filter(|state| !state.scaling.is_empty()) {
             match decide(api, &mut resource, state, &seen).await {
                 Ok(()) => break,
                 Err(error) if !error.is_overtaken() => {

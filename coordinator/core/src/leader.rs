@@ -255,9 +255,12 @@ impl Leader {
             self.kill_unneeded(draft, (reach != Reach::Cluster).then_some(&looked_at));
             self.sweep_left(draft);
         }
-        if let Some(reason) = self.index.unreadable() {
-            draft.because(reason);
-        }
+    }
+
+    /// Why the record of a workload cannot be read, if there is such a one. This leader must then not be used: it would
+    /// kill the tasks of that workload.
+    pub fn unreadable(&self) -> Option<&str> {
+        self.index.unreadable()
     }
 }
 

@@ -13,6 +13,7 @@ pub mod leader;
 pub mod records;
 pub mod retention;
 pub mod transaction;
+pub mod upgrade;
 
 pub use leader::{
     Decision, Effect, Input, Leader, LeaderOptions, Millis, Refusal, SessionId, TaskPlace, find,

@@ -239,9 +239,10 @@ impl Records {
     fn write(&mut self, index: u64, write: &Write) {
         match write {
             Write::Put { key, json } => {
-                let records = Arc::make_mut(self.kinds.entry(key.kind.clone()).or_default());
-                let value = Versioned { version: index, json: json.as_slice().into() };
-                records.insert(ById(Arc::new(key.clone())), value);
+                self.insert(
+                    key.clone(),
+                    Versioned { version: index, json: json.as_slice().into() },
+                );
             }
             Write::Delete { key } => {
                 if let Some(records) = self.kinds.get_mut(&key.kind) {
@@ -253,6 +254,26 @@ impl Records {
                 }
             }
         }
+    }
+
+    /// No records yet, after the log entry `applied`.
+    pub(crate) fn after(applied: u64) -> Self {
+        Self { applied, ..Self::default() }
+    }
+
+    pub(crate) fn insert(&mut self, key: RecordKey, record: Versioned) {
+        let records = Arc::make_mut(self.kinds.entry(key.kind.clone()).or_default());
+        records.insert(ById(Arc::new(key)), record);
+    }
+
+    /// Adds a segment of remembered requests from a snapshot.
+    pub(crate) fn push_requests(&mut self, segment: BTreeMap<String, Answered>) {
+        self.requests.segments.push_back(Arc::new(segment));
+    }
+
+    /// The keys of all records.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &RecordKey> {
+        self.kinds.values().flat_map(|records| records.keys()).map(|key| &*key.0)
     }
 
     /// All records as bytes for [`Records::restore`].
@@ -285,18 +306,16 @@ impl Records {
         let mut rest = bytes;
         expect_version(&mut rest, SNAPSHOT, SNAPSHOT_VERSION)?;
         let (applied, count, segments): (u64, u64, u64) = decode_from(&mut rest, SNAPSHOT)?;
-        let mut records = Self { applied, ..Self::default() };
+        let mut records = Self::after(applied);
         // One by one, so that a wrong count does not use much memory.
         for _ in 0..count {
             let key: RecordKey = decode_from(&mut rest, SNAPSHOT)?;
             let version: u64 = decode_from(&mut rest, SNAPSHOT)?;
             let json: Vec<u8> = decode_from(&mut rest, SNAPSHOT)?;
-            let kind = Arc::make_mut(records.kinds.entry(key.kind.clone()).or_default());
-            kind.insert(ById(Arc::new(key)), Versioned { version, json: json.into() });
+            records.insert(key, Versioned { version, json: json.into() });
         }
         for _ in 0..segments {
-            let segment: BTreeMap<String, Answered> = decode_from(&mut rest, SNAPSHOT)?;
-            records.requests.segments.push_back(Arc::new(segment));
+            records.push_requests(decode_from(&mut rest, SNAPSHOT)?);
         }
         expect_end(rest, SNAPSHOT)?;
         Ok(records)

@@ -14,7 +14,7 @@ pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// First byte of an encoded transaction.
-const VERSION: u8 = 2;
+pub const VERSION: u8 = 2;
 
 /// The key of a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]

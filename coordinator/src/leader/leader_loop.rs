@@ -44,6 +44,11 @@ impl LeaderLoop {
             match ended {
                 None => return,
                 Some(why @ TermEnded::NotLeader) => info!(%node, "stopped leading: {why}"),
+                // Ends the coordinator, so that one that can read it may be elected.
+                Some(TermEnded::Unreadable(cause)) => {
+                    let help = "it is damaged, or a newer release wrote it: run that release";
+                    return self.options.raft.fail(format!("{cause}; {help}"));
+                }
                 Some(why) => error!(%node, "started over as leader: {why}"),
             }
             tokio::time::sleep(REST).await;

@@ -62,6 +62,8 @@ pub(crate) enum TermEnded {
     Conflict { key: String, expected: String, found: String },
     #[error("a decision could not be recorded: {0}")]
     Unencodable(ProposeError),
+    #[error("{0}")]
+    Unreadable(String),
     #[error("Raft has stopped")]
     RaftStopped,
     #[error(transparent)]
@@ -154,6 +156,9 @@ impl Term {
         let clock = Clock::start();
         let now = clock.now();
         let leader = Leader::new(options.leader.clone(), options.node, &records, now);
+        if let Some(cause) = leader.unreadable() {
+            return Err(TermEnded::Unreadable(cause.to_owned()));
+        }
         if options.sweeps {
             options.sweeper.take_over();
         }

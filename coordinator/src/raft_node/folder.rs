@@ -15,6 +15,7 @@ use raft::eraftpb::ConfState;
 use redb::{Database, ReadableDatabase, TableDefinition};
 
 use super::options::RaftOptions;
+use super::upgrade;
 
 /// Single values, by name.
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -29,9 +30,9 @@ pub(super) const PEERS: TableDefinition<'_, u64, u64> = TableDefinition::new("pe
 /// The only key of [`SNAPSHOT`].
 pub(super) const SNAPSHOT_ROW: u8 = 0;
 
-/// Format of the tables. A folder with another format is refused.
-const FORMAT: u64 = 3;
-const KEY_FORMAT: &str = "format";
+/// Format of the tables and the records. [`upgrade`] knows the earlier ones.
+pub(super) const FORMAT: u64 = 3;
+pub(super) const KEY_FORMAT: &str = "format";
 const KEY_NODE: &str = "node";
 const KEY_CLUSTER: &str = "cluster_id";
 const KEY_IDENTITY: &str = "identity";
@@ -39,8 +40,8 @@ const KEY_IDENTITY: &str = "identity";
 pub(super) const KEY_CONF_STATE: &str = "conf_state";
 
 const LOCK_FILE: &str = "lock";
-const DATABASE_FILE: &str = "raft.redb";
-const UNFINISHED_FILE: &str = "raft.redb.new";
+pub(super) const DATABASE_FILE: &str = "raft.redb";
+pub(super) const UNFINISHED_FILE: &str = "raft.redb.new";
 
 /// Size of redb's page cache. The default of 1 GiB is much larger than the log.
 const CACHE_BYTES: usize = 16 << 20;
@@ -76,11 +77,35 @@ pub enum FolderError {
         /// The error of redb.
         cause: Box<redb::Error>,
     },
-    /// Another version of Cohort wrote it.
+    /// A record or a log entry cannot be read.
     #[error(
-        "Raft folder `{}` was written by another version of `cluster` (format {found}; this version reads \
-         only format {FORMAT}): run that version, or start with an empty `cluster.dir`",
+        "Raft folder `{}` is damaged, or a newer release of `cluster` wrote it ({cause}): run that release, or \
+         restore the folder from a backup",
         path.display()
+    )]
+    Unreadable {
+        /// The folder.
+        path: PathBuf,
+        /// What cannot be read, and why.
+        cause: String,
+    },
+    /// The folder of an earlier release could not be upgraded.
+    #[error(
+        "cannot upgrade from format {found} to {FORMAT}: {cause}; the stored data are unchanged: remove the \
+         cause and start again, or run the former release"
+    )]
+    Upgrade {
+        /// The stored format.
+        found: u64,
+        /// Why.
+        cause: Box<FolderError>,
+    },
+    /// A newer release wrote it, or a version that was never released.
+    #[error(
+        "Raft folder `{}` has format {found}, but this release reads formats 1 and {FORMAT}; nothing was changed: \
+         run the {} `cluster` that wrote it, or start with an empty `cluster.dir`",
+        path.display(),
+        if *found > FORMAT { "newer release of" } else { "unreleased version of" }
     )]
     Format {
         /// The folder.
@@ -119,6 +144,7 @@ impl FolderError {
     /// Whether it may succeed when there is more room on the disk.
     pub fn is_disk_full(&self) -> bool {
         let error = match self {
+            Self::Upgrade { cause, .. } => return cause.is_disk_full(),
             Self::Io { cause, .. } => cause,
             Self::Database { cause, .. } => match &**cause {
                 redb::Error::Io(cause) => cause,
@@ -143,7 +169,7 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Locks and opens the folder, and creates it if it does not exist.
+    /// Locks and opens the folder, and creates or upgrades it if necessary.
     pub(super) fn open(options: &RaftOptions) -> Result<Self, FolderError> {
         let path = options.dir.clone();
         fs::create_dir_all(&path).map_err(io("create", &path))?;
@@ -158,8 +184,9 @@ impl Folder {
             Err(TryLockError::Error(cause)) => return Err(io("lock", &lock_path)(cause)),
         }
         let file = path.join(DATABASE_FILE);
-        if !file.try_exists().map_err(io("look for", &file))? {
-            create(&path, options)?;
+        match file.try_exists().map_err(io("look for", &file))? {
+            true => upgrade::prepare(&path, options)?,
+            false => create(&path, options)?,
         }
         let database = open_database(&file).map_err(|cause| database_fault(&path, cause))?;
         let identity = check_identity(&database, &path, options)?;
@@ -173,12 +200,12 @@ impl Folder {
 }
 
 /// Converts an error of the file system.
-fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> FolderError {
+pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> FolderError {
     let path = path.to_owned();
     move |cause| FolderError::Io { action, path, cause }
 }
 
-fn database_fault(path: &Path, cause: redb::Error) -> FolderError {
+pub(super) fn database_fault(path: &Path, cause: redb::Error) -> FolderError {
     match cause {
         // A process that does not use our lock file.
         redb::Error::DatabaseAlreadyOpen => FolderError::InUse { path: path.to_owned() },
@@ -186,12 +213,22 @@ fn database_fault(path: &Path, cause: redb::Error) -> FolderError {
     }
 }
 
-/// Opens the file and checks every page, so that a damaged file is an error now and not a panic later.
+/// Checks every page of what it opens, so that a damaged file is an error now and not a panic later.
 /// The log is short, so this is fast.
-fn open_database(file: &Path) -> Result<Database, redb::Error> {
+pub(super) fn builder() -> redb::Builder {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-    Ok(builder.create(file)?)
+    builder
+}
+
+pub(super) fn open_database(file: &Path) -> Result<Database, redb::Error> {
+    Ok(builder().create(file)?)
+}
+
+/// Makes the names in a folder durable.
+pub(super) fn sync_folder(folder: &Path) -> Result<(), FolderError> {
+    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
+    File::open(folder).map_err(io("open", folder))?.sync_all().map_err(io("sync", folder))
 }
 
 /// Creates the database under another name and renames it, so that a crash leaves no incomplete one.
@@ -206,11 +243,7 @@ fn create(path: &Path, options: &RaftOptions) -> Result<(), FolderError> {
     let file = path.join(DATABASE_FILE);
     fs::rename(&unfinished, &file).map_err(io("rename", &unfinished))?;
     // Without this, the file and this node's votes could be lost in a power failure.
-    for folder in [Some(path), path.parent()].into_iter().flatten() {
-        let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-        let handle = File::open(folder).map_err(io("open", folder))?;
-        handle.sync_all().map_err(io("sync", folder))?;
-    }
+    [Some(path), path.parent()].into_iter().flatten().try_for_each(sync_folder)?;
     tracing::info!(node = %options.section.node, folder = %path.display(), "created a new Raft folder");
     Ok(())
 }
@@ -242,14 +275,13 @@ pub(super) fn damaged(key: &str, cause: &dyn std::fmt::Display) -> redb::Error {
 }
 
 /// Reads a number, which must exist.
-fn number(key: &str, value: Option<&[u8]>) -> Result<u64, redb::Error> {
+pub(super) fn number(key: &str, value: Option<&[u8]>) -> Result<u64, redb::Error> {
     let value = value.ok_or_else(|| damaged(key, &"it is missing"))?;
     let bytes = value.try_into().map_err(|_| damaged(key, &"it is not a number"))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
 struct Stored {
-    format: u64,
     node: u64,
     cluster_id: String,
     identity: u64,
@@ -266,7 +298,6 @@ fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
     let members = read(KEY_CONF_STATE)?.unwrap_or_default();
     let members = ConfState::parse_from_bytes(&members).map_err(|e| damaged(KEY_CONF_STATE, &e))?;
     Ok(Stored {
-        format: number(KEY_FORMAT, read(KEY_FORMAT)?.as_deref())?,
         node: number(KEY_NODE, read(KEY_NODE)?.as_deref())?,
         cluster_id: String::from_utf8(cluster_id).map_err(|e| damaged(KEY_CLUSTER, &e))?,
         identity: number(KEY_IDENTITY, read(KEY_IDENTITY)?.as_deref())?,
@@ -274,7 +305,7 @@ fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
     })
 }
 
-fn check_identity(
+pub(super) fn check_identity(
     database: &Database,
     path: &Path,
     options: &RaftOptions,
@@ -287,9 +318,6 @@ fn check_identity(
         expected,
         help,
     };
-    if stored.format != FORMAT {
-        return Err(FolderError::Format { path: path.to_owned(), found: stored.format });
-    }
     if stored.cluster_id != options.cluster_id {
         let help = "restore `cluster.id`, or give this coordinator an empty `cluster.dir`";
         let (found, expected) = (stored.cluster_id, options.cluster_id.clone());

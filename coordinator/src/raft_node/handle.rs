@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::NodeId;
@@ -140,6 +140,8 @@ pub(super) struct Shared {
     pub(super) applied: watch::Sender<u64>,
     /// Asks the thread to end.
     pub(super) stopping: AtomicBool,
+    /// Why it was asked to stop, if that is a failure.
+    pub(super) failure: OnceLock<String>,
     /// Why the thread ended.
     pub(super) stopped: watch::Sender<Option<StopReason>>,
     /// The stored folder identities of the peers.
@@ -281,6 +283,13 @@ impl RaftHandle {
     /// error.
     pub async fn stopped(&self) -> StopReason {
         self.shared.stopped().await
+    }
+
+    /// Stops the node, which then reports `cause` as its failure.
+    pub(crate) fn fail(&self, cause: String) {
+        self.shared.failure.get_or_init(|| cause);
+        self.shared.stopping.store(true, Ordering::Release);
+        self.shared.send(Input::Wake);
     }
 
     /// Stops the node and waits until another process can use its folder, but not longer than

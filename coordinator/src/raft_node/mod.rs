@@ -36,6 +36,7 @@ mod service;
 mod snapshot;
 mod storage;
 mod transport;
+mod upgrade;
 
 pub use folder::FolderError;
 pub(crate) use handle::{Applied, PROPOSALS_MAX};
@@ -43,3 +44,4 @@ pub use handle::{ProposeError, RaftHandle, RaftStatus, StopReason};
 pub use node::RaftNode;
 pub use options::{RaftOptions, StartError};
 pub use service::RaftService;
+pub use upgrade::check_format;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use api::NodeId;
 use coordinator_core::Records;
@@ -111,6 +111,7 @@ fn share(
         status: watch::Sender::new(status),
         applied: watch::Sender::new(applied.index),
         stopping: AtomicBool::new(false),
+        failure: OnceLock::new(),
         stopped: watch::Sender::new(None),
         identities: Mutex::new(store.peers().clone()),
         inputs: sender,
@@ -147,7 +148,9 @@ fn supervise(driver: Driver, shared: &Shared, mut senders: JoinSet<()>) {
     let ended = catch_unwind(AssertUnwindSafe(move || driver.run()));
     senders.abort_all();
     let reason = match ended {
-        Ok(Ok(())) => StopReason::Requested,
+        Ok(Ok(())) => {
+            shared.failure.get().cloned().map_or(StopReason::Requested, StopReason::Failed)
+        }
         Ok(Err(fatal)) => match &fatal {
             Fatal::Folder(error) if error.is_disk_full() => StopReason::DiskFull(fatal.to_string()),
             _ => StopReason::Failed(fatal.to_string()),

@@ -9,12 +9,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use api::NodeId;
 use api::pb::raft_server::{Raft, RaftServer};
 use api::pb::{RaftAck, RaftFrame};
 use api::protocol::connect::TOKEN_KEY;
+use coordinator_core::transaction::VERSION;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use tonic::{Request, Response, Status, Streaming};
@@ -110,6 +111,19 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
             NodeId(message.from),
             NodeId(message.to)
         )));
+    }
+    // Once stored, an entry that this release cannot read would end the node at every start.
+    let mut versions = message.entries.iter().filter_map(|entry| entry.data.first());
+    if let Some(found) = versions.find(|found| **found != VERSION) {
+        let (from, to) = (NodeId(message.from), NodeId(message.to));
+        let text = format!(
+            "{from} sends log entries of format {found}, but {to} expects format {VERSION}: stop all coordinators, \
+             and start them with the newer release of `cluster`"
+        );
+        // The leader tries again and again.
+        static LOGGED: Once = Once::new();
+        LOGGED.call_once(|| tracing::error!("{text}"));
+        return Err(Status::failed_precondition(text));
     }
     Ok(message)
 }

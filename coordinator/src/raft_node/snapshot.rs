@@ -50,6 +50,11 @@ pub(super) fn pack(records: &Records) -> Result<Vec<u8>, SnapshotError> {
 
 /// Reads what [`pack`] wrote.
 pub(super) fn unpack(packed: &[u8]) -> Result<Records, SnapshotError> {
+    Ok(Records::restore(&decompress(packed)?)?)
+}
+
+/// The encoded records in a snapshot.
+pub(super) fn decompress(packed: &[u8]) -> Result<Vec<u8>, SnapshotError> {
     if packed.len() > SNAPSHOT_BYTES_MAX {
         let (found, expected) = (packed.len(), SNAPSHOT_BYTES_MAX);
         return Err(SnapshotError::TooLarge { what: "compressed", found, expected });
@@ -64,7 +69,7 @@ pub(super) fn unpack(packed: &[u8]) -> Result<Records, SnapshotError> {
         let (found, expected) = (plain.len(), RECORDS_BYTES_MAX);
         return Err(SnapshotError::TooLarge { what: "uncompressed", found, expected });
     }
-    Ok(Records::restore(&plain)?)
+    Ok(plain)
 }
 
 #[cfg(test)]

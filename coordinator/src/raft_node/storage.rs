@@ -23,7 +23,7 @@ use super::options::RaftOptions;
 use super::snapshot;
 
 const KEY_HARD_STATE: &str = "hard_state";
-const KEY_TRUNCATED: &str = "truncated";
+pub(super) const KEY_TRUNCATED: &str = "truncated";
 const KEY_SNAPSHOT: &str = "snapshot";
 
 /// A place in the log.
@@ -78,7 +78,10 @@ impl LogStore {
     /// Opens the folder, and returns it with the records of the last snapshot.
     pub(super) fn open(options: &RaftOptions) -> Result<(Self, Records), FolderError> {
         let folder = Folder::open(options)?;
-        let (mirror, records) = load(&folder).map_err(|cause| folder.fault(cause))?;
+        let (mirror, data) = load(&folder.database).map_err(|cause| folder.fault(cause))?;
+        let records = data.map(|data| snapshot::unpack(&data)).transpose();
+        let records = records.map_err(|cause| folder.fault(damaged(KEY_SNAPSHOT, &cause)))?;
+        let records = records.unwrap_or_default();
         Ok((Self { folder, mirror }, records))
     }
 
@@ -366,7 +369,7 @@ fn message_bytes<M: protobuf::Message>(key: &str, message: &M) -> Result<Vec<u8>
     message.write_to_bytes().map_err(|cause| damaged(key, &cause))
 }
 
-fn encode(entries: &[Entry]) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
+pub(super) fn encode(entries: &[Entry]) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
     entries.iter().map(|entry| Ok((entry.index, message_bytes("log entry", entry)?))).collect()
 }
 
@@ -378,7 +381,7 @@ fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, redb::Error> {
     Ok(entry)
 }
 
-fn position_bytes(position: Position) -> Vec<u8> {
+pub(super) fn position_bytes(position: Position) -> Vec<u8> {
     [position.index.to_le_bytes(), position.term.to_le_bytes()].concat()
 }
 
@@ -392,9 +395,24 @@ fn decode_position(key: &str, bytes: &[u8]) -> Result<Position, redb::Error> {
     }
 }
 
-/// Reads the folder and checks the invariants of this module. Without them, raft-rs would panic.
-fn load(folder: &Folder) -> Result<(Mirror, Records), redb::Error> {
-    let transaction = folder.database.begin_read()?;
+/// The position of the snapshot, its data if there is one, and the entries after it.
+pub(super) type Log = (Position, Option<Vec<u8>>, Vec<Entry>);
+
+/// Reads everything from which the records result.
+pub(super) fn read_log(database: &redb::Database) -> Result<Log, redb::Error> {
+    let (Mirror { snapshot, .. }, data) = load(database)?;
+    let mut entries = Vec::new();
+    for row in database.begin_read()?.open_table(LOG)?.range(snapshot.index + 1..)? {
+        let (index, value) = row?;
+        entries.push(decode_entry(index.value(), value.value())?);
+    }
+    Ok((Position { index: snapshot.index, term: snapshot.term }, data, entries))
+}
+
+/// Reads the database and the data of its snapshot, and checks the invariants of this module. Without them, raft-rs
+/// would panic.
+fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Error> {
+    let transaction = database.begin_read()?;
     let meta = transaction.open_table(META)?;
     let read = |key| -> Result<Option<Vec<u8>>, redb::Error> {
         Ok(meta.get(key)?.map(|value| value.value().to_vec()))
@@ -424,12 +442,12 @@ fn load(folder: &Folder) -> Result<(Mirror, Records), redb::Error> {
             "expected truncated ≤ snapshot ≤ commit ≤ last entry, found {order:?}"
         )));
     }
-    let records = match snapshot.index {
-        0 => Records::default(),
+    let data = match snapshot.index {
+        0 => None,
         _ => {
             let data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
             let data = data.ok_or_else(|| damaged(KEY_SNAPSHOT, &"its data is missing"))?;
-            snapshot::unpack(data.value()).map_err(|cause| damaged(KEY_SNAPSHOT, &cause))?
+            Some(data.value().to_vec())
         }
     };
     let mut peers = BTreeMap::new();
@@ -439,7 +457,7 @@ fn load(folder: &Folder) -> Result<(Mirror, Records), redb::Error> {
     }
     let log_bytes = slots.iter().map(|slot| slot.bytes).sum();
     let mirror = Mirror { conf_state, hard_state, truncated, snapshot, slots, log_bytes, peers };
-    Ok((mirror, records))
+    Ok((mirror, data))
 }
 
 /// A stored message, or its default if it was never written.

@@ -2,9 +2,11 @@
 
 mod admission;
 mod flight;
+mod former_methods;
 mod one_coordinator;
 mod raft_group;
 mod raft_kill;
 mod raft_support;
 mod support;
 mod three_coordinators;
+mod upgrade;

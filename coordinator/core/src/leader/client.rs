@@ -105,6 +105,10 @@ impl Leader {
         }
         self.check_room(records, kind)?;
         self.numbers = self.numbers.max(records.applied()) + 1;
+        // The id of a workload of release ffd6ef9 is its name, even if that ends with a number.
+        while names::is_used(records, &name.numbered(self.numbers)) {
+            self.numbers += 1;
+        }
         let id = names::new_id(draft, records, &spec, self.numbers);
         let status = JobStatus {
             phase: Phase::Queued,

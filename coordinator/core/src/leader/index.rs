@@ -114,8 +114,7 @@ impl Index {
             match serde_json::from_slice::<records::Workload<Spec>>(&found.json) {
                 Ok(record) => index.set(record.into()),
                 Err(error) => {
-                    let text = format!("record `{key}` is ignored, it cannot be read: {error}");
-                    index.unreadable = Some(text);
+                    index.unreadable = Some(format!("cannot read record `{key}`: {error}"))
                 }
             }
         }

@@ -64,16 +64,20 @@ fn read(records: &Records, kind: &str, name: &str) -> NameRecord {
     found.map(|(_, record)| record).unwrap_or_default()
 }
 
+/// Whether a workload of any kind has or had this name or id.
+pub(crate) fn is_used(records: &Records, name: &Name) -> bool {
+    Spec::KINDS.iter().any(|kind| {
+        records.get(kind, name.as_str()).is_some()
+            || records.get(KIND_NAME, &key(kind, name.as_str()).id).is_some()
+    })
+}
+
 /// The id of a new workload, recorded as the newest of its name. `number` was never used before.
 pub(crate) fn new_id(draft: &mut Draft, records: &Records, spec: &Spec, number: u64) -> Name {
     let (kind, name) = (spec.kind(), spec.name());
-    let is_used = |kind: &&str| {
-        records.get(kind, name.as_str()).is_some()
-            || records.get(KIND_NAME, &key(kind, name.as_str()).id).is_some()
-    };
     let last = name.as_str().rsplit('-').next().unwrap_or_default();
     let looks_numbered = last.bytes().all(|byte| byte.is_ascii_digit());
-    let id = match looks_numbered || Spec::KINDS.iter().any(is_used) {
+    let id = match looks_numbered || is_used(records, name) {
         true => name.numbered(number),
         false => name.clone(),
     };

@@ -1,0 +1,263 @@
+//! Translates the snapshot and the log of release ffd6ef9 (folder format 1), and checks that records can be read.
+//!
+//! Each coordinator translates its own folder, and their snapshots are at different entries. Invariant: translating the
+//! records after entry `i` gives exactly the same records, versions included, as translating an earlier snapshot and
+//! applying the translated entries up to `i`. Therefore a new record depends only on the former records, and its
+//! version is the highest of theirs.
+//!
+//! Request ids are dropped: clients of that release cannot talk to this one, so they cannot repeat a request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use api::ids::{ModelId, Name, Rank};
+use api::records::{
+    CheckpointRecord, DrainRecord, EndpointRecord, EndpointSpec, JobRecord, JobStatus,
+    KIND_CHECKPOINT, KIND_DRAIN, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_NAME, ModelRecord,
+    NameRecord, Workload,
+};
+use api::releases::added_hyperparameters;
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::records::{Outcome, RecordError, Records, Versioned};
+use crate::transaction::{
+    DecodeError, RecordKey, Transaction, Write, decode_from, expect_end, expect_version,
+};
+
+/// First byte of the transactions and snapshots of ffd6ef9.
+const FORMER_VERSION: u8 = 1;
+
+/// Stored data that this release cannot read.
+#[derive(Debug, thiserror::Error)]
+pub enum UpgradeError {
+    /// A transaction or a snapshot.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// A record.
+    #[error(transparent)]
+    Record(#[from] RecordError),
+}
+
+/// Reads every record whose content the coordinator knows.
+///
+/// # Errors
+/// The first one that cannot be read.
+pub fn check(records: &Records) -> Result<(), RecordError> {
+    fn all<T: DeserializeOwned>(records: &Records, kind: &str) -> Result<(), RecordError> {
+        records.list(kind, "").try_for_each(|(key, _)| records.read::<T>(kind, &key.id).map(drop))
+    }
+    all::<JobRecord>(records, KIND_JOB)?;
+    all::<EndpointRecord>(records, KIND_ENDPOINT)?;
+    all::<Workload<CommandSpec>>(records, KIND_COMMAND)?;
+    all::<CheckpointRecord>(records, KIND_CHECKPOINT)?;
+    all::<ModelRecord>(records, KIND_MODEL)?;
+    all::<NameRecord>(records, KIND_NAME)?;
+    all::<DrainRecord>(records, KIND_DRAIN)
+}
+
+/// The records of ffd6ef9 after one entry of its log.
+#[derive(Clone, Debug, Default)]
+pub struct FormerRecords(Records);
+
+/// Records in the present format.
+type Translated = BTreeMap<RecordKey, Versioned>;
+
+impl FormerRecords {
+    /// Reads an uncompressed snapshot of ffd6ef9.
+    ///
+    /// # Errors
+    /// If it is damaged or has another version.
+    pub fn restore(mut bytes: &[u8]) -> Result<Self, DecodeError> {
+        const WHAT: &str = "snapshot of the records";
+        let rest = &mut bytes;
+        expect_version(rest, WHAT, FORMER_VERSION)?;
+        let (applied, count, segments): (u64, u64, u64) = decode_from(rest, WHAT)?;
+        let mut records = Records::after(applied);
+        for _ in 0..count {
+            let (key, version) = decode_from(rest, WHAT)?;
+            let json: Vec<u8> = decode_from(rest, WHAT)?;
+            records.insert(key, Versioned { version, json: json.into() });
+        }
+        // They decide whether a later entry is a repeated request, which changes nothing.
+        for _ in 0..segments {
+            let segment: BTreeMap<String, Outcome> = decode_from(rest, WHAT)?;
+            records.push_requests(segment.into_iter().map(|(id, was)| (id, (was, None))).collect());
+        }
+        expect_end(rest, WHAT)?;
+        Ok(Self(records))
+    }
+
+    /// All records in the present format.
+    ///
+    /// # Errors
+    /// If a record is damaged.
+    pub fn translate(&self) -> Result<Records, RecordError> {
+        let keys = self.0.keys().cloned().collect();
+        let mut records = Records::after(self.0.applied());
+        for (key, record) in translate(&self.0, &keys)? {
+            records.insert(key, record);
+        }
+        Ok(records)
+    }
+
+    /// Whether ffd6ef9 wrote this log entry.
+    pub fn wrote(entry: &[u8]) -> bool {
+        entry.first() == Some(&FORMER_VERSION)
+    }
+
+    /// Applies the log entry at `index`, and returns the transaction that does the same to the translated records.
+    ///
+    /// # Errors
+    /// If the entry or one of its records is damaged.
+    pub fn apply(&mut self, index: u64, mut entry: &[u8]) -> Result<Transaction, UpgradeError> {
+        const WHAT: &str = "transaction";
+        expect_version(&mut entry, WHAT, FORMER_VERSION)?;
+        let (request_id, preconditions, writes) = decode_from(&mut entry, WHAT)?;
+        expect_end(entry, WHAT)?;
+        let former = Transaction { request_id, subject: None, preconditions, writes };
+
+        let keys = affected(&self.0, &former.writes)?;
+        let before = translate(&self.0, &keys)?;
+        self.0.apply(index, &former);
+        let after = translate(&self.0, &keys)?;
+
+        let gone = before.into_keys().filter(|key| !after.contains_key(key));
+        let mut writes: Vec<Write> = gone.map(|key| Write::Delete { key }).collect();
+        let written = after.into_iter().filter(|(_, record)| record.version == index);
+        writes.extend(written.map(|(key, record)| Write::Put { key, json: record.json.to_vec() }));
+        Ok(Transaction { writes, ..Transaction::default() })
+    }
+}
+
+/// The former records whose translation may change with these writes. ffd6ef9 never deleted a job or a model.
+fn affected(former: &Records, writes: &[Write]) -> Result<BTreeSet<RecordKey>, RecordError> {
+    let mut keys: BTreeSet<RecordKey> = writes.iter().map(|write| write.key().clone()).collect();
+    for RecordKey { kind, id } in writes.iter().map(Write::key) {
+        if kind == KIND_JOB {
+            keys.insert(RecordKey::new(KIND_ENDPOINT, id));
+        } else if kind == KIND_MODEL {
+            keys.insert(RecordKey::new(KIND_JOB, id));
+            for (key, _) in former.list(KIND_ENDPOINT, "") {
+                let endpoint = former.read::<FormerEndpoint>(KIND_ENDPOINT, &key.id)?;
+                if endpoint.is_some_and(|(_, endpoint)| endpoint.spec.model.name.as_str() == id) {
+                    keys.insert(key.clone());
+                }
+            }
+        }
+    }
+    Ok(keys)
+}
+
+/// What becomes of the former records with these keys.
+fn translate(former: &Records, keys: &BTreeSet<RecordKey>) -> Result<Translated, RecordError> {
+    let mut translated = Translated::new();
+    for key in keys {
+        let Some(found) = former.get(&key.kind, &key.id) else { continue };
+        let done = match key.kind.as_str() {
+            KIND_JOB => job(former, found, &mut translated),
+            KIND_ENDPOINT => endpoint(former, found, &mut translated),
+            KIND_MODEL => model(found).and_then(|model| {
+                put(&mut translated, KIND_MODEL, model.id().to_string(), found.version, &model)
+            }),
+            // Checkpoints and drains have not changed.
+            _ => {
+                translated.insert(key.clone(), found.clone());
+                Ok(())
+            }
+        };
+        done.map_err(|source| RecordError { key: key.clone(), version: found.version, source })?;
+    }
+    Ok(translated)
+}
+
+fn put(
+    translated: &mut Translated,
+    kind: &str,
+    id: String,
+    version: u64,
+    record: &impl Serialize,
+) -> serde_json::Result<()> {
+    let json = serde_json::to_vec(record)?.into();
+    translated.insert(RecordKey::new(kind, id), Versioned { version, json });
+    Ok(())
+}
+
+/// The version of a record; 0 if there is none.
+fn version(former: &Records, kind: &str, name: &Name) -> u64 {
+    former.get(kind, name.as_str()).map_or(0, |found| found.version)
+}
+
+#[derive(Deserialize)]
+struct FormerJob {
+    spec: Value,
+    status: JobStatus,
+}
+
+/// A job keeps its name as its id, because its checkpoints and logs are stored under it.
+fn job(former: &Records, found: &Versioned, translated: &mut Translated) -> serde_json::Result<()> {
+    let FormerJob { mut spec, status } = serde_json::from_slice(&found.json)?;
+    for (section, key) in [("parallel", "reduction"), ("recovery", "join_behind_above")] {
+        if let Some(section) = spec.get_mut(section).and_then(Value::as_object_mut) {
+            section.remove(key);
+        }
+    }
+    let mut job = JobRecord::new(serde_json::from_value(spec)?, status);
+    for (name, value) in added_hyperparameters(&job.spec.algorithm) {
+        job.spec.hyperparameters.insert(name.into(), value);
+    }
+    // Logs are listed for this many ranks.
+    job.status.ranks_most = job.spec.resources.ranks.max();
+    job.status.model_version = job.status.model.as_ref().map(|_| 1);
+    put(translated, KIND_JOB, job.id.to_string(), found.version, &job)?;
+
+    let model = version(former, KIND_MODEL, &job.name);
+    let name = NameRecord { newest: job.id.to_string(), versions: u32::from(model > 0) };
+    put(translated, KIND_NAME, format!("{KIND_JOB}/{}", job.name), found.version.max(model), &name)
+}
+
+/// A name had one model, which becomes its version 1.
+fn model(found: &Versioned) -> serde_json::Result<ModelRecord> {
+    let mut model: Map<String, Value> = serde_json::from_slice(&found.json)?;
+    model.insert("version".into(), 1.into());
+    serde_json::from_value(model.into())
+}
+
+#[derive(Deserialize)]
+struct FormerEndpoint {
+    spec: EndpointSpec,
+    status: Value,
+}
+
+/// An endpoint had one replica, and looked up its model at each start.
+fn endpoint(
+    former: &Records,
+    found: &Versioned,
+    translated: &mut Translated,
+) -> serde_json::Result<()> {
+    let FormerEndpoint { mut spec, status } = serde_json::from_slice(&found.json)?;
+    let address = Option::<SocketAddr>::deserialize(&status["address"])?;
+    let mut status: JobStatus = serde_json::from_value(status)?;
+    spec.model = ModelId { version: Some(1), ..spec.model };
+    let served = former.get(KIND_MODEL, spec.model.name.as_str());
+    status.model = served.map(model).transpose()?.map(|model| model.fact);
+    status.gang.iter_mut().for_each(|place| place.model = Some(spec.model.clone()));
+    status.replicas.extend(address.map(|address| (Rank(0), address)));
+    status.started_ms = address.map(|_| status.submitted_ms);
+    status.ranks_most = 1;
+
+    // A job and an endpoint could have the same name, but ids must differ. No leader counts as far as a time.
+    let name = spec.name.clone();
+    let job = version(former, KIND_JOB, &name);
+    let id = if job > 0 { name.numbered(status.submitted_ms) } else { name.clone() };
+    let version = found.version.max(job).max(served.map_or(0, |model| model.version));
+    let newest = NameRecord { newest: id.to_string(), versions: 0 };
+    put(translated, KIND_NAME, format!("{KIND_ENDPOINT}/{name}"), version, &newest)?;
+    let record = Workload { id, name, owner: String::new(), tags: BTreeMap::new(), spec, status };
+    put(translated, KIND_ENDPOINT, record.id.to_string(), version, &record)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,125 @@
+//! Raft folders of release ffd6ef9, and records and entries that this release cannot read.
+
+use std::path::Path;
+
+use api::pb::RaftFrame;
+use api::pb::raft_client::RaftClient;
+use coordinator::RaftNode;
+use coordinator_core::{Outcome, RecordKey, Transaction, Write};
+use protobuf::Message as _;
+use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
+use redb::{Database, TableDefinition};
+use tonic::{Code, Request};
+
+use crate::raft_support::{Group, counter, counter_key, lone_options};
+use crate::support::guard;
+
+/// A transaction or a snapshot of ffd6ef9.
+fn former(value: impl bincode::Encode) -> Vec<u8> {
+    bincode::encode_to_vec((1_u8, value), bincode::config::standard()).expect("encodes")
+}
+
+/// The entry of ffd6ef9 that creates a counter.
+fn former_entry(index: u64, term: u64, number: u64) -> Entry {
+    let Transaction { request_id, preconditions, writes, .. } = counter(number);
+    let data = former((request_id, preconditions, writes)).into();
+    Entry { index, term, data, ..Entry::default() }
+}
+
+/// Writes the folder of a node of ffd6ef9 whose snapshot has the counters up to `snapshot`.
+fn write_former(dir: &Path, node: u64, snapshot: u64, commit: u64, log: &[Entry]) {
+    let bytes = |message: &dyn protobuf::Message| message.write_to_bytes().expect("encodes");
+    let members = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
+    let mut metadata = SnapshotMetadata { index: snapshot, term: 1, ..SnapshotMetadata::default() };
+    metadata.set_conf_state(members.clone());
+    let truncated = log[0].index - 1;
+    let mut rows = vec![
+        ("format", 1_u64.to_le_bytes().to_vec()),
+        ("node", node.to_le_bytes().to_vec()),
+        ("identity", node.to_le_bytes().to_vec()),
+        ("cluster_id", b"test".to_vec()),
+        ("conf_state", bytes(&members)),
+        ("hard_state", bytes(&HardState { term: 3, vote: 1, commit, ..HardState::default() })),
+        ("truncated", [truncated, truncated.min(1)].map(u64::to_le_bytes).concat()),
+    ];
+    rows.extend((snapshot > 0).then(|| ("snapshot", bytes(&metadata))));
+    let mut plain = former((snapshot, snapshot, 0_u64));
+    for number in 1..=snapshot {
+        plain.extend(&former((counter_key(number), number, number.to_string()))[1..]);
+    }
+    let packed = [vec![1], zstd::encode_all(&plain[..], 0).expect("compresses")].concat();
+
+    std::fs::create_dir_all(dir).expect("created");
+    let database = Database::create(dir.join("raft.redb")).expect("created");
+    let change = database.begin_write().expect("begins");
+    let write = || -> Result<(), redb::Error> {
+        let mut meta = change.open_table(TableDefinition::<&str, &[u8]>::new("meta"))?;
+        rows.iter().try_for_each(|(key, value)| meta.insert(key, &value[..]).map(drop))?;
+        let mut entries = change.open_table(TableDefinition::<u64, &[u8]>::new("log"))?;
+        log.iter()
+            .try_for_each(|entry| entries.insert(entry.index, &bytes(entry)[..]).map(drop))?;
+        change.open_table(TableDefinition::<u8, &[u8]>::new("snapshot"))?.insert(0, &packed[..])?;
+        let mut peers = change.open_table(TableDefinition::<u64, u64>::new("peers"))?;
+        Ok((1..=3).try_for_each(|peer| peers.insert(peer, peer).map(drop))?)
+    };
+    write().expect("written");
+    change.commit().expect("written");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_folders_with_different_logs_are_still_a_group() {
+    let mut group = Group::start_some(3, &[], 100_000).await;
+    let entry = |index| former_entry(index, if index > 8 { 3 } else { 1 }, index);
+    let log: Vec<Entry> = (1..=12).map(entry).collect();
+    write_former(&group.dir(0), 1, 8, 12, &log[4..]);
+    // This one has heard of an upgraded leader before it was upgraded itself.
+    let upgraded = Entry { data: counter(13).encode().into(), ..entry(13) };
+    write_former(&group.dir(1), 2, 6, 10, &[&log[2..], &[upgraded]].concat());
+    // This one is behind both snapshots, and has an entry that was never committed.
+    write_former(&group.dir(2), 3, 0, 2, &[&log[..3], &[former_entry(4, 2, 99)]].concat());
+    group.restart(1).await;
+    group.restart(2).await;
+    assert_eq!(group.commit(counter(14)).await, Outcome::Committed);
+    group.restart(0).await;
+    assert_eq!(group.converged().await, (1..=14).collect::<Vec<_>>());
+    group.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_of_a_leader_of_ffd6ef9_are_refused_before_they_are_stored() {
+    let group = Group::start_some(3, &[0], 100_000).await;
+    let mut message = Message { from: 2, to: 1, term: 5, commit: 1, ..Message::default() };
+    message.set_msg_type(MessageType::MsgAppend);
+    message.entries.push(former_entry(1, 5, 1));
+    let message = message.write_to_bytes().expect("encodes");
+    let frame = RaftFrame { from: 2, to: 1, message, cluster_id: "test".into() };
+    let mut request = Request::new(tokio_stream::once(frame));
+    request.metadata_mut().insert(api::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
+    request.metadata_mut().insert("cohort-raft-folder", 5.into());
+    let address = format!("http://{}", group.members[0].address);
+    let mut client = RaftClient::connect(address).await.expect("connects");
+    let refused = guard("a refusal", client.step(request)).await.expect_err("accepted");
+    assert_eq!(refused.code(), Code::FailedPrecondition);
+    assert!(refused.message().contains("format 1, but n1 expects format 2"), "{refused}");
+    group.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_with_an_unreadable_record_is_refused_untouched() {
+    let key = RecordKey::new("job", "odd");
+    let writes = vec![Write::Put { key, json: b"{}".to_vec() }];
+    let mut group = Group::start(1, 100_000).await;
+    group.commit(Transaction { writes: writes.clone(), ..Transaction::default() }).await;
+    group.stop(0).await;
+
+    let old = Group::start_some(3, &[], 100_000).await;
+    let data = former(("", Vec::<u8>::new(), writes)).into();
+    write_former(&old.dir(0), 1, 0, 1, &[Entry { data, ..former_entry(1, 1, 1) }]);
+    for options in [lone_options(&group.dir(0)), old.options(0)] {
+        let file = options.dir.join("raft.redb");
+        let before = std::fs::read(&file).expect("there");
+        let error = RaftNode::start(options).map(drop).expect_err("started").to_string();
+        assert!(error.contains("cannot read record `job/odd`"), "{error}");
+        assert!(std::fs::read(&file).expect("there") == before);
+    }
+}

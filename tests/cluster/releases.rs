@@ -1,0 +1,144 @@
+//! The cluster folders that earlier releases have filled. `docs/guides/upgrade.md` says what they contain.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::common::{
+    ask, ask_json, eventually, repository, roles, run, scratch, start, status, up_with_slots,
+};
+
+const DATABASE: &str = "raft/n1/raft.redb";
+
+/// Unpacks the archive of a release into `folder`, and returns its cluster folder.
+fn unpack(release: &str, folder: &Path) -> PathBuf {
+    let archive = repository(&format!("tests/releases/{release}.tar.gz"));
+    run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder)).expect_code(0);
+    folder.join(".cohort")
+}
+
+/// Resumes a job with more changes. Its record names the data in the folder where the archive was made.
+fn resume(folder: &Path, job: &str, sets: &[&str]) {
+    let moved = ["train", "validation"]
+        .map(|name| format!("channels.{name}.uri=file://{}/{name}.csv.gz", folder.display()));
+    let sets = moved.iter().map(String::as_str).chain(sets.iter().copied());
+    let args: Vec<&str> =
+        ["resume", job].into_iter().chain(sets.flat_map(|set| ["--set", set])).collect();
+    ask(&folder.join(".cohort"), &args).expect_code(0);
+}
+
+fn ended(dir: &Path, job: &str) -> Value {
+    eventually("the end of the job", || Some(status(dir, job)).filter(|s| s["ended_ms"].is_u64()))
+}
+
+fn opens(release: &str) {
+    let folder = &*scratch();
+    let dir = &unpack(release, folder);
+    let expected = std::fs::read(folder.join("expected.json")).expect("in the archive");
+    let expected: Value = serde_json::from_slice(&expected).expect("JSON");
+    let up = up_with_slots(dir, 4, &[]);
+    if expected["sagemaker"] == true {
+        // It would install Python packages.
+        ask(dir, &["stop", "adder"]).expect_code(0);
+    }
+
+    assert_eq!(status(dir, "digits")["phase"], "succeeded");
+    let last = expected["log"].as_str().and_then(|log| log.lines().last()?.split_once("  "));
+    assert!(ask(dir, &["logs", "digits"]).stdout.contains(last.expect("a line").1));
+
+    let sample = folder.join("sample.json");
+    let predict = ["predict", "reader", "--input", sample.to_str().expect("UTF-8")];
+    let answer = eventually("an answer", || Some(ask_json(dir, &predict)).filter(|a| a.code == 0));
+    let (answer, former) = (answer.last_json(), &expected["answer"]);
+    let probability = |answer: &Value| answer["probability"].as_f64().expect("a number");
+    assert_eq!(answer["label"], former["label"]);
+    assert!((probability(&answer) - probability(former)).abs() < 1e-4, "{answer}");
+
+    ask(dir, &["checkpoint", "verify", "half"]).expect_code(0);
+    let saved = status(dir, "half")["checkpoint"]["step"].as_u64().expect("a checkpoint");
+    resume(folder, "half", &[]);
+    let mut following = start(dir, &["follow", "half"]);
+    following.wait_for_checkpoint(saved + 1);
+    ask(dir, &["stop", "half"]).expect_code(0);
+    let half = ended(dir, "half");
+    assert_eq!((&half["furthest"], &half["failures"]), (&saved.into(), &0.into()), "{half}");
+
+    // The checkpoint of a finished job can be trained further, but not with other settings.
+    let further = ["stop.max_steps=12", "parallel.determinism=relaxed"];
+    resume(folder, "digits", &[&further[..], &["seed=2"]].concat());
+    let refused = ended(dir, "digits");
+    assert!(refused["reason"].as_str().is_some_and(|r| r.contains("other settings")), "{refused}");
+    resume(folder, "digits", &["seed=1"]);
+    let digits = ended(dir, "digits");
+    assert_eq!(
+        (&digits["model_version"], &digits["furthest"]),
+        (&2.into(), &10.into()),
+        "{digits}"
+    );
+    up.stop();
+}
+
+#[test]
+fn the_folder_of_ffd6ef9_opens_its_job_resumes_and_its_model_is_served() {
+    opens("ffd6ef9");
+}
+
+#[test]
+fn the_folder_of_2e51e9c_opens_its_job_resumes_and_its_model_is_served() {
+    opens("2e51e9c");
+}
+
+#[test]
+fn the_former_database_is_kept_and_a_reader_upgrades_it_again() {
+    let folder = &*scratch();
+    let dir = &unpack("ffd6ef9", folder);
+    let (database, former) = (dir.join(DATABASE), dir.join(format!("{DATABASE}.format1")));
+    let original = std::fs::read(&database).expect("in the archive");
+    up_with_slots(dir, 1, &[]).stop();
+    assert!(std::fs::read(&former).expect("kept") == original);
+
+    // What a kill just before the rename leaves.
+    std::fs::write(&database, &original).expect("written");
+    std::fs::write(dir.join(format!("{DATABASE}.new")), "unfinished").expect("written");
+    assert_eq!(status(dir, "half")["checkpoint"]["step"], 8);
+    assert!(std::fs::read(&former).expect("kept") == original);
+    assert!(std::fs::read(&database).expect("there") != original);
+}
+
+fn files(folder: &Path, found: &mut BTreeMap<PathBuf, Vec<u8>>) {
+    for entry in std::fs::read_dir(folder).expect("a folder") {
+        let path = entry.expect("an entry").path();
+        match path.is_dir() {
+            true => files(&path, found),
+            false => drop(found.insert(path.clone(), std::fs::read(path).expect("a file"))),
+        }
+    }
+}
+
+#[test]
+fn the_folder_of_a_newer_release_is_refused_untouched() {
+    let folder = &*scratch();
+    let dir = &unpack("2e51e9c", folder);
+    let database = redb::Database::open(dir.join(DATABASE)).expect("opens");
+    let change = database.begin_write().expect("begins");
+    let meta = redb::TableDefinition::<&str, &[u8]>::new("meta");
+    let newer = 99_u64.to_le_bytes();
+    change.open_table(meta).expect("a table").insert("format", &newer[..]).expect("written");
+    change.commit().expect("written");
+    drop(database);
+    roles::make_certificates(folder);
+    let ports = crate::common::free_ports(1);
+    let config = roles::write_config(folder, ".cohort", 1, ("127.0.0.1", &ports), "");
+
+    let (mut before, mut after) = (BTreeMap::new(), BTreeMap::new());
+    files(dir, &mut before);
+    for refused in [ask(dir, &["up", "--port", "0"]), ask(&config, &["coordinator"])] {
+        let text = refused.expect_code(2).stderr;
+        assert!(text.contains("has format 99, but this release reads formats 1 and 3"), "{text}");
+        assert!(text.contains("run the newer release"), "{text}");
+    }
+    files(dir, &mut after);
+    assert!(before == after, "files were changed");
+}
