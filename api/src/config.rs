@@ -15,6 +15,7 @@ use crate::ids::NodeId;
 use crate::price::{HostPrice, Market};
 use crate::protocol::data_plane::STREAMS_MAX;
 use crate::resources::GpuList;
+use crate::retired::Retired;
 use crate::units::{ByteSize, Span};
 
 /// The whole file.
@@ -201,8 +202,11 @@ pub struct WorkerSection {
     /// Price of the same host per hour on demand, to calculate the savings; 0: the same price.
     /// Required for a spot host with a price.
     pub on_demand_price_per_hour: f64,
-    /// How the worker learns that its host will be taken back; see docs/spot.md.
+    /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
     pub notices: NoticesSection,
+    /// No effect; see [`crate::retired`].
+    #[serde(skip_serializing)]
+    pub algorithms: Retired,
 }
 
 impl Default for WorkerSection {
@@ -222,6 +226,7 @@ impl Default for WorkerSection {
             price_per_hour: 0.0,
             on_demand_price_per_hour: 0.0,
             notices: NoticesSection::default(),
+            algorithms: Retired,
         }
     }
 }
@@ -266,7 +271,7 @@ impl WorkerSection {
     }
 }
 
-/// How the worker learns that its host will be taken back; see docs/spot.md.
+/// How the worker learns that its host will be taken back; see docs/guides/spot.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NoticesSection {
@@ -548,7 +553,7 @@ mod tests {
 
     #[test]
     fn the_shipped_file_parses_to_the_defaults() {
-        let text = include_str!("../../cluster.toml");
+        let text = include_str!("../cluster.toml");
         let shipped: ClusterConfig = document::parse(text, "cluster.toml").expect("parses");
         assert_eq!(shipped, ClusterConfig::default());
         // Every key is present, so that the file documents all of them.

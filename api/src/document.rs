@@ -104,7 +104,8 @@ pub fn with_suggestion(message: &str) -> String {
     }
     let mut quoted = message.split('`').skip(1).step_by(2);
     let Some(found) = quoted.next() else { return message.to_owned() };
-    let valid: Vec<&str> = quoted.collect();
+    let is_retired = |name: &str| crate::retired::SETTINGS.iter().any(|one| one.key == name);
+    let valid: Vec<&str> = quoted.filter(|name| is_variant || !is_retired(name)).collect();
     let kind = if is_variant { "value" } else { "key" };
     unknown(kind, found, &valid)
 }

@@ -19,6 +19,7 @@ pub use self::ranks::{Elastic, Ranks};
 use crate::channel_uri;
 use crate::document::{self, DocumentError};
 use crate::ids::{Name, Step};
+use crate::retired::Retired;
 use crate::schema::{AlgorithmSchema, SchemaError, Value};
 use crate::units::{ByteSize, Span};
 
@@ -368,6 +369,9 @@ pub struct Recovery {
     pub stragglers: Stragglers,
     /// How long a rank must be slower, and for at least 20 steps, before anything is done.
     pub straggler_min: Span,
+    /// No effect; see [`crate::retired`].
+    #[serde(skip_serializing)]
+    pub join_behind_above: Retired,
 }
 
 /// What to do about a rank that is slower than the others for a long time.
@@ -392,6 +396,7 @@ impl Default for Recovery {
             hang_min: Span::seconds(30),
             stragglers: Stragglers::Tell,
             straggler_min: Span::seconds(20),
+            join_behind_above: Retired,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The plans of `cluster chaos`: which faults are injected, and when.
+//! The plans of `cluster chaos`: which faults are injected, and when. Also traces of spot nodes, and a
+//! simulation of what they cost a job.
 //!
 //! Nothing here signals a process, reads a file or reads a clock: the same seed gives the same
 //! [`Plan`] on every machine.
@@ -7,9 +8,21 @@
 #![warn(clippy::disallowed_methods)]
 
 mod fault;
+mod parcae;
 mod plan;
+mod policy;
 mod random;
+mod sample;
+mod simulate;
+mod skypilot;
+mod trace;
 
 pub use fault::{Fault, FaultKind, Role, Target};
+pub use parcae::format as format_parcae;
 pub use plan::{Plan, PlanOptions, Strike, Targets};
+pub use policy::{Keeps, Policy, classes};
 pub use random::Random;
+pub use sample::{Sample, samples};
+pub use simulate::{Outcome, simulate};
+pub use skypilot::format as format_skypilot;
+pub use trace::{Change, Statistics, Trace, TraceError};

@@ -13,20 +13,29 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Deserialize;
 
 mod chaos;
+mod collective;
 mod hosts;
+mod install;
 mod launch;
+#[cfg(test)]
+mod offered;
 mod plan;
+mod replay;
 mod run;
 
 pub use chaos::{ChaosCommand, ChaosRun};
+pub use collective::{Calls, Pacing, RetiredFlags};
 pub use hosts::{Certs, CoordinatorArgs, Env, Invite, Join, WorkerArgs};
+pub use install::{Completions, Example, Manual};
 pub use launch::{Launch, LaunchPlace};
 pub use plan::Plan;
+pub use replay::{ChaosReplay, ChaosSample, Costs, Scale};
 pub use run::Run;
 
 /// Train models on many processes and machines, recover from failures, and serve the results.
 #[derive(Debug, Parser)]
-#[command(name = "cluster", version, propagate_version = true, max_term_width = 100)]
+#[command(name = "cluster", version = env!("COHORT_VERSION"))]
+#[command(propagate_version = true, max_term_width = 100)]
 pub struct Cli {
     /// Options that every command accepts.
     #[command(flatten)]
@@ -56,6 +65,8 @@ pub struct Global {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// List the examples, or write one to a folder.
+    Example(Example),
     /// Run a cluster on this machine until Ctrl-C.
     Up(Up),
     /// Submit a job; with --local, run it on this machine without a cluster.
@@ -134,9 +145,13 @@ pub enum Command {
     /// Run benchmarks on this machine.
     #[command(subcommand)]
     Bench(BenchCommand),
-    /// Inject faults into a running cluster.
+    /// Inject faults into a running cluster, or replay a trace of spot nodes.
     #[command(subcommand)]
     Chaos(ChaosCommand),
+    /// Print the script with which a shell completes commands and flags.
+    Completions(Completions),
+    /// Write the manual pages to a folder.
+    Manual(Manual),
     /// One process of a command; started by a worker.
     #[command(hide = true)]
     Exec,
@@ -537,7 +552,7 @@ pub struct Pack {
 pub struct Algorithms {
     /// The algorithm to describe [default: list all].
     pub name: Option<String>,
-    /// Describe all algorithms in Markdown, as in docs/algorithms.md.
+    /// Describe all algorithms in Markdown, as in docs/reference/algorithms.md.
     #[arg(long, conflicts_with = "name")]
     pub markdown: bool,
 }
@@ -655,6 +670,12 @@ pub struct BenchCollective {
     /// How ranks exchange data.
     #[arg(long, value_enum, default_value = "auto")]
     pub transport: Carrier,
+    /// How each operation is called.
+    #[command(flatten)]
+    pub calls: Calls,
+    /// Flags that have no effect.
+    #[command(flatten)]
+    pub retired: RetiredFlags,
 }
 
 /// An operation that can be measured.
@@ -688,7 +709,7 @@ pub enum Carrier {
     Tcp,
 }
 
-impl From<Carrier> for collective::Transport {
+impl From<Carrier> for ::collective::Transport {
     fn from(carrier: Carrier) -> Self {
         match carrier {
             Carrier::Auto => Self::Auto,

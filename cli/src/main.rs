@@ -12,6 +12,7 @@ mod error;
 mod follow;
 mod output;
 mod processes;
+mod retired;
 mod signals;
 
 use std::io::IsTerminal;

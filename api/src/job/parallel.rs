@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 
 use super::ranks::Ranks;
+use crate::retired::Retired;
 
 /// Whether a job may continue on hosts that could compute slightly different numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +101,9 @@ pub struct Parallel {
     pub copies: bool,
     /// Whether the job may continue on hosts that could compute slightly different numbers.
     pub determinism: Determinism,
+    /// No effect; see [`crate::retired`].
+    #[serde(skip_serializing)]
+    pub reduction: Retired,
 }
 
 impl Default for Parallel {
@@ -114,6 +118,7 @@ impl Default for Parallel {
             recompute: Recompute::default(),
             copies: true,
             determinism: Determinism::default(),
+            reduction: Retired,
         }
     }
 }

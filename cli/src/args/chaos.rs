@@ -6,11 +6,17 @@ use api::units::{ByteSize, Span};
 use chaos::{FaultKind, Role};
 use clap::{Args, Subcommand};
 
+use super::{ChaosReplay, ChaosSample};
+
 /// `cluster chaos …`.
 #[derive(Debug, Subcommand)]
 pub enum ChaosCommand {
     /// Inject random faults into a cluster on this host, and report the effect on a job.
     Run(ChaosRun),
+    /// Run or simulate a job on nodes that come and go as in a trace of spot nodes.
+    Replay(ChaosReplay),
+    /// Write sample traces with the statistics of published ones.
+    Sample(ChaosSample),
 }
 
 /// `cluster chaos run`.

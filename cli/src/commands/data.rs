@@ -130,6 +130,8 @@ pub fn pack(global: &Global, args: &Pack) -> Result<()> {
         report.digest,
         report.unigram_entropy
     );
-    output::result(global, &report, &text);
+    let mut document = serde_json::json!(report);
+    document["skipped"] = report.found.left_out.iter().map(|one| one.count).sum::<u64>().into();
+    output::result(global, &document, &text);
     Ok(())
 }

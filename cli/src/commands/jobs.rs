@@ -5,14 +5,14 @@ mod select;
 
 use std::time::Duration;
 
-use api::ExitClass;
 use api::pb::LogLine;
 use api::records::{
     Goodput, JobStatus, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, Moment, Phase, Workload,
 };
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
-use client::{ClientError, ClusterClient, CoordinatorView};
+use api::{ExitClass, retired};
+use client::{ClientError, ClusterClient, CoordinatorState, CoordinatorView};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio_stream::StreamExt;
@@ -68,6 +68,10 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
         vec!["name", "kind", "runs", "state", "ranks", "checkpoint", "submitted", "reason"];
     header.splice(4..4, metric);
     let empty = if all.is_empty() { "no jobs" } else { "no jobs match" };
+    if global.json {
+        selected.iter().for_each(|one| output::json(&retired::workload(one)));
+        return Ok(());
+    }
     output::list(global, &selected, &header, row, empty);
     Ok(())
 }
@@ -108,14 +112,14 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     count_waiting(&mut job.status, output::now_ms());
     let status = &job.status;
     if global.json {
-        output::json(&json!({
+        output::json(&retired::workload(&json!({
             "id": job.id,
             "owner": job.owner,
             "spec": job.spec,
             "status": status,
             "goodput_fraction": status.goodput.fraction(),
             "cost": cost::document(status),
-        }));
+        })));
         return Ok(());
     }
     let what = match &job.spec {
@@ -380,6 +384,10 @@ pub async fn status(global: &Global) -> Result<()> {
     if global.json {
         let mut document = json!(status);
         document["has_majority"] = status.has_majority().into();
+        // Fields of the release ffd6ef9. `node` is a coordinator that has answered.
+        let up = status.coordinators.iter().find(|one| one.state != CoordinatorState::Down);
+        document["node"] = json!(status.leader.or(up.map(|one| one.node)));
+        document["members"] = document["coordinators"].clone();
         document["summary"] = status.to_string().into();
         output::json(&document);
         return Ok(());

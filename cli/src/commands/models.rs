@@ -92,6 +92,10 @@ pub async fn endpoints(global: &Global) -> Result<()> {
     let client = connect(global).await?;
     let endpoints = client.endpoints().await?.into_iter().map(|(_, endpoint)| endpoint);
     let endpoints: Vec<EndpointRecord> = endpoints.collect();
+    if global.json {
+        endpoints.iter().for_each(|one| output::json(&api::retired::workload(one)));
+        return Ok(());
+    }
     let row = |endpoint: &EndpointRecord| {
         vec![
             endpoint.name.to_string(),
@@ -103,9 +107,7 @@ pub async fn endpoints(global: &Global) -> Result<()> {
     };
     let header = ["name", "model", "state", "ready replicas", "reason"];
     output::list(global, &endpoints, &header, row, "no endpoints");
-    if !global.json
-        && let Some(url) = invocations(&client, "NAME").await?
-    {
+    if let Some(url) = invocations(&client, "NAME").await? {
         output::line(&format!("send requests to {url}"));
     }
     Ok(())
@@ -140,7 +142,7 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
         Some(url) => format!("at {url}"),
         None => format!("but {NO_HTTP}"),
     };
-    let mut document = serde_json::json!(endpoint);
+    let mut document = api::retired::workload(&endpoint);
     document["url"] = url.into();
     let text = format!("endpoint `{name}` serves `{}` {at}", endpoint.spec.model);
     output::result(global, &document, &text);

@@ -25,6 +25,7 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// The configuration that `--config` names, or the defaults.
 pub fn load_config(global: &Global) -> Result<ClusterConfig> {
+    crate::retired::warn_about_settings(global.config.as_deref(), &[]);
     match &global.config {
         Some(path) => Ok(ClusterConfig::load(path)?),
         None => Ok(ClusterConfig::default()),
@@ -36,6 +37,7 @@ fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
         return Err(CliError::usage(format!("`cluster {role}` needs --config cluster.toml"))
             .with_hint("`cluster up` runs a cluster on this machine without a configuration"));
     }
+    super::chaos::die_with_replay()?;
     load_config(global)
 }
 

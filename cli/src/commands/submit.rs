@@ -66,6 +66,7 @@ pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
 /// A job file with all defaults, and with the sizes of the model from which it starts.
 pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
     let mut spec = JobSpec::load(&file.path, &file.overrides)?;
+    crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
     let algorithm = algorithms::algorithm(&spec.algorithm)?;
     if let Some(model) = &mut spec.model {
         let folder = file.path.parent().unwrap_or(Path::new(""));
@@ -245,6 +246,7 @@ async fn resume_unless_done(
 
 /// Resumes a job or a command. Only the values of a job can change.
 async fn resume_changed(client: &ClusterClient, name: &str, overrides: &[String]) -> Result<()> {
+    crate::retired::warn_about_settings(None, overrides);
     let spec = match overrides {
         [] => None,
         changes => Some(client.job(name).await?.1.spec.changed(changes)?.into()),

@@ -1,7 +1,7 @@
 //! Workers: `workers`, `drain`, `undrain`.
 
-use api::Name;
 use api::records::{WorkerState, WorkerView};
+use api::{Name, retired};
 
 use crate::args::{Drain, Global, WorkerName};
 use crate::context::connect;
@@ -11,6 +11,10 @@ use crate::output;
 /// `cluster workers`.
 pub async fn list(global: &Global) -> Result<()> {
     let workers = connect(global).await?.workers().await?;
+    if global.json {
+        workers.iter().for_each(|one| output::json(&retired::worker(one)));
+        return Ok(());
+    }
     let row = |worker: &WorkerView| {
         vec![
             worker.name.to_string(),
@@ -35,7 +39,7 @@ pub async fn drain(global: &Global, args: &Drain) -> Result<()> {
         WorkerState::Drained => format!("worker `{name}` is drained"),
         state => format!("worker `{name}` is {state}: waiting for {tasks} to leave"),
     };
-    output::result(global, &worker, &text);
+    output::result(global, &retired::worker(&worker), &text);
     Ok(())
 }
 
@@ -43,6 +47,7 @@ pub async fn drain(global: &Global, args: &Drain) -> Result<()> {
 pub async fn undrain(global: &Global, args: &WorkerName) -> Result<()> {
     let name: Name = args.worker.parse()?;
     let worker = connect(global).await?.undrain(&name).await?;
-    output::result(global, &worker, &format!("worker `{name}` accepts tasks again"));
+    let text = format!("worker `{name}` accepts tasks again");
+    output::result(global, &retired::worker(&worker), &text);
     Ok(())
 }

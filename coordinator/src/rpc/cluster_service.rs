@@ -4,9 +4,12 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::pb::cluster_server::Cluster;
+use api::protocol::command::Command;
+use api::records::{EndpointSpec, KIND_ENDPOINT, KIND_JOB};
+use api::units::Span;
+use api::{Generation, JobSpec, pb};
 use futures::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -16,6 +19,7 @@ use crate::http::HttpAddress;
 use crate::leader::commands::Commands;
 use crate::logs::log_stream::LogSources;
 use crate::rpc::event_stream::watch;
+use crate::rpc::former;
 use crate::rpc::forward::Forwarder;
 
 /// The service.
@@ -26,6 +30,7 @@ pub(crate) struct ClusterService {
     pub(crate) http: HttpAddress,
 }
 
+type Reply<T> = Result<Response<T>, Status>;
 type Items<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -93,5 +98,65 @@ impl Cluster for ClusterService {
             members: members.collect(),
             http: self.http.get().map(ToString::to_string).unwrap_or_default(),
         }))
+    }
+
+    async fn submit(&self, request: Request<pb::SubmitRequest>) -> Reply<pb::Record> {
+        let pb::SubmitRequest { request_id, spec_json } = request.into_inner();
+        former::one(self, KIND_JOB, Some(request_id), former::submit::<JobSpec>(&spec_json)?).await
+    }
+
+    async fn deploy(&self, request: Request<pb::DeployRequest>) -> Reply<pb::Record> {
+        let pb::DeployRequest { request_id, spec_json } = request.into_inner();
+        let command = former::submit::<EndpointSpec>(&spec_json)?;
+        former::one(self, KIND_ENDPOINT, Some(request_id), command).await
+    }
+
+    async fn get(&self, request: Request<pb::GetRequest>) -> Reply<pb::Record> {
+        let pb::GetRequest { kind, id } = request.into_inner();
+        former::one(self, &kind, None, Command::Get { kind: kind.clone(), id }).await
+    }
+
+    async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListReply> {
+        let pb::ListRequest { kind, id_prefix } = request.into_inner();
+        let command = Command::List { kind: kind.clone(), id_prefix };
+        let found: Vec<_> = former::execute(self, None, command).await?;
+        let records = found.into_iter().map(|one| former::record(&kind, one)).collect();
+        Ok(Response::new(pb::ListReply { records }))
+    }
+
+    async fn stop(&self, request: Request<pb::StopRequest>) -> Reply<pb::Record> {
+        let pb::StopRequest { request_id, kind, name } = request.into_inner();
+        former::one(self, &kind, Some(request_id), Command::Stop { kind: kind.clone(), name }).await
+    }
+
+    async fn resume(&self, request: Request<pb::ResumeRequest>) -> Reply<pb::Record> {
+        let pb::ResumeRequest { request_id, name } = request.into_inner();
+        former::one(self, KIND_JOB, Some(request_id), Command::Resume { name, spec: None }).await
+    }
+
+    async fn workers(&self, _: Request<pb::WorkersRequest>) -> Reply<pb::WorkersReply> {
+        let views: Vec<_> = former::execute(self, None, Command::Workers).await?;
+        let workers_json = views.iter().map(former::worker_json).collect();
+        Ok(Response::new(pb::WorkersReply { workers_json }))
+    }
+
+    async fn drain(&self, request: Request<pb::DrainRequest>) -> Reply<pb::DrainReply> {
+        let pb::DrainRequest { worker, deadline_ms } = request.into_inner();
+        let (worker, deadline) = (former::worker(&worker)?, deadline_ms.map(Span::millis));
+        let view = former::execute(self, None, Command::Drain { worker, deadline }).await?;
+        Ok(Response::new(pb::DrainReply { worker_json: former::worker_json(&view) }))
+    }
+
+    async fn undrain(&self, request: Request<pb::UndrainRequest>) -> Reply<pb::DrainReply> {
+        let worker = former::worker(&request.get_ref().worker)?;
+        let view = former::execute(self, None, Command::Undrain { worker }).await?;
+        Ok(Response::new(pb::DrainReply { worker_json: former::worker_json(&view) }))
+    }
+
+    async fn flight(&self, request: Request<pb::FlightRequest>) -> Reply<pb::FlightReply> {
+        let pb::FlightRequest { job, generation, stacks } = request.into_inner();
+        let command = Command::Flight { job, generation: generation.map(Generation), stacks };
+        let report: serde_json::Value = former::execute(self, None, command).await?;
+        Ok(Response::new(pb::FlightReply { json: report.to_string().into_bytes() }))
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod cluster_service;
 pub(crate) mod enrolment;
 pub(crate) mod event_stream;
+mod former;
 pub(crate) mod forward;
 pub(crate) mod peers;
 pub(crate) mod reply;

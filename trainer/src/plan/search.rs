@@ -350,6 +350,7 @@ impl Mesh {
             recompute: self.recompute,
             copies: given.copies,
             determinism: given.determinism,
+            reduction: given.reduction,
         }
     }
 }

@@ -10,19 +10,17 @@ use std::time::{Duration, Instant};
 use api::random::{SECRET_BYTES, random_hex};
 use api::{Generation, Rank, Secret};
 use collective::{
-    CollectiveError, Communicator, GroupOptions, LaneTree, Listener, Partial, ProcessGroup,
-    ReduceOp, chunk_range,
+    Buffer, BufferMut, CollectiveError, Communicator, ElementType, GroupOptions, LaneTree,
+    Listener, Partial, ProcessGroup, ReduceOp, chunk_range,
 };
 use serde::Serialize;
 
-use crate::args::{BenchCollective, Global, Operation};
+use crate::args::{BenchCollective, Calls, Carrier, Global, Operation, Pacing};
 use crate::error::{CliError, Context, Result};
-use crate::output;
+use crate::{output, retired};
 
 /// Approximate duration of the measurement of one case.
 const CASE_TIME: Duration = Duration::from_millis(500);
-/// Calls before the measurement.
-const WARMUP: usize = 3;
 /// Bounds on the number of measured calls.
 const CALLS_MIN: f64 = 5.0;
 const CALLS_MAX: f64 = 20_000.0;
@@ -40,21 +38,38 @@ struct Row {
     ranks: u32,
     transport: &'static str,
     calls: usize,
+    /// The same as `calls`.
+    iterations: usize,
     median: f64,
     /// A tenth of the calls were faster.
     p10: f64,
     /// A tenth of the calls were slower.
     p90: f64,
+    /// The fastest call.
+    latency: f64,
+    /// The median of the times on rank 0.
+    median_rank0: f64,
+    /// Bytes of the buffer per second.
+    algorithm_bandwidth: f64,
+    /// Bytes per second that each rank must send.
+    bus_bandwidth: f64,
 }
 
 /// Measures and prints.
 pub fn run(global: &Global, args: &BenchCollective) -> Result<()> {
+    args.retired.given().for_each(|(flag, why)| retired::warn(flag, why));
+    if args.calls.hosts.is_some() && !matches!(args.transport, Carrier::Auto) {
+        return Err(CliError::usage("--hosts needs --transport auto"));
+    }
     let mut rows = Vec::new();
     for world in &args.ranks {
         rows.extend(measure(args, *world)?);
     }
     if global.json {
-        output::json(&serde_json::json!({ "rows": rows }));
+        output::json(&serde_json::json!({
+            "dtype": args.calls.dtype.name(), "reduction": "deterministic",
+            "loop": args.calls.pacing, "rows": rows,
+        }));
         return Ok(());
     }
     let time = |seconds: f64| format!("{:.1?}", Duration::from_secs_f64(seconds));
@@ -77,6 +92,7 @@ pub fn run(global: &Global, args: &BenchCollective) -> Result<()> {
 /// All cases with this number of ranks.
 fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
     const FAILED: &str = "a rank failed";
+    let (calls, dtype) = (&args.calls, args.calls.dtype);
     let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let listeners: Vec<Listener> =
         (0..world).map(|_| Listener::bind(here)).collect::<Outcome<_>>().or_internal(FAILED)?;
@@ -86,12 +102,21 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
         .iter()
         .flat_map(|op| match op {
             Operation::Barrier => vec![(*op, 0)],
-            _ => args.sizes.iter().map(|size| (*op, elements(size.0, world))).collect(),
+            _ => args.sizes.iter().map(|size| (*op, elements(size.0, dtype, world))).collect(),
         })
         .collect();
     // The secret prevents other users of this machine from joining the group.
     let secret = random_hex::<SECRET_BYTES>().or_internal(FAILED)?;
     let job: api::Name = "bench".parse()?;
+    let time = match dtype {
+        ElementType::F32 => time::<f32>,
+        ElementType::F64 => time::<f64>,
+        ElementType::I64 => time::<i64>,
+        ElementType::U8 => time::<u8>,
+        ElementType::Bf16 => time::<half::bf16>,
+        ElementType::F16 => time::<half::f16>,
+        ElementType::I32 => time::<i32>,
+    };
     let times: Vec<(&str, Vec<Vec<f64>>)> = std::thread::scope(|scope| {
         let begin = |(rank, listener): (u32, Listener)| {
             let options = GroupOptions {
@@ -103,12 +128,12 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
                 secret: Secret::new(secret.clone()),
                 connect_timeout: Duration::from_secs(20),
                 transport: args.transport.into(),
-                host: None,
+                host: calls.hosts.map(|hosts| format!("h{}", rank * hosts / world)),
             };
             let (peers, cases) = (&peers, &cases);
             scope.spawn(move || -> Outcome<_> {
                 let mut group = listener.connect(options, peers)?;
-                let times = cases.iter().map(|(op, len)| time(&mut group, *op, *len));
+                let times = cases.iter().map(|(op, len)| time(&mut group, *op, *len, calls));
                 let times = times.collect::<Outcome<_>>()?;
                 Ok((group.transport(), times))
             })
@@ -128,58 +153,94 @@ fn measure(args: &BenchCollective, world: u32) -> Result<Vec<Row>> {
         slowest.sort_by(f64::total_cmp);
         let at = |tenths: usize| slowest[(calls - 1) * tenths / 10];
         let (median, p10, p90) = (at(5), at(1), at(9));
-        let (bytes, transport) = (len * size_of::<f32>(), times[0].0);
-        Row { op: *op, bytes, ranks: world, transport, calls, median, p10, p90 }
+        let mut first = times[0].1[case].clone();
+        first.sort_by(f64::total_cmp);
+        let bytes = len * dtype.bytes();
+        let algorithm_bandwidth = bytes as f64 / median;
+        Row {
+            op: *op,
+            bytes,
+            ranks: world,
+            transport: times[0].0,
+            calls,
+            iterations: calls,
+            median,
+            p10,
+            p90,
+            latency: at(0),
+            median_rank0: first[(calls - 1) / 2],
+            algorithm_bandwidth,
+            bus_bandwidth: algorithm_bandwidth * bus_factor(*op, world),
+        }
     };
     Ok(cases.iter().enumerate().map(row).collect())
 }
 
-/// The number of elements that fit into `bytes`, a multiple of the ranks.
-fn elements(bytes: u64, world: u32) -> usize {
-    let world = world as usize;
-    (bytes as usize / size_of::<f32>() / world).max(1) * world
+/// The share of the buffer that each rank sends, as in NCCL's tests.
+fn bus_factor(op: Operation, world: u32) -> f64 {
+    let others = f64::from(world - 1) / f64::from(world);
+    match op {
+        Operation::AllReduce | Operation::ReduceLanes => 2.0 * others,
+        Operation::ReduceScatter | Operation::AllGather | Operation::AllToAll => others,
+        Operation::Broadcast => 1.0,
+        Operation::Barrier => 0.0,
+    }
 }
 
-/// Measures the seconds of each call on this rank. There is no pause between calls.
-fn time(group: &mut ProcessGroup, op: Operation, len: usize) -> Outcome<Vec<f64>> {
+/// The number of elements that fit into `bytes`, a multiple of the ranks.
+fn elements(bytes: u64, dtype: ElementType, world: u32) -> usize {
+    let world = world as usize;
+    (bytes as usize / dtype.bytes() / world).max(1) * world
+}
+
+/// Measures the seconds of each call on this rank.
+fn time<T>(group: &mut ProcessGroup, op: Operation, len: usize, calls: &Calls) -> Outcome<Vec<f64>>
+where
+    T: Copy + Default,
+    for<'a> Buffer<'a>: From<&'a [T]>,
+    for<'a> BufferMut<'a>: From<&'a mut [T]>,
+{
     let (rank, world) = (group.rank().0, group.world_size());
     let tree = LaneTree::new(LANES.max(world));
     let subtrees = tree.owned_subtrees(tree.lanes_of(rank, world));
     // Zeros, so that sums do not grow. They are written explicitly, so that each page exists.
-    let (mut input, mut output) = (vec![1.0f32; len], vec![1.0f32; len]);
-    std::hint::black_box(&mut input).fill(0.0);
-    std::hint::black_box(&mut output).fill(0.0);
+    let (mut input, mut output) = (vec![T::default(); len], vec![T::default(); len]);
+    std::hint::black_box(&mut input).fill(T::default());
+    std::hint::black_box(&mut output).fill(T::default());
+    let (input, output) = (&input[..], &mut output[..]);
     let own = chunk_range(len, world, rank);
     let mut call = |group: &mut ProcessGroup| {
+        if calls.pacing == Pacing::Barrier {
+            group.barrier()?;
+        }
         let begin = Instant::now();
         match op {
-            Operation::AllReduce => group.all_reduce((&mut output).into(), ReduceOp::Sum),
-            Operation::ReduceScatter => group.reduce_scatter(
-                (&input).into(),
-                (&mut output[own.clone()]).into(),
-                ReduceOp::Sum,
-            ),
-            Operation::AllGather => {
-                group.all_gather(input[own.clone()].into(), (&mut output).into())
+            Operation::AllReduce => group.all_reduce((&mut *output).into(), ReduceOp::Sum),
+            Operation::ReduceScatter => {
+                group.reduce_scatter(input.into(), (&mut output[own.clone()]).into(), ReduceOp::Sum)
             }
-            Operation::AllToAll => group.all_to_all((&input).into(), (&mut output).into()),
-            Operation::Broadcast => group.broadcast((&mut output).into(), Rank(0)),
+            Operation::AllGather => {
+                group.all_gather((&input[own.clone()]).into(), (&mut *output).into())
+            }
+            Operation::AllToAll => group.all_to_all(input.into(), (&mut *output).into()),
+            Operation::Broadcast => group.broadcast((&mut *output).into(), Rank(0)),
             Operation::Barrier => group.barrier(),
             Operation::ReduceLanes => {
-                let partial = |subtree: &_| Partial { subtree: *subtree, data: (&input).into() };
+                let partial = |subtree: &_| Partial { subtree: *subtree, data: input.into() };
                 let partials: Vec<Partial<'_>> = subtrees.iter().map(partial).collect();
-                group.reduce_lanes(&tree, &partials, (&mut output).into())
+                group.reduce_lanes(&tree, &partials, (&mut *output).into())
             }
         }?;
         Ok(begin.elapsed().as_secs_f64())
     };
     let mut fastest = f64::INFINITY;
-    for _ in 0..WARMUP {
+    // Without --iterations, at least one call is needed to estimate their number.
+    for _ in 0..calls.warmup.max(u32::from(calls.iterations.is_none())) {
         fastest = fastest.min(call(group)?);
     }
     // All ranks make the same number of calls. It depends on the slowest rank.
     let mut each = [fastest];
-    group.all_reduce((&mut each).into(), ReduceOp::Max)?;
-    let calls = (CASE_TIME.as_secs_f64() / each[0]).clamp(CALLS_MIN, CALLS_MAX) as usize;
-    (0..calls).map(|_| call(group)).collect()
+    group.all_reduce(BufferMut::F64(&mut each), ReduceOp::Max)?;
+    let fitting = (CASE_TIME.as_secs_f64() / each[0]).clamp(CALLS_MIN, CALLS_MAX) as u32;
+    (0..calls.iterations.unwrap_or(fitting)).map(|_| call(group)).collect()
 }

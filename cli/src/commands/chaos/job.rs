@@ -1,4 +1,4 @@
-//! The job of `cluster chaos run`. Its states are shown while faults are injected, and a summary at
+//! The job of `cluster chaos`. Its states are shown while faults are injected, and a summary at
 //! the end.
 
 use std::time::Duration;
@@ -82,6 +82,14 @@ impl Watch {
                 }
             }
         }
+    }
+
+    /// Waits until the job has ended.
+    pub async fn end(&mut self) -> Result<JobRecord> {
+        while !self.told.is_some_and(|(phase, ..)| phase.is_terminal()) {
+            self.status().await;
+        }
+        Ok(self.client.job(&self.name).await?.1)
     }
 }
 

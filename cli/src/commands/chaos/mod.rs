@@ -1,11 +1,15 @@
-//! `cluster chaos`: injects faults into a running cluster.
+//! `cluster chaos`: injects faults into a running cluster, or replays a trace of spot nodes.
 
 mod disk;
 mod job;
 mod link;
+mod replay;
 mod run;
+mod sample;
+mod spot;
 mod strike;
 
+pub use self::spot::die_with_replay;
 use crate::args::{ChaosCommand, Global};
 use crate::error::Result;
 
@@ -13,5 +17,7 @@ use crate::error::Result;
 pub async fn run(global: &Global, command: ChaosCommand) -> Result<()> {
     match command {
         ChaosCommand::Run(args) => run::run(global, &args).await,
+        ChaosCommand::Replay(args) => replay::replay(global, &args).await,
+        ChaosCommand::Sample(args) => sample::write(global, &args),
     }
 }

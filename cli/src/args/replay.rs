@@ -1,0 +1,84 @@
+//! `cluster chaos replay` and `cluster chaos sample`.
+
+use std::path::PathBuf;
+
+use api::units::Span;
+use clap::{Args, ValueEnum};
+
+/// `cluster chaos replay`.
+#[derive(Debug, Args)]
+pub struct ChaosReplay {
+    /// A trace in the format of SkyPilot (JSON) or Parcae (one event per line).
+    pub trace: PathBuf,
+    /// With --scale true: the job to run [default: a small transformer].
+    #[arg(long, value_name = "JOB.toml")]
+    pub job: Option<PathBuf>,
+    /// How to replay the trace [default: true if that takes at most ten minutes].
+    #[arg(long, value_enum)]
+    pub scale: Option<Scale>,
+    /// The same as --scale simulate.
+    #[arg(long, conflicts_with = "scale")]
+    pub simulate: bool,
+    /// With --scale true: replay this many times faster than the trace [default: 1].
+    #[arg(long)]
+    pub speed: Option<f64>,
+    /// Scale the trace down to at most this many nodes [default: 4 with --scale true, else all].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub max_nodes: Option<u32>,
+    /// With --scale true: announce each loss with SIGTERM, and kill the worker after this time
+    /// [default: kill it at once].
+    #[arg(long, value_name = "TIME")]
+    pub notice: Option<Span>,
+    /// With --scale true: seed that decides which nodes are lost [default: 1].
+    #[arg(long)]
+    pub seed: Option<u64>,
+    /// The costs of recovery in a simulation.
+    #[command(flatten)]
+    pub costs: Costs,
+}
+
+/// The costs of recovery in a simulation. All but `step` apply to Cohort's rows only.
+#[derive(Debug, Args)]
+pub struct Costs {
+    /// In a simulation: time until a loss is detected.
+    #[arg(long, value_name = "TIME")]
+    pub detect: Option<Span>,
+    /// In a simulation: time from the detection until the remaining nodes continue.
+    #[arg(long, value_name = "TIME")]
+    pub shrink: Option<Span>,
+    /// In a simulation: pause when nodes join.
+    #[arg(long, value_name = "TIME")]
+    pub grow: Option<Span>,
+    /// In a simulation: pause when nodes leave after a notice.
+    #[arg(long, value_name = "TIME")]
+    pub noticed: Option<Span>,
+    /// In a simulation: time to start again after all nodes were lost.
+    #[arg(long, value_name = "TIME")]
+    pub restart: Option<Span>,
+    /// In a simulation: training time between two checkpoints, at least 1s.
+    #[arg(long, value_name = "TIME")]
+    pub checkpoint: Option<Span>,
+    /// In a simulation: time of one step, for all policies.
+    #[arg(long, value_name = "TIME")]
+    pub step: Option<Span>,
+}
+
+/// How a trace is replayed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Scale {
+    /// Run one worker process per node, for as long as the trace lasts.
+    True,
+    /// Calculate the result for several recovery policies.
+    Simulate,
+}
+
+/// `cluster chaos sample`.
+#[derive(Debug, Args)]
+pub struct ChaosSample {
+    /// Folder to write to. Files with the same names are replaced.
+    #[arg(long, short, value_name = "FOLDER")]
+    pub output: PathBuf,
+    /// The same seed gives the same files.
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+}

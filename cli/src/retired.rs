@@ -1,0 +1,29 @@
+//! Tells the user about flags and settings of earlier releases that no longer have an effect.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use api::document;
+use api::retired::{SETTINGS, Setting};
+
+/// Prints one line for a flag or a setting, even if its file is read several times.
+pub fn warn(name: &str, why: &str) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
+        eprintln!("warning: `{name}` no longer has an effect: {why}; you can remove it");
+    }
+}
+
+/// Warns about such settings in a file and in the values of `--set`. Mistakes in them are reported
+/// where they are loaded.
+pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
+    let text = file.and_then(|path| document::read_text(path).ok()).unwrap_or_default();
+    let mut table: toml::Table = text.parse().unwrap_or_default();
+    let _ = api::job::apply(&mut table, overrides);
+    for Setting { section, key, why } in SETTINGS {
+        if table.get(section).is_some_and(|section| section.get(key).is_some()) {
+            warn(&format!("{section}.{key}"), why);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The gRPC methods of the release ffd6ef9 that `Execute` has replaced. Each one is one command.
+
+use api::protocol::command::{Command, Recorded};
+use api::records::{CheckpointRecord, KIND_CHECKPOINT};
+use api::{Name, Step, pb, retired};
+use pb::cluster_server::Cluster;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tonic::{Request, Response, Status};
+
+/// Executes a command as `Execute` does. Some of the methods had no request id.
+pub(crate) async fn execute<T: DeserializeOwned>(
+    service: &impl Cluster,
+    request_id: Option<String>,
+    command: Command,
+) -> Result<T, Status> {
+    let request_id = request_id.map_or_else(api::random::random_hex::<16>, Ok).map_err(internal)?;
+    let command_json = serde_json::to_vec(&command).map_err(internal)?;
+    let request = Request::new(pb::ExecuteRequest { request_id, command_json });
+    serde_json::from_slice(&service.execute(request).await?.into_inner().json).map_err(internal)
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
+}
+
+/// The command that submits a job or an endpoint.
+pub(crate) fn submit<S: DeserializeOwned + Into<api::Spec>>(
+    json: &[u8],
+) -> Result<Command, Status> {
+    let spec: S = serde_json::from_slice(json)
+        .map_err(|error| Status::invalid_argument(format!("spec_json: {error}")))?;
+    Ok(Command::Submit { owner: String::new(), spec: spec.into() })
+}
+
+/// The name of a worker in a request.
+pub(crate) fn worker(name: &str) -> Result<Name, Status> {
+    name.parse().map_err(|error| Status::invalid_argument(format!("worker: {error}")))
+}
+
+/// A worker in a reply.
+pub(crate) fn worker_json(view: &Value) -> Vec<u8> {
+    retired::worker(view).to_string().into_bytes()
+}
+
+/// A record in a reply.
+pub(crate) fn record(kind: &str, Recorded { version, record }: Recorded<Value>) -> pb::Record {
+    let text = |key: &str| record[key].as_str();
+    let checkpoint = || {
+        let step = Step(record["fact"]["step"].as_u64()?);
+        Some(CheckpointRecord::id(&text("job")?.parse().ok()?, step))
+    };
+    let id = match kind {
+        KIND_CHECKPOINT => checkpoint(),
+        _ => text("id").or(text("name")).map(str::to_owned),
+    };
+    let json = retired::workload(&record).to_string().into_bytes();
+    pb::Record { kind: kind.to_owned(), id: id.unwrap_or_default(), version, json }
+}
+
+/// Executes a command whose answer is one record of this kind.
+pub(crate) async fn one(
+    service: &impl Cluster,
+    kind: &str,
+    request_id: Option<String>,
+    command: Command,
+) -> Result<Response<pb::Record>, Status> {
+    Ok(Response::new(record(kind, execute(service, request_id, command).await?)))
+}

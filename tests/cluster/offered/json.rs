@@ -1,0 +1,267 @@
+//! The fields that each command prints with --json, and docs/reference/json.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::list;
+use crate::common::{
+    Finished, Running, command, eventually, repository, scratch, small_job, status,
+    wait_for_workers,
+};
+
+/// Objects whose keys are data, such as the names of metrics.
+const MAPS: [&str; 7] =
+    ["metrics", "rates", "replicas", "hyperparameters", "tags", "channels", "env"];
+/// Fields that are there or not depending on timing.
+const OCCASIONAL: [&str; 5] =
+    ["slowest", "communication_mean", "started_as", "moving_ns", "started_ns"];
+/// Commands that print no result.
+const SILENT: [&str; 3] = ["coordinator", "worker", "join"];
+
+/// Runs commands in one folder, and collects their fields as `COMMAND[ (EVENT)]: PATH`.
+struct Fields<'a> {
+    folder: &'a Path,
+    found: BTreeSet<String>,
+}
+
+impl Fields<'_> {
+    fn start(&self, name: &str, arguments: &str) -> Running {
+        let words: Vec<&str> =
+            ["--json", name, arguments].into_iter().flat_map(str::split_whitespace).collect();
+        Running::start(command(Path::new("cluster"), &words).current_dir(self.folder))
+    }
+
+    fn run(&mut self, name: &str, arguments: &str) -> Finished {
+        let finished = self.start(name, arguments).finish().expect_code(0);
+        self.add(name, &finished);
+        finished
+    }
+
+    fn add(&mut self, name: &str, finished: &Finished) {
+        for line in finished.stdout.lines() {
+            let mut document: Value =
+                serde_json::from_str(line).unwrap_or_else(|_| panic!("{name}: {line}"));
+            let name = match document["event"].as_str() {
+                // These events may or may not happen.
+                Some("note" | "job") => continue,
+                Some(event) => format!("{name} (event {event})"),
+                None => name.to_owned(),
+            };
+            // Which states a command sees depends on timing. `cluster job` has the nested fields.
+            if document["event"] == "status" {
+                document
+                    .as_object_mut()
+                    .expect("an object")
+                    .values_mut()
+                    .for_each(|value| *value = Value::Null);
+            }
+            self.walk(&format!("{name}: "), &document, false);
+        }
+    }
+
+    fn walk(&mut self, path: &str, value: &Value, is_map: bool) {
+        match value {
+            Value::Array(items) => {
+                items.iter().for_each(|item| self.walk(&format!("{path}[]"), item, false))
+            }
+            Value::Object(fields) => {
+                for (key, value) in
+                    fields.iter().filter(|(key, _)| !OCCASIONAL.contains(&key.as_str()))
+                {
+                    let dot = if path.ends_with(' ') { "" } else { "." };
+                    let path = format!("{path}{dot}{}", if is_map { "*" } else { key });
+                    self.walk(&path, value, MAPS.contains(&key.as_str()));
+                    self.found.insert(path);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn without_a_cluster(&mut self) {
+        self.run("algorithms", "");
+        self.run("example", "");
+        self.run("example", "digits --output example");
+        self.run("completions", "bash");
+        self.run("manual", "--output manual");
+        self.run("certs", "--output certificates");
+        self.run("launch slurm", "true");
+        self.run("launch ssh", "--store s3://bucket/cohort host");
+        self.run("launch k8s", "--store s3://bucket/cohort --image image");
+        self.run("plan", "job.toml");
+        self.run("data check", "job.toml");
+        self.run("data check", "digits/job.toml");
+        self.run("data pack", "text.txt --output text.pack");
+        self.run("chaos sample", "--output traces");
+        self.run("chaos replay", "traces/sky-16.json");
+        let trace = r#"{"metadata": {"gap_seconds": 1}, "data": [1]}"#;
+        fs::write(self.folder.join("short.json"), trace).expect("written");
+        self.run("chaos replay", "short.json");
+        self.run("bench collective", "--ranks 2 --sizes 4KiB --iterations 1");
+        self.run("bench train", "job.toml --steps 2 --warmup 1");
+        self.run("bench recovery", "job.toml --faults 1 --set resources.ranks=2");
+        self.run("bench checkpoint", "job.toml --rounds 1 --steps 8 --every 4 --state 1MB");
+        let refused = self.start("algorithms", "unknown").finish().expect_code(2);
+        self.add("any command that fails", &refused);
+    }
+
+    fn with_workers(&mut self) {
+        self.run("status", "");
+        self.run("env", "--user user");
+        self.run("invite", "");
+        self.run("workers", "");
+        self.run("drain", "w1");
+        self.run("undrain", "w1");
+    }
+
+    fn with_a_running_job(&mut self) {
+        let dir = self.folder.join("cluster");
+        self.run(
+            "submit",
+            "job.toml --set name=long --set stop.max_steps=1000000000 --set resources.ranks=2",
+        );
+        let mut follow = self.start("follow", "long");
+        follow.wait_for_checkpoint(1);
+        self.run("job", "long");
+        self.run("jobs", "");
+        self.run("chaos run", "--duration 5s --every 1s --dry-run");
+        self.run("chaos run", "--duration 1ms --every 1h");
+        let stop = |fields: &mut Self| {
+            fields.run("stop", "long");
+            eventually("the job stops", || {
+                (status(&dir, "long")["phase"] == "stopped").then_some(())
+            });
+        };
+        let flight = self.start("flight", "long").finish().expect_code(0);
+        self.add("flight", &without_timing(flight));
+        stop(self);
+        self.add("follow", &follow.finish());
+        self.run("resume", "long");
+        stop(self);
+        // A job cannot be deleted until its ranks have ended.
+        let delete = || Some(self.start("delete", "long").finish()).filter(|ended| ended.code == 0);
+        let deleted = eventually("the job is deleted", delete);
+        self.add("delete", &deleted);
+    }
+
+    fn with_a_finished_job(&mut self) {
+        self.run(
+            "submit",
+            "digits/job.toml --follow --set stop.max_steps=4 --set checkpoint.every_steps=2",
+        );
+        self.run("job", "digits");
+        self.run("jobs", "");
+        self.run("logs", "digits");
+        self.run("checkpoints", "digits");
+        self.run("checkpoint verify", "digits");
+        self.run("checkpoint diff", "digits");
+        self.run("checkpoint export", "digits --output weights.safetensors");
+        let orphans = self.folder.join("cluster/store/jobs/digits/checkpoints/000000000001-g1");
+        fs::create_dir_all(&orphans).expect("a folder");
+        fs::write(orphans.join("rank-00000-0.safetensors"), "orphan").expect("written");
+        self.run("checkpoint gc", "digits");
+    }
+
+    fn with_models(&mut self) {
+        self.run(
+            "submit",
+            "job.toml --follow --set stop.max_steps=1 --set hyperparameters.family=llama",
+        );
+        self.run("export", "small --format safetensors --output exported");
+        self.run("import", "exported");
+        self.run("models", "");
+        self.run("predict", "small --text fn --max-tokens 2");
+        self.run("deploy", "digits --name reader");
+        self.run("endpoints", "");
+        self.run("predict", "reader --input digits/sample.json");
+        let mut serve = self.start("serve", "digits:1 --listen 127.0.0.1:0");
+        serve.wait_for("the server", |event| event["event"] == "serving");
+        serve.signal(Signal::SIGTERM);
+        self.add("serve", &serve.finish());
+    }
+
+    fn with_a_command(&mut self) {
+        fs::write(self.folder.join("save.sh"), "echo saved | tee $CLUSTER_OUTPUT_DIR/file")
+            .expect("written");
+        self.run("run", "--name script sh save.sh");
+        self.run("download", "script");
+        self.run("run", "--detach --name detached sh save.sh");
+    }
+}
+
+/// The findings about a running job, and which fields its calls have, depend on the moment.
+fn without_timing(flight: Finished) -> Finished {
+    let mut report = flight.last_json();
+    report["findings"] = Value::Null;
+    for rank in report["ranks"].as_array_mut().expect("ranks") {
+        rank["log"]["entries"] = Value::Null;
+    }
+    Finished { stdout: report.to_string(), ..flight }
+}
+
+fn page(found: &BTreeSet<String>) -> String {
+    let mut commands: BTreeMap<&str, BTreeMap<&str, Vec<&str>>> = BTreeMap::new();
+    for (command, path) in found.iter().filter_map(|item| item.split_once(": ")) {
+        let (object, field) = path.rsplit_once('.').unwrap_or(("", path));
+        commands.entry(command).or_default().entry(object).or_default().push(field);
+    }
+    let mut page = "# Fields of `--json`\n\n\
+        Generated from the output of real commands. With `--json`, a command prints one JSON document per line.\n\
+        Later releases may add fields, but keep all that are listed here.\n\n\
+        - `[]` stands for the items of a list, and `*` for any key, such as the name of a metric.\n\
+        - A field can be `null` or absent if it does not apply. Fields that only appear after a failure, or\n  \
+          depending on timing, are not listed.\n\
+        - A `status` event has the same nested fields as `status` in `cluster job`.\n\
+        - `spec.parallel.reduction` (always `deterministic`), `spec.recovery.join_behind_above` (always `null`) and\n  \
+          the `labels` of a worker (always empty) are only there for scripts of earlier releases.\n"
+        .to_owned();
+    for (command, objects) in commands {
+        page += &format!("\n## {command}\n\n| in | fields |\n|---|---|\n");
+        for (object, fields) in objects {
+            let object =
+                if object.is_empty() { "the document".to_owned() } else { format!("`{object}`") };
+            page += &format!("| {object} | `{}` |\n", fields.join("`, `"));
+        }
+    }
+    page
+}
+
+#[test]
+fn no_field_disappears_and_their_page_is_current() {
+    let folder = scratch();
+    small_job(&folder, "");
+    fs::create_dir(folder.join("digits")).expect("a folder");
+    for file in ["job.toml", "train.csv.gz", "validation.csv.gz", "sample.json"] {
+        fs::copy(repository("examples/digits").join(file), folder.join("digits").join(file))
+            .expect("copied");
+    }
+    let mut fields = Fields { folder: &folder, found: BTreeSet::new() };
+    let mut up = fields.start("up", "--port 0 --slots 4");
+    up.wait_for("up", |event| event["event"] == "up");
+    wait_for_workers(&folder.join("cluster"), 1);
+    fields.with_workers();
+    fields.with_a_running_job();
+    fields.with_a_finished_job();
+    fields.with_models();
+    fields.with_a_command();
+    up.signal(Signal::SIGTERM);
+    fields.add("up", &up.finish());
+    fields.without_a_cluster();
+
+    list::compare("json", &fields.found);
+    list::compare_page("docs/reference/json.md", &page(&fields.found));
+    let commands = list::listed("command");
+    let commands =
+        commands.iter().filter(|item| !item.contains(['<', '=']) && !item.contains(" -"));
+    let commands: Vec<&str> = commands.filter_map(|item| item.strip_prefix("cluster ")).collect();
+    for name in commands.iter().filter(|name| !SILENT.contains(name)) {
+        let starts = |item: &String| {
+            item.strip_prefix(name).is_some_and(|rest| rest.starts_with([':', ' ']))
+        };
+        assert!(fields.found.iter().any(starts), "this test must also run `cluster {name}`");
+    }
+}

@@ -1,0 +1,138 @@
+//! The routes of HTTP, gRPC and SageMaker's API.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use super::list;
+use crate::common::{ask_json, http, repository, scratch, small_job, start, submit, up};
+
+// A router cannot list its routes, so the test sends a request to each. Add new ones here.
+const SERVE: [&str; 4] =
+    ["GET /ping", "GET /metrics", "POST /invocations", "POST /v1/chat/completions"];
+const COORDINATOR: [&str; 4] = [
+    "GET /ping",
+    "GET /endpoints/NAME/ping",
+    "POST /endpoints/NAME/invocations",
+    "POST /endpoints/NAME/v1/chat/completions",
+];
+/// The operations of other services than SageMaker, whose model lists its own.
+const AWS: [(&str, &str); 5] = [
+    ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
+    ("monitoring", "GetMetricData GetMetricStatistics"),
+    (
+        "application-autoscaling",
+        "DeleteScalingPolicy DeregisterScalableTarget DescribeScalableTargets \
+         DescribeScalingPolicies PutScalingPolicy RegisterScalableTarget",
+    ),
+    ("sts", "GetCallerIdentity"),
+    ("iam", "GetRole SimulatePrincipalPolicy"),
+];
+
+fn hmac(key: &[u8], text: &str) -> Vec<u8> {
+    let padded = |pad: u8| (0..64).map(|i| key.get(i).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
+    assert!(key.len() <= 64);
+    let inner = Sha256::new().chain_update(padded(0x36)).chain_update(text).finalize();
+    Sha256::new().chain_update(padded(0x5c)).chain_update(inner).finalize().to_vec()
+}
+
+/// Sends a request that is signed with the keys of `cluster env`. Returns whether the operation exists.
+fn has_operation(address: &str, keys: &Value, service: &str, operation: &str, path: &str) -> bool {
+    let key = |name: &str| keys[name].as_str().expect("a key");
+    let is_query = ["sts", "iam"].contains(&service);
+    let body = if is_query { format!("Action={operation}") } else { "{}".to_owned() };
+    let now = chrono::DateTime::<chrono::Utc>::from(std::time::SystemTime::now());
+    let time = now.format("%Y%m%dT%H%M%SZ").to_string();
+    let (scope, signed) = (
+        format!("{}/us-east-1/{service}/aws4_request", &time[..8]),
+        "host;x-amz-date;x-amz-target",
+    );
+    let digest = |text: &str| api::hex(Sha256::digest(text));
+    let headers = format!("x-amz-date:{time}\nx-amz-target:Api.{operation}\n");
+    let request = format!("POST\n{path}\n\nhost:{address}\n{headers}\n{signed}\n{}", digest(&body));
+    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", digest(&request));
+    let secret = format!("AWS4{}", key("AWS_SECRET_ACCESS_KEY")).into_bytes();
+    let secret = if secret.len() > 64 { Sha256::digest(secret).to_vec() } else { secret };
+    let signature = scope.split('/').chain([&*text]).fold(secret, |key, part| hmac(&key, part));
+    let headers = format!(
+        "{}authorization: AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={signed}, Signature={}\r\n",
+        headers.replace('\n', "\r\n"),
+        key("AWS_ACCESS_KEY_ID"),
+        api::hex(signature)
+    );
+    let (status, answer) = http(address, &format!("POST {path}"), &headers, body.as_bytes());
+    assert!(status != 403 && !answer.contains("Signature"), "{operation}: {status} {answer}");
+    !answer.contains("UnknownOperation") && !answer.contains("InvalidAction")
+}
+
+/// The methods in the files from which the servers are generated.
+fn grpc_methods() -> Vec<String> {
+    let mut methods = Vec::new();
+    for file in fs::read_dir(repository("api/proto")).expect("a folder").flatten() {
+        let text = fs::read_to_string(file.path()).expect("a file");
+        let mut service = "";
+        for line in text.lines().map(str::trim) {
+            if let Some(rest) = line.strip_prefix("service ") {
+                service = rest.trim_end_matches([' ', '{']);
+            } else if let Some(method) = line.strip_prefix("rpc ") {
+                methods.push(format!("grpc {service}.{}", method.trim_end_matches(';')));
+            }
+        }
+    }
+    methods
+}
+
+#[test]
+fn no_route_disappears() {
+    let folder = scratch();
+    let dir = folder.join("cluster");
+    let up = up(&dir, &[]);
+    submit(&small_job(&folder, ""), &dir, &["stop.max_steps=1"]).finish().expect_code(0);
+    let endpoint = ask_json(&dir, &["deploy", "small"]).expect_code(0).last_json();
+    let url = endpoint["url"].as_str().expect("a URL");
+    let coordinator = url.split('/').nth(2).expect("an address");
+    let mut serve = start(&dir, &["serve", "small", "--listen", "127.0.0.1:0"]);
+    let serving = serve.wait_for("the server", |event| event["event"] == "serving");
+    let server = serving["address"].as_str().expect("an address");
+
+    let mut found: BTreeSet<String> = grpc_methods().into_iter().collect();
+    let has_route = |address, route: &str| {
+        let (status, _) = http(address, &route.replace("NAME", "small"), "", b"");
+        ![404, 405].contains(&status)
+    };
+    for (name, address, routes) in
+        [("serve", server, SERVE), ("coordinator", coordinator, COORDINATOR)]
+    {
+        assert!(!has_route(address, "DELETE /endpoints/NAME/ping"), "{name} accepts anything");
+        let routes = routes.into_iter().filter(|route| has_route(address, route));
+        found.extend(routes.map(|route| format!("http {name} {route}")));
+    }
+    let (_, metrics) = http(server, "GET /metrics", "", b"");
+    let metrics = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    found.extend(metrics.map(|metric| format!("http serve GET /metrics {metric}")));
+
+    let keys = ask_json(&dir, &["env", "--user", "user"]).expect_code(0).last_json();
+    let model = fs::read(repository("sagemaker/src/api-model.json")).expect("the model");
+    let model: Value = serde_json::from_slice(&model).expect("JSON");
+    let own = model["operations"].as_object().expect("operations").keys();
+    let own = own.map(|name| ("sagemaker", name.as_str(), "/"));
+    let others =
+        AWS.iter().flat_map(|(service, names)| names.split(' ').map(|name| (*service, name, "/")));
+    let invoke = ("sagemaker", "InvokeEndpoint", "/endpoints/small/invocations");
+    for (service, operation, path) in own.chain(others).chain([invoke]) {
+        if has_operation(coordinator, &keys, service, operation, path) {
+            found.insert(format!("aws {service} {operation}"));
+        }
+    }
+    for (service, _) in AWS {
+        assert!(
+            !has_operation(coordinator, &keys, service, "Nothing", "/"),
+            "{service} accepts anything"
+        );
+    }
+    serve.stop();
+    up.stop();
+    list::compare("route", &found);
+}
