@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # The processor time of a command from an empty target folder, at this commit and at another, in turns.
-# Usage: benches/build.sh COMMIT ROUNDS COMMAND...     for example: benches/build.sh 2e51e9c 1 bash tests/run
+# Usage: benches/build-time.sh COMMIT ROUNDS COMMAND...     for example: benches/build-time.sh 2e51e9c 1 bash tests/run
 set -euo pipefail
 cd "$(dirname "$0")/.."
-[ $# -ge 3 ] || { echo "usage: benches/build.sh COMMIT ROUNDS COMMAND..." >&2; exit 2; }
+[ $# -ge 3 ] || { echo "usage: benches/build-time.sh COMMIT ROUNDS COMMAND..." >&2; exit 2; }
 other=$1 rounds=$2
 shift 2
 work=$(mktemp -d)
