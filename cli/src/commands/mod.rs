@@ -7,12 +7,14 @@ mod chaos;
 mod checkpoints;
 mod cost;
 mod data;
+mod example;
 mod export;
 mod flight;
 mod import;
 mod jobs;
 mod join;
 mod launch;
+mod manual;
 mod models;
 mod plan;
 mod roles;
@@ -32,6 +34,7 @@ use crate::error::Result;
 pub async fn run(cli: Cli) -> Result<()> {
     let global = &cli.global;
     match cli.command {
+        Command::Example(args) => example::example(global, &args),
         Command::Up(args) => up::up(global, &args).await,
         Command::Submit(args) => submit::submit(global, &args).await,
         Command::Plan(args) => plan::show(global, &args).await,
@@ -70,6 +73,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Worker(args) => roles::worker(global, &args).await,
         Command::Bench(command) => bench::run(global, command).await,
         Command::Chaos(command) => chaos::run(global, command).await,
+        Command::Completions(args) => manual::completions(global, &args),
+        Command::Manual(args) => manual::pages(global, &args),
         // `main` runs these itself, before it starts the runtime.
         Command::Exec
         | Command::StartOnHost(_)
