@@ -18,7 +18,6 @@ pub mod price;
 pub mod protocol;
 pub mod random;
 pub mod records;
-pub mod releases;
 pub mod resources;
 pub mod retired;
 pub mod samples;

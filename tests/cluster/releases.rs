@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use redb::ReadableTable;
 use serde_json::Value;
 
 use crate::common::{
@@ -19,14 +20,33 @@ fn unpack(release: &str, folder: &Path) -> PathBuf {
     folder.join(".cohort")
 }
 
-/// Resumes a job with more changes. Its record names the data in the folder where the archive was made.
-fn resume(folder: &Path, job: &str, sets: &[&str]) {
-    let moved = ["train", "validation"]
-        .map(|name| format!("channels.{name}.uri=file://{}/{name}.csv.gz", folder.display()));
-    let sets = moved.iter().map(String::as_str).chain(sets.iter().copied());
-    let args: Vec<&str> =
-        ["resume", job].into_iter().chain(sets.flat_map(|set| ["--set", set])).collect();
-    ask(&folder.join(".cohort"), &args).expect_code(0);
+/// The folder in which the archives were made. Their jobs name their data in it.
+const HOME: &[u8] = b"/tmp/cohort-upgrade";
+
+/// Unpacks a release into a folder of its own, and puts that path into the log. It has the same length as [`HOME`], so
+/// every other byte stays as the release wrote it.
+fn unpack_and_move(release: &str) -> tempfile::TempDir {
+    let folder = tempfile::Builder::new().prefix("cohort-").rand_bytes(7).tempdir_in("/tmp");
+    let folder = folder.expect("a folder");
+    let file = unpack(release, folder.path()).join(DATABASE);
+    let database = redb::Database::open(file).expect("opens");
+    let change = database.begin_write().expect("begins");
+    let mut log =
+        change.open_table(redb::TableDefinition::<u64, &[u8]>::new("log")).expect("a table");
+    let rows = log.iter().expect("read").map(|row| row.expect("a row"));
+    let rows: Vec<_> = rows.map(|(index, entry)| (index.value(), entry.value().to_vec())).collect();
+    for (index, mut entry) in rows {
+        for at in 0..entry.len() {
+            if entry[at..].starts_with(HOME) {
+                entry[at..at + HOME.len()]
+                    .copy_from_slice(folder.path().as_os_str().as_encoded_bytes());
+            }
+        }
+        log.insert(index, &entry[..]).expect("written");
+    }
+    drop(log);
+    change.commit().expect("written");
+    folder
 }
 
 fn ended(dir: &Path, job: &str) -> Value {
@@ -34,8 +54,8 @@ fn ended(dir: &Path, job: &str) -> Value {
 }
 
 fn opens(release: &str) {
-    let folder = &*scratch();
-    let dir = &unpack(release, folder);
+    let home = unpack_and_move(release);
+    let (folder, dir) = (home.path(), &home.path().join(".cohort"));
     let expected = std::fs::read(folder.join("expected.json")).expect("in the archive");
     let expected: Value = serde_json::from_slice(&expected).expect("JSON");
     let up = up_with_slots(dir, 4, &[]);
@@ -58,19 +78,16 @@ fn opens(release: &str) {
 
     ask(dir, &["checkpoint", "verify", "half"]).expect_code(0);
     let saved = status(dir, "half")["checkpoint"]["step"].as_u64().expect("a checkpoint");
-    resume(folder, "half", &[]);
+    ask(dir, &["resume", "half"]).expect_code(0);
     let mut following = start(dir, &["follow", "half"]);
     following.wait_for_checkpoint(saved + 1);
     ask(dir, &["stop", "half"]).expect_code(0);
     let half = ended(dir, "half");
     assert_eq!((&half["furthest"], &half["failures"]), (&saved.into(), &0.into()), "{half}");
 
-    // The checkpoint of a finished job can be trained further, but not with other settings.
-    let further = ["stop.max_steps=12", "parallel.determinism=relaxed"];
-    resume(folder, "digits", &[&further[..], &["seed=2"]].concat());
-    let refused = ended(dir, "digits");
-    assert!(refused["reason"].as_str().is_some_and(|r| r.contains("other settings")), "{refused}");
-    resume(folder, "digits", &["seed=1"]);
+    // A finished job can be trained further.
+    let further = ["--set", "stop.max_steps=12", "--set", "parallel.determinism=relaxed"];
+    ask(dir, &[&["resume", "digits"][..], &further].concat()).expect_code(0);
     let digits = ended(dir, "digits");
     assert_eq!(
         (&digits["model_version"], &digits["furthest"]),

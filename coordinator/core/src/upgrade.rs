@@ -16,7 +16,7 @@ use api::records::{
     KIND_CHECKPOINT, KIND_DRAIN, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_NAME, ModelRecord,
     NameRecord, Workload,
 };
-use api::releases::added_hyperparameters;
+use api::schema::Value as Setting;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -216,6 +216,21 @@ fn job(former: &Records, found: &Versioned, translated: &mut Translated) -> serd
     let model = version(former, KIND_MODEL, &job.name);
     let name = NameRecord { newest: job.id.to_string(), versions: u32::from(model > 0) };
     put(translated, KIND_NAME, format!("{KIND_JOB}/{}", job.name), found.version.max(model), &name)
+}
+
+/// The hyperparameters that `algorithm` did not have in release ffd6ef9, with the values that give the model of that
+/// release.
+fn added_hyperparameters(algorithm: &str) -> Vec<(&'static str, Setting)> {
+    match algorithm {
+        "image-classification" => vec![("image_size", Setting::Integer(0))],
+        "transformer" => vec![
+            ("family", Setting::Text("gpt2".into())),
+            ("key_value_heads", Setting::Integer(0)),
+            ("mlp_width", Setting::Integer(0)),
+            ("tied", Setting::Bool(false)),
+        ],
+        _ => Vec::new(),
+    }
 }
 
 /// A name had one model, which becomes its version 1.

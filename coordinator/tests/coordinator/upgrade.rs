@@ -94,7 +94,9 @@ async fn entries_of_a_leader_of_ffd6ef9_are_refused_before_they_are_stored() {
     let message = message.write_to_bytes().expect("encodes");
     let frame = RaftFrame { from: 2, to: 1, message, cluster_id: "test".into() };
     let mut request = Request::new(tokio_stream::once(frame));
-    request.metadata_mut().insert(api::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
+    request
+        .metadata_mut()
+        .insert(api::protocol::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
     request.metadata_mut().insert("cohort-raft-folder", 5.into());
     let address = format!("http://{}", group.members[0].address);
     let mut client = RaftClient::connect(address).await.expect("connects");

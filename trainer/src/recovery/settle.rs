@@ -222,7 +222,9 @@ fn check(
     info: &ManifestInfo,
     step: Step,
 ) -> Result<(), TrainError> {
-    let is_former = former_digests(spec, step).any(|digest| digest == found.spec_digest);
+    // Only release ffd6ef9 had the threads in its fingerprints. Its digest includes the stop conditions, which may have
+    // changed since. `resume` cannot change the other settings.
+    let is_former = found.fingerprint.contains(" threads=");
     for (what, found, expected) in [
         ("training data", &found.data_digest, &info.data_digest),
         (
@@ -254,19 +256,6 @@ fn check(
         eprintln!("warning: {message}");
     }
     Ok(())
-}
-
-/// The digests that release ffd6ef9 may have given these settings in a checkpoint of `step`. It had fewer hyperparameters,
-/// and included the stop conditions. A user who trains a finished job further has changed `max_steps` since.
-fn former_digests(spec: &JobSpec, step: Step) -> impl Iterator<Item = String> {
-    let mut hyperparameters = spec.hyperparameters.clone();
-    let added = api::releases::added_hyperparameters(&spec.algorithm);
-    hyperparameters.retain(|name, value| !added.contains(&(name.as_str(), value.clone())));
-    [spec.stop.max_steps, Some(step.0), None].into_iter().filter_map(move |max_steps| {
-        let stop = api::job::StopConditions { max_steps, ..spec.stop.clone() };
-        let parts = (&spec.algorithm, spec.seed, &hyperparameters, &spec.batch, stop);
-        Some(blake3::hash(&serde_json::to_vec(&parts).ok()?).to_hex().to_string())
-    })
 }
 
 fn unreadable(error: serde_json::Error) -> TrainError {

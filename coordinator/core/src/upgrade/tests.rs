@@ -1,7 +1,6 @@
 //! A history of release ffd6ef9 with every kind of record, translated from every possible snapshot.
 
 use api::records::Phase;
-use api::schema::Value as Setting;
 use serde_json::json;
 
 use super::*;
