@@ -51,6 +51,10 @@ impl Fields<'_> {
                 Some(event) => format!("{name} (event {event})"),
                 None => name.to_owned(),
             };
+            // A worker has a reason only in some states, and its state changes a moment later.
+            if document["lease_ms"].is_number() {
+                document["reason"] = Value::Null;
+            }
             // Which states a command sees depends on timing. `cluster job` has the nested fields.
             if document["event"] == "status" {
                 document
@@ -115,6 +119,9 @@ impl Fields<'_> {
         self.run("invite", "");
         self.run("workers", "");
         self.run("drain", "w1");
+        eventually("the worker to say why it leaves", || {
+            self.start("workers", "").finish().stdout.contains("\"reason\"").then_some(())
+        });
         self.run("undrain", "w1");
     }
 

@@ -18,6 +18,9 @@ const COORDINATOR: [&str; 4] = [
     "POST /endpoints/NAME/invocations",
     "POST /endpoints/NAME/v1/chat/completions",
 ];
+/// In an order in which each succeeds.
+const S3: [&str; 5] =
+    ["GET /", "PUT /BUCKET/KEY", "GET /BUCKET/KEY", "GET /BUCKET", "DELETE /BUCKET/KEY"];
 /// The operations of other services than SageMaker, whose model lists its own.
 const AWS: [(&str, &str); 5] = [
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
@@ -38,8 +41,15 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
     Sha256::new().chain_update(padded(0x5c)).chain_update(inner).finalize().to_vec()
 }
 
-/// Sends a request that is signed with the keys of `cluster env`. Returns whether the operation exists.
-fn has_operation(address: &str, keys: &Value, service: &str, operation: &str, path: &str) -> bool {
+/// Sends a request that is signed with the keys of `cluster env`.
+fn signed(
+    address: &str,
+    keys: &Value,
+    service: &str,
+    operation: &str,
+    route: &str,
+) -> (u16, String) {
+    let (method, path) = route.split_once(' ').expect("a method and a path");
     let key = |name: &str| keys[name].as_str().expect("a key");
     let is_query = ["sts", "iam"].contains(&service);
     let body = if is_query { format!("Action={operation}") } else { "{}".to_owned() };
@@ -47,11 +57,15 @@ fn has_operation(address: &str, keys: &Value, service: &str, operation: &str, pa
     let time = now.format("%Y%m%dT%H%M%SZ").to_string();
     let (scope, signed) = (
         format!("{}/us-east-1/{service}/aws4_request", &time[..8]),
-        "host;x-amz-date;x-amz-target",
+        "host;x-amz-content-sha256;x-amz-date;x-amz-target",
     );
     let digest = |text: &str| api::hex(Sha256::digest(text));
-    let headers = format!("x-amz-date:{time}\nx-amz-target:Api.{operation}\n");
-    let request = format!("POST\n{path}\n\nhost:{address}\n{headers}\n{signed}\n{}", digest(&body));
+    let headers = format!(
+        "x-amz-content-sha256:{}\nx-amz-date:{time}\nx-amz-target:Api.{operation}\n",
+        digest(&body)
+    );
+    let request =
+        format!("{method}\n{path}\n\nhost:{address}\n{headers}\n{signed}\n{}", digest(&body));
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", digest(&request));
     let secret = format!("AWS4{}", key("AWS_SECRET_ACCESS_KEY")).into_bytes();
     let secret = if secret.len() > 64 { Sha256::digest(secret).to_vec() } else { secret };
@@ -62,7 +76,11 @@ fn has_operation(address: &str, keys: &Value, service: &str, operation: &str, pa
         key("AWS_ACCESS_KEY_ID"),
         api::hex(signature)
     );
-    let (status, answer) = http(address, &format!("POST {path}"), &headers, body.as_bytes());
+    http(address, route, &headers, body.as_bytes())
+}
+
+fn has_operation(address: &str, keys: &Value, service: &str, operation: &str, path: &str) -> bool {
+    let (status, answer) = signed(address, keys, service, operation, &format!("POST {path}"));
     assert!(status != 403 && !answer.contains("Signature"), "{operation}: {status} {answer}");
     !answer.contains("UnknownOperation") && !answer.contains("InvalidAction")
 }
@@ -124,6 +142,12 @@ fn no_route_disappears() {
     for (service, operation, path) in own.chain(others).chain([invoke]) {
         if has_operation(coordinator, &keys, service, operation, path) {
             found.insert(format!("aws {service} {operation}"));
+        }
+    }
+    for route in S3 {
+        let (status, _) = signed(coordinator, &keys, "s3", "", &route.replace("BUCKET", "cohort"));
+        if status < 300 {
+            found.insert(format!("aws s3 {route}"));
         }
     }
     for (service, _) in AWS {
