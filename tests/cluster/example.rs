@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::common::{cluster, run, scratch};
+use crate::common::{cluster, command, run, scratch, up};
 
 #[test]
 fn every_listed_example_is_written() {
@@ -24,6 +24,25 @@ fn every_listed_example_is_written() {
     run(cluster().current_dir(folder.join("digits")).args(train)).expect_code(0);
     let unknown = run(cluster().args(["example", "digit"])).expect_code(2);
     assert!(unknown.stderr.contains("digits"), "{unknown:?}");
+}
+
+#[test]
+fn the_folder_of_an_example_does_not_hide_its_model_and_endpoint() {
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let up = up(&dir, &[]);
+    let ask = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        run(command(&dir, &words).current_dir(folder)).expect_code(0)
+    };
+    let predict = || ask("predict digits --input digits/sample.json --json").last_json();
+    ask("example digits");
+    ask("submit digits/job.toml --follow --set stop.max_steps=2 --set resources.ranks=1");
+    let of_the_model = predict();
+    ask("deploy digits");
+    assert!(of_the_model["label"].is_string(), "{of_the_model}");
+    assert_eq!(predict()["label"], of_the_model["label"]);
+    up.stop();
 }
 
 #[test]

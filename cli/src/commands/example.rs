@@ -124,6 +124,10 @@ fn write(example: &Example, folder: &Path) -> Result<()> {
         return Err(CliError::new(ExitClass::Conflict, message)
             .with_hint("choose another folder with --output"));
     }
+    if folder.is_file() {
+        return Err(CliError::usage(format!("`{}` is a file, not a folder", folder.display()))
+            .with_hint("choose another folder with --output"));
+    }
     for (path, bytes) in files() {
         fs::create_dir_all(path.parent().unwrap_or(folder))
             .and_then(|()| File::create_new(&path)?.write_all(bytes))

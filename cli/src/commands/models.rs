@@ -186,11 +186,14 @@ pub async fn serve(global: &Global, args: &Serve) -> Result<()> {
 
 /// The files of a model from a path, or from the cluster's registry.
 pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
-    if Path::new(model).exists() {
+    if is_path(model, Path::new(model)) {
         return Ok(ModelFiles::read(Path::new(model))?);
     }
     let not_found = |why: &str| {
-        let text = format!("no model `{model}`: there is no such path{why}");
+        let is_folder = Path::new(model).is_dir();
+        let found =
+            if is_folder { "that folder has no model.json" } else { "there is no such path" };
+        let text = format!("no model `{model}`: {found}{why}");
         CliError::new(ExitClass::NotFound, text)
             .with_hint("give a folder with model.safetensors and model.json, or a registered model")
     };
@@ -209,6 +212,13 @@ pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
     Ok(ModelFiles::fetch(&store, &record.fact.key).await?)
 }
 
+/// Whether `text` means the file or folder `path`. A folder without a model does not hide the model or endpoint of
+/// its name: a project's folder is often named like its job.
+fn is_path(text: &str, path: &Path) -> bool {
+    let may_be_a_name = text.parse::<ModelId>().is_ok();
+    path.is_file() || path.join(DESCRIPTOR_FILE).exists() || (path.exists() && !may_be_a_name)
+}
+
 /// A registered model, and the store that contains it.
 pub(super) async fn stored(global: &Global, model: &str) -> Result<(Store, ModelRecord)> {
     let (access, section) = Access::find(global)?;
@@ -224,7 +234,7 @@ pub(super) async fn base(
     model: &mut ModelSection,
 ) -> Result<(String, ModelDescriptor)> {
     let path = folder.join(&model.from);
-    if path.is_dir() {
+    if path.is_dir() && is_path(&model.from, &path) {
         let path = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;
         let json = std::fs::read(path.join(DESCRIPTOR_FILE));
         let json =
@@ -349,7 +359,7 @@ async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
         let url = url.strip_suffix("/invocations").unwrap_or(url);
         return Ok(Some(format!("{url}/invocations")));
     }
-    if Path::new(name).exists() || name.parse::<Name>().is_err() {
+    if is_path(name, Path::new(name)) || name.parse::<Name>().is_err() {
         return Ok(None);
     }
     let Ok((access, _)) = Access::find(global) else { return Ok(None) };

@@ -329,8 +329,8 @@ pub(super) fn check_identity(
         return Err(foreign("node", found.to_string(), expected.to_string(), help));
     }
     if stored.voters != options.voters() {
-        let help = "restore `coordinator.members`: its ids can never change after the first start, \
-                    but its addresses can";
+        let help = "restore `coordinator.members`, or `--coordinators` of `cluster up`: the ids can \
+                    never change after the first start, but the addresses can";
         let (found, expected) = (list(&stored.voters), list(&options.voters()));
         return Err(foreign("members", found, expected, help));
     }
