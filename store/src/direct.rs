@@ -292,7 +292,7 @@ mod tests {
     fn a_full_disk_is_an_error() {
         // Writing to it fails with "no space left on device".
         let Ok(full) = OpenOptions::new().write(true).open("/dev/full") else {
-            eprintln!("skipped: this system has no /dev/full");
+            eprintln!("SKIPPED: this system has no /dev/full");
             return;
         };
         let outcome = write_blocks(&full, &pieces(&[40 << 20]), || Ok(Bytes::new()), ALL);

@@ -19,8 +19,14 @@ const COORDINATOR: [&str; 4] = [
     "POST /endpoints/NAME/v1/chat/completions",
 ];
 /// In an order in which each succeeds.
-const S3: [&str; 5] =
-    ["GET /", "PUT /BUCKET/KEY", "GET /BUCKET/KEY", "GET /BUCKET", "DELETE /BUCKET/KEY"];
+const S3: [&str; 6] = [
+    "GET /",
+    "PUT /BUCKET",
+    "PUT /BUCKET/KEY",
+    "GET /BUCKET/KEY",
+    "GET /BUCKET",
+    "DELETE /BUCKET/KEY",
+];
 /// The operations of other services than SageMaker, whose model lists its own.
 const AWS: [(&str, &str); 5] = [
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
@@ -52,7 +58,11 @@ fn signed(
     let (method, path) = route.split_once(' ').expect("a method and a path");
     let key = |name: &str| keys[name].as_str().expect("a key");
     let is_query = ["sts", "iam"].contains(&service);
-    let body = if is_query { format!("Action={operation}") } else { "{}".to_owned() };
+    let body = match service {
+        "s3" => String::new(),
+        _ if is_query => format!("Action={operation}"),
+        _ => "{}".to_owned(),
+    };
     let now = chrono::DateTime::<chrono::Utc>::from(std::time::SystemTime::now());
     let time = now.format("%Y%m%dT%H%M%SZ").to_string();
     let (scope, signed) = (

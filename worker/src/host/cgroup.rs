@@ -294,7 +294,7 @@ mod tests {
     fn a_limited_task_is_in_its_group_with_what_it_starts_until_both_are_removed() {
         let groups = ControlGroups::open("cpu-test");
         let Some(parent) = groups.found().cpu.clone() else {
-            return eprintln!("not tested: no control groups can be created here");
+            return eprintln!("SKIPPED: no control groups can be created here");
         };
         let workload = "limited".parse().expect("a name");
         let task = TaskId { workload, generation: Generation(2), rank: Rank(1) };
