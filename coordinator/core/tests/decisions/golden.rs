@@ -507,7 +507,7 @@ impl Stage {
     /// The newest generation that a process is part of.
     fn generation_of(&self, task: &TaskId) -> Generation {
         let job = self.shell.job(task.workload.as_str());
-        let current = job.map(|job| (job.status.generation, job.status.gang));
+        let current = job.map(|job| (job.status.generation, job.status.gang.clone()));
         match current {
             Some((generation, gang))
                 if gang.iter().any(|place| place.task(&task.workload, generation) == *task) =>
@@ -646,7 +646,7 @@ impl Stage {
 
     fn record(&self, name: &str) -> Vec<String> {
         let status = match self.shell.job(name) {
-            Some(job) => job.status,
+            Some(job) => job.status.clone(),
             None => self.shell.endpoint(name).expect("a job or an endpoint").status,
         };
         let json = serde_json::to_value(&status).expect("a status");

@@ -789,7 +789,7 @@ impl History {
         assert!(members.iter().all(|(_, state)| state.restore == restore), "{job} {generation}");
         let newest = members.iter().filter_map(|(_, state)| state.held).max();
         // A generation out of the one before is begun for the sake of what its members hold.
-        let record = self.shell.job(job.as_str()).expect("a job").status;
+        let record = self.shell.job(job.as_str()).expect("a job").status.clone();
         let goes_on = record.gang.iter().any(|place| place.started_as.is_some());
         assert!(
             newest.is_some() || record.generation != generation || !goes_on,

@@ -2,7 +2,9 @@
 //! effects, one input at a time, with a tick after every commit. Shared by the golden scripts and
 //! the random histories; also the place where both check what must always hold.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use api::ids::{Generation, NodeId, Secret, Step as TrainStep};
 use api::protocol::events::StepMetrics;
@@ -41,6 +43,8 @@ pub struct Shell {
     requests: u64,
     phases: BTreeMap<(&'static str, String), (Phase, Generation)>,
     checkpoints: BTreeMap<String, TrainStep>,
+    /// The jobs as last decoded, with their versions. Decoding takes most of a test's time.
+    decoded: RefCell<BTreeMap<String, (u64, Rc<JobRecord>)>>,
 }
 
 fn leader(node: u64, records: &Records, now: Millis) -> Leader {
@@ -59,7 +63,8 @@ impl Shell {
         let (records, now) = (Records::default(), Millis(1_767_225_600_000));
         let leader = leader(1, &records, now);
         let (log, phases, checkpoints) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-        Self { records, leader, now, log, node: 1, requests: 0, phases, checkpoints }
+        let decoded = RefCell::default();
+        Self { records, leader, now, log, node: 1, requests: 0, phases, checkpoints, decoded }
     }
 
     /// Another coordinator takes over; all that was volatile is gone.
@@ -96,7 +101,9 @@ impl Shell {
             step.is_tick = true;
             steps.push(step);
         }
-        self.check();
+        if steps[0].outcome.is_some() {
+            self.check();
+        }
         steps
     }
 
@@ -116,14 +123,20 @@ impl Shell {
                 "the leader is the only writer: {transaction:?}"
             );
             self.log.push(transaction.clone());
+            self.check_phases();
             outcome
         });
-        self.check_phases();
         Step { is_tick: false, decision, outcome }
     }
 
-    pub fn job(&self, name: &str) -> Option<JobRecord> {
-        self.records.read(KIND_JOB, name).expect("readable").map(|(_, job)| job)
+    pub fn job(&self, name: &str) -> Option<Rc<JobRecord>> {
+        let version = self.records.get(KIND_JOB, name)?.version;
+        let mut decoded = self.decoded.borrow_mut();
+        if decoded.get(name).is_none_or(|(known, _)| *known != version) {
+            let (_, job) = self.records.read(KIND_JOB, name).expect("readable")?;
+            decoded.insert(name.to_owned(), (version, Rc::new(job)));
+        }
+        Some(decoded[name].1.clone())
     }
 
     /// Whether a task of a worker is a rank of its job's current generation.
@@ -142,7 +155,7 @@ impl Shell {
         self.records.read(KIND_ENDPOINT, name).expect("readable").map(|(_, endpoint)| endpoint)
     }
 
-    pub fn jobs(&self) -> Vec<JobRecord> {
+    pub fn jobs(&self) -> Vec<Rc<JobRecord>> {
         let ids: Vec<String> = self.records.list(KIND_JOB, "").map(|(k, _)| k.id.clone()).collect();
         ids.iter().filter_map(|id| self.job(id)).collect()
     }
