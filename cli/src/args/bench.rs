@@ -1,0 +1,170 @@
+//! The flags of `cluster bench`.
+
+use std::path::PathBuf;
+
+use api::units::ByteSize;
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::{Calls, JobFile, RetiredFlags};
+
+/// `cluster bench …`.
+#[derive(Debug, Subcommand)]
+pub enum BenchCommand {
+    /// Measure the time of a job's steps, without checkpoints.
+    Train(BenchTrain),
+    /// Measure how long a job pauses when a rank dies, leaves or joins.
+    Recovery(BenchRecovery),
+    /// Measure how fast checkpoints are written and read, and how much they slow a job down.
+    Checkpoint(BenchCheckpoint),
+    /// Measure time and bandwidth of the collective operations between ranks.
+    Collective(BenchCollective),
+}
+
+/// `cluster bench train`.
+#[derive(Debug, Args)]
+pub struct BenchTrain {
+    /// What to run.
+    #[command(flatten)]
+    pub job: JobFile,
+    /// Number of steps to measure.
+    #[arg(long, default_value_t = 10)]
+    pub steps: u64,
+    /// Number of steps before the measurement starts.
+    #[arg(long, default_value_t = 3)]
+    pub warmup: u64,
+}
+
+/// `cluster bench recovery`.
+#[derive(Debug, Args)]
+pub struct BenchRecovery {
+    /// What to run.
+    #[command(flatten)]
+    pub job: JobFile,
+    /// Number of faults, one after another.
+    #[arg(long, default_value_t = 10)]
+    pub faults: usize,
+    /// Seed that decides which rank each fault hits.
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+    /// What happens to the rank.
+    #[arg(long, value_enum, default_value_t = BenchFault::Kill)]
+    pub fault: BenchFault,
+    /// Fail if the pause is longer than 1 s in the median or 3 s in the worst case, if more than
+    /// one step is lost, or if another rank loses its process. Limits for `drain`: 1 s in the worst
+    /// case, no lost step.
+    #[arg(long)]
+    pub check: bool,
+}
+
+/// What happens to a rank in `cluster bench recovery`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum BenchFault {
+    /// Its process is killed (SIGKILL).
+    Kill,
+    /// Its process is suspended (SIGSTOP).
+    Stop,
+    /// Its worker is drained and then undrained: one rank leaves and another one joins.
+    Drain,
+}
+
+/// `cluster bench checkpoint`.
+#[derive(Debug, Args)]
+pub struct BenchCheckpoint {
+    /// A job file, to measure also how much checkpoints slow this job down.
+    #[arg(value_name = "JOB.toml")]
+    pub job: Option<PathBuf>,
+    /// Size of the state to write and read.
+    #[arg(long, default_value = "430MB")]
+    pub state: ByteSize,
+    /// Number of measurements.
+    #[arg(long, default_value_t = 5)]
+    pub rounds: usize,
+    /// Steps of the job between two checkpoints.
+    #[arg(long, default_value_t = 10)]
+    pub every: u64,
+    /// Steps of the job in each measurement.
+    #[arg(long, default_value_t = 30)]
+    pub steps: u64,
+    /// Fail if the median checkpoint stops training for more than 50 ms or makes the job more than
+    /// 3 % slower, if it is written at less than 80 % of the speed of a plain file, or if reading
+    /// takes more than 1.2 times as long as reading a plain file.
+    #[arg(long)]
+    pub check: bool,
+    /// Change a value of the job file. May be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub overrides: Vec<String>,
+}
+
+/// `cluster bench collective`.
+#[derive(Debug, Args)]
+pub struct BenchCollective {
+    /// Operations, separated by commas; training sums gradients with all_reduce or reduce_lanes.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = Operation::value_variants().to_vec()
+    )]
+    pub ops: Vec<Operation>,
+    /// Sizes of the whole buffer, separated by commas.
+    #[arg(long, value_delimiter = ',', default_value = "4KiB,64KiB,1MiB,64MiB")]
+    pub sizes: Vec<ByteSize>,
+    /// Numbers of ranks, separated by commas.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "2,4",
+        value_parser = clap::value_parser!(u32).range(2..=64)
+    )]
+    pub ranks: Vec<u32>,
+    /// How ranks exchange data.
+    #[arg(long, value_enum, default_value = "auto")]
+    pub transport: Carrier,
+    /// How each operation is called.
+    #[command(flatten)]
+    pub calls: Calls,
+    /// Flags that have no effect.
+    #[command(flatten)]
+    pub retired: RetiredFlags,
+}
+
+/// An operation that can be measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub enum Operation {
+    AllReduce,
+    ReduceScatter,
+    AllGather,
+    AllToAll,
+    Broadcast,
+    Barrier,
+    ReduceLanes,
+}
+
+impl std::fmt::Display for Operation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.to_possible_value().as_ref().map_or("", |value| value.get_name()))
+    }
+}
+
+/// How ranks of one machine exchange data.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Carrier {
+    /// Shared memory if available, else TCP.
+    Auto,
+    /// Shared memory.
+    Shm,
+    /// TCP over loopback.
+    Tcp,
+}
+
+impl From<Carrier> for ::collective::Transport {
+    fn from(carrier: Carrier) -> Self {
+        match carrier {
+            Carrier::Auto => Self::Auto,
+            Carrier::Shm => Self::Shared,
+            Carrier::Tcp => Self::Tcp,
+        }
+    }
+}
