@@ -15,7 +15,7 @@ use crate::front::{Api, Caller};
 use crate::images::Algorithm;
 use crate::resources::{Kind, MODEL, store};
 use crate::values::{name_of, text};
-use crate::{artifacts, images};
+use crate::{artifacts, images, packages};
 
 /// Where the SDK puts the user's functions: an archive in S3, or a folder in the model.
 const SOURCE_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";
@@ -72,7 +72,7 @@ pub(crate) async fn register(api: &Api, caller: &Caller, name: &str) -> Result<M
             let own = [code, folder.path().to_owned()];
             let own = own.into_iter().find(|folder| folder.join("requirements.txt").exists());
             let own = own.unwrap_or_else(|| folder.path().to_owned());
-            let written = artifacts::write_environment(&own, runtime, folder.path());
+            let written = packages::write_environment(&own, runtime, folder.path());
             written.map_err(|error| ApiError::validation(format!("requirements.txt: {error}")))?;
         }
         let program = Some(Box::new(program));

@@ -6,8 +6,8 @@ use api::Name;
 use api::spec::command::{CommandSpec, ImageSpec, PythonSpec};
 use serde::Deserialize;
 
-use crate::artifacts::REQUIREMENTS;
 use crate::error::ApiError;
+use crate::packages::REQUIREMENTS;
 
 static TABLE: LazyLock<Table> =
     LazyLock::new(|| toml::from_str(include_str!("images.toml")).expect("a test reads this file"));

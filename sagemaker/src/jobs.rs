@@ -21,7 +21,7 @@ use crate::images::Environment;
 use crate::keys::variables;
 use crate::resources::{self, Resource, now_ms};
 use crate::values::{name_of, seconds};
-use crate::{artifacts, channels, endpoints, processing, training};
+use crate::{channels, endpoints, packages, processing, training};
 
 /// How long an answer waits for the end of a job, if the caller would only ask again much later. Clients wait a minute for
 /// an answer.
@@ -364,7 +364,7 @@ pub(crate) async fn source(
     folder: &Path,
     runtime: &Environment,
 ) -> Result<SourceId, ApiError> {
-    artifacts::write_environment(folder, runtime, folder)?;
+    packages::write_environment(folder, runtime, folder)?;
     let store = resources::store(api)?;
     let tree = Tree::of_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)

@@ -20,6 +20,7 @@ mod logs;
 mod metrics;
 mod model;
 mod operations;
+mod packages;
 mod processing;
 mod resources;
 mod runtime;

@@ -3,6 +3,7 @@
 mod afterwards;
 mod bench_collective;
 mod bench_faults;
+mod brought;
 mod chaos;
 mod checkpoints;
 mod commands;

@@ -1,0 +1,10 @@
+//! What people bring: their scripts, images, hosts and models.
+
+mod folders;
+mod handlers;
+mod images;
+mod language;
+mod launch;
+mod machine;
+mod s3;
+mod scripts;
