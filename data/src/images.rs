@@ -81,12 +81,26 @@ impl ImageStore {
 
     /// Warns about data that teach nothing, and about likely mistakes.
     fn warn(&self, findings: &mut Findings) {
-        /// Most columns that a warning names.
+        /// Most columns or labels that a warning names.
         const SHOWN: usize = 5;
         /// With fewer images, one or two per class may be right.
         const MANY: usize = 40;
         if let Some(label) = self.labels.only_one(&self.classes) {
             findings.warn(format!("all images are of one class, `{label}`"));
+        }
+        let similar = self.labels.similar();
+        for group in similar.iter().take(SHOWN) {
+            let names: Vec<String> = group.iter().take(SHOWN).map(|n| labels::excerpt(n)).collect();
+            let is_case = group.iter().all(|name| name.to_uppercase() == group[0].to_uppercase());
+            let what = if is_case { "case" } else { "case, punctuation or blanks" };
+            findings.warn(format!(
+                "the labels `{}` differ only in {what}, and are different classes: use one \
+                 spelling if they mean the same",
+                names.join("` and `")
+            ));
+        }
+        if similar.len() > SHOWN {
+            findings.warn(format!("{} more groups of labels look alike", similar.len() - SHOWN));
         }
         let (count, classes) = (self.classes.len(), self.labels.count(&self.classes));
         if count >= MANY && classes * 2 > count {

@@ -1,7 +1,11 @@
 //! The labels of a data set and their class numbers. Labels are sorted, as numbers if all of them
 //! are numbers, so that class `i` does not depend on the order of the samples.
+//!
+//! Labels are compared in Unicode's composed form (NFC). A label keeps its spelling unless it has several.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use unicode_normalization::UnicodeNormalization;
 
 use crate::files::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 
@@ -9,6 +13,7 @@ use crate::files::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 #[derive(Debug)]
 pub(crate) struct LabelTable {
     names: Vec<String>,
+    /// By the composed form, and by the spelling in the training channel.
     numbers: HashMap<String, u32>,
     is_fixed: bool,
 }
@@ -17,14 +22,20 @@ impl LabelTable {
     /// Collects all labels or, with `expect`, accepts only those.
     pub(crate) fn new(expect: Option<&[String]>) -> Self {
         let names = expect.map(<[String]>::to_vec).unwrap_or_default();
-        let numbers = names.iter().cloned().zip(0..).collect();
+        let composed = names.iter().map(|name| name.nfc().collect()).zip(0..);
+        let numbers = composed.chain(names.iter().cloned().zip(0..)).collect();
         Self { names, numbers, is_fixed: expect.is_some() }
     }
 
     /// The number of a label, or what is wrong with it.
     pub(crate) fn number(&mut self, label: &str) -> Result<u32, String> {
-        if let Some(number) = self.numbers.get(label) {
-            return Ok(*number);
+        let composed: String = label.nfc().collect();
+        if let Some(&number) = self.numbers.get(label).or_else(|| self.numbers.get(&composed)) {
+            let name = &mut self.names[number as usize];
+            if !self.is_fixed && name != label {
+                *name = composed;
+            }
+            return Ok(number);
         }
         if label.is_empty() {
             return Err("the label is empty".into());
@@ -56,8 +67,23 @@ impl LabelTable {
         }
         let number = self.names.len() as u32;
         self.names.push(label.to_owned());
-        self.numbers.insert(label.to_owned(), number);
+        self.numbers.insert(composed, number);
         Ok(number)
+    }
+
+    /// The groups of labels that differ only in case, punctuation, blanks or invisible characters.
+    pub(crate) fn similar(&self) -> Vec<Vec<&str>> {
+        let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        // The signs and points of numbers matter.
+        for name in self.names.iter().filter(|name| !self.is_fixed && name.parse::<f64>().is_err())
+        {
+            let letters = name.nfkc().filter(|letter| letter.is_alphanumeric());
+            let folded = letters.flat_map(char::to_uppercase).collect();
+            groups.entry(folded).or_default().push(name);
+        }
+        groups.remove("");
+        groups.values_mut().for_each(|group| group.sort_unstable());
+        groups.into_values().filter(|group| group.len() > 1).collect()
     }
 
     /// The label, when all samples have the same.
@@ -74,7 +100,8 @@ impl LabelTable {
 
     /// Whether any sample has this label.
     pub(crate) fn has_samples(&self, label: &str, classes: &[u32]) -> bool {
-        self.numbers.get(label).is_some_and(|number| classes.contains(number))
+        let number = self.numbers.get(&label.nfc().collect::<String>());
+        number.is_some_and(|number| classes.contains(number))
     }
 
     /// Whether the labels are 0, 1, 2 … in the order of the samples: row numbers, not classes.
@@ -146,6 +173,28 @@ mod tests {
         );
         let (names, classes) = order(&["10", "9", "cat"]);
         assert_eq!((names, classes), (vec!["10".into(), "9".into(), "cat".into()], vec![0, 1, 2]));
+    }
+
+    #[test]
+    fn the_unicode_form_makes_no_other_class() {
+        let (composed, decomposed) = ("caf\u{e9}", "cafe\u{301}");
+        for labels in [[decomposed, composed], [composed, decomposed]] {
+            assert_eq!(order(&labels), (vec![composed.into()], vec![0, 0]));
+            assert_eq!(LabelTable::new(Some(&[labels[0].into()])).number(labels[1]), Ok(0));
+        }
+        assert_eq!(order(&[decomposed, decomposed]).0, [decomposed]);
+    }
+
+    #[test]
+    fn labels_that_look_alike_are_grouped() {
+        let mut table = LabelTable::new(None);
+        for label in
+            ["cat", "CAT", "T-shirt", "t shirt.", "dog", "dog\u{200b}", "1", "-1", "+", "-"]
+        {
+            table.number(label).expect("a label");
+        }
+        let expected = [["CAT", "cat"], ["dog", "dog\u{200b}"], ["T-shirt", "t shirt."]];
+        assert_eq!(table.similar(), expected);
     }
 
     #[test]

@@ -4,16 +4,18 @@
 //! `columns` finds the label and the pixels. A first line `# 32x32x3` (height, width, channels;
 //! values channel last) gives the shape; without it images are square and grey.
 
+mod head;
+
 use csv::ByteRecord;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use rayon::prelude::*;
 
+use self::head::Head;
 use crate::error::DataError;
 use crate::files::source::Source;
 use crate::findings::Findings;
-use crate::images::geometry::Shape;
 use crate::images::labels::excerpt;
-use crate::rows::columns::{Columns, FirstLine};
+use crate::rows::columns::Columns;
 use crate::rows::{Piece, Rows};
 use crate::text::blocks::{Block, Blocks};
 
@@ -28,132 +30,79 @@ pub(crate) fn read(
         DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source.reader()?);
     let mut blocks = Blocks::new(reader);
     let mut next = || blocks.next().map_err(|e| source.unreadable(e));
-    let first = next()?;
-    let table = match &first {
-        Some(block) => begin(source, block, rows, findings)?,
-        None => None,
-    };
-    let Some(table) = table else {
+    let file = source.path.file_name().unwrap_or_default().to_string_lossy();
+    let mut block = next()?.unwrap_or(Block { text: Vec::new(), line: 1 });
+    let head = head::read(&block.text, &file, rows, findings).map_err(|m| source.malformed(m))?;
+    let Some(Head { columns, separator, line, offset }) = head else {
         // Spark writes such files for parts without rows.
         findings.not_data("holds no rows", source.path.display().to_string());
         return Ok(());
     };
-    let mut block = first;
-    while let Some(here) = block {
-        let pieces = here.pieces(rayon::current_num_threads());
+    let table = Table { columns, separator };
+    block.text.drain(..offset);
+    block.line = line;
+    while !block.text.is_empty() {
+        let following = next()?;
+        let end = if following.is_some() { end_of_rows(&block.text) } else { block.text.len() };
+        let open = block.text.split_off(end);
         let parsed: Vec<Result<Piece, String>> =
-            pieces.into_par_iter().map(|(line, text)| table.parse(line, text)).collect();
+            pieces(&block).into_par_iter().map(|(line, text)| table.parse(line, text)).collect();
         for piece in parsed {
             let piece = piece.map_err(|m| source.malformed(m))?;
             rows.append(source, "line", piece, findings)?;
         }
-        block = next()?;
+        let Some(following) = following else { break };
+        block = following;
+        block.line -= line_breaks(&open);
+        block.text.splice(..0, open);
     }
     findings.used_file();
     Ok(())
 }
 
-/// How the lines of a table are read.
+fn quotes(text: &[u8]) -> usize {
+    text.iter().filter(|b| **b == b'"').count()
+}
+
+fn line_breaks(text: &[u8]) -> u64 {
+    text.iter().filter(|b| **b == b'\n').count() as u64
+}
+
+/// Where the whole rows of a block end: its last lines may stop inside a quoted cell.
+fn end_of_rows(text: &[u8]) -> usize {
+    /// A quote that is open for more lines is a mistake, or a letter of a label.
+    const LINES_MAX: usize = 64;
+    let (mut end, mut before) = (text.len(), quotes(text));
+    for line in text.split_inclusive(|b| *b == b'\n').rev().take(LINES_MAX) {
+        if before.is_multiple_of(2) {
+            return end;
+        }
+        (end, before) = (end - line.len(), before - quotes(line));
+    }
+    text.len()
+}
+
+/// A piece for each thread, with the number of its first line. None ends inside a quoted cell.
+fn pieces(block: &Block) -> Vec<(u64, &[u8])> {
+    let (mut joined, mut end) = (Vec::new(), 0);
+    // The first line and byte of the piece that has begun, and the quotes in it.
+    let mut open: Option<(u64, usize, usize)> = None;
+    for (line, piece) in block.pieces(rayon::current_num_threads()) {
+        let (line, start, seen) = open.take().unwrap_or((line, end, 0));
+        let seen = seen + quotes(piece);
+        end += piece.len();
+        match seen % 2 == 0 || end == block.text.len() {
+            true => joined.push((line, &block.text[start..end])),
+            false => open = Some((line, start, seen)),
+        }
+    }
+    joined
+}
+
+/// How the rows of a table are read.
 struct Table {
     columns: Columns,
     separator: u8,
-    /// Number of the first line that may be an image.
-    begins_at: u64,
-}
-
-/// Finds separator, header, columns and shape in the first lines. None if there are only comments
-/// and a header.
-fn begin(
-    source: &Source<'_>,
-    block: &Block,
-    rows: &mut Rows<'_>,
-    findings: &mut Findings,
-) -> Result<Option<Table>, DataError> {
-    let (mut declared, mut separator, mut header, mut comment) = (None, None, None, None);
-    for (line, text) in (block.line..).zip(block.text.split(|b| *b == b'\n')) {
-        let fault = |message: String| source.malformed(format!("line {line}: {message}"));
-        // Only the line end is removed: an empty last cell is a cell.
-        let text = text.strip_suffix(b"\r").unwrap_or(text);
-        let cells = |separator: u8, text: &[u8]| -> Result<Vec<String>, DataError> {
-            let mut record = ByteRecord::new();
-            let read = reader(separator, text).read_byte_record(&mut record);
-            read.map_err(|e| fault(e.to_string()))?;
-            Ok(record
-                .iter()
-                .map(|c| String::from_utf8_lossy(c.trim_ascii()).into_owned())
-                .collect())
-        };
-        // A label may also begin with `#`.
-        let is_image = |text: &[u8]| -> Result<bool, DataError> {
-            let found = cells(separator_of(text), text)?;
-            let found: Vec<&str> = found.iter().map(String::as_str).collect();
-            Ok(found.len() > 1 && FirstLine::of(&found) != FirstLine::Header)
-        };
-        if let Some(comment_text) = text.strip_prefix(b"#")
-            && !is_image(text)?
-        {
-            if line == 1 {
-                declared = declared_shape(comment_text).map_err(fault)?;
-            }
-            comment = Some(comment_text);
-            continue;
-        }
-        // Excel writes this line to name the separator.
-        if line == 1
-            && let Some([given]) = text.strip_prefix(b"sep=")
-        {
-            separator = Some(*given);
-            continue;
-        }
-        if text.trim_ascii().is_empty() {
-            continue;
-        }
-        let separator = *separator.get_or_insert_with(|| separator_of(text));
-        let found = cells(separator, text)?;
-        let found: Vec<&str> = found.iter().map(String::as_str).collect();
-        let first = FirstLine::of(&found);
-        // NumPy writes its header as a comment.
-        if header.is_none()
-            && let Some(names) = comment.take().map(|text| cells(separator, text)).transpose()?
-            && names.len() == found.len()
-        {
-            header = Columns::named(&names.iter().map(String::as_str).collect::<Vec<_>>()).ok();
-        }
-        let columns = match (header.take(), first) {
-            (Some(columns), _) => columns,
-            (None, FirstLine::Header) => {
-                match (Columns::named(&found), rows.continued(found.len())) {
-                    (Ok(columns), _) => {
-                        header = Some(columns);
-                        continue;
-                    }
-                    // A further part without a header, whose first line has an empty cell.
-                    (Err(_), Some(columns)) => columns,
-                    (Err(message), None) => return Err(fault(message)),
-                }
-            }
-            (None, FirstLine::Image { label }) => match rows.continued(found.len()) {
-                Some(columns) => columns,
-                None => Columns::unnamed(&found, label).map_err(fault)?,
-            },
-        };
-        let values = columns.pixels.len();
-        let columns = rows.begin(columns, values, declared, findings).map_err(fault)?;
-        return Ok(Some(Table { columns, separator, begins_at: line }));
-    }
-    Ok(None)
-}
-
-/// The separator of a table by its first line. A semicolon is preferred to a comma, which may be a
-/// decimal comma.
-fn separator_of(line: &[u8]) -> u8 {
-    let count = |separator: u8| line.iter().filter(|b| **b == separator).count();
-    match (count(b'\t'), count(b';'), count(b',')) {
-        (1.., ..) => b'\t',
-        (0, 0, 0) if count(b'|') > 0 => b'|',
-        (0, semicolons @ 1.., commas) if semicolons >= commas => b';',
-        _ => b',',
-    }
 }
 
 fn reader(separator: u8, text: &[u8]) -> csv::Reader<&[u8]> {
@@ -175,29 +124,43 @@ impl Table {
         let mut lines = reader(self.separator, text);
         let (mut record, mut values) = (ByteRecord::new(), Vec::new());
         loop {
-            let before = line + lines.position().line() - 1;
+            let start = lines.position().byte() as usize;
             if !lines.read_byte_record(&mut record).map_err(|e| e.to_string())? {
                 return Ok(piece);
             }
-            let line = line + lines.position().line() - 2;
             // Spreadsheets write lines of separators at the end.
-            let is_blank = record.iter().all(|cell| cell.trim_ascii().is_empty());
-            if line < self.begins_at || is_blank {
+            if record.iter().all(|cell| cell.trim_ascii().is_empty()) {
                 continue;
             }
-            if record.iter().any(|cell| cell.contains(&b'\n')) {
-                return Err(format!("line {before}: a quote is not closed"));
+            let (breaks, written) =
+                (line_breaks(record.as_slice()), &text[start..lines.position().byte() as usize]);
+            // An open quote takes the last line end with it.
+            let is_open = breaks > 0 && quotes(written) % 2 == 1;
+            let line = line + lines.position().line() - 1 - breaks - u64::from(!is_open);
+            if is_open || (breaks > 0 && record.iter().any(|cell| self.holds_rows(cell))) {
+                return Err(format!("line {line}: a quote is not closed"));
             }
             let label = record.get(self.columns.label).unwrap_or_default();
             let label = std::str::from_utf8(label).map_err(|_| {
                 format!("line {line}: the label is not UTF-8: save the table as UTF-8")
             })?;
+            if label.trim().contains('\n') {
+                let shown = excerpt(label);
+                piece.fault(line, format!("the quoted label has a line break (`{shown}`)"));
+                continue;
+            }
             match self.image(&record, &mut values) {
                 Ok(()) => piece.push(line, label, Ok(&values)),
                 Err(Fault::Row(reason)) => piece.push(line, label, Err(reason)),
                 Err(Fault::Table(reason)) => return Err(format!("line {line}: {reason}")),
             }
         }
+    }
+
+    /// Whether a quote that should not be there has made one cell of several rows.
+    fn holds_rows(&self, cell: &[u8]) -> bool {
+        let separators = cell.iter().filter(|b| **b == self.separator).count();
+        cell.contains(&b'\n') && separators + 1 >= self.columns.count
     }
 
     /// Reads the pixels of a line.
@@ -246,18 +209,6 @@ pub(crate) fn number(cell: &[u8]) -> Option<f32> {
     Some(value as f32).filter(|value| value.is_finite())
 }
 
-/// The shape in a comment such as `# 32x32x3`; other comments have none.
-fn declared_shape(comment: &[u8]) -> Result<Option<Shape>, String> {
-    let text = String::from_utf8_lossy(comment).trim().to_owned();
-    let parts: Vec<&str> = text.split('x').collect();
-    let numbers: Option<Vec<usize>> = parts.iter().map(|p| p.trim().parse().ok()).collect();
-    match numbers.as_deref() {
-        None => Ok(None),
-        Some(&[height, width, channels]) => Shape::new(height, width, channels).map(Some),
-        Some(_) => Err(format!("shape `{}`, expected height x width x channels", excerpt(&text))),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use crate::dataset::Dataset;
@@ -304,6 +255,16 @@ mod tests {
                 None,
                 "line 3: a quote is not closed",
             ),
+            ("0,1,2,3,4\n\"1,2,3,4,5\n\"2,2,3,4,5\n", None, "line 2: a quote is not closed"),
+            ("a,b,c,d,label\n1,2,3,4,\"x\ny\"\n", None, "line 2: the quoted label has a line"),
+            ("\"a\n1\",b,c,d,label\n1,2,3,4,\"x\n\"\n1,2,?,4,y\n", None, "line 5: column 3: `?`"),
+            ("a,b,c,d,label\n#DIV/0!,2,3,4,x\n", None, "line 2: column 1: `#DIV/0!` is not a"),
+            ("a,b,c,d,label\n#####,2,3,4,x\n", None, "line 2: column 1: `#####` is not a"),
+            ("#N/A,#N/A,#N/A,4,x\n1,2,3,4,x\n", None, "line 1: column 1: `#N/A` is not a"),
+            ("x,1,#WERT!,3,4\nx,1,2,3,4\n", None, "line 1: column 3: `#WERT!` is not a"),
+            ("a,b,c,d,label\n#?,NA,NA,NA,x\n", None, "line 2: column 1: `#?` is not a"),
+            ("#REF!,1,2,3,4\nx,1,2,3,4\n", None, "line 1: the label is missing"),
+            ("x,1\nx,1,2,3,4\ny,1,2,3,4\n", None, "line 2: 5 cells, expected 2"),
             ("a,b,c,d,e\n", None, "no column is named `label`"),
             ("5\n", None, "line 1: 1 cells, expected a label and at least one pixel"),
             ("# 2x2x3\n0,1,2,3,4\n", None, "line 2: 4 pixel values, expected 12 for the declared"),
@@ -316,6 +277,33 @@ mod tests {
             let error = open(text, expect).expect_err(text);
             assert!(error.contains(message), "{text:?}: found `{error}`, expected `{message}`");
         }
+    }
+
+    #[test]
+    fn titles_and_quoted_line_breaks_change_no_data() {
+        let (header, rows) = ("p0,p1,p2,p3,label\n", "0,1,2,3,cat\n4,5,6,7,dog\n1,1,1,1,cat\n");
+        let clean = open(&format!("{header}{rows}"), None).expect("reads");
+        for (text, titles) in [
+            (format!("Report,,,,\n,,,,\n{header}{rows}"), 1),
+            (format!("Animals; 5\" wide\nYear,2024\nMade by,me,today\n\n{header}{rows}"), 3),
+            (format!("\"Two\nlines\",,,,\n{header}{rows}").replace(',', ";"), 1),
+            (format!("Class,Report,,,\n{header}{rows}"), 1),
+            (format!("Report\n{rows}"), 1),
+            (format!("# 5\" wide\n# 0,1,2,3,label\n{rows}"), 0),
+            (format!("\"p\n0\",\"p\n1\",\"p\n2\",\"p\n3\",label\n{rows}"), 0),
+            (header.to_owned() + &rows.replace("cat", "\"cat\r\n\""), 0),
+        ] {
+            let found = open(&text, None).unwrap_or_else(|error| panic!("{text:?}: {error}"));
+            assert_eq!(found.digest(), clean.digest(), "{text:?}");
+            let notes = found.report().notes.concat();
+            assert_eq!(notes.matches("a.csv line").count(), titles, "{text:?}: {notes}");
+        }
+    }
+
+    #[test]
+    fn no_block_ends_inside_a_quoted_cell() {
+        assert_eq!(super::end_of_rows(b"1,\"a\"\n2,\"b\nc\n"), 6);
+        assert_eq!(super::end_of_rows(b"1,\"a\nb\"\n"), 8);
     }
 
     #[test]

@@ -151,8 +151,6 @@ impl FirstLine {
         const COUNTED_MIN: usize = 10;
         // A separator at the end of a line makes no cell.
         let end = cells.len() - usize::from(cells.len() > 1 && cells.last() == Some(&""));
-        // A number with a decimal comma is refused later.
-        let value = |cell: &str| cell.replace(',', ".").parse::<f64>().ok();
         let texts: Vec<usize> = (0..end).filter(|at| value(cells[*at]).is_none()).collect();
         let numbers: Vec<f64> = cells[..end].iter().filter_map(|cell| value(cell)).collect();
         let counts = numbers.windows(2).all(|pair| pair[1] == pair[0] + 1.0)
@@ -172,6 +170,25 @@ impl FirstLine {
             _ => Self::Header,
         }
     }
+}
+
+/// The number in a cell. Decimal commas and the errors of spreadsheets count: they are refused later.
+fn value(cell: &str) -> Option<f64> {
+    cell.replace(',', ".").parse().ok().or_else(|| is_spreadsheet_error(cell).then_some(f64::NAN))
+}
+
+/// Whether a cell is meant as a number.
+pub(crate) fn is_value(cell: &str) -> bool {
+    value(cell).is_some()
+}
+
+/// Whether a cell is what a spreadsheet shows for a formula that failed, in any language: `#DIV/0!`,
+/// `#NAME?`, `#WERT!`, `#N/A`.
+fn is_spreadsheet_error(cell: &str) -> bool {
+    cell.strip_prefix('#').is_some_and(|name| {
+        let is_loud = name.len() > 3 && name.ends_with(['!', '?']) && name == name.to_uppercase();
+        is_loud || ["N/A", "NV", "N/D", "N/B"].contains(&name)
+    })
 }
 
 /// What pandas, R and databases call a column that numbers the rows.
@@ -205,7 +222,8 @@ pub(crate) fn canonical_label(text: &str) -> Option<Cow<'_, str>> {
     /// Whole numbers up to here are exact.
     const EXACT_MAX: f64 = 9e15;
     let text = text.trim();
-    if ["", "na", "n/a", "nan", "null"].iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
+    let missing = ["", "na", "n/a", "nan", "null"];
+    if missing.iter().any(|word| text.eq_ignore_ascii_case(word)) || is_spreadsheet_error(text) {
         return None;
     }
     let word = ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word));
@@ -298,6 +316,8 @@ mod tests {
             ("1.50", Some("1.5")),
             ("v1.0", Some("v1.0")),
             ("NaN", None),
+            ("#VALUE!", None),
+            ("#FF0000", Some("#FF0000")),
             (" ", None),
         ] {
             assert_eq!(canonical_label(written).as_deref(), meant, "{written}");
