@@ -3,6 +3,7 @@
 
 mod store;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,7 @@ use crate::document::{self, DocumentError};
 use crate::ids::NodeId;
 use crate::price::{HostPrice, Market};
 use crate::protocol::data_plane::STREAMS_MAX;
-use crate::resources::GpuList;
+use crate::resources::{GpuList, InstanceSize};
 use crate::retired::Retired;
 use crate::units::{ByteSize, Span};
 
@@ -37,6 +38,9 @@ pub struct ClusterConfig {
     /// The HTTP port of every coordinator. It forwards /endpoints/NAME/invocations to the
     /// endpoint's replicas.
     pub http: HttpSection,
+    /// Further instance types for SageMaker's API, or other sizes for its own. The same on all coordinators.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub instance_types: BTreeMap<String, InstanceSize>,
 }
 
 /// The cluster and its files.

@@ -14,6 +14,7 @@ pub mod exit;
 mod hex;
 pub mod ids;
 pub mod job;
+pub mod metrics;
 pub mod price;
 pub mod protocol;
 pub mod random;

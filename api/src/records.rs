@@ -101,7 +101,7 @@ pub struct Placement {
     /// and never changes.
     #[serde(default)]
     pub local_rank: u32,
-    /// Ids of the GPUs that it alone uses.
+    /// Ids of its GPUs. Only a replica that replaces it may use them, too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<u32>,
     /// An address at which this process of a command may listen. No other process gets its port.
@@ -255,6 +255,9 @@ pub struct JobStatus {
     /// The last metrics of a command.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metrics: BTreeMap<String, f64>,
+    /// Those whose last value is NaN or infinite. They are not in `metrics`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub not_finite: crate::metrics::NotFinite,
     /// The finished model.
     pub model: Option<ModelFact>,
     /// The model to which an endpoint returns if its new one fails, until the new one has replaced it.

@@ -2,6 +2,7 @@
 //! needs, and [`GrantedResources`] those that it gets, with the ids of the GPUs.
 
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
@@ -139,6 +140,39 @@ impl TaskResources {
             None => Ok(()),
         }
     }
+}
+
+/// What an instance type of SageMaker has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InstanceSize {
+    /// Number of processors.
+    pub cpus: NonZeroU32,
+    /// Main memory.
+    pub memory: ByteSize,
+    /// Number of GPUs.
+    #[serde(default)]
+    pub gpus: u32,
+    /// The name of its other accelerator, such as "Trainium".
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accelerator: Option<String>,
+}
+
+impl InstanceSize {
+    /// The memory of a host that counts as large enough. A host reports less than it has, because the kernel keeps some.
+    pub fn memory_needed(&self) -> ByteSize {
+        ByteSize(self.memory.0 / 10 * 9)
+    }
+}
+
+/// The machine that a task would like. Unlike [`TaskResources`], it is no limit, and a task does not wait for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Instance {
+    /// Its type, such as "ml.g5.xlarge".
+    pub name: String,
+    /// What the type has.
+    pub size: InstanceSize,
 }
 
 /// The resources that a task gets.

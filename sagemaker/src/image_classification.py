@@ -82,6 +82,8 @@ def main():
     channels = json.loads((folder / "input/config/inputdataconfig.json").read_text())
     if os.environ["WORLD_SIZE"] != "1":
         sys.exit("image-classification trains on one instance here: set InstanceCount to 1")
+    if os.environ["SM_NUM_GPUS"] != "0":
+        print("image-classification trains on the processor here: the GPUs of this instance are not used")
     if "model" in channels:
         sys.exit("image-classification cannot start from a trained model here: leave out the channel model")
     if "num_classes" not in given:

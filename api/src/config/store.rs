@@ -49,12 +49,12 @@ pub struct EncryptionSection {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct S3Section {
-    /// Address of an S3-compatible server; empty: AWS.
+    /// Address of an S3-compatible server; empty: AWS_ENDPOINT_URL, the AWS profile, or AWS.
     pub endpoint: String,
-    /// Region; empty: AWS_REGION, or us-east-1.
+    /// Region; empty: AWS_REGION, the AWS profile, or us-east-1. Buckets in other regions are followed.
     pub region: String,
-    /// Access key; empty: AWS_ACCESS_KEY_ID, or the role of the container or the EC2 instance; see
-    /// docs/guides/storage.md.
+    /// Access key; empty: AWS_ACCESS_KEY_ID, the AWS profile, or the role of the container or the EC2
+    /// instance; see docs/guides/storage.md.
     pub access_key_id: String,
     /// Secret key; without this line: AWS_SECRET_ACCESS_KEY.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,6 +62,6 @@ pub struct S3Section {
     /// Session token of temporary credentials; without this line: AWS_SESSION_TOKEN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_token: Option<Secret>,
-    /// Allow a server without TLS.
+    /// Allow a server on another host without TLS.
     pub allow_http: bool,
 }

@@ -75,6 +75,7 @@ pub struct Evaluation {
     /// Number of completed steps.
     pub step: Step,
     /// `validation:loss` and the other metrics of the algorithm.
+    #[serde(flatten, with = "crate::metrics")]
     pub metrics: BTreeMap<String, f64>,
 }
 

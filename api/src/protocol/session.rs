@@ -407,6 +407,12 @@ pub struct ServeAssignment {
     /// Replicas of the former model. The new one must be able to answer a request that they have answered.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<SocketAddr>,
+    /// Number of GPUs that it was granted.
+    #[serde(default)]
+    pub gpus: u32,
+    /// Number of replicas that are expected to share its host, including this one.
+    #[serde(default)]
+    pub per_host: u32,
 }
 
 /// From a worker to its rank or replica.
@@ -524,6 +530,7 @@ pub enum RankReport {
     /// The last metrics of a command (rank 0 only).
     Measured {
         /// The values by name.
+        #[serde(flatten, with = "crate::metrics")]
         metrics: BTreeMap<String, f64>,
     },
     /// A checkpoint is complete in the store (rank 0 only).

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank};
 use crate::job::Ranks;
-use crate::resources::TaskResources;
+use crate::resources::{Instance, TaskResources};
 
 /// Kind of the records of commands; the key is the workload's id.
 pub const KIND_COMMAND: &str = "command";
@@ -17,6 +17,14 @@ pub const KIND_COMMAND: &str = "command";
 /// Secrets whose name begins with this are addresses with credentials, for the installation of packages. The rest of the
 /// name is the address without them.
 pub const GIT_SECRET: &str = "git ";
+
+/// The seconds within which the program of a replica must be ready. Without this variable, only the leader's limit applies.
+pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
+
+/// The variables that name the active Python environment of a shell.
+pub const ACTIVE_ENVIRONMENT: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
+/// The variables with the folders in which programs, libraries and modules are searched.
+pub const SEARCH_PATHS: [&str; 3] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH"];
 
 /// A program that runs in one or more processes at the same time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -73,6 +81,15 @@ pub struct CommandSpec {
     /// The resources of each process.
     #[serde(default)]
     pub resources: TaskResources,
+    /// The machine that each process would like.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Instance>,
+    /// The variables that select the Python environment and the programs in the shell from which it was submitted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shell: BTreeMap<String, String>,
+    /// Any key = value pairs of the user.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tags: BTreeMap<String, String>,
     /// Environment variables with encrypted values, see `store/src/encryption/secrets.rs`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, String>,
@@ -108,11 +125,19 @@ impl CommandSpec {
             image: None,
             metrics: BTreeMap::new(),
             resources: TaskResources::default(),
+            instance: None,
+            shell: BTreeMap::new(),
+            tags: BTreeMap::new(),
             secrets: BTreeMap::new(),
             environment: BTreeMap::new(),
             note: None,
             request: None,
         }
+    }
+
+    /// The number of GPUs that each process needs, or would like.
+    pub fn gpus_wanted(&self) -> u32 {
+        self.instance.as_ref().map_or(0, |instance| instance.size.gpus).max(self.resources.gpus)
     }
 }
 
@@ -174,6 +199,15 @@ pub struct CommandAssignment {
     pub local_rank: u32,
     /// Number of processes on the same worker.
     pub local_world_size: u32,
+    /// Number of its worker among those of the command, from 0.
+    #[serde(default)]
+    pub group_rank: u32,
+    /// Number of these workers.
+    #[serde(default)]
+    pub group_world_size: u32,
+    /// Number of GPUs that it was granted.
+    #[serde(default)]
+    pub gpus: u32,
     /// The GPUs that it sees if each process has one: those of all processes on the worker, by local rank, as
     /// with torchrun. Empty: it sees only its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -65,13 +65,20 @@ pub struct Run {
     /// use --secret.
     #[arg(long, short, value_name = "KEY=VALUE")]
     pub env: Vec<String>,
+    /// Give the command a tag, by which `cluster jobs --tag` finds it.
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub tag: Vec<String>,
+    /// Run in the current folder, which all hosts share, instead of a copy of it.
+    #[arg(long)]
+    pub shared_folder: bool,
     /// Do not wait for the command. `cluster logs NAME -f` shows its output.
     #[arg(long, short, conflicts_with = "local")]
     pub detach: bool,
     /// Run the command on this machine without a cluster.
     #[arg(long)]
     pub local: bool,
-    /// The program and its arguments. With --image, they can be left out.
+    /// The program and its arguments. With --image, they can be left out. They can name the folders of the command, such as
+    /// '$CLUSTER_MODEL_DIR'.
     #[arg(required_unless_present = "image", trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

@@ -22,7 +22,7 @@ use tokio_stream::StreamExt;
 use worker::ExecPlan;
 
 pub use self::file::of_file;
-use self::spec::{encrypt, secret, spec};
+use self::spec::{encrypt, secret, shell, spec};
 use super::source;
 use super::submit::free_run_folder;
 use crate::args::{Global, Run, StartOnHost};
@@ -42,6 +42,7 @@ pub async fn run(global: &Global, args: &Run) -> Result<()> {
     let mut signals = Signals::new()?;
     let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
     let status = if args.local {
+        spec.shell = shell(args);
         let config = super::roles::load_config(global)?;
         let options = EmbeddedOptions::local(global, dir.clone(), config, args.ranks.max());
         let work = async |access: Access, client, signals: &mut Signals| {
@@ -53,7 +54,9 @@ pub async fn run(global: &Global, args: &Run) -> Result<()> {
         let (access, store) = Access::find(global)?;
         let client = access.connect().await?;
         spec.secrets = encrypt(&access, &secrets)?;
-        if let Some(folder) = spec.folder.as_ref().filter(|_| !access.is_here()) {
+        if access.is_here() {
+            spec.shell = shell(args);
+        } else if let Some(folder) = spec.folder.as_ref().filter(|_| !args.shared_folder) {
             let image = spec.image.as_ref().filter(|image| image.name.starts_with("./"));
             let image = image.map(|image| folder.join(&image.name[2..]));
             let sent = source::send(global, folder, image.as_deref(), &access, &store).await?;
@@ -105,6 +108,9 @@ pub(super) fn conclude(
     };
     if !global.json {
         eprintln!("`{name}` {}: {}", status.phase, status.reason);
+        if status.reason.contains("LOCAL_RANK") {
+            eprintln!("hint: a single process has no LOCAL_RANK; `--env LOCAL_RANK=0` sets it");
+        }
     }
     std::process::exit(code)
 }

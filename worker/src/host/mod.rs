@@ -2,6 +2,7 @@
 
 pub(crate) mod cgroup;
 pub(crate) mod folder;
+pub(crate) mod gpu_use;
 pub(crate) mod health;
 pub(crate) mod leave;
 pub(crate) mod notice;

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::host::cgroup;
+use crate::host::gpu_use::has_driver;
 
 /// Time limit for `nvidia-smi`. If the driver is not loaded, it needs some seconds.
 const SMI_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,12 +28,32 @@ pub(crate) struct Sources {
     pub(crate) nvidia_smi: PathBuf,
     /// The GPUs that this process may use. `None` for all.
     pub(crate) visible: Option<String>,
+    pub(crate) allocation: Allocation,
+}
+
+/// What Slurm has given to this process on its host. Many sites do not enforce it.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Allocation {
+    cpus: Option<u32>,
+    memory: Option<ByteSize>,
+}
+
+impl Allocation {
+    fn of(variable: impl Fn(&str) -> Option<String>) -> Self {
+        // A memory of 0 means all.
+        let number = |name| variable(name)?.parse::<u32>().ok().filter(|number| *number > 0);
+        let cpus = number("SLURM_CPUS_ON_NODE");
+        let mib = number("SLURM_MEM_PER_NODE")
+            .or_else(|| number("SLURM_MEM_PER_CPU")?.checked_mul(cpus?));
+        Self { cpus, memory: mib.map(|mib| ByteSize(u64::from(mib) << 20)) }
+    }
 }
 
 impl Sources {
     pub(crate) fn of_host() -> Self {
         let visible = std::env::var(VISIBLE_DEVICES).ok();
-        Self { root: "/".into(), nvidia_smi: "nvidia-smi".into(), visible }
+        let allocation = Allocation::of(|name| std::env::var(name).ok());
+        Self { root: "/".into(), nvidia_smi: "nvidia-smi".into(), visible, allocation }
     }
 }
 
@@ -44,7 +65,9 @@ pub(crate) async fn detect(sources: &Sources, gpus: Option<&GpuList>) -> HostRes
         Some(configured) => configured.gpus(),
         None => visible(find_gpus(sources).await, sources.visible.as_deref()),
     };
-    HostResources { cpus, memory: memory(&sources.root), gpus, address: None }
+    let (allocation, found) = (&sources.allocation, memory(&sources.root));
+    let memory = allocation.memory.map_or(found, |memory| memory.min(found));
+    HostResources { cpus: allocation.cpus.unwrap_or(cpus), memory, gpus, address: None }
 }
 
 /// The memory of the host, or the limit of this process's control group.
@@ -123,6 +146,16 @@ fn visible(found: Vec<Found>, list: Option<&str>) -> Vec<Gpu> {
     found.into_iter().filter(is_visible).map(|found| found.gpu).collect()
 }
 
+/// The number of GPUs that the environment of this process names. Outside of Slurm, only if there is a driver for them.
+pub(crate) fn inherited_gpus() -> u32 {
+    let are_real = has_driver() || std::env::var_os("SLURM_JOB_ID").is_some();
+    let list = std::env::var(VISIBLE_DEVICES).ok().filter(|_| are_real).unwrap_or_default();
+    let is_gpu = |name: &&str| {
+        name.parse::<u32>().is_ok() || name.starts_with("GPU-") || name.starts_with("MIG-")
+    };
+    list.split(',').map(str::trim).take_while(is_gpu).count() as u32
+}
+
 /// The variables that restrict a task to its GPUs.
 pub(crate) fn device_environment(
     host: &HostResources,
@@ -159,7 +192,12 @@ mod tests {
             write(root, &format!("{gpus}/{bus}/information"), &text);
         }
         let smi = root.join("nvidia-smi");
-        let mut sources = Sources { root: root.to_owned(), nvidia_smi: smi.clone(), visible: None };
+        let mut sources = Sources {
+            root: root.to_owned(),
+            nvidia_smi: smi.clone(),
+            visible: None,
+            allocation: Allocation::default(),
+        };
         let gpu =
             |id, kind: &str, mib: u64| Gpu { id, kind: kind.into(), memory: ByteSize(mib << 20) };
 
@@ -189,5 +227,15 @@ mod tests {
         }
         let configured = detect(&sources, Some(&GpuList::Count(1))).await;
         assert_eq!(configured.gpus, [gpu(0, "", 0)]);
+
+        let slurm = [
+            ("SLURM_CPUS_ON_NODE", "3"),
+            ("SLURM_MEM_PER_NODE", "0"),
+            ("SLURM_MEM_PER_CPU", "100"),
+        ];
+        let variable = |name: &str| slurm.iter().find(|one| one.0 == name).map(|one| one.1.into());
+        sources.allocation = Allocation::of(variable);
+        let found = detect(&sources, None).await;
+        assert_eq!((found.cpus, found.memory), (3, ByteSize(300 << 20)));
     }
 }

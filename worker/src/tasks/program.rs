@@ -4,6 +4,9 @@
 //! A new kind is a variant of [`Assignment`], a file that makes a [`Program`] of it, and an arm below.
 
 mod command;
+mod machine;
+mod ranks;
+mod shell;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,6 +18,7 @@ use api::{Generation, Rank, TaskId};
 use store::derive_secret;
 
 use crate::output::metrics::Metrics;
+use crate::tasks::run_folder::Layout;
 use crate::tasks::task::Surroundings;
 
 /// A program and its part in the cluster.
@@ -29,6 +33,8 @@ pub(crate) struct Program {
     pub(crate) source: Option<SourceId>,
     /// The checkpoints that it finds if nothing was saved before.
     pub(crate) checkpoints: Option<SourceId>,
+    /// Its folders, unless it shares those of its command on this host.
+    pub(crate) layout: Option<Layout>,
     /// Something to say in front of its output.
     pub(crate) note: Option<String>,
     /// The file in which it may say why it has failed.
@@ -41,6 +47,8 @@ pub(crate) struct Program {
     pub(crate) environment: BTreeMap<String, String>,
     /// The GPUs that it sees; absent: those that it was granted.
     pub(crate) gpus: Option<Vec<u32>>,
+    /// Whether its log should say so if it does not use its GPU.
+    pub(crate) needs_gpu: bool,
     pub(crate) control: Control,
     /// The generation that it begins in.
     pub(crate) generation: Generation,
@@ -108,6 +116,7 @@ impl Program {
         };
         let own = task_environment(&place).into_iter().map(|(key, value)| (key.into(), value));
         let (mut environment, mut exec) = (own.collect::<BTreeMap<String, String>>(), None);
+        let mut note = None;
         if let Assignment::Serve(serve) = &*assignment
             && let Some(spec) = serve.model.program.as_deref().cloned()
         {
@@ -117,11 +126,14 @@ impl Program {
                 rank: Rank(0),
                 local_rank: 0,
                 local_world_size: 1,
+                group_rank: 0,
+                group_world_size: 1,
+                gpus: serve.gpus,
                 local_gpus: Vec::new(),
                 peers: Vec::new(),
             };
-            let program = command::program(task, command, Some(&serve.model), shared);
-            environment.extend(program.environment);
+            let program = command::program(task, command, Some(serve), shared);
+            (environment, note) = (program.environment, program.note);
             exec = serde_json::from_slice(&program.input).ok();
         }
         if role == "rank" {
@@ -137,14 +149,16 @@ impl Program {
             folder: None,
             source: None,
             checkpoints: None,
+            layout: None,
             metrics: None,
-            note: None,
+            note,
             failure: None,
             serving: None,
             environment,
             generation: assignment.generation(),
             rank,
             gpus: None,
+            needs_gpu: false,
             is_spare: assignment.is_spare(),
             control: Control::Socket {
                 is_rank: matches!(*assignment, Assignment::Train(_)),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use api::resources::TaskResources;
-use api::spec::command::{CommandSpec, ImageSpec, PythonSpec};
+use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, ImageSpec, PythonSpec, SEARCH_PATHS};
 use api::{JobSpec, Name, Secret};
 use regex::Regex;
 use store::seal_secret;
@@ -12,6 +12,10 @@ use store::seal_secret;
 use crate::args::Run;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
+
+/// Further variables that select versions of programs.
+const VERSIONS: [&str; 5] =
+    ["CONDA_DEFAULT_ENV", "PYENV_VERSION", "PYTHONHOME", "CUDA_HOME", "JAVA_HOME"];
 
 /// The command that the options describe.
 pub fn spec(args: &Run) -> Result<CommandSpec> {
@@ -65,8 +69,37 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
         metrics,
         resources,
         environment,
+        tags: args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?,
         ..CommandSpec::new(name, args.command.clone())
     })
+}
+
+/// The variables with which a program on this machine finds the same programs and packages as this shell, unless it has an
+/// environment of its own. All others are left out, because the cluster stores these and they could be secrets.
+pub fn shell(args: &Run) -> BTreeMap<String, String> {
+    if args.image.is_some() || args.requirements.is_some() {
+        return BTreeMap::new();
+    }
+    let active: Vec<String> = ACTIVE_ENVIRONMENT.iter().flat_map(std::env::var).collect();
+    let is_wanted = |(name, value): &(String, String)| {
+        // Conda's packages set such variables when the environment is activated.
+        let is_inside =
+            active.iter().any(|folder| folder.len() > 1 && Path::new(value).starts_with(folder))
+                && Path::new(value).exists()
+                && !["_", "PWD", "OLDPWD", "HOME"].contains(&name.as_str());
+        let mut known = ACTIVE_ENVIRONMENT.iter().chain(&SEARCH_PATHS).chain(&VERSIONS);
+        !value.is_empty() && (is_inside || known.any(|known| known == name))
+    };
+    let texts = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    texts.filter(is_wanted).collect()
+}
+
+/// A tag from `KEY=VALUE`.
+fn tag(text: &str) -> Result<(String, String)> {
+    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    let pair = pair.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    pair.ok_or_else(|| CliError::usage(format!("--tag {text}: expected KEY=VALUE")))
 }
 
 /// The Python environment of a file in this folder.

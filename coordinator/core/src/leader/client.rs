@@ -120,7 +120,8 @@ impl Leader {
         };
         let tags = match &spec {
             Spec::Job(job) => job.tags.clone(),
-            _ => BTreeMap::new(),
+            Spec::Command(command) => command.tags.clone(),
+            Spec::Endpoint(_) => BTreeMap::new(),
         };
         Ok(self.put(draft, Record { id, name, owner, tags, spec, status }).key())
     }

@@ -232,10 +232,11 @@ impl Gang {
         self.placed_at.is_some()
     }
 
-    /// Gives up a gang that has been starting for too long, because of `place`.
-    pub(super) fn give_up_if_overdue(&mut self, place: &Placement, now: Millis) {
-        if self.placed_at.is_some_and(|placed| now.since(placed) >= START_WAIT_MS) {
-            let minutes = START_WAIT_MS / 60_000;
+    /// Gives up a gang that has been starting for too long, because of `place`. `more_ms` is added to the usual limit.
+    pub(super) fn give_up_if_overdue(&mut self, place: &Placement, now: Millis, more_ms: u64) {
+        let limit = START_WAIT_MS.saturating_add(more_ms);
+        if self.placed_at.is_some_and(|placed| now.since(placed) >= limit) {
+            let minutes = limit / 60_000;
             let reason = format!("it did not run within {minutes} minutes");
             self.exited(place.rank, &place.worker, ExitCause::NotStarted { reason }, now);
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use api::document::nearest;
 use api::ids::{ModelId, Name};
-use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_NAME, NameRecord, Workload};
+use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_NAME, NameRecord, Phase, Workload};
 use api::spec::Spec;
 use serde::de::IgnoredAny;
 
@@ -104,6 +104,39 @@ pub(crate) fn ended(records: &Records, are_deleted: bool) -> BTreeSet<(u64, Name
     all.filter_map(when).collect()
 }
 
+/// Why the newest workload of a name has no model.
+fn why_no_model(records: &Records, name: &str) -> String {
+    let of_kind = |kind: &&str| {
+        let (_, found) =
+            records.read::<Workload<Spec>>(kind, &locate(records, kind, name)?.id).ok()??;
+        Some(found)
+    };
+    let all = Spec::KINDS.iter().filter_map(of_kind);
+    let newest = all.max_by_key(|one| (one.spec.kind() != KIND_ENDPOINT, one.status.submitted_ms));
+    let Some(Workload { name: own, spec, status, .. }) = newest else {
+        return "it was deleted".into();
+    };
+    let kind = spec.kind();
+    match (status.phase, spec) {
+        (_, Spec::Endpoint(spec)) => format!("that is an endpoint with the model `{}`", spec.model),
+        (Phase::Failed, _) => format!("its {kind} failed: {}", status.reason),
+        (Phase::Stopped, _) => format!(
+            "its {kind} was stopped before it saved one: `cluster resume {name}` continues it"
+        ),
+        (phase, _) if !phase.is_terminal() => format!("its {kind} has not finished"),
+        (_, Spec::Command(spec)) if spec.request.is_some() => {
+            "SageMaker's jobs write their results to S3: deploy them with SageMaker's API".into()
+        }
+        (_, Spec::Command(_)) if status.model_version.is_none() => {
+            "its command succeeded, but wrote no file to $CLUSTER_MODEL_DIR".into()
+        }
+        _ if own.as_str() != name && model(records, own.as_str()).is_some() => {
+            format!("the models of this {kind} are named `{own}`")
+        }
+        _ => "it was deleted".into(),
+    }
+}
+
 fn not_found(records: &Records, kind: &str, text: &str) -> String {
     let text: String = text.chars().take(80).collect();
     let exists = |other: &&&str| {
@@ -113,7 +146,7 @@ fn not_found(records: &Records, kind: &str, text: &str) -> String {
     };
     if let Some(other) = Spec::KINDS.iter().find(exists) {
         return match kind {
-            KIND_MODEL => format!("no model `{text}`: its {other} has not finished"),
+            KIND_MODEL => format!("no model `{text}`: {}", why_no_model(records, &text)),
             _ if *other == KIND_ENDPOINT => format!("no {kind} `{text}`: that is an endpoint"),
             _ => format!("no {kind} `{text}`: that is a {other}"),
         };

@@ -9,8 +9,9 @@ use api::job::DeviceKind;
 use api::protocol::events::ModelFact;
 use api::protocol::session::{Assignment, ExitCause, ServeAssignment};
 use api::records::{Failure, Phase, Placement};
-use api::resources::TaskResources;
+use api::resources::{InstanceSize, TaskResources};
 use api::spec::Spec;
+use api::spec::command::CommandSpec;
 
 use super::Leader;
 use super::client::{check_endpoint, check_job};
@@ -47,12 +48,22 @@ impl Workload {
                 memory: spec.resources.memory,
                 gpus: u32::from(spec.resources.device == DeviceKind::Cuda),
             },
-            Spec::Endpoint(_) => {
-                let program = self.status.model.as_ref().and_then(|model| model.program.as_ref());
-                program.map(|program| program.resources.clone()).unwrap_or_default()
-            }
-            Spec::Command(spec) => spec.resources.clone(),
+            _ => self.program().map(|program| program.resources.clone()).unwrap_or_default(),
         }
+    }
+
+    /// The user's program that its tasks run.
+    pub(super) fn program(&self) -> Option<&CommandSpec> {
+        match &self.spec {
+            Spec::Job(_) => None,
+            Spec::Endpoint(_) => self.status.model.as_ref()?.program.as_deref(),
+            Spec::Command(spec) => Some(spec),
+        }
+    }
+
+    /// The machine that each of its tasks would like, and does not wait for.
+    pub(super) fn prefers(&self) -> Option<&InstanceSize> {
+        Some(&self.program()?.instance.as_ref()?.size)
     }
 
     /// What its tasks do once they are asked to stop.
@@ -166,7 +177,13 @@ impl Leader {
                 let former = workload.gang().iter().filter(is_former);
                 let former = former.filter_map(|place| workload.status.replicas.get(&place.rank));
                 let (former, listen) = (former.copied().collect(), spec.listen);
-                Assignment::Serve(ServeAssignment { endpoint, generation, model, listen, former })
+                let taking = self.workers.values().filter(|worker| worker.takes_tasks());
+                let hosts: BTreeSet<&String> = taking.map(|worker| &worker.host).collect();
+                let per_host = spec.replicas().div_ceil(hosts.len().max(1) as u32);
+                let gpus = place.gpus.len() as u32;
+                let serve =
+                    ServeAssignment { endpoint, generation, model, listen, former, gpus, per_host };
+                Assignment::Serve(serve)
             }),
             Spec::Command(spec) => Some(command::assignment(workload, spec, place)),
         }

@@ -2,6 +2,7 @@
 //! with an old model ends as soon as a new one accepts requests. If the new model fails for good, the endpoint
 //! returns to the old one.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -9,6 +10,7 @@ use api::ids::{Name, Rank};
 use api::protocol::session::RankOrder;
 use api::records::{EndpointSpec, Failure, JobStatus, Phase, Placement, StartedAs};
 use api::spec::Spec;
+use api::spec::command::{CommandSpec, PING_VARIABLE};
 
 use super::Leader;
 use super::decision::Millis;
@@ -18,7 +20,7 @@ use super::gang::End;
 use super::index::Workload;
 use super::presence::ended_unseen;
 use super::regroup::lowest_free;
-use super::room;
+use super::room::{self, Room};
 use super::workers::Worker;
 
 /// If a replica fails after it has accepted requests for this long, earlier failures do not count.
@@ -84,7 +86,9 @@ impl Leader {
         presence.note_ends(gang, &ended_unseen(), now);
         let all_ready = endpoint.status.replicas.len() == endpoint.gang().len();
         if let Some(place) = slowest.filter(|_| !all_ready) {
-            gang.give_up_if_overdue(&place, now);
+            let own = endpoint.program().and_then(|program| program.environment.get(PING_VARIABLE));
+            let seconds = own.and_then(|seconds| seconds.parse::<u64>().ok()).unwrap_or(0);
+            gang.give_up_if_overdue(&place, now, seconds.saturating_mul(1000));
         }
         let ended: Vec<End> = gang.ends.iter().filter(|end| end.exit.is_some()).cloned().collect();
         if !ended.is_empty() {
@@ -209,8 +213,11 @@ impl Leader {
             Next::Start if endpoint.back_off(now).is_none() => {
                 // Missing replicas come before the queue; one more than needed does not.
                 let is_short = seen.len() < spec.replicas() as usize;
-                let roomiest =
-                    if is_short || !self.has_queue() { self.roomiest(endpoint) } else { None };
+                let roomiest = if is_short || !self.has_queue() {
+                    self.roomiest(endpoint, spec)
+                } else {
+                    None
+                };
                 let is_settled =
                     seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
                 match roomiest {
@@ -251,13 +258,18 @@ impl Leader {
         }
     }
 
-    /// The worker with the fewest replicas of this endpoint that has a free slot.
-    fn roomiest(&self, endpoint: &Workload) -> Option<Name> {
-        let free = room::fits(&self.rooms(), &endpoint.asks());
-        let here =
-            |worker: &Name| endpoint.gang().iter().filter(|place| place.worker == *worker).count();
+    /// The worker for another replica: one with a free slot, the most of the GPUs that it would like, and the fewest
+    /// replicas of this endpoint.
+    fn roomiest(&self, endpoint: &Workload, spec: &EndpointSpec) -> Option<Name> {
+        let rooms = self.rooms();
+        let free = room::fits(&rooms, &endpoint.asks());
         let roomy = free.iter().filter(|(_, slots)| **slots > 0);
-        let best = roomy.min_by_key(|(name, slots)| (here(name), std::cmp::Reverse(**slots)));
+        let best = roomy.min_by_key(|&(name, slots)| {
+            let here = endpoint.gang().iter().filter(|place| place.worker == *name).count();
+            let is_small =
+                endpoint.prefers().is_some_and(|size| rooms[name].holds(size) as usize <= here);
+            (Reverse(gpus_on(name, &rooms, endpoint, spec).len()), is_small, here, Reverse(*slots))
+        });
         best.map(|(name, _)| name.clone())
     }
 
@@ -273,6 +285,7 @@ impl Leader {
         let ranks: BTreeSet<u32> = endpoint.gang().iter().map(|place| place.rank.0).collect();
         let mut place = Placement::new(Rank(lowest_free(&ranks)), worker, 0);
         place.model = Some(spec.model.clone());
+        place.gpus = gpus_on(&place.worker, &self.rooms(), endpoint, spec);
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
             (gang.generation, gang.placed_at) = (generation, Some(now));
         }
@@ -305,6 +318,25 @@ impl Leader {
             }
         }
     }
+}
+
+/// The GPUs that a new replica gets on a worker: free ones, and then those of replicas with the former model. Otherwise a
+/// change of the model would leave an endpoint without its GPUs.
+fn gpus_on(
+    worker: &Name,
+    rooms: &BTreeMap<Name, Room>,
+    endpoint: &Workload,
+    spec: &EndpointSpec,
+) -> Vec<u32> {
+    let held = |is_new: bool| -> BTreeSet<u32> {
+        let here = endpoint.gang().iter().filter(|place| place.worker == *worker);
+        let here = here.filter(|place| (place.model.as_ref() == Some(&spec.model)) == is_new);
+        here.flat_map(|place| place.gpus.iter().copied()).collect()
+    };
+    let free: BTreeSet<u32> = rooms.get(worker).into_iter().flat_map(Room::gpus).collect();
+    let former = &(&held(false) - &held(true)) - &free;
+    let wanted = endpoint.program().map_or(0, CommandSpec::gpus_wanted);
+    free.into_iter().chain(former).take(wanted as usize).collect()
 }
 
 /// Once all replicas have the new model, the endpoint no longer returns to the former one.

@@ -272,7 +272,10 @@ impl Leader {
             }
             RankReport::Measured { metrics } => {
                 if let Some(workload) = &workload {
-                    self.change(draft, workload, |status| status.metrics = finite(metrics));
+                    let kept = api::metrics::split(metrics.into_iter().take(METRICS_MAX).collect());
+                    self.change(draft, workload, |status| {
+                        (status.metrics, status.not_finite) = kept;
+                    });
                 }
             }
             RankReport::Finished(fact) => {

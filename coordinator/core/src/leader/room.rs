@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Name, TaskId};
 use api::records::Placement;
-use api::resources::{GrantedResources, HostResources, TaskResources};
+use api::resources::{GrantedResources, HostResources, InstanceSize, TaskResources};
 
 use super::Leader;
+use super::schedule;
 use super::text::count;
 use super::workers::Worker;
 
@@ -44,6 +45,17 @@ impl Room {
         }
     }
 
+    /// For how many instances it has the processors and the memory. Instances do not reserve these.
+    pub(super) fn holds(&self, size: &InstanceSize) -> u32 {
+        let (cpus, memory) = (Some(f64::from(size.cpus.get())), Some(size.memory_needed()));
+        self.fits(&TaskResources { cpus, memory, gpus: 0 })
+    }
+
+    /// Its free GPUs.
+    pub(super) fn gpus(&self) -> impl Iterator<Item = u32> {
+        self.gpus.iter().copied()
+    }
+
     fn take(&mut self, granted: &GrantedResources) {
         self.slots = self.slots.saturating_sub(1);
         self.cpus = (self.cpus - granted.cpus.unwrap_or(0.0)).max(0.0);
@@ -69,6 +81,28 @@ pub(super) fn describe(asked: &TaskResources) -> String {
 /// How many tasks that need this fit on each worker.
 pub(super) fn fits(rooms: &BTreeMap<Name, Room>, asked: &TaskResources) -> BTreeMap<Name, u32> {
     rooms.iter().map(|(name, room)| (name.clone(), room.fits(asked))).collect()
+}
+
+/// The places at which a gang comes closest to its instance type, and the number of GPUs of each process. `None`: it does
+/// not fit.
+///
+/// GPUs count first, then processors and memory. All processes get the same number of GPUs, because they could not work
+/// together otherwise.
+pub(super) fn closest(
+    rooms: &BTreeMap<Name, Room>,
+    asked: &TaskResources,
+    size: &InstanceSize,
+    ranks: u32,
+) -> Option<(Vec<Placement>, u32)> {
+    let most = rooms.values().map(|room| room.gpus.len() as u32).max()?.min(size.gpus);
+    (asked.gpus..=most).rev().find_map(|gpus| {
+        let any = fits(rooms, &TaskResources { gpus, ..asked.clone() });
+        let large =
+            rooms.iter().map(|(name, room)| (name.clone(), any[name].min(room.holds(size))));
+        let gang =
+            schedule::place(&large.collect(), ranks).or_else(|| schedule::place(&any, ranks))?;
+        Some((gang, gpus))
+    })
 }
 
 /// Assigns GPUs to new processes: the lowest free ones of their hosts.

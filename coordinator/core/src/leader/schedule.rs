@@ -95,7 +95,12 @@ impl Leader {
             }
             let waits = match self.may_place(&workload, &free, now) {
                 Ok(mut gang) => {
-                    room::assign(rooms, &mut gang, &workload.asks());
+                    let (mut asks, ranks) = (workload.asks(), gang.len() as u32);
+                    let closest = |size| room::closest(&rooms, &asks, size, ranks);
+                    if let Some((places, gpus)) = workload.prefers().and_then(closest) {
+                        (gang, asks.gpus) = (places, gpus);
+                    }
+                    room::assign(rooms, &mut gang, &asks);
                     self.lease_addresses(&workload, &mut gang);
                     return self.begin(draft, &workload, gang, now);
                 }

@@ -91,7 +91,7 @@ impl Leader {
             presence.note_ends(gang, &ended_unseen(), now);
         }
         if let Some(place) = slowest {
-            gang.give_up_if_overdue(&place, now);
+            gang.give_up_if_overdue(&place, now, 0);
         }
         // If a worker has no session and the other ranks have lost its ranks, too, then it is not only out of
         // the leader's reach: the end of its lease is not waited for.

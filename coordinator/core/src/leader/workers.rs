@@ -124,7 +124,7 @@ pub struct TaskPlace {
 /// A worker that this leader has heard of.
 #[derive(Clone, Debug)]
 pub(super) struct Worker {
-    host: String,
+    pub(super) host: String,
     pub(super) slots: u32,
     pub(super) resources: HostResources,
     price: HostPrice,

@@ -6,11 +6,11 @@
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
-//! command NAME [ranks=2] [min=1 max=4] [retries=2]     started TASK
+//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS]     started TASK
 //! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME
 //! deploy NAME model=MODEL[:VERSION] [replicas=2] [listen=127.0.0.1:0] [request=ID]
 //! delete KIND NAME | write ID [version=7] [TEXT]     without a text, the record is deleted
-//! hello WORKER [slots=2] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
+//! hello WORKER [slots=2] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
 //! drain WORKER [deadline=120000] | undrain WORKER
@@ -19,7 +19,7 @@
 //! step TASK 7 [compute=1.5]
 //! busy TASK    broken TASK [STEP] [blames=r1]    paused TASK STEP    ready TASK [fingerprint=F] (a spare)
 //! [of=g1] with any report: the generation it was made in; else the newest its process is part of
-//! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200    stopped TASK 150 [time]
+//! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]
 //! failed TASK [blames=r1] [fatal] MESSAGE …
 //! exit TASK completed|killed|signal=9|code=1|not-started [fatal] [MESSAGE …]
 //! adopted NAME g1 [200 300 …]    diagnosed NAME g1 [suspect=r1] TEXT …
@@ -50,7 +50,7 @@ use api::records::{
     CheckpointRecord, EndpointRecord, EndpointSpec, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB,
     Placement, Workload,
 };
-use api::resources::{GpuList, HostResources};
+use api::resources::{GpuList, GrantedResources, HostResources};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::units::Span;
@@ -287,14 +287,7 @@ impl Stage {
             "stop" => {
                 Input::Command(Command::Stop { kind: KIND_JOB.into(), name: words.at(1).into() })
             }
-            "command" => {
-                let ranks = ranks(words).unwrap_or(Ranks::Fixed(NonZeroU32::MIN));
-                let retries = words.number("retries").unwrap_or_default();
-                let spec = serde_json::json!({
-                    "name": name(), "argv": ["train"], "ranks": ranks, "retries": retries,
-                });
-                submit(serde_json::from_value::<CommandSpec>(spec).expect("a command"))
-            }
+            "command" => submit(command(name().as_str(), words)),
             "stop-command" => Input::Command(Command::Stop {
                 kind: KIND_COMMAND.into(),
                 name: words.at(1).into(),
@@ -422,6 +415,7 @@ impl Stage {
             cluster_id: text("cluster", "cohort"),
             host: text("host", &format!("host-of-{worker}")),
             resources: HostResources {
+                cpus: words.number("cpus").unwrap_or_default() as u32,
                 gpus: GpuList::Count(gpus).gpus(),
                 ..HostResources::default()
             },
@@ -485,7 +479,7 @@ impl Stage {
                 step: step(),
                 metrics: BTreeMap::from([("train:loss".into(), 0.5), ("bad".into(), f64::NAN)]),
                 samples: None,
-                program: None,
+                program: words.pairs.get("type").map(|_| Box::new(command("serve", words))),
             }),
             "stopped" => {
                 let by_time = words.has("time").then_some(StopCause::MaxTime);
@@ -690,6 +684,25 @@ fn ranks(words: &Words<'_>) -> Option<Ranks> {
     elastic.or(nonzero(words, "ranks").map(Ranks::Fixed))
 }
 
+fn command(name: &str, words: &Words<'_>) -> CommandSpec {
+    let ranks = ranks(words).unwrap_or(Ranks::Fixed(NonZeroU32::MIN));
+    let retries = words.number("retries").unwrap_or_default();
+    let size = words.pairs.get("type").and_then(|size| size.split_once('/'));
+    let instance = size.map(|(cpus, gpus)| {
+        let size =
+            serde_json::json!({ "cpus": number(cpus), "memory": "1GiB", "gpus": number(gpus) });
+        serde_json::json!({ "name": "ml.x", "size": size })
+    });
+    let spec = serde_json::json!({
+        "name": name, "argv": ["train"], "ranks": ranks, "retries": retries, "instance": instance,
+    });
+    serde_json::from_value(spec).expect("a command")
+}
+
+fn on_gpus(resources: &GrantedResources) -> String {
+    resources.gpus.iter().map(|id| format!(" on GPU {id}")).collect()
+}
+
 fn spec(words: &Words<'_>) -> JobSpec {
     let text = format!(
         "name = \"{}\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1000\n",
@@ -846,22 +859,22 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                 let restore = train.restore.as_ref();
                 let restore = restore.map_or("nothing".into(), |fact| fact.step.to_string());
                 let spare = if train.spare { " as a spare" } else { "" };
-                let gpus = resources.gpus.iter().map(|id| format!(" on GPU {id}"));
                 format!(
                     "start {task}{spare} of {} local {}/{} restoring {restore} elapsed {}{}",
                     train.world_size,
                     train.local_rank,
                     train.local_world_size,
                     train.elapsed,
-                    gpus.collect::<String>()
+                    on_gpus(resources)
                 )
             }
             Assignment::Serve(serve) => {
                 let former = serve.former.iter().map(|address| format!(" after {address}"));
-                format!("start {task} serving {}{}", serve.model.key, former.collect::<String>())
+                let former: String = former.collect();
+                format!("start {task} serving {}{former}{}", serve.model.key, on_gpus(resources))
             }
             Assignment::Command(command) => {
-                format!("start {task}: {}", command.spec.argv.join(" "))
+                format!("start {task}: {}{}", command.spec.argv.join(" "), on_gpus(resources))
             }
         },
         CoordinatorMessage::Deliver { task, order } => {

@@ -1,56 +1,49 @@
 //! A user's program: it knows nothing of this cluster but its environment.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
 use api::config::StoreSection;
-use api::protocol::environment::{TaskPlace, rendezvous_environment, task_environment};
-use api::protocol::events::ModelFact;
+use api::protocol::session::ServeAssignment;
 use api::resources::TaskResources;
 use api::spec::command::{CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
 use api::{Rank, TaskId};
-use serde_json::Value;
 use store::{derive_secret, open_secret};
 
-use super::{Control, Program, Serving};
+use super::machine::Machine;
+use super::ranks::{self, Launcher};
+use super::{Control, Program, Serving, shell};
 use crate::exec::{
-    Container, ExecPlan, Image, Mpi, OptMl, Processing, PythonEnvironment, StoredModel, is_mpi,
+    Container, ExecPlan, Image, Mpi, OptMl, PythonEnvironment, Start, StoredModel, is_mpi,
 };
+use crate::host::gpu_use::{has_driver, has_other_accelerators};
+use crate::host::resources::inherited_gpus;
 use crate::output::metrics::Metrics;
-use crate::tasks::run_folder::{ENVIRONMENT, MODEL_FOLDER};
+use crate::tasks::run_folder::ENVIRONMENT;
 use crate::tasks::task::Surroundings;
 
-const RANK_VARIABLES: [&str; 4] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"];
-
-/// `model`: what the program serves, if it is a replica.
+/// `replica`: its assignment as a replica, if it serves a model.
 pub(super) fn program(
     task: &TaskId,
     assignment: CommandAssignment,
-    model: Option<&ModelFact>,
+    replica: Option<&ServeAssignment>,
     shared: &Surroundings,
 ) -> Program {
     let folders = &shared.folders;
-    let CommandAssignment { spec, generation, rank, local_rank, local_world_size, .. } = assignment;
+    let model = replica.map(|replica| &replica.model);
+    let machine = machine(&assignment, replica, shared);
+    let (cpus, notes) = (machine.cpus(&assignment.spec), machine.notes(&assignment.spec));
+    let argv = ranks::argv(&assignment, &machine);
+    let mut environment = shell::variables(&assignment.spec.shell, |name| std::env::var(name).ok());
+    environment.extend(ranks::variables(task, &assignment, &machine));
+    let CommandAssignment { spec, generation, rank, .. } = assignment;
+    let launcher = Launcher::of(&argv);
+    // SageMaker passes hyperparameters on as they are.
+    let expands_arguments = spec.request.is_none() && model.is_none();
     let (peers, gpus) = (assignment.peers, assignment.local_gpus);
-    let place = TaskPlace {
-        task,
-        world_size: peers.len() as u32,
-        local_rank,
-        local_world_size,
-        threads: spec.resources.cpus.map_or(1, |cpus| cpus.ceil() as u32),
-    };
-    let own = task_environment(&place).into_iter().chain(rendezvous_environment(&peers, rank));
-    let mut environment: BTreeMap<String, String> =
-        own.map(|(key, value)| (key.into(), value)).chain(folders.environment(task)).collect();
-    let own_model = match spec.request {
-        Some(_) => folders.saved_model(&task.workload),
-        None => folders.model(&task.workload),
-    };
-    environment.insert(MODEL_FOLDER.into(), own_model.to_string_lossy().into_owned());
+    let layout = (spec.sagemaker && model.is_none()).then(|| folders.of_instance(task, &spec));
+    environment.extend(folders.environment(task, layout.as_ref()));
     let mpi = (is_mpi(&spec.argv) && peers.len() > 1).then(|| {
-        // These describe the processes that `mpirun` starts, which it numbers itself.
-        environment.retain(|name, _| !RANK_VARIABLES.contains(&&**name));
         let purpose = format!("mpi {} {generation}", task.workload);
         let secret = derive_secret(&shared.token, &purpose).reveal().to_owned();
         let folder = folders.folder(&task.workload).join("mpi");
@@ -65,41 +58,42 @@ pub(super) fn program(
         Some(_) => Some(folders.source(&task.workload)),
         None => spec.folder.clone().filter(|folder| folder.is_dir()),
     };
+    let start = Start::of(&spec);
     let serving = serving(&spec, folder.as_deref());
     let missing = spec.folder.filter(|_| folder.is_none());
-    let note = spec.note.map(|note| format!("cluster: {note}"));
-    let note = note.or_else(|| missing.map(|folder| {
-        format!("cluster: the folder {} does not exist on this host; the command runs in the worker's folder", folder.display())
-    }));
+    let missing = missing.map(|folder| {
+        format!(
+            "the folder {} does not exist on this host; the command runs in the worker's folder",
+            folder.display()
+        )
+    });
+    let notes = notes.into_iter().chain(spec.note).chain(missing);
+    let note =
+        notes.reduce(|all, one| format!("{all}; {one}")).map(|all| format!("cluster: {all}"));
     let python = spec.python.map(|PythonSpec { requirements, is_fresh }| PythonEnvironment {
         cache: folders.cache("environments"),
         requirements,
         command: task.workload.to_string(),
         is_fresh,
     });
-    let kinds = content_types(spec.request.as_ref());
+    let changes = folders.changes(task);
     let opt_ml = spec.sagemaker.then(|| OptMl {
-        job: task.workload.to_string(),
+        job: spec.name.to_string(),
+        request: spec.request.unwrap_or_default(),
         hyperparameters: spec.hyperparameters,
-        processing: spec.processing.map(|paths| Processing {
-            paths,
-            output: folders.output(&task.workload),
-            request: spec.request.unwrap_or_default(),
-        }),
-        folder: folders.opt_ml(task),
-        links: match model {
-            Some(_) => BTreeMap::new(),
-            None => folders.links(&task.workload, folder.as_deref(), own_model),
-        },
+        processing: spec.processing,
+        is_replica: model.is_some(),
+        folder: layout.as_ref().map_or_else(|| changes.join("opt-ml"), |own| own.root.clone()),
         pipes: spec.pipes,
         sharded: spec.sharded,
-        content_types: kinds,
-        source: spec.source.as_ref().and(folder.clone()),
-        changes: folders.image_changes(task),
+        code: folder.clone(),
+        is_code_copied: spec.source.is_some(),
+        changes: changes.join("mounts"),
+        instance_type: spec.instance.as_ref().map_or("local", |instance| &instance.name).to_owned(),
         rank: rank.0,
         addresses: peers.iter().map(SocketAddr::ip).collect(),
-        gpus: spec.resources.gpus,
-        cpus: spec.resources.cpus.map_or(shared.resources.cpus, |cpus| cpus.ceil() as u32),
+        gpus: machine.gpus,
+        cpus,
     });
     let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
     let model = model.map(|model| StoredModel {
@@ -118,16 +112,29 @@ pub(super) fn program(
     let secrets = spec.secrets.into_iter().map(open).collect();
     let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
         is_read_only,
+        start,
         image: Image { cache: folders.cache("images"), name, is_fresh },
-        changes: folders.image_changes(task),
+        changes: changes.join("image"),
         folders: [folders.folder(&task.workload)]
             .into_iter()
             .chain(python.as_ref().map(PythonEnvironment::pip_cache))
             .collect(),
         environment: environment.clone(),
     });
-    let (argv, channels) = (spec.argv, spec.channels);
-    let plan = ExecPlan { secrets, argv, channels, store, python, opt_ml, model, container, mpi };
+    let channels = spec.channels;
+    let plan = ExecPlan {
+        secrets,
+        argv,
+        expands_arguments,
+        channels,
+        store,
+        python,
+        opt_ml,
+        model,
+        container,
+        mpi,
+        replica: None,
+    };
     Program {
         path: shared.program.clone(),
         arguments: vec!["exec".into()],
@@ -136,16 +143,49 @@ pub(super) fn program(
         folder,
         source: spec.source,
         checkpoints: spec.checkpoints,
+        layout,
         metrics: (rank == Rank(0)).then(|| Metrics::new(&spec.metrics, folders.metrics(task))),
         note,
         failure,
         serving,
         environment,
-        gpus: Some(gpus).filter(|gpus| !gpus.is_empty()),
+        // The processes of two launchers would select the same GPU.
+        gpus: Some(gpus)
+            .filter(|gpus| !gpus.is_empty() && launcher.is_none_or(|kind| kind == Launcher::Mpi)),
+        // `mpirun` may start the processes of this worker from another one.
+        needs_gpu: machine.gpus > 0
+            && machine.has_driver
+            && (launcher != Some(Launcher::Mpi) || rank == Rank(0)),
         control: Control::Signals,
         generation,
         rank,
         is_spare: false,
+    }
+}
+
+/// What a process has of this host.
+fn machine<'a>(
+    assignment: &CommandAssignment,
+    replica: Option<&ServeAssignment>,
+    shared: &'a Surroundings,
+) -> Machine<'a> {
+    // Several workers may share a host.
+    let own = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
+    let here = assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32;
+    let host = &shared.resources;
+    // A worker without GPUs of its own passes on those that it was given, for example by Slurm.
+    let passed_on = if host.gpus.is_empty() { inherited_gpus() } else { 0 };
+    // A coordinator of an earlier release does not send the number.
+    let granted = match assignment.group_world_size {
+        0 => assignment.spec.resources.gpus,
+        _ => assignment.gpus,
+    };
+    Machine {
+        host,
+        processes: replica.map_or(here, |replica| replica.per_host),
+        gpus: granted.max(passed_on),
+        has_driver: has_driver(),
+        has_others: has_other_accelerators() || host.gpus.is_empty() && has_driver(),
     }
 }
 
@@ -166,16 +206,11 @@ fn serving(spec: &CommandSpec, folder: Option<&Path>) -> Option<Serving> {
         sagemaker: true,
         resources: TaskResources { gpus: spec.resources.gpus, ..TaskResources::default() },
         environment: spec.environment.clone(),
+        shell: shell::for_serving(spec),
         ..CommandSpec::new(spec.name.clone(), Vec::new())
     };
-    let requirements = requirements.map(|path| folder.unwrap_or(Path::new(".")).join(path));
+    // As for rsync, `/./` marks the folder in which the command runs: local packages are relative to it.
+    let requirements =
+        requirements.map(|path| folder.unwrap_or(Path::new(".")).join(".").join(path));
     Some(Serving { program, requirements })
-}
-
-/// The content types of the channels in a request for a training job.
-fn content_types(request: Option<&Value>) -> BTreeMap<String, String> {
-    let channels = request.and_then(|request| request["InputDataConfig"].as_array());
-    let text = |channel: &Value, name: &str| channel[name].as_str().map(str::to_owned);
-    let of = |channel: &Value| Some((text(channel, "ChannelName")?, text(channel, "ContentType")?));
-    channels.into_iter().flatten().filter_map(of).collect()
 }

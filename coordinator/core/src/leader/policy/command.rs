@@ -47,12 +47,17 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
         1 => here.iter().flat_map(|other| other.gpus.iter().copied()).collect(),
         _ => Vec::new(),
     };
+    // Ranks are numbered in the order of the workers' names.
+    let workers: BTreeSet<_> = workload.gang().iter().map(|other| &other.worker).collect();
     Assignment::Command(CommandAssignment {
         spec: spec.clone(),
         generation: workload.generation(),
         rank: place.rank,
         local_rank: place.local_rank,
         local_world_size: here.len() as u32,
+        group_rank: workers.iter().filter(|worker| ***worker < place.worker).count() as u32,
+        group_world_size: workers.len() as u32,
+        gpus: place.gpus.len() as u32,
         local_gpus,
         peers: workload.gang().iter().filter_map(|place| place.address).collect(),
     })

@@ -1,0 +1,62 @@
+//! Metrics in JSON, which has no numbers for NaN and infinity. Such values are texts in a field of their own,
+//! `not_finite`, so that the field `metrics` contains only numbers.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The metrics that are `NaN`, `inf` or `-inf`, by name.
+pub type NotFinite = BTreeMap<String, String>;
+
+#[derive(Serialize, Deserialize)]
+struct Fields {
+    metrics: BTreeMap<String, f64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    not_finite: NotFinite,
+}
+
+/// Separates the finite values from the others.
+pub fn split(mut metrics: BTreeMap<String, f64>) -> (BTreeMap<String, f64>, NotFinite) {
+    let others = metrics.extract_if(.., |_, value| !value.is_finite());
+    let not_finite = others.map(|(name, value)| (name, value.to_string())).collect();
+    (metrics, not_finite)
+}
+
+/// The reverse of [`split`].
+pub fn join(mut metrics: BTreeMap<String, f64>, not_finite: &NotFinite) -> BTreeMap<String, f64> {
+    let value = |text: &String| text.parse().unwrap_or(f64::NAN);
+    metrics.extend(not_finite.iter().map(|(name, text)| (name.clone(), value(text))));
+    metrics
+}
+
+/// For `#[serde(flatten, with = "crate::metrics")]`.
+pub(crate) fn serialize<S: Serializer>(
+    metrics: &BTreeMap<String, f64>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let (metrics, not_finite) = split(metrics.clone());
+    Fields { metrics, not_finite }.serialize(serializer)
+}
+
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, f64>, D::Error> {
+    Fields::deserialize(deserializer).map(|fields| join(fields.metrics, &fields.not_finite))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::protocol::session::RankReport;
+
+    #[test]
+    fn values_that_are_not_finite_survive_in_a_field_of_their_own() {
+        for text in [
+            r#"{"report":"measured","metrics":{"a":0.5}}"#,
+            r#"{"report":"measured","metrics":{},"not_finite":{"a":"NaN","b":"-inf"}}"#,
+            r#"{"report":"evaluation","step":3,"metrics":{"a":1.0},"not_finite":{"b":"inf"}}"#,
+        ] {
+            let report: RankReport = serde_json::from_str(text).expect("a report");
+            assert_eq!(serde_json::to_string(&report).expect("JSON"), text);
+        }
+    }
+}

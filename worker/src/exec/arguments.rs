@@ -1,0 +1,100 @@
+//! Puts the paths of a command's folders into its arguments, which may name them as `$CLUSTER_MODEL_DIR` or
+//! `${CLUSTER_MODEL_DIR}`. All other text stays as it is.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::variable;
+
+const RESULTS: [&str; 4] =
+    ["CLUSTER_CHECKPOINT_DIR", "CLUSTER_OUTPUT_DIR", "CLUSTER_MODEL_DIR", "CLUSTER_METRICS_FILE"];
+const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "fish", "ksh", "zsh"];
+
+/// The arguments with the folders of this process and the places of its data.
+pub(super) fn with_folders(argv: &[String], channels: &BTreeMap<String, PathBuf>) -> Vec<String> {
+    let results =
+        RESULTS.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
+    let data = channels.iter().map(|(name, path)| {
+        (format!("CLUSTER_DATA_{}", variable(name)), path.to_string_lossy().into_owned())
+    });
+    expand(argv, &results.chain(data).collect())
+}
+
+fn expand(argv: &[String], paths: &BTreeMap<String, String>) -> Vec<String> {
+    let script = shell_script(argv);
+    let each = argv.iter().enumerate();
+    each.map(|(at, text)| if Some(at) == script { text.clone() } else { replace(text, paths) })
+        .collect()
+}
+
+/// Where the script of `sh -c` is. The shell expands it, and would read special characters in a path as code.
+fn shell_script(argv: &[String]) -> Option<usize> {
+    let is_shell = |word: &String| {
+        Path::new(word).file_name().is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
+    };
+    let is_option = |word: &String| {
+        word.strip_prefix('-').is_some_and(|letters| {
+            letters.contains('c') && letters.chars().all(|letter| letter.is_ascii_alphabetic())
+        })
+    };
+    let after = argv.iter().enumerate().skip(argv.iter().position(is_shell)? + 1);
+    // After the name of a script, `-c` is an argument of that script.
+    let mut own = after.take_while(|(_, word)| !word.contains(['.', '/']));
+    own.find(|(_, word)| is_option(word)).map(|(at, _)| at + 1)
+}
+
+/// `$$` in front of one of the names is one `$`.
+fn replace(text: &str, paths: &BTreeMap<String, String>) -> String {
+    let (mut done, mut rest) = (String::new(), text);
+    while let Some((before, after)) = rest.split_once('$') {
+        done.push_str(before);
+        let escaped = after.strip_prefix('$').filter(|after| path_at(after, paths).is_some());
+        let (found, next) = path_at(after, paths).unwrap_or(("$", escaped.unwrap_or(after)));
+        done.push_str(found);
+        rest = next;
+    }
+    done + rest
+}
+
+/// The path whose name the text begins with, and the text after the name.
+fn path_at<'a>(text: &'a str, paths: &'a BTreeMap<String, String>) -> Option<(&'a str, &'a str)> {
+    let inner = text.strip_prefix('{');
+    let start = inner.unwrap_or(text);
+    let end = start.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let (name, rest) = start.split_at(end.unwrap_or(start.len()));
+    let rest = if inner.is_some() { rest.strip_prefix('}')? } else { rest };
+    Some((paths.get(name)?, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expanded(argv: &[&str]) -> Vec<String> {
+        let paths = BTreeMap::from([("M".to_owned(), "/a $M".to_owned())]);
+        expand(&argv.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>(), &paths)
+    }
+
+    #[test]
+    fn only_the_names_of_folders_are_replaced() {
+        for (given, expected) in [
+            ("--out=$M/x", "--out=/a $M/x"),
+            ("${M}x:$M", "/a $Mx:/a $M"),
+            ("$$M $${M}", "$M ${M}"),
+        ] {
+            assert_eq!(expanded(&["python", given])[1], expected);
+        }
+        assert_eq!(expanded(&["/bin/bash", "-ec", "ls $M", "$M"])[2..], ["ls $M", "/a $M"]);
+        assert_eq!(expanded(&["bash", "run.sh", "-c", "$M"])[3], "/a $M");
+    }
+
+    #[test]
+    fn text_without_such_a_name_stays() {
+        let parts = ["$", "{", "}", "Mx", "M_", "HOME", "ü", "(", "${M:-a}"];
+        for number in 0..parts.len().pow(4) {
+            let text: String =
+                (0..4).map(|at| parts[number / parts.len().pow(at) % parts.len()]).collect();
+            assert_eq!(expanded(&[&text]), [text.as_str()]);
+        }
+    }
+}

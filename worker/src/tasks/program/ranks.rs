@@ -1,0 +1,210 @@
+//! How a process of a user's program learns its place among the others: from the variables of torchrun, or, if it is a
+//! launcher that reads no variables, from its arguments.
+
+use std::collections::BTreeMap;
+
+use api::TaskId;
+use api::protocol::environment::{TaskPlace, rendezvous_environment, task_environment};
+use api::spec::command::CommandAssignment;
+
+use super::machine::Machine;
+use crate::exec::is_mpi;
+
+const RUN_ID: &str = "TORCHELASTIC_RUN_ID";
+const NCCL_ERRORS: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
+/// The number of Python processes of a replica.
+const SERVER_PROCESSES: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
+
+/// A program that starts the processes that compute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Launcher {
+    Mpi,
+    Torchrun,
+    /// `accelerate launch`, whose options begin at this argument.
+    Accelerate(usize),
+}
+
+impl Launcher {
+    pub(super) fn of(argv: &[String]) -> Option<Self> {
+        let names: Vec<&str> = argv.iter().map(|word| file_name(word)).collect();
+        let accelerate = (1..=names.len()).find(|end| {
+            matches!(
+                names[..*end],
+                [.., "accelerate", "launch"]
+                    | [.., "accelerate-launch" | "accelerate.commands.launch"]
+            )
+        });
+        // Also in the script of `sh -c`.
+        let mut words = argv.iter().flat_map(|text| text.split_whitespace()).map(file_name);
+        let torchrun = ["torchrun", "torch.distributed.run", "torch.distributed.launch"];
+        match accelerate {
+            _ if is_mpi(argv) => Some(Self::Mpi),
+            Some(at) => Some(Self::Accelerate(at)),
+            None => words.any(|word| torchrun.contains(&word)).then_some(Self::Torchrun),
+        }
+    }
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// The variables with the ranks, addresses and threads of a process.
+pub(super) fn variables(
+    task: &TaskId,
+    assignment: &CommandAssignment,
+    machine: &Machine<'_>,
+) -> BTreeMap<String, String> {
+    let CommandAssignment { spec, generation, rank, peers, .. } = assignment;
+    let (launcher, world_size) = (Launcher::of(&spec.argv), (peers.len() as u32).max(1));
+    let (is_instance, has_gpus) = (spec.request.is_some(), machine.gpus > 0);
+    // It sees only its own GPUs, and would select one by its local rank.
+    let is_node = is_instance || has_gpus && matches!(launcher, Some(Launcher::Accelerate(_)));
+    let (local_rank, local_world_size) =
+        if is_node { (0, 1) } else { (assignment.local_rank, assignment.local_world_size) };
+    let (node, nodes) = match is_node || launcher.is_some() {
+        true => (rank.0, world_size),
+        false => (assignment.group_rank, assignment.group_world_size.max(1)),
+    };
+    let threads = threads(assignment, launcher, machine);
+    let place = TaskPlace { task, world_size, local_rank, local_world_size, threads };
+    let mut all = task_environment(&place);
+    all.extend(rendezvous_environment(peers, *rank));
+    all.extend([
+        ("GROUP_RANK", node.to_string()),
+        ("GROUP_WORLD_SIZE", nodes.to_string()),
+        ("NODE_RANK", node.to_string()),
+        ("ROLE_NAME", "default".to_owned()),
+        ("ROLE_RANK", rank.0.to_string()),
+        ("ROLE_WORLD_SIZE", world_size.to_string()),
+        (RUN_ID, task.workload.to_string()),
+        ("TORCHELASTIC_RESTART_COUNT", generation.0.saturating_sub(1).to_string()),
+        ("TORCHELASTIC_MAX_RESTARTS", spec.retries.to_string()),
+        // Process 0 serves PyTorch's store, since there is no agent.
+        ("TORCHELASTIC_USE_AGENT_STORE", "False".to_owned()),
+        (NCCL_ERRORS, std::env::var(NCCL_ERRORS).unwrap_or_else(|_| "1".to_owned())),
+    ]);
+    if world_size > 1 && !has_gpus && !machine.has_others {
+        // Otherwise each process of accelerate and Hugging Face's Trainer would train alone.
+        all.insert("ACCELERATE_USE_CPU", "true".to_owned());
+    }
+    if spec.ranks.max() == 1 || is_instance && machine.gpus > 1 {
+        // Lightning starts no processes of its own if it finds one of these.
+        all.retain(|name, _| !["LOCAL_RANK", RUN_ID].contains(name));
+    }
+    if launcher == Some(Launcher::Mpi) && world_size > 1 {
+        // They describe the processes that `mpirun` starts, which it numbers itself.
+        let is_rank = |name: &str| name.ends_with("RANK") || name.ends_with("WORLD_SIZE");
+        all.retain(|name, _| *name != RUN_ID && !is_rank(name));
+    }
+    if launcher == Some(Launcher::Torchrun)
+        && spec.resources.cpus.is_none()
+        && machine.processes <= 1
+    {
+        // It decides by the number of its processes.
+        all.retain(|name, _| !name.ends_with("_NUM_THREADS"));
+    }
+    all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// The threads of each process that computes.
+fn threads(
+    assignment: &CommandAssignment,
+    launcher: Option<Launcher>,
+    machine: &Machine<'_>,
+) -> u32 {
+    let spec = &assignment.spec;
+    let is_replica = assignment.peers.is_empty();
+    let processes = match launcher {
+        _ if spec.resources.cpus.is_some() => 1,
+        Some(Launcher::Mpi) => return 1,
+        Some(Launcher::Accelerate(_)) => machine.gpus,
+        _ if is_replica => {
+            spec.environment.get(SERVER_PROCESSES).and_then(|count| count.parse().ok()).unwrap_or(1)
+        }
+        _ => 1,
+    };
+    (machine.threads(spec) / processes.max(1)).max(1)
+}
+
+/// The program and its arguments. Several `accelerate launch` are told of each other, unless the user has done that.
+pub(super) fn argv(assignment: &CommandAssignment, machine: &Machine<'_>) -> Vec<String> {
+    let CommandAssignment { spec, rank, peers, .. } = assignment;
+    let mut argv = spec.argv.clone();
+    let is_told = argv.iter().any(|word| word.replace('-', "_").starts_with("__machine_rank"));
+    if let (Some(Launcher::Accelerate(at)), [first, _, ..], false) =
+        (Launcher::of(&argv), peers.as_slice(), is_told)
+    {
+        let options = [
+            format!("--num_machines={}", peers.len()),
+            format!("--num_processes={}", peers.len() * machine.gpus.max(1) as usize),
+            format!("--machine_rank={}", rank.0),
+            format!("--main_process_ip={}", first.ip()),
+            format!("--main_process_port={}", first.port()),
+            "--same_network".to_owned(),
+        ];
+        let cpu = (machine.gpus == 0 && !machine.has_others).then(|| "--cpu".to_owned());
+        // The user's options follow, and replace these.
+        argv.splice(at..at, options.into_iter().chain(cpu));
+    }
+    argv
+}
+
+#[cfg(test)]
+mod tests {
+    use api::resources::HostResources;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// The arguments and some variables of the last process, which is alone on the last host or the second one there.
+    fn started(command: &str, ranks: u32, gpus: u32, request: Value) -> (String, String) {
+        let processes = ranks.min(2);
+        let words: Vec<&str> = command.split(' ').collect();
+        let assignment: CommandAssignment = serde_json::from_value(json!({
+            "spec": { "name": "a", "argv": words, "ranks": ranks, "request": request },
+            "generation": 1, "rank": ranks - 1, "local_rank": processes - 1, "local_world_size": processes,
+            "group_rank": (ranks - 1) / 2, "group_world_size": ranks.div_ceil(2),
+            "peers": vec!["10.0.0.1:20000"; ranks as usize],
+        }))
+        .expect("an assignment");
+        let host = HostResources { cpus: 8, ..HostResources::default() };
+        let machine = Machine { host: &host, processes, gpus, has_driver: true, has_others: false };
+        let workload = assignment.spec.name.clone();
+        let task = TaskId { workload, generation: assignment.generation, rank: assignment.rank };
+        let all = variables(&task, &assignment, &machine);
+        let names = ["LOCAL_RANK", "GROUP_RANK", RUN_ID, "OMP_NUM_THREADS", "ACCELERATE_USE_CPU"];
+        let values = names.map(|name| all.get(name).map_or("-", String::as_str));
+        (argv(&assignment, &machine).join(" "), values.join(" "))
+    }
+
+    #[test]
+    fn each_kind_of_program_finds_its_variables() {
+        for (command, ranks, gpus, request, expected) in [
+            ("python a.py", 1, 0, Value::Null, "- 0 - 8 -"),
+            ("python a.py", 4, 0, Value::Null, "1 1 a 1 true"),
+            ("python a.py", 4, 1, Value::Null, "1 1 a 1 -"),
+            ("python a.py", 4, 1, json!({}), "0 3 a 1 -"),
+            ("python a.py", 4, 2, json!({}), "- 3 - 1 -"),
+            ("/x/torchrun a.py", 1, 0, Value::Null, "- 0 - - -"),
+            ("mpirun a", 1, 0, Value::Null, "- 0 - 1 -"),
+            ("mpirun a", 4, 1, Value::Null, "- - - 1 -"),
+            ("accelerate launch a.py", 1, 4, Value::Null, "- 0 - 2 -"),
+            ("accelerate launch a.py", 4, 1, Value::Null, "0 3 a 1 -"),
+        ] {
+            assert_eq!(started(command, ranks, gpus, request).1, expected, "{ranks} × {command}");
+        }
+    }
+
+    #[test]
+    fn launchers_of_accelerate_are_told_of_each_other() {
+        let expected = "uv run accelerate launch --num_machines=2 --num_processes=8 --machine_rank=1 \
+                        --main_process_ip=10.0.0.1 --main_process_port=20000 --same_network a.py";
+        assert_eq!(started("uv run accelerate launch a.py", 2, 4, Value::Null).0, expected);
+        for (command, ranks) in
+            [("accelerate launch a.py", 1), ("accelerate launch --machine-rank 0 a.py", 2)]
+        {
+            assert_eq!(started(command, ranks, 0, Value::Null).0, command);
+        }
+    }
+}
