@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api::ids::{ModelId, Name};
 use api::protocol::events::ModelFact;
 use api::spec::command::CommandSpec;
-use serde_json::Value;
-use store::{Store, import_model, import_weights, keys};
+use serde_json::{Value, json};
+use store::{Store, Tree, import_model, import_weights, keys};
 
 use crate::error::ApiError;
 use crate::front::{Api, Caller};
@@ -21,18 +21,29 @@ use crate::{artifacts, images, packages};
 const SOURCE_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";
 /// The folder for them in the model.
 const CODE: &str = "code";
+/// Names the script with them.
+const PROGRAM_VARIABLE: &str = "SAGEMAKER_PROGRAM";
+/// Tells the handlers which of AWS's images they stand for. Without it, they are those of `cluster deploy`.
+const IMAGE_VARIABLE: &str = "COHORT_IMAGE";
 /// What `ModelBuilder` of the SDK adds to the user's functions.
 const MODEL_BUILDER: &str = "serve.pkl";
 /// Largest `model.json` that is served.
 const DESCRIPTOR_BYTES_MAX: u64 = 64 << 20;
 
-/// Registers the files and the program of a model, unless they are registered already.
-pub(crate) async fn register(api: &Api, caller: &Caller, name: &str) -> Result<ModelId, ApiError> {
-    let request = MODEL.find(api, caller, name).await?.request;
-    let container = container(&request)?;
+/// Registers the files and the program of a variant's model, unless they are registered already.
+pub(crate) async fn register(
+    api: &Api,
+    caller: &Caller,
+    variant: &Value,
+) -> Result<ModelId, ApiError> {
+    let name = text(variant, "ModelName");
+    let model = MODEL.find(api, caller, name).await?;
+    let container = container(&model.request)?;
     let image = text(container, "Image");
     let mut environment: BTreeMap<String, String> =
         serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
+    let (variable, seconds) = crate::endpoints::ping_limit(variant);
+    environment.entry(variable).or_insert(seconds);
     // Models can be larger than the folder for temporary files.
     let folder = tempfile::tempdir_in(&api.options.staging)?;
     let data = match text(container, "ModelDataUrl") {
@@ -48,8 +59,8 @@ pub(crate) async fn register(api: &Api, caller: &Caller, name: &str) -> Result<M
         fs::remove_file(&code)?;
     }
     if environment.get(SOURCE_VARIABLE).is_some_and(|uri| uri.starts_with("s3://")) {
-        let uri = environment.remove(SOURCE_VARIABLE).unwrap_or_default();
-        unpack(api, &uri, &code).await?;
+        let uri = environment.insert(SOURCE_VARIABLE.into(), format!("/opt/ml/model/{CODE}"));
+        unpack(api, &uri.unwrap_or_default(), &code).await?;
     }
     let name = name_of(name)?;
     let mut runtime = images::find(image);
@@ -59,19 +70,25 @@ pub(crate) async fn register(api: &Api, caller: &Caller, name: &str) -> Result<M
         // Images of AWS have it.
         runtime.packages.push("sagemaker-serve".into());
     }
+    let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
+    // No release has served a Booster, so nobody relies on its format.
+    if runtime.is_some() && (!model.state.is_null() || algorithm == Some(Algorithm::Xgboost)) {
+        let short = image.rsplit('/').next().unwrap_or(image);
+        environment.insert(IMAGE_VARIABLE.into(), short.into());
+    }
+    let script = environment.get(PROGRAM_VARIABLE).cloned().unwrap_or_default();
     let program = CommandSpec {
         environment,
+        instance: crate::instances::of(api, variant),
         ..images::command(image, runtime.as_ref(), name.clone(), Vec::new())
     };
-    let algorithm = runtime.as_ref().and_then(|runtime| runtime.algorithm);
     let own = algorithm.and_then(Algorithm::own).unwrap_or_default();
     let fact = if !own.is_empty() {
         import_own(&store(api)?, &name, folder.path()).await?
     } else {
         if let Some(runtime) = &runtime {
-            let own = [code, folder.path().to_owned()];
-            let own = own.into_iter().find(|folder| folder.join("requirements.txt").exists());
-            let own = own.unwrap_or_else(|| folder.path().to_owned());
+            let files = Tree::of_folder(folder.path())?.entries.into_keys().collect();
+            let own = folder.path().join(requirements_folder(&files, &script));
             let written = packages::write_environment(&own, runtime, folder.path());
             written.map_err(|error| ApiError::validation(format!("requirements.txt: {error}")))?;
         }
@@ -79,6 +96,24 @@ pub(crate) async fn register(api: &Api, caller: &Caller, name: &str) -> Result<M
         ModelFact { program, ..import_model(&store(api)?, folder.path()).await? }
     };
     Ok(api.client().await?.register(name, own, fact).await?.id())
+}
+
+/// The folder among a model's files that says which packages its script needs: `code`, or the nearest one around
+/// the script. `script`: its name, if it is given.
+fn requirements_folder(files: &BTreeSet<String>, script: &str) -> PathBuf {
+    let name = Path::new(script).file_stem().unwrap_or("inference".as_ref());
+    let is_script = |path: &&Path| {
+        path.file_stem() == Some(name) && path.extension().is_some_and(|suffix| suffix == "py")
+    };
+    let mut scripts: Vec<&Path> = files.iter().map(Path::new).filter(is_script).collect();
+    scripts.sort_by_key(|path| path.components().count());
+    let around = scripts.first().into_iter().flat_map(|path| path.ancestors().skip(1));
+    let is_named = |folder: &&Path| {
+        let has = |name: &&str| files.contains(&*folder.join(name).to_string_lossy());
+        ["requirements.txt", "setup.py"].iter().any(has)
+    };
+    let mut folders = [Path::new(CODE)].into_iter().chain(around).chain([Path::new("")]);
+    folders.find(is_named).unwrap_or(Path::new("")).to_owned()
 }
 
 /// Stores a model of Cohort's own algorithms. It needs no program.
@@ -102,6 +137,12 @@ async fn import_own(store: &Store, name: &Name, folder: &Path) -> Result<ModelFa
     }
     let json = fs::read(&descriptor)?;
     Ok(import_weights(store, name, json.into(), &weights, &|_| ()).await?)
+}
+
+/// What the record of a new model or configuration holds besides its request. The models of the releases up to 2e51e9c
+/// have nothing, and keep the handlers of `cluster deploy`, on which the callers of their endpoints rely.
+pub(crate) fn state(kind: &Kind) -> Value {
+    if kind.name == MODEL.name { json!({ "handlers": "image" }) } else { Value::Null }
 }
 
 /// Checks what the service model leaves open in a request that creates something.
@@ -186,4 +227,23 @@ async fn unpack(api: &Api, uri: &str, to: &Path) -> Result<(), ApiError> {
         false => artifacts::unpack(found, to.to_owned()).await,
     };
     unpacked.map_err(|error| ApiError::validation(format!("cannot unpack {uri}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requirements_are_found_beside_a_script_wherever_it_is() {
+        for (files, script, expected) in [
+            ("requirements.txt code/requirements.txt code/inference.py", "", "code"),
+            ("requirements.txt code/inference.py", "", ""),
+            ("export/code/inference.py export/code/requirements.txt", "", "export/code"),
+            ("a/src/serve.py a/setup.py b/requirements.txt", "src/serve.py", "a"),
+            ("model.joblib tokenizer/requirements.txt", "", ""),
+        ] {
+            let paths = files.split(' ').map(str::to_owned).collect();
+            assert_eq!(requirements_folder(&paths, script), Path::new(expected), "{files}");
+        }
+    }
 }

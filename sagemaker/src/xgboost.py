@@ -17,18 +17,28 @@ import time
 # mask, so this comes before the imports that start them.
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
+import boosting
 import numpy
 import pandas
 import xgboost
 
-# Hyperparameters of SageMaker that the library does not know.
-OWN = ("num_round", "early_stopping_rounds", "csv_weights", "eval_metric", "save_model_on_termination")
-CUSTOM = ("accuracy", "balanced_accuracy", "f1", "f1_binary", "f1_macro", "precision", "recall", "mse", "r2",
-          "precision_macro", "precision_micro", "recall_macro", "recall_micro")
 MODEL, CHECKPOINT = "xgboost-model", "xgboost-checkpoint"
 CHECKPOINT_SECONDS = 30
 # A line of libsvm begins with `label` or `label:weight`.
 LABEL = re.compile(rb"^[ \t]*([^\s:#]+)(?::(\S+))?", re.MULTILINE)
+
+
+def read_csv(path):
+    first = pandas.read_csv(path, header=None, sep="\1", dtype=str, nrows=1, keep_default_na=False, quoting=3).iloc[0, 0]
+    separator = boosting.delimiter(first.encode())
+    return pandas.read_csv(path, header=None, sep=r"\s+" if separator == " " else separator, skipinitialspace=True)
+
+
+def read_table(name, path, kind):
+    try:
+        return (read_csv(path) if kind == "csv" else pandas.read_parquet(path)).to_numpy(dtype=float)
+    except ValueError as error:
+        sys.exit(f"channel {name}, file {path.name}: {error}; expected numbers without a header, and the label in the first column")
 
 
 def read(name, channel, has_weights):
@@ -40,18 +50,25 @@ def read(name, channel, has_weights):
     if not files:
         sys.exit(f"channel {name} has no data for instance {rank + 1}; ShardedByS3Key needs a file for each instance")
     kind = channel.get("ContentType", "").split(";")[0].strip().lower().rsplit("/")[-1].removeprefix("x-")
+    if re.search(r"label_size=(?!1\b)", channel.get("ContentType", "")):
+        sys.exit(f"content type {channel['ContentType']}: label_size must be 1")
     if kind in ("", "libsvm"):
         from sklearn.datasets import load_svmlight_file
 
         text = b"\n".join(path.read_bytes() for path in files)
-        data, labels, queries = load_svmlight_file(io.BytesIO(LABEL.sub(rb"\1", text)), zero_based=True, query_id=True)
+        try:
+            data, labels, queries = load_svmlight_file(io.BytesIO(LABEL.sub(rb"\1", text)), zero_based=True, query_id=True)
+        except ValueError as error:
+            sys.exit(f"channel {name} is not libsvm: {str(error)[:200]}; for a table, set its ContentType to text/csv")
         found = {"data": data, "label": labels} | ({"qid": queries} if len(queries) else {})
         if any(weights := [weight for _, weight in LABEL.findall(text)]):
             found["weight"] = numpy.array([float(weight or 1) for weight in weights])
     elif kind in ("csv", "parquet"):
         # The first column is the label.
-        load = (lambda path: pandas.read_csv(path, header=None)) if kind == "csv" else pandas.read_parquet
-        table = numpy.concatenate([load(path).to_numpy(dtype=float) for path in files])
+        tables = [read_table(name, path, kind) for path in files]
+        if len(widths := {table.shape[1]: path.name for table, path in zip(tables, files)}) > 1:
+            sys.exit(f"channel {name}: " + ", ".join(f"{file} has {width} columns" for width, file in widths.items()))
+        table = numpy.concatenate(tables)
         found = {"data": table[:, 1 + has_weights :], "label": table[:, 0]} | ({"weight": table[:, 1]} if has_weights else {})
     else:
         sys.exit(f"content type {channel['ContentType']}: expected text/csv, text/libsvm or application/x-parquet")
@@ -82,7 +99,7 @@ def identity(given):
 
 def former_model(job, rounds):
     """The model from which training continues, if any, and how many rounds of this job it contains."""
-    if checkpoint.exists():
+    if job and checkpoint.exists():
         booster = xgboost.Booster(model_file=bytearray(checkpoint.read_bytes()))
         if booster.attr("job") == job and int(booster.attr("rounds")) <= rounds:
             print(f"continuing from the checkpoint after round {booster.attr('rounds')}")
@@ -95,7 +112,10 @@ def former_model(job, rounds):
     if len(files) != 1:
         sys.exit(f"the channel model must contain one model.tar.gz or {MODEL}, found {len(files)}")
     file = files[0].open("rb") if files[0].name == MODEL else tarfile.open(files[0]).extractfile(MODEL)
-    return xgboost.Booster(model_file=bytearray(file.read())), 0
+    booster = xgboost.Booster(model_file=bytearray(file.read()))
+    # Else an endpoint would leave out the new rounds.
+    booster.set_attr(best_iteration=None, best_score=None, best_ntree_limit=None)
+    return booster, 0
 
 
 def save(booster, to):
@@ -133,49 +153,152 @@ def custom(names, objective):
     return measure
 
 
-class Report(xgboost.callback.TrainingCallback):
-    """Prints metrics as SageMaker does, gives them to the cluster, saves checkpoints and ends the training early."""
-
-    def __init__(self, job, done, early):
-        self.job, self.done, self.early, self.saved = job, done, early, time.monotonic()
-
-    def before_training(self, model):
-        return self.early.before_training(model) if self.early else model
-
-    def after_iteration(self, model, epoch, evals_log):
-        is_over = bool(self.early and self.early.after_iteration(model, epoch, evals_log))
-        epoch += self.done
-        last = {f"{data}-{name}": found[-1] for data, log in evals_log.items() for name, found in log.items()}
-        if rank == 0 and last:
-            print(f"[{epoch}]" + "".join(f"#011{name}:{value:.5f}" for name, value in last.items()), flush=True)
-            line = {"step": epoch + 1, **{name.replace("-", ":", 1): value for name, value in last.items()}}
+def report(epoch, values, is_recorded=True):
+    """Prints metrics as SageMaker does, and gives them to the cluster."""
+    if rank == 0 and values:
+        print(f"[{epoch}]" + "".join(f"#011{name}:{value:.5f}" for name, value in values.items()), flush=True)
+        line = {"step": epoch + 1, **{name.replace("-", ":", 1): value for name, value in values.items()}}
+        if is_recorded:
             with open(os.environ["CLUSTER_METRICS_FILE"], "a") as file:
                 file.write(json.dumps(line) + "\n")
+
+
+class Report(xgboost.callback.TrainingCallback):
+    """Reports metrics, saves checkpoints, ends the training early and keeps the best model. Folds have no `job`."""
+
+    def __init__(self, given, job, done, name):
+        self.job, self.done, self.name, self.saved = job, done, name, time.monotonic()
+        self.best = boosting.Best(int(given["early_stopping_rounds"])) if "early_stopping_rounds" in given else None
+        self.watched = boosting.metrics_of(given)[-1:]
+        # The other boosters change their earlier rounds.
+        self.is_sliced = given.get("booster", "gbtree") == "gbtree"
+        self.kept, self.values = None, {}
+
+    def keep(self, model, rounds):
+        self.kept = rounds, model.num_boosted_rounds(), None if self.is_sliced else model.copy()
+
+    def result(self, model):
+        """The best model so far."""
+        if not self.kept:
+            return model
+        rounds, length, copy = self.kept
+        best = model[:length] if copy is None else copy
+        best.set_attr(best_iteration=str(length - 1), best_score=str(self.best.score), rounds=str(rounds))
+        return best
+
+    def before_training(self, model):
+        if self.best and self.done and model.attr("best_score"):
+            self.best.score = float(model.attr("best_score"))
+            self.keep(model[: int(model.attr("best_iteration")) + 1] if self.is_sliced else model, self.done)
+        return model
+
+    def after_iteration(self, model, epoch, evals_log):
+        epoch += self.done
+        last = {f"{data}-{name}": found[-1] for data, log in evals_log.items() for name, found in log.items()}
+        report(epoch, last, is_recorded=bool(self.job))
+        if not self.best:
+            self.values = last
+        else:
+            log = list(evals_log.values())[-1]
+            metric = next((name for name in log if name in self.watched), list(log)[-1])
+            if self.best.improves(metric, log[metric][-1]):
+                self.values = last
+                self.keep(model, epoch + 1)
         is_stopped = any(gather(signal.SIGTERM in signal.sigpending()))
         if is_stopped or time.monotonic() - self.saved > CHECKPOINT_SECONDS:
-            model.set_attr(job=self.job, rounds=str(epoch + 1))
-            save(model, checkpoint)
+            model.set_attr(rounds=str(epoch + 1))
+            result = self.result(model)
+            if self.job:
+                result.set_attr(job=self.job)
+                save(result, checkpoint)
             self.saved = time.monotonic()
         if is_stopped:
-            save(model, folder / "model" / MODEL)
+            save(result, folder / "model" / self.name)
             gather("saved")
             # The job is not complete: if its host was taken away, it continues on another one.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             signal.raise_signal(signal.SIGTERM)
-        return is_over
+        return bool(self.best and self.best.is_over())
+
+    def after_training(self, model):
+        if self.kept and rank == 0:
+            print(f"keeping the model of round [{self.kept[0] - 1}], whose metric is {self.best.score:.5f}", flush=True)
+        return self.result(model)
+
+
+def fit(given, data, former, job=None, done=0, name=MODEL):
+    """Trains and saves a model. Returns it with its metrics."""
+    parameters = {name: value for name, value in given.items() if name not in boosting.OWN}
+    metrics = boosting.metrics_of(given)
+    own = [name for name in metrics if name in boosting.CUSTOM]
+    if metrics:
+        parameters["eval_metric"] = [name for name in metrics if name not in own]
+    data = {name: xgboost.DMatrix(**rows) for name, rows in data.items()}
+    callback = Report(given, job, done, name)
+    booster = xgboost.train(
+        parameters,
+        data["train"],
+        num_boost_round=int(given["num_round"]) - done,
+        evals=[(rows, name) for name, rows in data.items()],
+        custom_metric=custom(own, given.get("objective", "")) if own else None,
+        verbose_eval=False,
+        xgb_model=former,
+        callbacks=[callback],
+    )
+    save(booster, folder / "model" / name)
+    return booster, callback.values
+
+
+def cross_validate(given, data, former):
+    """Trains a model for each fold of all rows, and writes what each predicts for the rows that it has not seen."""
+    from scipy import sparse
+
+    parts = [data[name] for name in ("train", "validation") if name in data]
+    if "qid" in parts[0] and len(parts) > 1:
+        parts[1]["qid"] = parts[1]["qid"] - parts[1]["qid"].min() + parts[0]["qid"].max() + 1
+    if any("weight" in part for part in parts):
+        parts = [{"weight": numpy.ones(len(part["label"]))} | part for part in parts]
+    join = lambda values: sparse.vstack(values, "csr") if sparse.issparse(values[0]) else numpy.concatenate(values)
+    rows = {name: join([part[name] for part in parts]) for name in parts[0]}
+    metrics, predictions = [], []
+    for number, places in enumerate(boosting.folds(rows, given)):
+        seen, held = ({name: values[place] for name, values in rows.items()} for place in places)
+        booster, values = fit(given, {"train": seen, "validation": held}, former, name=f"{MODEL}-{number}")
+        metrics.append(values)
+        predictions.append((places[1], booster.predict(xgboost.DMatrix(held["data"]))))
+    tables = gather(boosting.held_out(rows["label"], predictions, given.get("objective", "")))
+    if rank == 0:
+        print(f"the mean metrics of {len(metrics)} folds:")
+        (folder / "output/data").mkdir(parents=True, exist_ok=True)
+        numpy.savetxt(folder / "output/data/predictions.csv", numpy.concatenate(tables), delimiter=",", fmt="%f")
+    report(int(given["num_round"]), {name: float(numpy.mean([one[name] for one in metrics])) for name in metrics[0]})
 
 
 def train():
-    given = json.loads((config / "hyperparameters.json").read_text())
-    if "num_round" not in given:
-        sys.exit("the hyperparameter num_round is missing: the number of trees")
+    written = json.loads((config / "hyperparameters.json").read_text())
+    try:
+        given = boosting.check(written)
+    except ValueError as error:
+        sys.exit(str(error))
+    for name in sorted(given.keys() & boosting.LIBRARY):
+        print(f"SageMaker's image would refuse the hyperparameter {name}; here it is passed to the library")
+    if given.get("tree_method") == "gpu_hist" or given.get("device", "").startswith(("cuda", "gpu")):
+        if os.environ.get("SM_NUM_GPUS", "0") == "0":
+            print("the hyperparameters ask for a GPU, but this instance has none: training on the processor, with hist")
+            given |= {"tree_method": "hist", "device": "cpu", "predictor": "auto", "sampling_method": "uniform"}
+        else:
+            given |= {"tree_method": "gpu_hist"} if xgboost.__version__.startswith("1.") else {"tree_method": "hist", "device": "cuda"}
     channels = json.loads((config / "inputdataconfig.json").read_text())
     if "train" not in channels:
         sys.exit("the channel train is missing")
     # Validation comes last, because it is what stops the training.
-    names = sorted(channels.keys() - {"model"}, key=lambda name: (name == "validation", name != "train", name))
-    data = {name: read(name, channels[name], given.get("csv_weights") == "1") for name in names}
-    job = identity(given)
+    names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name))
+    usual = {"ContentType": channels["train"].get("ContentType", "")}
+    data = {name: read(name, usual | channels[name], int(given.get("csv_weights", 0))) for name in names}
+    has_folds = "_kfold" in given
+    if len(names) == 1 and not has_folds and given.pop("early_stopping_rounds", None):
+        print("early_stopping_rounds has no effect, because there is no channel validation")
+    job = None if has_folds else identity(written)
     former, done = gather(former_model(job, int(given["num_round"])) if rank == 0 else None)[0]
     # Files of libsvm can leave out the last columns.
     width = max(gather(max(rows["data"].shape[1] for rows in data.values())))
@@ -185,28 +308,11 @@ def train():
             rows["data"].resize(len(rows["label"]), width)
         elif rows["data"].shape[1] != width:
             sys.exit(f"channel {name} has {rows['data'].shape[1]} features, expected {width}")
-        data[name] = xgboost.DMatrix(**rows)
-    parameters = {name: value for name, value in given.items() if name not in OWN}
-    metrics = re.findall(r"[\w@.-]+", given.get("eval_metric", ""))
-    own = [name for name in metrics if name in CUSTOM]
-    if metrics:
-        parameters["eval_metric"] = [name for name in metrics if name not in CUSTOM]
-    early = None
-    if rounds := int(given.get("early_stopping_rounds", 0)):
-        # The library would take lower values for better ones in every metric that it does not know.
-        last = metrics[-1] if metrics else None
-        early = xgboost.callback.EarlyStopping(rounds=rounds, metric_name=last, maximize=last != "mse" if last in own else None)
-    booster = xgboost.train(
-        parameters,
-        data["train"],
-        num_boost_round=int(given["num_round"]) - done,
-        evals=[(data[name], name) for name in names],
-        custom_metric=custom(own, given.get("objective", "")) if own else None,
-        verbose_eval=False,
-        xgb_model=former,
-        callbacks=[Report(job, done, early)],
-    )
-    save(booster, folder / "model" / MODEL)
+    try:
+        cross_validate(given, data, former) if has_folds else fit(given, data, former, job, done)
+    except xgboost.core.XGBoostError as error:
+        # The reason of the failure is the last line, which would be one of the library's stack.
+        sys.exit("XGBoost: " + " ".join(str(error).split("Stack trace:")[0].split()))
 
 
 folder = pathlib.Path(os.environ["SAGEMAKER_BASE_DIR"])

@@ -1,15 +1,13 @@
 """Answers requests with a model. Cohort starts this script with the model's packages; `handlers.rs` sends the requests.
 
 The functions model_fn, input_fn, predict_fn, output_fn and transform_fn of the user's `inference.py` are used as
-SageMaker does. Where one is missing, there are defaults for models of scikit-learn, XGBoost and PyTorch.
+SageMaker does. Where one is missing, `python/cohort/serving` has a default.
 
-A message is the length of its head (4 bytes, little endian), the head as JSON, and the bodies. The first message of this
-script says how many requests it takes at once.
+A message is the length of its head (4 bytes, little endian), the head as JSON, and the bodies. The first message to this
+script has the sources of that package. Its own first message says how many requests it takes at once.
 """
 
 import importlib.util
-import inspect
-import io
 import json
 import os
 import pathlib
@@ -18,203 +16,161 @@ import struct
 import sys
 import traceback
 
-JSON, CSV, NPY, LIBSVM = "application/json", "text/csv", "application/x-npy", "text/libsvm"
 __file__ = "<string>"
-SUFFIXES = (".joblib", ".pkl", ".pickle", ".json", ".ubj", ".bst", ".model", ".pt", ".pth")
+# Another project has the name `cohort`.
+PACKAGE = "_cohort"
+ATTRIBUTES = "X-Amzn-SageMaker-Custom-Attributes"
 
 
-class Refused(Exception):
-    """A mistake of the caller: an HTTP status and a text."""
+class Sources(dict):
+    """Imports modules from their sources, by their paths in the package."""
 
+    def path(self, name):
+        stem = name.replace(PACKAGE, ".", 1).replace(".", "/").lstrip("/")
+        return next((path for path in (f"{stem}.py", f"{stem}/__init__.py".lstrip("/")) if path in self), None)
 
-def user_module(folder):
-    name = os.environ.get("SAGEMAKER_PROGRAM", "inference.py")
-    places = [folder / "code", folder]
-    found = next((place / name for place in places if (place / name).is_file()), None)
-    if found is None:
+    def find_spec(self, name, *_):
+        path = name.partition(".")[0] == PACKAGE and self.path(name)
+        return importlib.util.spec_from_loader(name, self, is_package=path.endswith("__init__.py")) if path else None
+
+    def create_module(self, spec):
         return None
-    sys.path[:0] = [str(place) for place in places]
-    spec = importlib.util.spec_from_file_location(found.stem, found)
-    module = sys.modules[found.stem] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+
+    def exec_module(self, module):
+        exec(compile(self[self.path(module.__name__)], __file__, "exec"), vars(module))
 
 
-def load(folder):
-    """The default model_fn."""
-    files = [path for path in sorted(folder.rglob("*")) if path.suffix in SUFFIXES or path.name == "xgboost-model"]
-    files = [path for path in files if not any(part.startswith(".") for part in path.relative_to(folder).parts)]
-    if len(files) != 1:
-        names = ", ".join(str(path.relative_to(folder)) for path in files) or "none"
-        raise RuntimeError(f"found these model files: {names}; write an inference.py with model_fn, or leave one file")
-    path = files[0]
-    if path.suffix in (".pt", ".pth"):
-        import torch
-
-        return torch.jit.load(path, map_location="cpu").eval()
-    if path.suffix in (".joblib", ".pkl", ".pickle"):
-        import joblib
-
-        return joblib.load(path)
-    import xgboost
-
-    try:
-        booster = xgboost.Booster()
-        booster.load_model(path)
-        return booster
-    except xgboost.core.XGBoostError:
-        # Older images pickle it.
-        import pickle
-
-        return pickle.loads(path.read_bytes())
+def receive(stream):
+    length = stream.read(4)
+    return json.loads(stream.read(struct.unpack("<I", length)[0])) if length else None
 
 
-def decode(body, content_type):
-    """The default input_fn: rows of numbers."""
-    import numpy
+stream = socket.socket(fileno=int(os.environ.pop("COHORT_SOCKET"))).makefile("rwb")
+sys.meta_path.append(Sources(receive(stream)))
 
-    kind = content_type.split(";")[0].strip().lower()
-    try:
-        if kind == CSV:
-            lines = [line.split(",") for line in body.decode().splitlines() if line.strip()]
-            return numpy.array([[float(cell or "nan") for cell in line] for line in lines])
-        if kind == JSON:
-            data = json.loads(body)
-            if isinstance(data, dict):
-                data = data.get("instances", data.get("inputs", data))
-            return numpy.array(data)
-        if kind == NPY:
-            return numpy.load(io.BytesIO(body), allow_pickle=False)
-        if kind in (LIBSVM, "text/x-libsvm"):
-            rows = [[cell.split(":") for cell in line.split() if ":" in cell] for line in body.decode().splitlines()]
-            width = max((int(index) for row in rows for index, _ in row), default=-1) + 1
-            data = numpy.full((len(rows), width), numpy.nan)
-            for number, row in enumerate(rows):
-                for index, value in row:
-                    data[number, int(index)] = float(value)
-            return data
-    except (ValueError, UnicodeDecodeError) as error:
-        raise Refused(400, f"the body is no {kind}: {error}") from None
-    raise Refused(415, f"content type {content_type or 'missing'}: expected {CSV}, {JSON}, {NPY} or {LIBSVM}")
-
-
-def predict(data, model):
-    """The default predict_fn."""
-    kind = type(model).__module__.split(".")[0]
-    if kind == "xgboost" and type(model).__name__ == "Booster":
-        import xgboost
-
-        if data.ndim != 2 or data.shape[1] != model.num_features():
-            raise Refused(400, f"found data of the shape {data.shape}, expected {model.num_features()} columns")
-        return model.predict(xgboost.DMatrix(data), validate_features=False)
-    if kind == "torch" or hasattr(model, "forward"):
-        import torch
-
-        with torch.no_grad():
-            data = torch.as_tensor(data)
-            try:
-                return model(data.float() if data.is_floating_point() else data).numpy()
-            except RuntimeError:
-                # JSON does not say that 1 is a 1.0.
-                return model(data.float()).numpy()
-    return model.predict(data)
-
-
-def encode(prediction, accept, separator="\n"):
-    """The default output_fn."""
-    import numpy
-
-    if hasattr(prediction, "detach"):
-        prediction = prediction.detach().cpu().numpy()
-    kinds = [kind.split(";")[0].strip().lower() for kind in accept.split(",")]
-    data = numpy.asarray(prediction)
-    if data.dtype == object:
-        # Texts of pandas.
-        data = numpy.array(data.tolist())
-    for kind in kinds:
-        if kind in (JSON, "*/*", "application/*", ""):
-            return json.dumps(data.tolist()), JSON
-        if kind == CSV:
-            rows = data.reshape(len(data), -1) if data.ndim else data.reshape(1, 1)
-            separator = separator if rows.shape[1] == 1 else "\n"
-            return separator.join(",".join(str(cell) for cell in row) for row in rows.tolist()), CSV
-        if kind == NPY:
-            buffer = io.BytesIO()
-            numpy.save(buffer, data, allow_pickle=False)
-            return buffer.getvalue(), NPY
-    raise Refused(406, f"accepted types {accept}: expected {JSON}, {CSV} or {NPY}")
+from _cohort.serving import defaults, pipelines, script
+from _cohort.serving.formats import CSV, JSON, Refused, write_json
 
 
 class Handler:
-    def __init__(self, folder):
-        module = user_module(folder)
-        own = lambda name, count: adapt(getattr(module, name, None), count)
-        self.decode, self.predict, self.encode = own("input_fn", 2), own("predict_fn", 2), own("output_fn", 2)
-        self.transform = own("transform_fn", 4)
-        load_own = own("model_fn", 1)
-        self.model = load_own(str(folder)) if load_own else load(folder)
-        if hasattr(self.model, "eval"):
-            self.model.eval()
+    def __init__(self, root):
+        image = os.environ.get("COHORT_IMAGE", "")
+        path = script.find(root, os.environ, is_strict=bool(image))
+        folder = script.model_folder(root, path)
+        os.chdir(folder)
+        if path:
+            print(f"cluster: using the script {path}", file=sys.stderr)
+        module = path and script.run(root / path, folder)
+        is_own = any(hasattr(module, name) for name in script.FUNCTIONS[1:])
+        given = defaults.of_image(image, is_script_mode=is_own or bool(os.environ.get("SAGEMAKER_PROGRAM")))
+        self.context = script.Context(folder)
+        context = self.context if given.is_torchserve else None
+        own = lambda name, count: getattr(module, name, None) and script.adapt(getattr(module, name), count, context)
+        self.decode, predict, self.encode = own("input_fn", 2), own("predict_fn", 2), own("output_fn", 2)
+        self.transform, load = own("transform_fn", 4), own("model_fn", 1)
+        if context and (before := own("pre_model_fn", 1)):
+            before(str(folder))
+        self.model = model = load(str(folder)) if load else given.load(folder)
+        self.is_binary_mutable = given.is_torchserve
+        if pipelines.is_pipeline(model) and not (load and (predict or self.transform)):
+            given = defaults.HuggingFace()
+        given.prepare(model, is_predicting=not predict and not self.transform)
+        if context and (warm_up := own("model_warmup_fn", 2)):
+            warm_up(str(folder), model)
         # These libraries answer each row by itself, so rows of several requests can be predicted together.
-        is_own = self.decode or self.predict or self.encode or self.transform
-        is_known = type(self.model).__module__.split(".")[0] in ("sklearn", "xgboost")
+        is_known = type(model).__module__.split(".")[0] in ("sklearn", "xgboost") or isinstance(given, defaults.Boosting) and given.ensemble
         self.batch = getattr(module, "max_batch_size", 256 if is_known and not is_own else 1)
-        self.is_booster = is_booster = type(self.model).__name__ == "Booster"
-        self.accept = os.environ.get("SAGEMAKER_DEFAULT_INVOCATIONS_ACCEPT", CSV if is_booster else JSON)
-        # SageMaker's XGBoost answers with one line if each row has one value.
-        default = (lambda prediction, accept: encode(prediction, accept, ",")) if is_booster else encode
-        self.decode, self.predict, self.encode = self.decode or decode, self.predict or predict, self.encode or default
+        self.given, self.accept = given, os.environ.get("SAGEMAKER_DEFAULT_INVOCATIONS_ACCEPT") or given.accept(model)
+        predict = predict or given.predict
+        self.predict = predict if self.decode else lambda data, model: predict(given.convert(data, model), model)
 
     def answer(self, requests):
         """Pairs of a status and a body with its type."""
         for head, _ in requests:
             head["accept"] = self.accept if head["accept"] in ("", "*/*") else head["accept"]
+            head["content_type"] = head["content_type"] or self.given.content_type
         if self.transform:
             return [self.guard(self.answer_whole, *request) for request in requests]
         answers = [self.guard(self.read, *request) for request in requests]
         good = [number for number, (status, _) in enumerate(answers) if status == 200]
         together = self.together([answers[number][1] for number in good]) if len(good) > 1 else None
         for place, number in enumerate(good):
-            accept = requests[number][0]["accept"]
+            head = requests[number][0]
             if together is None:
-                answers[number] = self.guard(self.finish, answers[number][1], accept)
+                answers[number] = self.guard(self.finish, head, answers[number][1])
             else:
-                answers[number] = self.guard(self.write, together[place], accept)
+                answers[number] = self.guard(self.write, head, together[place])
         return answers
 
-    def guard(self, function, *arguments):
+    def guard(self, function, head, data):
+        """Calls a function for a request. What it says about the answer goes to `head["reply"]`."""
+        headers = {"Content-Type": head["content_type"], "Accept": head["accept"], ATTRIBUTES: head.get("attributes")}
+        self.context.begin({name: value for name, value in headers.items() if value})
+        reply = head.setdefault("reply", {})
         try:
-            return 200, function(*arguments)
+            result = function(head, data)
+            said = self.context.answer_headers
+            said = {"status": self.context.status, "content_type": said.get("content-type"), "attributes": said.get(ATTRIBUTES.lower())}
+            reply.update((name, value) for name, value in said.items() if value)
+            return 200, result
         except Refused as refused:
+            reply.clear()
             status, text = refused.args
             return status, (text, "text/plain")
         except Exception as error:
+            reply.clear()
             trace = error.__traceback__
             while trace.tb_next and trace.tb_frame.f_code.co_filename == __file__:
                 # Nobody wants to read about this script.
                 trace = trace.tb_next
             text = "".join(traceback.format_exception(type(error), error, trace))
             print(text, file=sys.stderr, flush=True)
-            return 500, (text, "text/plain")
+            status = self.given.failure
+            if any(kind.__module__.startswith(("sagemaker_", "werkzeug.")) for kind in type(error).__mro__):
+                # The errors of AWS's toolkits say what to answer.
+                status = getattr(error, "status_code", None) or getattr(error, "code", None) or status
+                if type(error).__name__ == "UnsupportedFormatError":
+                    status = 415 if function in (self.read, self.answer_whole) else 406
+            return int(status), (text, "text/plain")
 
     def answer_whole(self, head, body):
-        return body_of(self.transform(self.model, content(head, body), head["content_type"], head["accept"]), head["accept"])
+        return self.body_of(self.transform(self.model, self.content(head, body), head["content_type"], head["accept"]), head)
 
     def read(self, head, body):
-        data = self.decode(body if self.decode is decode else content(head, body), head["content_type"])
-        if self.is_booster and "libsvm" in head["content_type"] and self.decode is decode:
-            import numpy
+        if self.decode:
+            return self.decode(self.content(head, body), head["content_type"])
+        return self.given.decode(body, head["content_type"], self.model)
 
-            # There, the last columns can be left out.
-            missing = max(0, self.model.num_features() - data.shape[1])
-            data = numpy.pad(data, ((0, 0), (0, missing)), constant_values=numpy.nan)
-        return data
+    def finish(self, head, data):
+        return self.write(head, self.predict(data, self.model))
 
-    def finish(self, data, accept):
-        return self.write(self.predict(data, self.model), accept)
+    def write(self, head, prediction):
+        if self.encode:
+            return self.body_of(self.encode(prediction, head["accept"]), head)
+        return self.given.encode(prediction, head["accept"], self.model)
 
-    def write(self, prediction, accept):
-        return body_of(self.encode(prediction, accept), accept)
+    def content(self, head, body):
+        """A request as the user's functions get it."""
+        if head["content_type"] not in (JSON, CSV):
+            return bytearray(body) if self.is_binary_mutable else body
+        try:
+            return Text(body, "utf-8")
+        except UnicodeDecodeError as error:
+            raise Refused(400, f"the body is not UTF-8: {error}") from None
+
+    def body_of(self, result, head):
+        """What output_fn or transform_fn has returned, as bytes and a type."""
+        body, kind = result if isinstance(result, tuple) else (result, head["accept"])
+        if hasattr(body, "response"):
+            # A Response of Flask.
+            self.context.status = getattr(body, "status_code", None)
+            self.context.set_response_header(0, ATTRIBUTES, dict(getattr(body, "headers", ())).get(ATTRIBUTES, ""))
+            body, kind = body.get_data() if hasattr(body, "get_data") else body.response, getattr(body, "mimetype", kind)
+        if isinstance(body, str):
+            body = body.encode()
+        elif not isinstance(body, (bytes, bytearray, memoryview)):
+            body = write_json(body).encode()
+        return bytes(body), str(kind or head["accept"])
 
     def together(self, parts):
         """The predictions for several requests at once, or None."""
@@ -239,36 +195,6 @@ class Text(str):
         return self.encode().decode(*arguments, **options)
 
 
-def content(head, body):
-    """A request as the user's functions get it."""
-    try:
-        return Text(body, "utf-8") if head["content_type"] in (JSON, CSV) else body
-    except UnicodeDecodeError as error:
-        raise Refused(400, f"the body is not UTF-8: {error}") from None
-
-
-def adapt(function, count):
-    """A function of the user for `count` arguments. Newer versions of SageMaker's toolkit also pass a context."""
-    if function is None:
-        return None
-    kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    parameters = [one for one in inspect.signature(function).parameters.values() if one.kind in kinds]
-    more = [None] * (sum(one.default is inspect.Parameter.empty for one in parameters) - count)
-    return (lambda *arguments: function(*arguments, *more)) if more else function
-
-
-def body_of(result, accept):
-    """What output_fn or transform_fn has returned, as bytes and a type."""
-    if hasattr(result, "response"):
-        result = result.response, getattr(result, "mimetype", accept)
-    body, kind = result if isinstance(result, tuple) else (result, accept)
-    if isinstance(body, str):
-        body = body.encode()
-    elif not isinstance(body, (bytes, bytearray)):
-        body = json.dumps(body).encode()
-    return bytes(body), str(kind or accept)
-
-
 def send(stream, head, bodies=()):
     head = json.dumps(head).encode()
     stream.write(struct.pack("<I", len(head)) + head + b"".join(bodies))
@@ -276,21 +202,27 @@ def send(stream, head, bodies=()):
 
 
 def main():
-    stream = socket.socket(fileno=int(os.environ.pop("COHORT_SOCKET"))).makefile("rwb")
     try:
         handler = Handler(pathlib.Path.cwd())
+    except script.Unusable as error:
+        print(*filter(None, [error.__cause__, f"cluster: {error}"]), sep="\n", file=sys.stderr)
+        send(stream, {"error": str(error)})
+        sys.exit(1)
     except BaseException as error:
         traceback.print_exc()
-        send(stream, {"error": "".join(traceback.format_exception_only(error)).strip()})
+        text = "".join(traceback.format_exception_only(type(error), error)).strip()
+        if isinstance(error, ModuleNotFoundError):
+            text += f" in {sys.executable}; add its package to the requirements"
+        files = [frame.filename for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(os.getcwd())]
+        send(stream, {"error": text + (f" (in {os.path.relpath(files[-1])})" if files else "")})
         sys.exit(1)
     send(stream, {"batch": int(handler.batch)})
-    while length := stream.read(4):
-        heads = json.loads(stream.read(struct.unpack("<I", length)[0]))
+    while heads := receive(stream):
         requests = [(head, stream.read(head["bytes"])) for head in heads]
         replies, bodies = [], []
-        for status, (body, kind) in handler.answer(requests):
-            body = body.encode() if isinstance(body, str) else body
-            replies.append({"status": status, "content_type": kind, "bytes": len(body)})
+        for head, (status, (body, kind)) in zip(heads, handler.answer(requests)):
+            body = body.encode(errors="replace") if isinstance(body, str) else body
+            replies.append({"status": status, "content_type": kind, **head["reply"], "bytes": len(body)})
             bodies.append(body)
         send(stream, replies, bodies)
 

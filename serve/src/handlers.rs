@@ -1,6 +1,7 @@
 //! Python processes that answer requests with the functions of a user's `inference.py` (`handler.py`). Requests that wait
 //! at the same time go to one of them together.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream as StdStream;
@@ -8,6 +9,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use futures::future::try_join_all;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::{Deserialize, Serialize};
@@ -18,9 +21,24 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::error::ServeError;
 use crate::metrics::Metrics;
+use crate::server::header_text;
 
 /// The script that they run.
 const SCRIPT: &str = include_str!("handler.py");
+/// The modules that it imports, by their paths in `python/cohort`.
+const MODULES: [(&str, &str); 9] = [
+    ("__init__.py", include_str!("../python/cohort/__init__.py")),
+    ("boosting.py", include_str!("../python/cohort/boosting.py")),
+    ("serving/__init__.py", include_str!("../python/cohort/serving/__init__.py")),
+    ("serving/boosters.py", include_str!("../python/cohort/serving/boosters.py")),
+    ("serving/defaults.py", include_str!("../python/cohort/serving/defaults.py")),
+    ("serving/formats.py", include_str!("../python/cohort/serving/formats.py")),
+    ("serving/models.py", include_str!("../python/cohort/serving/models.py")),
+    ("serving/pipelines.py", include_str!("../python/cohort/serving/pipelines.py")),
+    ("serving/script.py", include_str!("../python/cohort/serving/script.py")),
+];
+/// What a caller and a model tell each other besides the bodies.
+const ATTRIBUTES: HeaderName = HeaderName::from_static("x-amzn-sagemaker-custom-attributes");
 /// Names the descriptor of the socket to this process.
 const SOCKET: &str = "COHORT_SOCKET";
 /// How long a process waits for more requests if there were more before.
@@ -40,22 +58,46 @@ pub(crate) struct Ask {
 /// What a handler needs to know besides the body.
 #[derive(Serialize)]
 pub(crate) struct AskHead {
-    pub(crate) content_type: String,
-    pub(crate) accept: String,
-    pub(crate) bytes: usize,
+    content_type: String,
+    accept: String,
+    attributes: String,
+    bytes: usize,
+}
+
+impl AskHead {
+    /// `bytes`: the length of the body.
+    pub(crate) fn new(headers: &HeaderMap, bytes: usize) -> Self {
+        Self {
+            content_type: header_text(headers, header::CONTENT_TYPE),
+            accept: header_text(headers, header::ACCEPT),
+            attributes: header_text(headers, ATTRIBUTES),
+            bytes,
+        }
+    }
 }
 
 /// An answer.
 pub(crate) struct Reply {
-    pub(crate) head: ReplyHead,
-    pub(crate) body: Vec<u8>,
+    head: ReplyHead,
+    body: Vec<u8>,
 }
 
 #[derive(Deserialize)]
-pub(crate) struct ReplyHead {
-    pub(crate) status: u16,
-    pub(crate) content_type: String,
+struct ReplyHead {
+    status: u16,
+    content_type: String,
+    attributes: Option<String>,
     bytes: usize,
+}
+
+impl IntoResponse for Reply {
+    fn into_response(self) -> Response {
+        let ReplyHead { status, content_type, attributes, .. } = self.head;
+        let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let attributes = attributes.and_then(|text| HeaderValue::try_from(text).ok());
+        let attributes = attributes.map(|value| [(ATTRIBUTES, value)]);
+        (status, [(header::CONTENT_TYPE, content_type)], attributes, self.body).into_response()
+    }
 }
 
 /// The first message of a handler.
@@ -82,7 +124,7 @@ pub(crate) async fn start(
     let started: Vec<UnixStream> = started.collect::<io::Result<_>>().map_err(unstarted)?;
     let asks = Arc::new(Mutex::new(asks));
     let load = async |mut socket: UnixStream| {
-        let hello = read_head(&mut socket).await;
+        let hello = greet(&mut socket).await;
         let hello = hello.and_then(|text| Ok(serde_json::from_slice::<Hello>(&text)?));
         match hello {
             Ok(Hello::Batch(batch)) => Ok((socket, batch.max(1))),
@@ -100,6 +142,20 @@ pub(crate) async fn start(
         });
     }
     Ok(())
+}
+
+/// Sends the modules to a process, and returns its first message.
+async fn greet(socket: &mut UnixStream) -> io::Result<Vec<u8>> {
+    socket.write_all(&message(&BTreeMap::from(MODULES))?).await?;
+    read_head(socket).await
+}
+
+/// A message without its bodies.
+fn message(head: &impl Serialize) -> io::Result<Vec<u8>> {
+    let head = serde_json::to_vec(head)?;
+    let mut message = u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes().to_vec();
+    message.extend(head);
+    Ok(message)
 }
 
 /// Starts a process, and returns the socket to it.
@@ -183,9 +239,7 @@ async fn feed(
         }
         metrics.batch(group.len());
         let heads: Vec<&AskHead> = group.iter().map(|ask| &ask.head).collect();
-        let heads = serde_json::to_vec(&heads)?;
-        let mut message = u32::try_from(heads.len()).unwrap_or(u32::MAX).to_le_bytes().to_vec();
-        message.extend(heads);
+        let mut message = message(&heads)?;
         group.iter().for_each(|ask| message.extend(&ask.body));
         socket.write_all(&message).await?;
         let replies: Vec<ReplyHead> = serde_json::from_slice(&read_head(&mut socket).await?)?;

@@ -1,0 +1,233 @@
+"""The functions that a script leaves out: those of `cluster deploy` and of SageMaker's images."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from ..boosting import delimiter
+from . import boosters, formats, models, pipelines
+from .formats import CSV, JSON, LIBSVM, Answer, Refused
+from .script import Unusable, files_of, listed
+
+
+class Defaults:
+    """For `cluster deploy`, and for endpoints whose record names no image."""
+
+    is_image = False
+    # Whether functions can take the context of TorchServe, and get binary bodies as it passes them.
+    is_torchserve = False
+    # The status if a function raises an exception.
+    failure = 500
+    # What a request without a content type has.
+    content_type = ""
+
+    def load(self, folder: Path) -> Any:
+        files = files_of(folder)
+        place, found = pipelines.find(files), models.find(folder, files)
+        if place is None:
+            return models.load(folder / models.only(found))
+        # A model above it would be another part of the whole.
+        models.only([place, *(path for path in found if path.parent in place.parents)])
+        return pipelines.load(folder / place)
+
+    def prepare(self, model: Any, is_predicting: bool) -> None:
+        """`is_predicting`: whether the script leaves out predict_fn."""
+        if is_predicting or not self.is_image:
+            models.set_evaluating(model)
+
+    def accept(self, model: Any) -> str:
+        return CSV if boosters.is_booster(model) and not self.is_image else JSON
+
+    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+        """Arrays, so that the rows of several requests can be joined."""
+        width = model.num_features() if boosters.is_booster(model) else None
+        return formats.read_rows(body, content_type, width=width)
+
+    def convert(self, data: Any, model: Any) -> Any:
+        """What `decode` has returned, as predict_fn gets it."""
+        return data
+
+    def predict(self, data: Any, model: Any) -> Any:
+        if boosters.is_booster(model):
+            return model.predict(boosters.matrix(data, model), validate_features=False)
+        if not models.is_torch(model):
+            return model.predict(data)
+        import torch
+
+        data = torch.as_tensor(data)
+        found = models.call_torch(model, data.float() if data.is_floating_point() else data)
+        return found.numpy() if torch.is_tensor(found) else found
+
+    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+        if self.is_image:
+            return formats.write_values(prediction, accept)
+        return formats.write_array(prediction, accept, "," if boosters.is_booster(model) else "\n")
+
+
+class Image(Defaults):
+    """For scikit-learn, and for images that have no class of their own."""
+
+    is_image = True
+    content_type = JSON
+
+    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+        data = super().decode(body, content_type, model)
+        is_text = formats.media_type(content_type) in (JSON, CSV)
+        return data.astype("float32") if is_text and data.dtype.kind in "biuf" else data
+
+
+class PyTorch(Image):
+    is_torchserve = True
+
+    def __init__(self) -> None:
+        import torch
+
+        self.torch, self.device = torch, "cuda" if torch.cuda.is_available() else "cpu"
+
+    def load(self, folder: Path) -> Any:
+        found = [path for path in files_of(folder) if path.suffix in models.TORCH]
+        found = [path for path in found if not models.is_checkpoint(path)]
+        if not found:
+            return super().load(folder)
+        found = [path for path in found if len(path.parts) == len(found[0].parts)]
+        usual = [path for path in found if path.name == "model.pt"]
+        return models.load(folder / models.only(usual or found), self.device)
+
+    def prepare(self, model: Any, is_predicting: bool) -> None:
+        super().prepare(model, is_predicting)
+        if is_predicting and isinstance(model, self.torch.nn.Module):
+            model.to(self.device)
+
+    def convert(self, data: Any, model: Any) -> Any:
+        # Texts and objects have no tensor.
+        return self.torch.from_numpy(data).to(self.device) if data.dtype.kind in "biufc" else data
+
+    def predict(self, data: Any, model: Any) -> Any:
+        if not callable(model):
+            return super().predict(data, model)
+        if hasattr(data, "__array_interface__"):
+            data = self.convert(data, model)
+        return models.call_torch(model, data.to(self.device) if hasattr(data, "to") else data)
+
+
+class HuggingFace(Image):
+    is_torchserve = True
+    failure = 400
+
+    def load(self, folder: Path) -> Any:
+        if os.environ.get("HF_MODEL_ID"):
+            return pipelines.load(None)
+        files = files_of(folder)
+        if (place := pipelines.find(files)) is None:
+            raise Unusable(
+                f"expected config.json and model.safetensors, found {listed(files)}; "
+                "set HF_MODEL_ID, or write an inference.py with model_fn"
+            )
+        return pipelines.load(folder / place)
+
+    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+        return pipelines.decode(body, content_type)
+
+    def predict(self, data: Any, model: Any) -> Any:
+        return pipelines.predict(data, model)
+
+    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+        return pipelines.encode(prediction, accept)
+
+
+class BoostingScript(Image):
+    """XGBoost with a script."""
+
+    def load(self, folder: Path) -> Any:
+        return models.load(folder / models.only(models.find(folder, files_of(folder))))
+
+    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+        width = model.num_features() if hasattr(model, "num_features") else None
+        if formats.media_type(content_type) == LIBSVM:
+            body = body.strip()
+        return formats.read_rows(body, content_type, delimiter(body), width)
+
+    def convert(self, data: Any, model: Any) -> Any:
+        import xgboost
+
+        if boosters.is_booster(model):
+            return boosters.matrix(data, model)
+        # The classes with the interface of scikit-learn take no DMatrix.
+        return data if hasattr(model, "get_params") else xgboost.DMatrix(data)
+
+
+class Boosting(BoostingScript):
+    """The built-in algorithm XGBoost."""
+
+    content_type = LIBSVM
+
+    def __init__(self, tag: str) -> None:
+        self.keys = boosters.selected_keys(os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", ""))
+        version = [int(number) for number in re.findall(r"\d+", tag)[:3]]
+        self.is_one_line = bool(version) and version < [1, 2, 2] and not self.keys
+
+    def load(self, folder: Path) -> Any:
+        found = models.find(folder, files_of(folder))
+        found = [path for path in found if path.parent == found[0].parent]
+        if os.environ.get("SAGEMAKER_INFERENCE_ENSEMBLE", "true") != "true":
+            found = found[:1]
+        loaded = [models.load(folder / path) for path in found]
+        if len(loaded) < 2 or not all(map(boosters.is_booster, loaded)):
+            models.only(found)
+            return loaded[0]
+        print(f"cluster: serving the ensemble of {listed(found)}", file=sys.stderr)
+        return boosters.Ensemble(loaded)
+
+    def prepare(self, model: Any, is_predicting: bool) -> None:
+        self.ensemble = model if isinstance(model, boosters.Ensemble) else None
+        if boosters.is_booster(model):
+            self.ensemble = boosters.Ensemble([model])
+        if self.keys and not self.ensemble:
+            found = type(model).__name__
+            raise Unusable(f"SAGEMAKER_INFERENCE_OUTPUT needs a Booster, found {found}")
+
+    def accept(self, model: Any) -> str:
+        return CSV
+
+    def decode(self, body: bytes, content_type: str, model: Any) -> Any:
+        if not body:
+            raise Refused(204, "")
+        try:
+            return super().decode(body, content_type, model)
+        except Refused as refused:
+            status, text = refused.args
+            # The image has one status for all bodies that it cannot read.
+            raise Refused(415 if text.startswith("the body") else status, text) from None
+
+    def convert(self, data: Any, model: Any) -> Any:
+        return data
+
+    def predict(self, data: Any, model: Any) -> Any:
+        return (self.ensemble or model).predict(data)
+
+    def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
+        scores = formats.plain(prediction)
+        if self.is_one_line:
+            return ",".join(map(str, scores)), CSV
+        kind = (self.ensemble.objective, self.ensemble.classes) if self.ensemble else ("", 0)
+        return boosters.write(scores, accept, self.keys, *kind)
+
+
+def of_image(image: str, is_script_mode: bool) -> Defaults:
+    """`image`: the name of an image of AWS, such as `sagemaker-xgboost:1.7-1`, or nothing."""
+    repository, _, tag = image.partition(":")
+    if repository == "sagemaker-xgboost":
+        if not is_script_mode:
+            return Boosting(tag)
+        if os.environ.get("SAGEMAKER_INFERENCE_OUTPUT"):
+            print("cluster: with a script, SAGEMAKER_INFERENCE_OUTPUT is ignored", file=sys.stderr)
+        return BoostingScript()
+    if repository.startswith("huggingface-"):
+        return HuggingFace()
+    if repository.startswith("pytorch-"):
+        return PyTorch()
+    return Image() if image else Defaults()

@@ -1,0 +1,187 @@
+"""Reads the bodies of requests and writes those of answers."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+from collections.abc import Sequence
+from typing import Any
+
+JSON, JSON_LINES, CSV = "application/json", "application/jsonlines", "text/csv"
+NPY, LIBSVM = "application/x-npy", "text/libsvm"
+ALIASES = {"csv": CSV, "libsvm": LIBSVM, "text/x-libsvm": LIBSVM}
+# One short line of libsvm can name any column. This many numbers need 2 GiB.
+CELLS_MAX = 1 << 28
+
+# A body and its content type.
+Answer = tuple[Any, str]
+
+
+class Refused(Exception):
+    """A mistake of the caller: an HTTP status and a text."""
+
+
+def media_type(header: str) -> str:
+    """A content type without its parameters."""
+    kind = header.split(";")[0].strip().lower()
+    return ALIASES.get(kind, kind)
+
+
+def negotiate(accept: str, offered: Sequence[str]) -> str:
+    """The first type of an Accept header that is offered."""
+    for kind in map(media_type, accept.split(",")):
+        for one in offered:
+            if kind in (one, one.split("/")[0] + "/*", "*/*", ""):
+                return one
+    raise Refused(406, f"accepted types {accept}: expected {', '.join(offered)}")
+
+
+def read_libsvm(text: str, width: int | None) -> Any:
+    """Rows of `index:value`: a sparse matrix if `width` is known, else an array with NaN."""
+    import numpy
+
+    lines = [line.split("#")[0].split() for line in text.splitlines()]
+    rows, columns, values = [], [], []
+    for row, line in enumerate(lines):
+        for place, cell in enumerate(line):
+            index, colon, value = cell.partition(":")
+            if index == "qid" or (place == 0 and not colon):
+                # The label has to be a number, or a line of CSV would be a row without features.
+                float(value or index)
+                continue
+            if not colon or int(index) < 0:
+                raise ValueError(f"line {row + 1} has {cell[:40]!r}, expected index:value")
+            rows.append(row)
+            columns.append(int(index))
+            values.append(float(value))
+    found = max(columns, default=-1) + 1
+    if width is not None:
+        from scipy.sparse import csr_matrix
+
+        if found > width:
+            raise Refused(400, f"found the index {found - 1}, expected at most {width - 1}")
+        return csr_matrix((values, (rows, columns)), shape=(len(lines), width))
+    if found * len(lines) > CELLS_MAX:
+        raise ValueError(f"{len(lines)} rows of {found} columns are more than {CELLS_MAX} numbers")
+    data = numpy.full((len(lines), found), numpy.nan)
+    data[rows, columns] = values
+    return data
+
+
+def read_rows(
+    body: bytes, content_type: str, separator: str = ",", width: int | None = None
+) -> Any:
+    """An array. `separator` is for CSV, `width` for libsvm."""
+    import numpy
+
+    kind = media_type(content_type)
+    try:
+        if kind == CSV:
+            lines = [line for line in body.decode("utf-8-sig").splitlines() if line.strip()]
+            rows = [line.split() if separator == " " else line.split(separator) for line in lines]
+            if len(widths := sorted(set(map(len, rows)))) > 1:
+                raise ValueError(f"its rows have from {widths[0]} to {widths[-1]} columns")
+            return numpy.array([[float(cell.strip(' "') or "nan") for cell in row] for row in rows])
+        if kind == JSON:
+            data = json.loads(body)
+            if isinstance(data, dict):
+                data = data.get("instances", data.get("inputs", data))
+            return numpy.array(data)
+        if kind == NPY:
+            return numpy.load(io.BytesIO(body), allow_pickle=False)
+        if kind == LIBSVM:
+            return read_libsvm(body.decode("utf-8-sig"), width)
+    except (ValueError, EOFError, RecursionError) as error:
+        raise Refused(400, f"the body is no {kind}: {error}") from None
+    expected = f"{CSV}, {JSON}, {NPY} or {LIBSVM}"
+    raise Refused(415, f"content type {content_type or 'missing'}: expected {expected}")
+
+
+def plain(value: Any) -> Any:
+    """An array, a tensor or a table as lists. Each column keeps its type."""
+    if hasattr(value, "iloc"):
+        value = value.astype(object).to_numpy()
+    if hasattr(value, "toarray"):
+        value = value.toarray()
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    if hasattr(value, "isoformat"):
+        return str(value)
+    if hasattr(value, "keys"):
+        return dict(value)
+    raise TypeError(f"a {type(value).__name__} cannot be written as JSON; write an output_fn")
+
+
+def write_json(value: Any) -> str:
+    return json.dumps(value, default=plain)
+
+
+def write_csv(value: Any) -> str:
+    """A line for each row."""
+
+    def is_sequence(value: Any) -> bool:
+        return isinstance(value, (list, tuple)) or getattr(value, "ndim", 0) > 0
+
+    def cells(value: Any) -> list[str]:
+        if isinstance(value, dict):
+            raise Refused(406, f"the prediction has names, so it is no {CSV}; accept {JSON}")
+        if hasattr(value, "detach") or hasattr(value, "iloc"):
+            value = plain(value)
+        if is_sequence(value):
+            return [cell for part in value for cell in cells(part)]
+        return ["" if value is None else str(value)]
+
+    if hasattr(value, "iloc") or hasattr(value, "toarray"):
+        value = plain(value)
+    text = io.StringIO()
+    rows = value if is_sequence(value) else [value]
+    csv.writer(text, lineterminator="\n").writerows(map(cells, rows))
+    return text.getvalue()
+
+
+def write_npy(value: Any) -> bytes:
+    import numpy
+
+    try:
+        data = numpy.asarray(value)
+    except ValueError:
+        # The rows have different lengths.
+        data = numpy.array(value, dtype=object)
+    if data.dtype == object and all(isinstance(cell, str) for cell in data.flat):
+        # Texts of pandas. Other objects are pickled, which the reader has to allow.
+        data = data.astype(str)
+    buffer = io.BytesIO()
+    numpy.save(buffer, data)
+    return buffer.getvalue()
+
+
+def write_values(prediction: Any, accept: str) -> Answer:
+    """The answer of SageMaker's images, in which every value keeps its type."""
+    kind = negotiate(accept, (JSON, CSV, NPY))
+    if hasattr(prediction, "detach"):
+        prediction = prediction.tolist()
+    return {JSON: write_json, CSV: write_csv, NPY: write_npy}[kind](prediction), kind
+
+
+def write_array(prediction: Any, accept: str, separator: str = "\n") -> Answer:
+    """The answer as one array of one type. `separator` is between rows of one value in CSV."""
+    import numpy
+
+    kind = negotiate(accept, (JSON, CSV, NPY))
+    if hasattr(prediction, "detach"):
+        prediction = prediction.detach().cpu().numpy()
+    try:
+        data = numpy.asarray(prediction)
+        if data.dtype == object:
+            # Texts of pandas.
+            data = numpy.array(data.tolist())
+    except (ValueError, RuntimeError):
+        return write_values(prediction, kind)
+    if kind == JSON:
+        return write_json(data.tolist()), JSON
+    if kind == NPY:
+        return write_npy(data), NPY
+    rows = data.reshape(len(data), -1) if data.ndim else data.reshape(1, 1)
+    separator = separator if rows.shape[1] == 1 else "\n"
+    return separator.join(",".join(map(str, row)) for row in rows.tolist()), CSV

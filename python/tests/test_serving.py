@@ -1,0 +1,87 @@
+import json
+from pathlib import Path
+
+import pytest
+
+from cohort.serving import boosters, formats, models, pipelines, script
+
+
+def folder_with(folder, names):
+    for name in names.split():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text("" if "util" in name else "def predict_fn(data, model): pass")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("names", "named", "expected", "top"),
+    [
+        ("inference.py code/inference.py", "", "code/inference.py", "."),
+        ("out/m.pt out/code/inference.py ._out __MACOSX/x", "", "out/code/inference.py", "out"),
+        ("a/b/m.pt a/b/inference.py", "", "a/b/inference.py", "a/b"),
+        ("m.pt src/inference.py", "", "src/inference.py", "."),
+        ("m.pt code/src/serve.py code/inference.py", "serve.py", "code/src/serve.py", "."),
+        ("m.pt code/src/serve.py", "src.serve", "code/src/serve.py", "."),
+        ("m.pt code/serve.py", "/opt/ml/code/serve.py", "code/serve.py", "."),
+        ("m.pt util.py util/inference.py code/._inference.py", "", None, "."),
+    ],
+)
+def test_a_script_is_found_where_people_put_it(tmp_path, names, named, expected, top):
+    found = script.find(folder_with(tmp_path, names), {"SAGEMAKER_PROGRAM": named}, True)
+    assert found == (expected and Path(expected))
+    assert script.model_folder(tmp_path, found) == tmp_path / top
+
+
+@pytest.mark.parametrize(
+    ("names", "named", "words"),
+    [
+        ("code/inference.py", "serve.py", "names serve.py, but .* code/inference.py"),
+        ("code/serve.py", "", "in code/serve.py, but no inference.py"),
+        ("a/inference.py b/inference.py", "", "several scripts: a/inference.py, b/inference.py"),
+    ],
+)
+def test_a_script_is_never_passed_over(tmp_path, names, named, words):
+    with pytest.raises(script.Unusable, match=words):
+        script.find(folder_with(tmp_path, names), {"SAGEMAKER_PROGRAM": named}, True)
+
+
+def test_only_a_parameter_for_the_context_gets_it():
+    assert script.adapt(lambda a, context=None: context, 1, "given")(0) == "given"
+    assert script.adapt(lambda a, other: other, 1, "given")(0) == "given"
+    assert script.adapt(lambda a, threshold=0.5: threshold, 1, "given")(0) == 0.5
+
+
+def test_files_beside_a_model_are_no_models(tmp_path):
+    files = script.files_of(folder_with(tmp_path, "model.pt config.json checkpoints/1.pt"))
+    assert models.find(tmp_path, files) == [Path("model.pt")]
+    assert pipelines.find(files) is None
+    saved = [Path(name) for name in ("config.json", "model.safetensors")]
+    checkpoint = [Path("checkpoint-5") / path for path in saved]
+    assert pipelines.find(saved + checkpoint) == Path()
+    with pytest.raises(script.Unusable, match="only the checkpoints checkpoint-5"):
+        pipelines.find(checkpoint)
+
+
+def test_values_keep_their_types():
+    rows = [["a,b", 0.75], [2**53 + 1, True]]
+    assert json.dumps(rows) == formats.write_values(rows, "*/*")[0]
+    assert formats.write_values(rows, "x/y, text/csv;q=0.5") == (
+        '"a,b",0.75\n9007199254740993,True\n',
+        "text/csv",
+    )
+
+
+@pytest.mark.parametrize(
+    ("objective", "score", "expected"),
+    [
+        ("binary:logistic", 0.75, '1,0.75,"[0.25, 0.75]",nan'),
+        ("binary:logitraw", 0.25, "1,nan,nan,nan"),
+        ("multi:softprob", [0.25, 0.125, 0.625], '2,0.625,"[0.25, 0.125, 0.625]",nan'),
+        ("reg:squarederror", 7.5, "nan,nan,nan,7.5"),
+    ],
+)
+def test_xgboost_answers_with_what_is_selected(objective, score, expected):
+    keys = boosters.selected_keys("predicted_label, Probability,probabilities,predicted_score")
+    assert (
+        boosters.write([score] * 2, "text/csv", keys, objective, 0)[0] == f"{expected}\n{expected}"
+    )

@@ -1,0 +1,94 @@
+"""The built-in XGBoost from its hyperparameters to its answers, and scripts in its image."""
+
+import io
+import json
+import random
+import re
+import tarfile
+
+import boto3
+from botocore.exceptions import WaiterError
+from support import ROLE, channel, end, get, put, refused, sagemaker, same, start
+
+IMAGE = "x/sagemaker-xgboost:1.7-1"
+runtime, logs = boto3.client("sagemaker-runtime"), boto3.client("logs")
+random.seed(1)
+for name in ("train", "validation"):
+    rows = [(random.random(), random.random()) for _ in range(150)]
+    put(name, "".join(f"{int(a + random.gauss(0, 0.3) > 0.5)}\t{a}\t{b}\n" for a, b in rows))
+CHANNELS = [channel("train", "train", ContentType="csv"), channel("validation", "validation")]
+
+
+def files(name, archive="model"):
+    with tarfile.open(fileobj=io.BytesIO(get(f"out/{name}/output/{archive}.tar.gz"))) as found:
+        return {one.name: found.extractfile(one).read() for one in found if one.isfile()}
+
+
+def deploy(name, content, **variables):
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for path, body in content.items():
+            member = tarfile.TarInfo(path)
+            member.size = len(body)
+            archive.addfile(member, io.BytesIO(body))
+    put(name, packed.getvalue())
+    container = {"Image": IMAGE, "ModelDataUrl": f"s3://mine/{name}", "Environment": variables}
+    sagemaker.create_model(ModelName=name, PrimaryContainer=container, ExecutionRoleArn=ROLE)
+    variant = {"VariantName": "v", "ModelName": name, "InitialInstanceCount": 1}
+    variants = [variant | {"InstanceType": "ml.m5.large"}]
+    sagemaker.create_endpoint_config(EndpointConfigName=name, ProductionVariants=variants)
+    sagemaker.create_endpoint(EndpointName=name, EndpointConfigName=name)
+    sagemaker.get_waiter("endpoint_in_service").wait(EndpointName=name)
+
+    def ask(body, kind="text/csv", **more):
+        answer = runtime.invoke_endpoint(EndpointName=name, Body=body, ContentType=kind, **more)
+        return answer["Body"].read().decode()
+
+    return ask
+
+
+given = {"objective": "binary:logistic", "num_round": "50", "early_stopping_rounds": "5"}
+for name, more in {"best": {}, "folds": {"_kfold": "3"}, "typo": {"max_dept": "2"}}.items():
+    start(name, 1, IMAGE, HyperParameters=given | more, InputDataConfig=CHANNELS)
+try:
+    raise SystemExit(f"accepted: {end('typo')}")
+except AssertionError as error:
+    assert "max_dept (did you mean max_depth?)" in str(error), error
+
+end("best")
+events = logs.filter_log_events(
+    logGroupName="/aws/sagemaker/TrainingJobs", logStreamNamePrefix="best"
+)
+text = "\n".join(event["message"] for event in events["events"])
+losses = [float(loss) for loss in re.findall(r"validation-logloss:(\S+)", text)]
+booster = files("best")["xgboost-model"]
+trees = json.loads(booster)["learner"]["gradient_booster"]["model"]["trees"]
+same((len(trees), len(losses)), (losses.index(min(losses)) + 1, len(trees) + 5))
+
+end("folds")
+same(sorted(files("folds")), [f"xgboost-model-{fold}" for fold in range(3)])
+same(len(files("folds", "output")["predictions.csv"].splitlines()), 300)
+
+# The SDK sets the variable to nothing if there is no script.
+ask = deploy("ensemble", files("folds"), SAGEMAKER_PROGRAM="")
+body = "0.05,0.5\n0.95,\n"
+low, high = scores = [float(line) for line in ask(body).splitlines()]
+assert low < 0.5 < high, scores
+rows = [{"score": score} for score in scores]
+same(json.loads(ask(body, Accept="application/json")), {"predictions": rows})
+lines = ask("0:0.05 1:0.5\n1 0:0.95", "text/libsvm", Accept="application/jsonlines")
+same([json.loads(line) for line in lines.splitlines()], rows)
+refused("expected 2 columns", ask, "0.5")
+sagemaker.delete_endpoint(EndpointName="ensemble")
+
+script = b"""
+def predict_fn(data, model):
+    return [type(data).__name__, 2**53 + 1, True, model.predict(data) > 0.5]
+"""
+wrapped = {"export/booster.bin": booster, "export/code/inference.py": script, "._export": b"\0\5"}
+same(deploy("script", wrapped)(body), '["DMatrix", 9007199254740993, true, [false, true]]')
+try:
+    deploy("missing", {"xgboost-model": booster}, SAGEMAKER_PROGRAM="serve.py")
+    raise SystemExit("an endpoint has started without its script")
+except WaiterError as error:
+    assert "names serve.py" in error.last_response["FailureReason"], error.last_response
