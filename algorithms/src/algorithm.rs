@@ -16,7 +16,7 @@ use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::parameters::Entry;
 use crate::transformer::TransformerSizes;
-use data::{Dataset, LocalChannels};
+use data::{Dataset, LocalChannels, Message};
 
 /// Something that can be trained and served.
 pub trait Algorithm: Send + Sync {
@@ -175,16 +175,6 @@ pub enum Prompt {
     Chat(Vec<Message>),
 }
 
-/// A message of a conversation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Message {
-    /// `system`, `user` or `assistant`, or what else the model's chat template knows.
-    pub role: String,
-    /// What was said.
-    pub content: String,
-}
-
 impl From<String> for Prompt {
     fn from(text: String) -> Self {
         Self::Text(text)
@@ -216,12 +206,12 @@ pub struct GenerateInput {
     pub prompt: Prompt,
     /// Largest number of tokens to generate.
     pub max_tokens: u32,
-    /// 0: always the most likely token.
-    pub temperature: f32,
-    /// Choose among this many of the most likely tokens; absent: among all.
+    /// 0: always the most likely token; absent: the model's own, or 1.
+    pub temperature: Option<f32>,
+    /// Choose among this many of the most likely tokens; absent: the model's own number, or all.
     pub top_k: Option<u32>,
-    /// The same seed and request give the same text.
-    pub seed: u64,
+    /// The same seed and request give the same text; absent: a random one.
+    pub seed: Option<u64>,
 }
 
 /// A model's answer.
@@ -243,9 +233,20 @@ pub enum Response {
         text: String,
         /// Tokens generated.
         tokens: u32,
-        /// `stop` at the end of the text, `length` after `max_tokens`, or `stopped` when the caller left.
+        /// Tokens of the prompt.
+        #[serde(skip)]
+        prompt_tokens: u32,
+        /// Tokens at the beginning that the model did not see at the end, because its context was full.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        forgotten: u32,
+        /// `stop` at the end of the text, `length` after `max_tokens` or at the end of the context, or
+        /// `stopped` when the caller left.
         finish_reason: String,
     },
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// A request that this model cannot answer: the caller's mistake.

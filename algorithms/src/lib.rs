@@ -22,12 +22,13 @@ mod transformer;
 mod weights;
 
 pub use algorithm::{
-    Algorithm, GenerateInput, ImageInput, Message, ModelDescriptor, Predictor, Problem, Prompt,
-    Request, RequestError, Response,
+    Algorithm, GenerateInput, ImageInput, ModelDescriptor, Predictor, Problem, Prompt, Request,
+    RequestError, Response,
 };
 pub use base::{BASE_CHANNEL, BaseModel};
 pub use block::{Block, Context, Init, Loss, Model, ParamSpec};
 pub use cut::Cut;
+pub use data::{Message, is_blank, read_messages};
 pub use engine::{
     Abandoned, Activations, BlockHost, Keep, Later, SUMS, Sums, TARGETS_AT_ONCE, Upstream,
 };

@@ -2,7 +2,10 @@
 //! is used or listed in the findings.
 
 pub(crate) mod blocks;
+pub(crate) mod conversation;
 pub(crate) mod crates;
+pub(crate) mod json_rows;
+pub(crate) mod layout;
 pub(crate) mod pack;
 pub(crate) mod packer;
 pub(crate) mod recipe;
@@ -12,6 +15,7 @@ pub(crate) mod tokens;
 use std::path::{Path, PathBuf};
 
 use encoding_rs::UTF_8;
+use serde_json::value::RawValue;
 
 use crate::error::DataError;
 use crate::files::encoding::{Content, decode};
@@ -19,7 +23,9 @@ use crate::files::limits::CHANNEL_BYTES_MAX;
 use crate::files::source::{Source, has_extension, message_of};
 use crate::files::walk::walk;
 use crate::findings::Findings;
-use crate::text::text_rows::{TextRows, json_key};
+use crate::text::json_rows::{EXPECTED, Shape};
+use crate::text::layout::{Text, TextLayout};
+use crate::text::text_rows::TextRows;
 
 /// The byte between two texts of byte-level tokens; no text holds it.
 pub(crate) const SEPARATOR: u8 = 0;
@@ -79,8 +85,9 @@ impl TextFile {
     /// Only those of `each`. Errors in the file are listed in the findings.
     pub(crate) fn read(
         &self,
+        layout: TextLayout<'_>,
         findings: &mut Findings,
-        each: &mut dyn FnMut(String) -> Result<(), DataError>,
+        each: &mut dyn FnMut(Text) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
         let name = self.name.as_str();
         if has_extension(&self.path, &["parquet"]) {
@@ -99,7 +106,7 @@ impl TextFile {
                 if encoding != UTF_8 {
                     findings.note_file(&format!("read as {}", encoding.name()), name);
                 }
-                return self.read_text(text, findings, each);
+                return self.read_text(text, layout, findings, each);
             }
             Content::NotText if self.is_input => findings.unusable_file("not text", name),
             Content::NotText => findings.not_data("not text", name),
@@ -111,23 +118,48 @@ impl TextFile {
     fn read_text(
         &self,
         text: String,
+        layout: TextLayout<'_>,
         findings: &mut Findings,
-        each: &mut dyn FnMut(String) -> Result<(), DataError>,
+        each: &mut dyn FnMut(Text) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
         let name = self.name.as_str();
         let is_lines = has_extension(&self.path, &["jsonl", "ndjson"]);
-        if is_lines || has_extension(&self.path, &["json"]) {
-            if let Some(key) = json_key(&text) {
-                findings.note_file(&format!("each `{key}` is a separate text"), name);
-                return TextRows { file: name, findings, each }.read_json(&text, key);
+        if !is_lines && !has_extension(&self.path, &["json"]) {
+            return each(text.into());
+        }
+        let is_list = !layout.texts_only && text.trim_start().starts_with('[');
+        let list = is_list.then(|| serde_json::from_str::<Vec<&RawValue>>(&text).ok()).flatten();
+        let (unit, mut rows): (_, Box<dyn Iterator<Item = (u64, &str)>>) = match &list {
+            Some(list) => ("item", Box::new((1..).zip(list.iter().map(|item| item.get())))),
+            None => {
+                let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
+                ("line", Box::new(lines))
             }
-            if is_lines {
-                findings.warn(format!(
-                    "{name} is read as plain text, since its lines have no `text` or `content`"
-                ));
+        };
+        let first = rows.next();
+        match Shape::of(first.map_or("", |(_, row)| row), layout) {
+            Ok(Some(shape)) => {
+                findings.note_file(&shape.note(), name);
+                let mut reader = TextRows { file: name, findings, each };
+                return reader.read_json(first.into_iter().chain(rows), unit, shape, layout.render);
+            }
+            Err(reason) => findings.unusable_file(&reason, name),
+            // Who trains a model further hardly wants it to learn the brackets.
+            Ok(None) if layout.marks.is_some() => {
+                let reason = format!("has no known rows: {EXPECTED}, or rename it to .txt");
+                findings.unusable_file(&reason, name);
+            }
+            Ok(None) => {
+                if is_lines {
+                    findings.warn(format!(
+                        "{name} is read as plain text, since its lines have no `text` or `content`"
+                    ));
+                }
+                drop(rows);
+                return each(text.into());
             }
         }
-        each(text)
+        Ok(())
     }
 }
 
@@ -146,11 +178,11 @@ mod tests {
         let source = Source::channel("train", &path);
         let (mut findings, mut texts) = (Findings::new(&source), Vec::new());
         for file in gather(&[source], &[], &mut findings).expect("lists") {
-            let mut add = |text| {
-                texts.push(text);
+            let mut add = |text: Text| {
+                texts.push(text.content);
                 Ok(())
             };
-            file.read(&mut findings, &mut add).expect("reads");
+            file.read(TextLayout::default(), &mut findings, &mut add).expect("reads");
         }
         let count = texts.len() as u64;
         let error = findings.check(&source, count, false).err().map(|e| e.to_string());
@@ -218,12 +250,12 @@ mod tests {
             ("a.jsonl", lines.as_bytes()),
             ("b.json.gz", &gzip(b"{\"content\": \"three\", \"text\": null}\n{\"content\": \"\"}")),
             ("c.json", document),
-            ("d.jsonl", b"{\"messages\": []}\n"),
+            ("d.jsonl", b"{\"words\": []}\n"),
             ("e.txt", b"{\"text\": \"four\"}\n"),
         ]);
         let (texts, report, error) = read(&folder, "");
         let document = std::str::from_utf8(document).expect("ASCII");
-        let plain = ["{\"messages\": []}\n", "{\"text\": \"four\"}\n"];
+        let plain = ["{\"words\": []}\n", "{\"text\": \"four\"}\n"];
         assert_eq!(texts, ["one\nline", "two", "three", document, plain[0], plain[1]]);
         assert_eq!(report.notes[0], "each `text` is a separate text: a.jsonl");
         assert_eq!(report.notes[1], "each `content` is a separate text: b.json.gz");
@@ -243,6 +275,22 @@ mod tests {
         assert_eq!(report.left_out[0].names, lost);
         let error = error.expect("refused");
         assert!(error.contains("3 of 5 samples") && error.contains("line 4"), "{error}");
+    }
+
+    #[test]
+    fn exchanges_are_used_or_refused() {
+        let pair = br#"{"prompt": "a", "completion": "b"}"#;
+        let list = b"[\n {\"text\": \"c\"},\n {\"text\": \"d\"}\n]";
+        let (texts, _, error) = read(&Folder::of(&[("a.jsonl", pair), ("b.json", list)]), "");
+        assert_eq!((texts.join("|").as_str(), error), ("ab|c|d", None));
+        for (content, expected) in [
+            (r#"{"messages": [{"role": "user", "content": "a"}]}"#, "need a chat template"),
+            (r#"[{"instruction": "a", "output": "b"}]"#, "rows of `instruction` and `output`"),
+            (r#"{"role": "user", "content": "a"}"#, "rows of `role` and `content`"),
+        ] {
+            let error = read(&Folder::of(&[("a.json", content.as_bytes())]), "").2.expect(content);
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

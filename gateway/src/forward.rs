@@ -164,7 +164,7 @@ async fn refusal(answer: Response<Incoming>) -> String {
     let body = Body::new(answer.into_body());
     let text = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
     let text: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-    text["error"].as_str().unwrap_or("busy").to_owned()
+    text["error"].as_str().or(text["error"]["message"].as_str()).unwrap_or("busy").to_owned()
 }
 
 fn pass_on(answer: Response<Incoming>, place: Place) -> Response {

@@ -9,7 +9,7 @@ use api::protocol::tls::TlsError;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{StatusCode, Uri, header};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use tokio::net::TcpListener;
@@ -23,7 +23,7 @@ use crate::directory::Directory;
 use crate::endpoints::Endpoints;
 use crate::forward::Caller;
 use crate::load::Loads;
-use crate::refusal::refuse;
+use crate::refusal::{openai_errors, refuse};
 use crate::tls::front_tls;
 
 /// Connections of callers at the same time. See also `REQUESTS_MAX` in `load`.
@@ -142,7 +142,8 @@ fn router(endpoints: Endpoints, token: Secret, aws: Option<Router>) -> Router {
         .merge(endpoints.clone())
         .layer(from_fn_with_state(Arc::new(token), access::check))
         .method_not_allowed_fallback(wrong_method)
-        .fallback(no_such_path);
+        .fallback(no_such_path)
+        .layer(from_fn(openai_errors));
     let Some(aws) = aws else { return own };
     Router::new().fallback(move |mut request: Request| async move {
         let router = match is_for_aws(&request) {
@@ -171,7 +172,7 @@ async fn ping() -> axum::Json<serde_json::Value> {
 
 async fn no_such_path(uri: Uri) -> Response {
     let message = format!(
-        "there is nothing at `{}`: send requests for an endpoint to /endpoints/NAME/invocations",
+        "there is nothing at `{}`: send requests for an endpoint to /endpoints/NAME/invocations or /endpoints/NAME/v1/chat/completions",
         uri.path()
     );
     refuse(StatusCode::NOT_FOUND, &message)
@@ -228,6 +229,29 @@ mod tests {
                 .expect("a request");
             let answer = gateway.router.clone().oneshot(request).await.expect("an answer");
             assert_eq!(answer.status().as_u16(), status, "{caller} {token}");
+        }
+    }
+
+    #[tokio::test]
+    async fn errors_under_v1_have_the_form_of_openai() {
+        let gateway = Gateway::bind(options("127.0.0.1:0"), Arc::new(Empty)).await.expect("bound");
+        let chat = "/endpoints/a/v1/chat/completions";
+        for (caller, method, path, status, place) in [
+            ("127.0.0.1:9", "POST", chat, 404, "/error/message"),
+            ("10.0.0.9:9", "POST", chat, 401, "/error/code"),
+            ("127.0.0.1:9", "GET", chat, 405, "/error/message"),
+            ("127.0.0.1:9", "GET", "/endpoints/a/v1/models", 404, "/error/message"),
+            ("127.0.0.1:9", "POST", "/endpoints/v1/invocations", 404, "/error"),
+        ] {
+            let caller: SocketAddr = caller.parse().expect("an address");
+            let request =
+                Request::builder().method(method).uri(path).extension(ConnectInfo(caller));
+            let request = request.body(Body::empty()).expect("a request");
+            let answer = gateway.router.clone().oneshot(request).await.expect("an answer");
+            assert_eq!(answer.status().as_u16(), status, "{path}");
+            let body = axum::body::to_bytes(answer.into_body(), 1 << 10).await.expect("short");
+            let body: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
+            assert!(body.pointer(place).is_some_and(|found| found.is_string()), "{body}");
         }
     }
 

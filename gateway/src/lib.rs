@@ -25,5 +25,5 @@ pub use connection::{ConnectionLimits, serve};
 pub use directory::{Directory, Lookup, Replica};
 pub use forward::{ENDPOINT_HEADER, ask_replica, drop_hop_headers};
 pub use front::{Gateway, GatewayError, GatewayOptions};
-pub use refusal::{refuse, retry_later};
+pub use refusal::{openai_error, openai_errors, refuse, retry_later};
 pub use tls::{coordinator_tls, replica_tls};

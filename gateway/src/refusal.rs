@@ -1,15 +1,61 @@
-//! Answers to requests that fail: a JSON object with the message under `error`.
+//! Answers to requests that fail: a JSON object with the message under `error`. On the routes of
+//! OpenAI's API, `error` is an object, because the clients of that API look for `error.message`.
 
+use axum::body::Body;
+use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+
+/// The message of an answer that [`refuse`] has made.
+#[derive(Clone)]
+struct Message(String);
 
 /// An answer with this status and message.
 pub fn refuse(status: StatusCode, message: &str) -> Response {
-    (status, axum::Json(serde_json::json!({ "error": message }))).into_response()
+    let mut response = (status, axum::Json(json!({ "error": message }))).into_response();
+    response.extensions_mut().insert(Message(message.into()));
+    response
 }
 
 /// The same answer with a header that asks the caller to try again after a second.
 pub fn retry_later(mut response: Response) -> Response {
     response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     response
+}
+
+/// An error in OpenAI's form. A message that begins with a name in backticks is about that parameter.
+pub fn openai_error(status: StatusCode, message: &str) -> Value {
+    let kind = if status.is_server_error() { "server_error" } else { "invalid_request_error" };
+    let param = message.strip_prefix('`').and_then(|rest| Some(rest.split_once('`')?.0));
+    let code = match status {
+        StatusCode::UNAUTHORIZED => Some("invalid_api_key"),
+        // OpenAI's own words, which some clients look for as well.
+        _ if message.contains("maximum context length") => Some("context_length_exceeded"),
+        _ => None,
+    };
+    json!({ "error": { "message": message, "type": kind, "param": param, "code": code } })
+}
+
+/// Middleware that gives OpenAI's form to errors under `/v1/` and `/endpoints/NAME/v1/`.
+pub async fn openai_errors(request: Request, next: Next) -> Response {
+    let path = request.uri().path().to_owned();
+    let response = next.run(request).await;
+    let parts: Vec<&str> = path.split('/').skip(1).collect();
+    let is_openai = matches!(parts.as_slice(), ["v1", ..] | ["endpoints", _, "v1", ..]);
+    let status = response.status();
+    if !is_openai || status.as_u16() < 400 {
+        return response;
+    }
+    let message = match response.extensions().get::<Message>() {
+        Some(Message(message)) => message.clone(),
+        // A replica has written its own.
+        None if response.headers().contains_key(header::CONTENT_TYPE) => return response,
+        None => format!("{status} at `{path}`: language models answer POST /v1/chat/completions"),
+    };
+    let (mut head, _) = response.into_parts();
+    head.headers.remove(header::CONTENT_LENGTH);
+    head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Response::from_parts(head, Body::from(openai_error(status, &message).to_string()))
 }

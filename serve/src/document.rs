@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-use algorithms::{ImageInput, Prompt};
+use algorithms::{ImageInput, Prompt, read_messages};
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -133,7 +133,10 @@ impl<'de> Visitor<'de> for DocumentVisitor {
                         .map(|text| Input::Prompt(text.into())),
                     ..nothing
                 },
-                Key::Messages => Input::Prompt(Prompt::Chat(object.next_value()?)).into(),
+                Key::Messages => {
+                    let messages = read_messages("messages", object.next_value()?);
+                    Input::Prompt(Prompt::Chat(messages.map_err(A::Error::custom)?)).into()
+                }
                 Key::Image => match object.next_value()? {
                     Document { input: Some(Input::Text(text)), .. } => {
                         Input::Image(picture(&text).map_err(A::Error::custom)?).into()

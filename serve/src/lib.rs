@@ -28,5 +28,5 @@ pub use answer::AnswerForm;
 pub use error::ServeError;
 pub use model::{DESCRIPTOR_FILE, LoadedModel, ModelFiles, read_descriptor};
 pub use replica::run_replica;
-pub use request::{Body, BodyError, parse_body, prompt_json};
+pub use request::{Body, BodyError, parse_body};
 pub use server::{Server, ServerOptions};

@@ -295,14 +295,14 @@ fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
     Ok(Request::Generate(GenerateInput {
         prompt,
         max_tokens: document.max_tokens.unwrap_or(max_tokens),
-        temperature: document.temperature.unwrap_or(1.0),
+        temperature: document.temperature,
         top_k: document.top_k,
-        seed: document.seed.unwrap_or(0),
+        seed: document.seed,
     }))
 }
 
 /// A prompt as the JSON document that [`parse_body`] reads.
-pub fn prompt_json(input: &GenerateInput) -> String {
+pub(crate) fn prompt_json(input: &GenerateInput) -> String {
     let mut document = serde_json::json!({
         "max_tokens": input.max_tokens,
         "temperature": input.temperature,
@@ -351,9 +351,9 @@ mod tests {
         Request::Generate(GenerateInput {
             prompt: text.into(),
             max_tokens,
-            temperature: 1.0,
+            temperature: None,
             top_k: None,
-            seed: 0,
+            seed: None,
         })
     }
 
@@ -512,6 +512,7 @@ mod tests {
             ("text/csv", "0,5;1,5\n", "`0,5` is not a number: write a decimal point"),
             ("text/csv", "1 2 3\n", "separate cells by commas"),
             ("text/csv", "a,b\n", "holds no rows"),
+            ("text/csv", "#DIV/0!,NA\n1,2\n", "row 1, column 1: `#DIV/0!`"),
             (
                 "application/x-www-form-urlencoded",
                 "prompt=a",
@@ -552,9 +553,9 @@ mod tests {
         let input = GenerateInput {
             prompt: "say \"hi\"".into(),
             max_tokens: 5,
-            temperature: 0.7,
+            temperature: Some(0.7),
             top_k: Some(3),
-            seed: 9,
+            seed: Some(9),
         };
         let body = parse("application/json", &prompt_json(&input)).expect("valid");
         assert_eq!(body.requests, [Request::Generate(input)]);

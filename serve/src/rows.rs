@@ -47,9 +47,14 @@ fn number(cell: &str) -> Option<f32> {
     }
 }
 
-/// Whether the cell may be a name in a header.
+/// Whether the cell may be a name in a header, and is not what a program writes for a missing number.
 fn is_name(cell: &str) -> bool {
-    number(&cell.replace(',', ".")).is_none() && cell.contains(char::is_alphabetic)
+    let is_error = cell.starts_with('#') && (cell.ends_with(['!', '?']) || cell == "#N/A");
+    let is_missing = ["na", "n/a", "<na>", "null", "none"].contains(&cell.to_lowercase().as_str());
+    !is_error
+        && !is_missing
+        && number(&cell.replace(',', ".")).is_none()
+        && cell.contains(char::is_alphabetic)
 }
 
 fn hint(cell: &str) -> &'static str {

@@ -10,17 +10,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use algorithms::{GenerateInput, Request, Response as Answer};
+use algorithms::{GenerateInput, Request};
 use api::Name;
 use api::config::{ServeSection, TlsSection};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::middleware::from_fn;
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::{StreamExt, stream};
-use gateway::{HeldBody, Intake, refuse, retry_later};
+use gateway::{HeldBody, Intake, openai_errors, refuse, retry_later};
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_stream::wrappers::ReceiverStream;
@@ -134,6 +135,7 @@ impl Server {
             .route("/invocations", post(invoke))
             .route(CHAT_PATH, post(invoke))
             .route("/metrics", get(render_metrics))
+            .layer(from_fn(openai_errors))
             .with_state(Arc::clone(&self.state));
         let ended = async {
             tokio::select! {
@@ -208,7 +210,7 @@ async fn answer(state: &ServerState, headers: &HeaderMap, body: HeldBody) -> Res
     if parsed.stream
         && let [Request::Generate(input)] = parsed.requests.as_slice()
     {
-        return stream_text(state, input.clone(), share, plain_part).await;
+        return stream_text(state, input.clone(), share, plain_parts).await;
     }
     let form = match parsed.form.accepted_by(&header_text(headers, header::ACCEPT)) {
         Ok(form) => form,
@@ -232,7 +234,7 @@ async fn answer(state: &ServerState, headers: &HeaderMap, body: HeldBody) -> Res
 
 /// Answers as OpenAI's API does.
 async fn converse(state: &ServerState, HeldBody { bytes, share }: HeldBody) -> Response {
-    let Chat { input, stream, style } = match chat::parse(&bytes) {
+    let Chat { input, stream, mut style } = match chat::parse(&bytes) {
         Ok(chat) => chat,
         Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
     };
@@ -242,7 +244,7 @@ async fn converse(state: &ServerState, HeldBody { bytes, share }: HeldBody) -> R
     let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
     let example = state.examples.copy(&headers, prompt_json(&input).as_bytes());
     if stream {
-        let response = stream_text(state, input, share, move |piece| style.part(piece)).await;
+        let response = stream_text(state, input, share, move |piece| style.parts(piece)).await;
         state.examples.answered(example, response.status());
         return response;
     }
@@ -270,22 +272,24 @@ pub(crate) fn header_text(headers: &HeaderMap, name: HeaderName) -> String {
 }
 
 /// A part of a streamed answer: `{"text": …}`, and the finish at the end.
-fn plain_part(piece: &Piece) -> Option<Value> {
-    match piece {
-        Piece::Text(text) => Some(json!({ "text": text })),
-        Piece::End(Ok(Answer::Text { tokens, finish_reason, .. })) => {
-            Some(json!({ "tokens": tokens, "finish_reason": finish_reason }))
+fn plain_parts(piece: &Piece) -> Vec<Value> {
+    vec![match piece {
+        Piece::Text(text) => json!({ "text": text }),
+        Piece::End(Ok(answer)) => {
+            let mut end = json!(answer);
+            end.as_object_mut().and_then(|keys| keys.remove("text"));
+            end
         }
-        Piece::End(_) => None,
-    }
+        Piece::End(Err(refusal)) => json!({ "error": describe(refusal, false) }),
+    }]
 }
 
-/// Server-sent events: what `part` makes of each piece, then `[DONE]`.
+/// Server-sent events: what `parts` makes of each piece, then `[DONE]` unless the model has failed.
 async fn stream_text(
     state: &ServerState,
     input: GenerateInput,
     share: OwnedSemaphorePermit,
-    part: impl Fn(&Piece) -> Option<Value> + Send + 'static,
+    mut parts: impl FnMut(&Piece) -> Vec<Value> + Send + 'static,
 ) -> Response {
     let mut pieces = match state.queue.stream(input, share) {
         Ok(pieces) => pieces,
@@ -299,14 +303,8 @@ async fn stream_text(
     };
     let pieces = stream::iter([first]).chain(ReceiverStream::new(pieces));
     let events = pieces.flat_map(move |piece| {
-        let end = match &piece {
-            Piece::Text(_) => None,
-            Piece::End(Ok(_)) => Some("[DONE]".to_owned()),
-            Piece::End(Err(refusal)) => {
-                Some(json!({ "error": describe(refusal, false) }).to_string())
-            }
-        };
-        let data = part(&piece).map(|value| value.to_string()).into_iter().chain(end);
+        let end = matches!(piece, Piece::End(Ok(_))).then(|| "[DONE]".to_owned());
+        let data = parts(&piece).into_iter().map(|value| value.to_string()).chain(end);
         stream::iter(data.map(|data| Ok::<_, Infallible>(Event::default().data(data))))
     });
     Sse::new(events).into_response()
@@ -329,7 +327,7 @@ fn refuse_job(refusal: &Refusal, several: bool) -> Response {
     }
 }
 
-fn describe(refusal: &Refusal, several: bool) -> String {
+pub(crate) fn describe(refusal: &Refusal, several: bool) -> String {
     match refusal {
         Refusal::Mistake { at, error } if several => format!("request {}: {error}", at + 1),
         Refusal::Mistake { error, .. } => error.to_string(),

@@ -51,6 +51,11 @@ fn a_model_of_other_software_is_imported_asked_and_trained_further() {
     assert_eq!(weights_digest(&together), weights_digest(&alone), "the same bits with 2 ranks");
     let other = tune(&["name=other", "hyperparameters.layers=3"]).expect_code(2);
     assert!(other.stderr.contains("hyperparameters.layers = 3"), "{other:?}");
+    let talk = r#"{"messages": [{"role": "user", "content": "fn step_"}]}"#;
+    std::fs::write(folder.join("talks.jsonl"), format!("{talk}\n").repeat(9)).expect("written");
+    std::fs::write(&job, settings.replace("text.txt", "talks.jsonl")).expect("written");
+    let checked = ask(&["data", "check", job.to_str().expect("UTF-8")]).expect_code(0);
+    assert_eq!(checked.last_json()["tokens"], 9 * "fn step_\n".len(), "as the template has them");
     // Also while the cluster is stopped.
     up.kill();
     ask(&["import", foreign, "--name", "late"]).expect_code(0);
@@ -68,13 +73,15 @@ fn chat(endpoint: &Value) {
         let head = "content-type: application/json\r\n";
         http(address, &format!("POST /{path}"), head, body.as_bytes())
     };
-    let (status, body) = ask(r#""max_tokens": 8, "temperature": 0"#);
+    let (status, body) = ask(r#""max_tokens": 8, "temperature": 0, "tools": []"#);
     assert_eq!(status, 200, "{body}");
     let answer: Value = serde_json::from_str(&body).expect("JSON");
     assert!(answer["choices"][0]["message"]["content"].is_string(), "{answer}");
+    assert_eq!(answer["usage"]["prompt_tokens"], "fn step_\n".len(), "{answer}");
     let (status, body) = ask(r#""max_tokens": 8, "stream": true"#);
     assert!(status == 200 && body.contains("chat.completion.chunk"), "{status} {body}");
     assert!(body.contains("data: [DONE]"), "{body}");
-    let (status, body) = ask(r#""tools": []"#);
-    assert!(status == 400 && body.contains("`tools`"), "{status} {body}");
+    let (status, body) = ask(r#""tools": [{"type": "function"}]"#);
+    let answer: Value = serde_json::from_str(&body).expect("JSON");
+    assert_eq!((status, &answer["error"]["param"]), (400, &"tools".into()), "{body}");
 }

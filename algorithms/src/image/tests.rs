@@ -175,8 +175,13 @@ fn an_encoded_image_is_brought_to_the_trained_geometry() {
         model.predict(vec![Request::Image(ImageInput::Encoded(png)), pixels(&[90.0; 64])]);
     assert!(answers[0].is_ok());
     assert_eq!(answers[0], answers[1]);
-    let prompt =
-        GenerateInput { prompt: "x".into(), max_tokens: 1, temperature: 0.0, top_k: None, seed: 0 };
+    let prompt = GenerateInput {
+        prompt: "x".into(),
+        max_tokens: 1,
+        temperature: None,
+        top_k: None,
+        seed: None,
+    };
     let error = model.check(&Request::Generate(prompt)).expect_err("refused");
     assert!(error.0.contains("send pixels or an image"), "{error}");
 }

@@ -17,6 +17,10 @@ use crate::error::AlgorithmError;
 /// Longest header of a safetensors file: what the format allows.
 const HEADER_BYTES_MAX: u64 = 100_000_000;
 
+/// The files of PEFT.
+const ADAPTER_FILES: [&str; 3] =
+    ["adapter_config.json", "adapter_model.safetensors", "adapter_model.bin"];
+
 /// Opens the model in `folder`.
 ///
 /// # Errors
@@ -33,17 +37,28 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
         Some(text) => serde_json::from_str::<Value>(&text)
             .map_err(|error| refuse(name, format!("is not JSON: {error}"))),
     };
-    let mut config = json("config.json")?;
+    if let Some(name) = ADAPTER_FILES.into_iter().find(|name| folder.join(name).exists()) {
+        let message = "belongs to an adapter, which is not supported: merge it into the model \
+                       (PEFT's `merge_and_unload`) and save that to a new folder";
+        return Err(refuse(name, message.into()));
+    }
+    let config = json("config.json")?;
     if !config.is_object() {
         let message = "is missing, expected a folder with a model of Hugging Face's `transformers`";
         return Err(refuse("config.json", message.into()));
     }
-    // Chat models often end an answer with more tokens than a text.
-    let ends = json("generation_config.json")?["eos_token_id"].take();
-    if !ends.is_null() {
-        config["eos_token_id"] = ends;
+    let mut left_out = Vec::new();
+    if !config["auto_map"].is_null() {
+        left_out.push("the Python code that `auto_map` in config.json names is not used".into());
     }
-    let index = json("model.safetensors.index.json")?;
+    let mut index = json("model.safetensors.index.json")?;
+    // As in `transformers`. Saving a model again leaves the older index in place.
+    if !index.is_null() && folder.join("model.safetensors").exists() {
+        let is_other = |file: &Value| file != "model.safetensors";
+        if index.take()["weight_map"].as_object().is_some_and(|map| map.values().any(is_other)) {
+            left_out.push("model.safetensors is used, and not the files of the index".into());
+        }
+    }
     let files = match index["weight_map"].as_object() {
         None => vec!["model.safetensors"],
         Some(map) => {
@@ -61,12 +76,33 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
         }
         tensors.add(folder.join(name))?;
     }
+    let mut tokenizer_config = json("tokenizer_config.json")?;
+    // As in `transformers`, this older file counts only beside older settings.
+    if let Value::Object(older) = json("special_tokens_map.json")?
+        && tokenizer_config["added_tokens_decoder"].is_null()
+    {
+        let mut keys = tokenizer_config.as_object().cloned().unwrap_or_default();
+        keys.extend(older);
+        tokenizer_config = keys.into();
+    }
+    // Older models have these settings among the others.
+    let generation = Some(json("generation_config.json")?).filter(Value::is_object);
+    let generation = generation.unwrap_or_else(|| config.clone());
     let chat_template = match text("chat_template.jinja")? {
         Some(template) => Some(template),
-        None => chat_template(&json("tokenizer_config.json")?["chat_template"]),
+        None => chat_template(&tokenizer_config["chat_template"]),
     };
     let tokenizer = text("tokenizer.json")?;
-    Ok(ForeignModel { config, tokenizer, chat_template, tensors: Box::new(tensors) })
+    let tensors = Box::new(tensors);
+    Ok(ForeignModel {
+        config,
+        tokenizer,
+        tokenizer_config,
+        generation,
+        left_out,
+        chat_template,
+        tensors,
+    })
 }
 
 /// A template, or the one called `default` among several.
@@ -108,6 +144,9 @@ impl FolderTensors {
             return Err(refuse(format!("has {found} bytes, expected {expected}: copy it again")));
         }
         for (name, info) in header.tensors() {
+            if self.places.contains_key(&name) {
+                return Err(refuse(format!("tensor `{name}` is in another file, too")));
+            }
             self.places.insert(name, (self.files.len(), start, info.clone()));
         }
         self.files.push((path, file));

@@ -48,8 +48,34 @@ pub fn open_gguf(path: &Path) -> Result<ForeignModel, AlgorithmError> {
     let names = weights.map(|name| (foreign_name(name), name.clone())).collect();
     let heads = |key: &str| config[key].as_u64().unwrap_or_default() as usize;
     let heads = [heads("num_attention_heads"), heads("num_key_value_heads")];
-    let tensors = Box::new(Tensors { file, names, heads });
-    Ok(ForeignModel { config, tokenizer: Some(tokenizer), chat_template, tensors })
+    let generation = generation(&file.metadata);
+    let mut left_out = Vec::new();
+    if file.metadata.get("tokenizer.ggml.add_eos_token") == Some(&Value::Bool(true)) {
+        left_out.push("`add_eos_token` is used for training data, but not for prompts".into());
+    }
+    Ok(ForeignModel {
+        tokenizer_config: tokenizer::named_tokens(&file.metadata),
+        tensors: Box::new(Tensors { file, names, heads }),
+        tokenizer: Some(tokenizer),
+        config,
+        generation,
+        left_out,
+        chat_template,
+    })
+}
+
+/// The `generation_config.json` that the model has at Hugging Face.
+fn generation(metadata: &BTreeMap<String, Value>) -> Value {
+    let find = |key: &str| metadata.get(&format!("general.sampling.{key}"));
+    json!({
+        "eos_token_id": tokenizer::end_tokens(metadata),
+        "do_sample": true,
+        "temperature": find("temp"),
+        "top_k": find("top_k"),
+        "top_p": find("top_p"),
+        "min_p": find("min_p"),
+        "repetition_penalty": find("penalty_repeat"),
+    })
 }
 
 /// The `config.json` that the model has at Hugging Face.
@@ -80,10 +106,18 @@ fn config(file: &GgufFile) -> Result<Value, AlgorithmError> {
         "vocab_size": vocabulary.ok_or_else(|| missing("tensor `token_embd.weight`"))?,
         "tie_word_embeddings": !file.tensors.contains_key("output.weight"),
     });
+    let size = config["hidden_size"].as_u64().zip(config["num_attention_heads"].as_u64());
+    let size = size.and_then(|(width, heads)| width.checked_div(heads));
+    if let Some(found) = find("rope.dimension_count").filter(|found| found.as_u64() != size) {
+        let text = format!("`llama.rope.dimension_count` is {found}, supported is a whole head");
+        return Err(file.refuse(text));
+    }
     let optional = [
+        ("sliding_window", find("attention.sliding_window").filter(|window| *window != 0)),
         ("head_dim", find("attention.key_length")),
         ("rope_scaling", rope_scaling(file)?),
         ("bos_token_id", metadata.get("tokenizer.ggml.bos_token_id").cloned()),
+        ("pad_token_id", metadata.get("tokenizer.ggml.padding_token_id").cloned()),
         ("eos_token_id", metadata.get("tokenizer.ggml.eos_token_id").cloned()),
     ];
     for (key, value) in optional {
@@ -99,13 +133,18 @@ fn config(file: &GgufFile) -> Result<Value, AlgorithmError> {
 /// are the same in all versions.
 fn rope_scaling(file: &GgufFile) -> Result<Option<Value>, AlgorithmError> {
     if file.tensors.contains_key(LLAMA3_FACTORS) {
-        let factor = file.read(LLAMA3_FACTORS)?.into_iter().fold(1.0, f32::max);
+        let slowdowns = file.read(LLAMA3_FACTORS)?;
+        let factor = slowdowns.iter().copied().fold(1.0, f32::max);
         return Ok(Some(json!({
             "rope_type": "llama3", "factor": factor, "low_freq_factor": 1.0, "high_freq_factor": 4.0,
-            "original_max_position_embeddings": 8192,
+            "original_max_position_embeddings": 8192, "slowdowns": slowdowns,
         })));
     }
-    let kind = file.metadata.get("llama.rope.scaling.type").filter(|kind| *kind != "none");
+    let find = |key: &str| file.metadata.get(&format!("llama.rope.{key}")).cloned();
+    let factor = find("scaling.factor").or(find("scale_linear")).and_then(|one| one.as_f64());
+    // Without a type, llama.cpp scales linearly.
+    let linear = factor.filter(|factor| ![0.0, 1.0].contains(factor)).map(|_| json!("linear"));
+    let kind = find("scaling.type").or(linear).filter(|kind| *kind != "none");
     Ok(kind.map(|kind| json!({ "rope_type": kind })))
 }
 

@@ -5,6 +5,7 @@
 //! library. Tensors are read one at a time, so a large model needs the memory of one tensor.
 
 mod folder;
+mod generation;
 mod gguf;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,12 @@ pub struct ForeignModel {
     pub config: serde_json::Value,
     /// `tokenizer.json`, if the model has one.
     pub tokenizer: Option<String>,
+    /// `tokenizer_config.json`, or null.
+    pub(crate) tokenizer_config: serde_json::Value,
+    /// `generation_config.json`, or null.
+    pub(crate) generation: serde_json::Value,
+    /// Sentences about files and settings that are not used.
+    pub(crate) left_out: Vec<String>,
     /// The Jinja template that makes a prompt of a conversation, if the model has one.
     pub chat_template: Option<String>,
     /// The weights.

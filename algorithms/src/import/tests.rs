@@ -83,6 +83,10 @@ fn what_is_not_supported_is_named() {
         ("attention_bias", json!(true), "`attention_bias` is true, supported is false"),
         ("head_dim", json!(8), "`head_dim` is 8, supported is 4"),
         ("rope_scaling", json!({"type": "yarn"}), "`rope_scaling` is {\"type\":\"yarn\"}"),
+        ("partial_rotary_factor", json!(0.5), "`partial_rotary_factor` is 0.5"),
+        ("rope_theta", json!("1e6"), "`rope_theta` is \"1e6\", expected a number"),
+        ("quantization_config", json!({"bits": 4}), "has a `quantization_config`"),
+        ("suppress_tokens", json!([1]), "asks for `suppress_tokens` = [1]"),
         ("vocab_size", json!(100), "vocabulary 100 is less than the tokenizer's 257"),
     ] {
         let mut config = config.clone();
@@ -90,6 +94,53 @@ fn what_is_not_supported_is_named() {
         let text = error("config.json", &config.to_string());
         assert!(text.contains(expected), "{text}");
     }
+    assert!(error("adapter_config.json", "{}").contains("belongs to an adapter"));
+}
+
+#[test]
+fn no_tensor_and_no_special_token_is_lost() {
+    let mut architecture = TINY;
+    architecture.vocabulary = 259;
+    let model = architecture.model(0.0);
+    let weights = safetensors(&model, &perturbed(&model, 0.1));
+    let mut tokenizer: serde_json::Value = byte_level_json().parse().expect("JSON");
+    tokenizer["model"]["vocab"]["<turn>"] = 257.into();
+    tokenizer["model"]["vocab"]["<pad>"] = 258.into();
+    let parameters = json!({ "architecture": architecture, "tokenizer": tokenizer.to_string() });
+    let folder = tempfile::tempdir().expect("a folder");
+    let folder = folder.path();
+    export(folder, &ModelDescriptor::new("transformer", &parameters), &weights);
+    let read = |name: &str| -> serde_json::Value {
+        std::fs::read_to_string(folder.join(name)).unwrap_or_default().parse().unwrap_or_default()
+    };
+    let set = |name: &str, key: &str, value: serde_json::Value| {
+        let mut document = read(name);
+        document[key] = value;
+        std::fs::write(folder.join(name), document.to_string()).expect("written");
+    };
+    set("config.json", "tie_word_embeddings", json!(true));
+    set("tokenizer_config.json", "eos_token", json!({"content": "<turn>"}));
+    set("tokenizer_config.json", "pad_token", json!("<pad>"));
+    for (key, value) in [("eos_token_id", json!(5)), ("do_sample", json!(true))] {
+        set("generation_config.json", key, value);
+    }
+    set("generation_config.json", "temperature", json!(0.5));
+    set("generation_config.json", "top_p", json!(0.9));
+    let warnings = open_folder(folder).expect("opens").warnings();
+    assert_eq!(warnings, ["the model recommends `top_p` = 0.9, which is not used"]);
+    let (descriptor, same) = import(folder).expect("imports");
+    assert!(same == weights, "the head is its own");
+    export(folder, &descriptor, &same);
+    let generation = read("generation_config.json");
+    assert_eq!(generation["eos_token_id"], json!([257, 5]));
+    assert_eq!(generation["temperature"], 0.5);
+    assert_eq!(read("config.json")["pad_token_id"], 258);
+    assert_eq!(read("tokenizer_config.json")["eos_token"], "<turn>");
+    assert_eq!(read("tokenizer.json")["added_tokens"][1]["content"], "<pad>");
+
+    set("config.json", "n_layer", json!(1));
+    let error = import(folder).expect_err("refused").to_string();
+    assert!(error.contains("`transformer.h.1.attn.c_attn.bias` has no place"), "{error}");
 }
 
 /// The folder of a model of the Hugging Face hub, and Python with `transformers`.
@@ -127,10 +178,15 @@ fn compare_with_transformers(name: &str) {
         Transformer.predictor(&descriptor, &weights, &Device::flex()).expect("a predictor");
     let answers = prompts.map(|prompt| {
         let (prompt, started) = (prompt.into(), Instant::now());
-        let input =
-            GenerateInput { prompt, max_tokens: 30, temperature: 0.0, top_k: None, seed: 1 };
+        let input = GenerateInput {
+            prompt,
+            max_tokens: 30,
+            temperature: Some(0.0),
+            top_k: None,
+            seed: None,
+        };
         let answer = model.generate(&input, &mut |_| ControlFlow::Continue(()));
-        let Response::Text { text, tokens, finish_reason } = answer.expect("answers") else {
+        let Response::Text { text, tokens, finish_reason, .. } = answer.expect("answers") else {
             panic!("a text")
         };
         let speed = f64::from(tokens) / started.elapsed().as_secs_f64();

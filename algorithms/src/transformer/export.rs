@@ -25,32 +25,36 @@ pub(super) fn export(
         let layout = if place.transposed { Weight::outputs_first } else { Weight::same };
         layout(spec.name.clone(), spec, values).split(place.tensors)
     })?;
-    let token = |id: Option<&u32>| id.and_then(|&id| tokenizer.token(id));
     let mut settings = json!({
         "tokenizer_class": "PreTrainedTokenizerFast",
         "clean_up_tokenization_spaces": false,
         "model_max_length": architecture.sequence_length,
     });
-    let optional = [
-        ("chat_template", parameters.chat_template.clone()),
-        ("bos_token", token(parameters.start_token.as_ref())),
-        ("eos_token", token(parameters.end_tokens.first())),
-    ];
-    for (key, value) in optional {
-        if let Some(value) = value {
-            settings[key] = value.into();
+    if let Some(template) = &parameters.chat_template {
+        settings["chat_template"] = template.as_str().into();
+    }
+    // A name would make `transformers` cut texts in another way at an ordinary token.
+    let added = tokenizer.added();
+    for (name, token) in parameters.names(&tokenizer) {
+        if added.contains(&token) {
+            settings[name] = token.into();
         }
     }
-    Ok(ExportedModel {
-        weights,
-        graph: graph(&architecture),
-        documents: vec![
-            ExportedFile::json("config.json", &config(&architecture, &parameters)),
-            ExportedFile::text("tokenizer.json", tokenizer.portable_json(parameters.has_start)),
-            ExportedFile::json("tokenizer_config.json", &settings),
-        ],
-        module: None,
-    })
+    let mut documents = vec![
+        ExportedFile::json("config.json", &config(&architecture, &parameters)),
+        ExportedFile::text("tokenizer.json", tokenizer.portable_json(parameters.has_start)),
+        ExportedFile::json("tokenizer_config.json", &settings),
+    ];
+    if parameters.temperature.is_some() || parameters.top_k.is_some() {
+        let sampling = json!({
+            "do_sample": true,
+            "temperature": parameters.temperature.unwrap_or(1.0),
+            "top_k": parameters.top_k.unwrap_or(0),
+        });
+        let generation = with_tokens(sampling, &parameters);
+        documents.push(ExportedFile::json("generation_config.json", &generation));
+    }
+    Ok(ExportedModel { weights, graph: graph(&architecture), documents, module: None })
 }
 
 /// `config.json` of `transformers`.
@@ -61,13 +65,18 @@ fn config(architecture: &Architecture, parameters: &Parameters) -> Value {
     };
     config["vocab_size"] = architecture.vocabulary.into();
     config["tie_word_embeddings"] = architecture.tied.into();
+    config["dtype"] = "float32".into();
+    with_tokens(config, parameters)
+}
+
+fn with_tokens(mut config: Value, parameters: &Parameters) -> Value {
     config["bos_token_id"] = parameters.start_token.into();
+    config["pad_token_id"] = parameters.pad_token.into();
     config["eos_token_id"] = match parameters.end_tokens.as_slice() {
         [] => Value::Null,
         [one] => json!(one),
         several => json!(several),
     };
-    config["dtype"] = "float32".into();
     config
 }
 

@@ -1,6 +1,6 @@
 //! Language models of `transformers` as models of this algorithm.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use burn::tensor::Device;
@@ -10,17 +10,22 @@ use super::architecture::Architecture;
 use super::family::{Family, Llama, RopeScaling};
 use super::layout::place;
 use super::settings::{NAME, Parameters};
+use super::special::with_tokens;
 use crate::algorithm::ModelDescriptor;
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::import::{ForeignModel, ForeignTensors};
 use crate::parameters::Table;
 use crate::weights::write_weights;
-use data::TextTokenizer;
 use ops::{tensor_from_vec, tensor_into_vec};
 
 /// Values of `model_type` that [`convert`] knows.
 pub(crate) const MODEL_TYPES: [&str; 4] = ["gpt2", "llama", "mistral", "qwen2"];
+
+/// The output layer of a model that is not tied.
+const HEAD: &str = "lm_head.weight";
+/// Ends of the names of tensors that older files have, and that follow from the settings.
+const BUFFERS: [&str; 3] = [".attn.bias", ".attn.masked_bias", ".rotary_emb.inv_freq"];
 
 /// Writes the weights to `output`, one tensor after another, and returns the descriptor.
 pub(crate) fn convert(
@@ -28,34 +33,31 @@ pub(crate) fn convert(
     output: &mut dyn Write,
 ) -> Result<ModelDescriptor, AlgorithmError> {
     let config = Config(&model.config);
-    let Some(tokenizer) = model.tokenizer else {
+    let Some(tokenizer) = &model.tokenizer else {
         return Err(AlgorithmError::foreign(
             "tokenizer.json",
             "is missing, expected the model's tokenizer in this format",
         ));
     };
-    let added_start = TextTokenizer::from_json(&tokenizer)
-        .map_err(|error| AlgorithmError::foreign("tokenizer.json", error))?
-        .added_start();
-    let parameters = Parameters {
-        architecture: config.architecture()?,
-        tokenizer: Some(tokenizer),
-        chat_template: model.chat_template,
-        start_token: added_start.or(config.tokens("bos_token_id")?.first().copied()),
-        has_start: added_start.is_some(),
-        end_tokens: config.tokens("eos_token_id")?,
+    let (temperature, top_k) = model.sampling()?;
+    let mut parameters = Parameters {
+        chat_template: model.chat_template.clone(),
+        temperature,
+        top_k,
+        is_imported: true,
+        ..with_tokens(config.architecture()?, tokenizer, &model)?
     };
-    let descriptor = ModelDescriptor::new(NAME, &parameters);
-    let architecture = Parameters::read(&descriptor)?.0.architecture;
+    Parameters::read(&ModelDescriptor::new(NAME, &parameters))?;
     let mut tensors =
         Tensors { shapes: model.tensors.list().into_iter().collect(), model: model.tensors };
-    let table = Table::of(&architecture.model(0.0));
-    // A tensor that is missing is reported before anything is written.
-    for entry in &table.entries {
-        tensors.find(&architecture, &entry.spec)?;
+    if parameters.architecture.tied && tensors.has_own_head(&parameters.architecture)? {
+        parameters.architecture.tied = false;
     }
+    let architecture = parameters.architecture;
+    let table = Table::of(&architecture.model(0.0));
+    tensors.check(&architecture, &table)?;
     write_weights(&table, output, |spec| tensors.read(&architecture, spec))?;
-    Ok(descriptor)
+    Ok(ModelDescriptor::new(NAME, &parameters))
 }
 
 /// The tensors of a model by name.
@@ -65,6 +67,36 @@ struct Tensors {
 }
 
 impl Tensors {
+    /// Whether the output layer differs from the embeddings. Then `transformers` uses it, whatever
+    /// `tie_word_embeddings` says.
+    fn has_own_head(&mut self, architecture: &Architecture) -> Result<bool, AlgorithmError> {
+        if !self.shapes.contains_key(HEAD) {
+            return Ok(false);
+        }
+        Ok(self.read(architecture, &architecture.embedding_params()[0])?
+            != self.model.read(HEAD)?)
+    }
+
+    /// Refuses a tensor that is missing or would not be used, before anything is written.
+    fn check(&self, architecture: &Architecture, table: &Table) -> Result<(), AlgorithmError> {
+        let mut used = BTreeSet::from([HEAD.to_owned()]);
+        for entry in &table.entries {
+            used.extend(self.find(architecture, &entry.spec)?);
+        }
+        let is_buffer = |name: &str| BUFFERS.iter().any(|end| name.ends_with(end));
+        let mut unused =
+            self.shapes.keys().filter(|name| !used.contains(*name) && !is_buffer(name));
+        let Some(first) = unused.next() else { return Ok(()) };
+        let others = match unused.count() {
+            0 => String::new(),
+            count => format!(" (nor have {count} more)"),
+        };
+        Err(AlgorithmError::weights(format!(
+            "tensor `{first}` has no place in the model that its settings describe{others}: \
+             adapters must be merged, and other layers are not supported"
+        )))
+    }
+
     /// The names of the tensors that hold a parameter.
     fn find(
         &self,
@@ -74,7 +106,10 @@ impl Tensors {
         let find = |(name, expected): (String, Vec<usize>)| {
             // Models that were saved without their head lack the first part of the names.
             let short = name.split_once('.').map_or("", |(_, rest)| rest);
-            let found = [name.as_str(), short].map(|name| self.shapes.get_key_value(name));
+            // Of tied tensors, a file may have only the head.
+            let is_head = architecture.tied && spec.name == "embedding.tokens.weight";
+            let names = [name.as_str(), short, if is_head { HEAD } else { short }];
+            let found = names.map(|name| self.shapes.get_key_value(name));
             match found.into_iter().flatten().next() {
                 Some((name, shape)) if *shape == expected => Ok(name.clone()),
                 Some((name, shape)) => Err(AlgorithmError::weights(format!(
@@ -112,6 +147,11 @@ struct Config<'a>(&'a Value);
 impl Config<'_> {
     fn architecture(&self) -> Result<Architecture, AlgorithmError> {
         let is = |key: &str, default| self.0[key].as_bool().unwrap_or(default);
+        self.only("is_causal", &[json!(true)])?;
+        if !self.0["quantization_config"].is_null() {
+            let message = "has a `quantization_config`: import the model with its full weights";
+            return Err(AlgorithmError::config(message));
+        }
         if self.0["model_type"] == "gpt2" {
             self.only("activation_function", &[json!("gelu_new"), json!("gelu_pytorch_tanh")])?;
             self.only("layer_norm_epsilon", &[json!(1e-5)])?;
@@ -135,13 +175,23 @@ impl Config<'_> {
         self.only("attention_bias", &[json!(false)])?;
         self.only("mlp_bias", &[json!(false)])?;
         self.only("use_sliding_window", &[json!(false)])?;
+        self.only("rope_interleaved", &[json!(false)])?;
+        self.only("partial_rotary_factor", &[json!(1.0), json!(1)])?;
+        let layers = self.size("num_hidden_layers")?;
+        let full = vec!["full_attention"; layers.min(Architecture::LAYERS_MAX)];
+        self.only("layer_types", &[json!(full)])?;
         self.only("head_dim", &[json!(width / heads.max(1))])?;
         let context = self.size("max_position_embeddings")?;
         let is_qwen2 = self.0["model_type"] == "qwen2";
         // Within its window, attention to a sliding window is attention to everything.
-        let window = if is_qwen2 { context } else { self.size_or("sliding_window", context)? };
+        let window = match self.0.get("sliding_window") {
+            // The default of `transformers`.
+            None if self.0["model_type"] == "mistral" => 4096,
+            _ if is_qwen2 => context,
+            _ => self.size_or("sliding_window", context)?,
+        };
         Ok(Architecture {
-            layers: self.size("num_hidden_layers")?,
+            layers,
             width,
             heads,
             sequence_length: context.min(window),
@@ -150,37 +200,59 @@ impl Config<'_> {
             mlp_width: self.size("intermediate_size")?,
             tied: is("tie_word_embeddings", false),
             family: Family::Llama(Llama {
-                norm_epsilon: self.0["rms_norm_eps"].as_f64().unwrap_or(1e-6),
+                norm_epsilon: self.number("rms_norm_eps")?.unwrap_or(1e-6),
                 qkv_bias: is_qwen2,
-                ..self.rope()?
+                ..self.rope(width / heads.max(1))?
             }),
         })
     }
 
     /// The settings of rotary positions, which newer versions of `transformers` keep together.
-    fn rope(&self) -> Result<Llama, AlgorithmError> {
+    /// `size` is that of a head.
+    fn rope(&self, size: usize) -> Result<Llama, AlgorithmError> {
         let keys = ["rope_parameters", "rope_scaling"];
+        let [newer, older] = keys.map(|key| &self.0[key]);
+        if newer.is_object() && older.is_object() && newer != older {
+            let message = "has both `rope_parameters` and `rope_scaling`: keep only the first";
+            return Err(AlgorithmError::config(message));
+        }
         let (key, rope) = keys
             .map(|key| (key, &self.0[key]))
             .into_iter()
             .find(|(_, rope)| rope.is_object())
             .unwrap_or(("rope_scaling", &Value::Null));
-        let theta =
-            [&rope["rope_theta"], &self.0["rope_theta"]].into_iter().find_map(Value::as_f64);
+        Config(rope).only("partial_rotary_factor", &[json!(1.0), json!(1)])?;
+        let theta = Config(rope).number("rope_theta")?.or(self.number("rope_theta")?);
         let kind = [&rope["rope_type"], &rope["type"]].into_iter().find_map(Value::as_str);
         let rope_scaling = match kind {
-            None | Some("default") => None,
+            None if rope["factor"].is_null() => None,
+            Some("default") => None,
             Some("llama3") => Some(
                 serde_json::from_value::<RopeScaling>(rope.clone())
                     .map_err(|error| AlgorithmError::config(format!("`{key}`: {error}")))?,
             ),
-            Some(_) => {
+            _ => {
                 return Err(AlgorithmError::config(format!(
                     "`{key}` is {rope}, supported are the types \"default\" and \"llama3\""
                 )));
             }
         };
-        Ok(Llama { rope_theta: theta.unwrap_or(10_000.0), rope_scaling, ..Llama::default() })
+        let plain = Llama { rope_theta: theta.unwrap_or(10_000.0), ..Llama::default() };
+        let llama = Llama { rope_scaling, ..plain };
+        // A GGUF file has these in place of the settings, which are a guess.
+        if let Some(found) = rope["slowdowns"].as_array() {
+            let is_same = |(found, (plain, scaled)): (&Value, (f32, f32))| {
+                (found.as_f64().unwrap_or(0.0) as f32 * scaled / plain - 1.0).abs() < 1e-3
+            };
+            let speeds = || plain.speeds(size).into_iter().zip(llama.speeds(size));
+            if found.len() != size / 2 || !found.iter().zip(speeds()).all(is_same) {
+                return Err(AlgorithmError::weights(
+                    "tensor `rope_freqs.weight` does not scale positions as Llama 3 does: import \
+                     the model's Hugging Face folder instead",
+                ));
+            }
+        }
+        Ok(llama)
     }
 
     /// Refuses another value than those supported. A key that is missing has the first.
@@ -205,18 +277,9 @@ impl Config<'_> {
         if self.0[key].is_null() { Ok(default) } else { self.size(key) }
     }
 
-    /// One token, a list of them, or none.
-    fn tokens(&self, key: &str) -> Result<Vec<u32>, AlgorithmError> {
+    fn number(&self, key: &str) -> Result<Option<f64>, AlgorithmError> {
         let found = &self.0[key];
-        let list = match found {
-            Value::Null => json!([]),
-            Value::Array(_) => found.clone(),
-            one => json!([one]),
-        };
-        serde_json::from_value(list).map_err(|_| {
-            AlgorithmError::config(format!(
-                "`{key}` is {found}, expected a token or a list of them"
-            ))
-        })
+        serde_json::from_value(found.clone())
+            .map_err(|_| AlgorithmError::config(format!("`{key}` is {found}, expected a number")))
     }
 }

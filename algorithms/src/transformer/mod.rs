@@ -14,6 +14,7 @@ mod predictor;
 mod sampling;
 mod settings;
 mod sizes;
+mod special;
 mod tuning;
 
 #[cfg(test)]
@@ -31,10 +32,15 @@ use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem};
 use crate::base::{BASE_CHANNEL, BaseModel};
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
-use data::{Channel, DataError, Dataset, LocalChannels, TextTokenizer, TokenDataset, open_text};
+use crate::schema::setting;
+use chat::Purpose;
+use data::{
+    Channel, DataError, Dataset, LocalChannels, Marks, Message, Render, TextLayout, TextTokenizer,
+    TokenDataset, open_text,
+};
 pub(crate) use import::{MODEL_TYPES, convert};
 use predictor::TextPredictor;
-use settings::Setup;
+use settings::{NAME, Setup};
 pub use sizes::TransformerSizes;
 
 /// The algorithm `transformer`.
@@ -59,27 +65,46 @@ impl Algorithm for Transformer {
             Some(base) => Setup::of_model(spec, &base.descriptor)?,
             None => Setup::read(spec)?,
         };
+        let Setup { mut parameters, tokenizer, sequence_length, dropout, validation_fraction } =
+            setup;
+        let architecture = parameters.architecture;
         let ranks = spec.parallel.tensor.get() as usize;
-        let sizes = TransformerSizes::from(setup.architecture);
+        let sizes = TransformerSizes::from(architecture);
         sizes.check_division(ranks).map_err(AlgorithmError::Hyperparameters)?;
-        let (vocabulary, length) = (setup.architecture.vocabulary, setup.sequence_length);
+        // Jobs of releases without this hyperparameter must find the tokens of their checkpoints.
+        let is_joined = setting::<Option<String>>(spec, "text_layout")?.as_deref() != Some("model");
+        // A model without special tokens has learnt from joined texts.
+        let is_marked = !is_joined
+            && tokenizer.json().is_some()
+            && (parameters.has_start || !parameters.end_tokens.is_empty());
+        if !is_marked || parameters.end_tokens.is_empty() {
+            parameters.stop_at(tokenizer.end_of_text());
+        }
+        let template = parameters.chat(&tokenizer, Purpose::Training);
+        let render = template.map(|template| move |talk: &[Message]| template.render(talk));
+        let marks = Marks { start: parameters.start(), ends: &parameters.end_tokens };
+        let layout = TextLayout {
+            texts_only: is_joined,
+            marks: is_marked.then_some(marks),
+            render: render.as_ref().map(|render| render as Render<'_>),
+        };
         let open = |channel: Channel<'_>| {
-            let data = open_text(&channel, length, vocabulary, &setup.tokenizer)?;
-            check_tokenizer(channel.name, &data, &setup.tokenizer)?;
+            let data =
+                open_text(&channel, sequence_length, architecture.vocabulary, &tokenizer, layout)?;
+            check_tokenizer(channel.name, &data, &tokenizer)?;
             Ok::<_, DataError>(data)
         };
         let train = open(Channel::require(spec, channels, "train")?)?;
         let (train, validation) = match Channel::find(spec, channels, "validation") {
             Some(channel) => (train, Some(open(channel)?)),
-            None => train.split(setup.validation_fraction),
+            None => train.split(validation_fraction),
         };
+        parameters.stop_at(train.separating_byte().filter(|_| !is_joined));
         Ok(Problem {
-            model: setup.architecture.model(setup.dropout),
+            model: architecture.model(dropout),
             train: Box::new(train),
             validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
-            descriptor: base
-                .as_ref()
-                .map_or_else(|| setup.descriptor(), |base| base.descriptor.clone()),
+            descriptor: ModelDescriptor::new(NAME, &parameters),
             base,
         })
     }
@@ -88,7 +113,7 @@ impl Algorithm for Transformer {
         &self,
         spec: &JobSpec,
     ) -> Result<Option<TransformerSizes>, AlgorithmError> {
-        Ok(Some(Setup::read(spec)?.architecture.into()))
+        Ok(Some(Setup::read(spec)?.parameters.architecture.into()))
     }
 
     fn predictor(

@@ -1,5 +1,6 @@
 //! A trained language model that continues prompts.
 
+use std::hash::{BuildHasher, RandomState};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -10,15 +11,14 @@ use crate::algorithm::{
 };
 use crate::error::AlgorithmError;
 use crate::parameters::Table;
-use crate::transformer::chat::ChatTemplate;
+use crate::transformer::chat::{ChatTemplate, Purpose};
 use crate::transformer::decoder::Decoder;
-use crate::transformer::sampling::next_token;
+use crate::transformer::sampling::{Sampling, next_token};
 use crate::transformer::settings::{self, Parameters};
 use crate::weights::load_weights;
 use data::TextTokenizer;
 
-/// Longest prompt. Only its last window is read, and encoding it must take no more than
-/// milliseconds.
+/// Longest prompt: encoding it must take no more than milliseconds.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
 /// Most tokens of one answer: a request holds the model while it runs.
 const MAX_TOKENS_MAX: u32 = 8192;
@@ -32,10 +32,7 @@ pub(super) struct TextPredictor {
     tokenizer: Arc<TextTokenizer>,
     /// Tokens of the tokenizer: fewer than the model's if the vocabulary was padded.
     known: usize,
-    /// The token with which every text begins.
-    start: Option<u32>,
-    /// Tokens that end an answer.
-    end_tokens: Vec<u32>,
+    parameters: Parameters,
     /// Makes a prompt of a conversation.
     chat: Option<ChatTemplate>,
 }
@@ -50,16 +47,10 @@ impl TextPredictor {
         let architecture = parameters.architecture;
         let table = Table::of(&architecture.model(0.0));
         let params = table.by_block(&load_weights(&table, weights, device)?);
-        let start = parameters.start_token.filter(|_| parameters.has_start);
-        let (known, end_tokens) = (tokenizer.vocabulary(), parameters.end_tokens);
+        let (known, chat) = (tokenizer.vocabulary(), parameters.chat(&tokenizer, Purpose::Prompt));
         let decoder = Decoder::new(architecture, params, device);
-        let name = |token: Option<&u32>| token.and_then(|&token| tokenizer.token(token));
-        let chat = parameters.chat_template.map(|template| ChatTemplate {
-            template,
-            start_token: name(parameters.start_token.as_ref()),
-            end_token: name(end_tokens.first()),
-        });
-        Ok(Self { decoder, tokenizer: Arc::new(tokenizer), known, start, end_tokens, chat })
+        let parameters = Parameters { tokenizer: None, ..parameters };
+        Ok(Self { decoder, tokenizer: Arc::new(tokenizer), known, parameters, chat })
     }
 
     fn check_input(&self, input: &GenerateInput) -> Result<(), RequestError> {
@@ -87,14 +78,52 @@ impl TextPredictor {
             let found = input.max_tokens;
             return refuse(format!("`max_tokens` is {found}, expected 1 to {MAX_TOKENS_MAX}"));
         }
-        if !(0.0..=TEMPERATURE_MAX).contains(&input.temperature) {
-            let found = input.temperature;
+        if let Some(found) = input.temperature.filter(|t| !(0.0..=TEMPERATURE_MAX).contains(t)) {
             return refuse(format!("`temperature` is {found}, expected 0 to {TEMPERATURE_MAX}"));
         }
         if input.top_k == Some(0) {
             return refuse("`top_k` is 0, expected at least 1, or leave it out".into());
         }
         Ok(())
+    }
+
+    /// All tokens of a prompt, if they fit the context.
+    fn encode(&self, prompt: &Prompt) -> Result<Vec<u32>, String> {
+        let rendered;
+        // The template of a conversation puts the start token where it belongs.
+        let (name, text, start) = match (prompt, &self.chat) {
+            (Prompt::Text(text), _) => ("prompt", text, self.parameters.start()),
+            (Prompt::Chat(messages), Some(template)) => {
+                rendered = template.render(messages)?;
+                ("messages", &rendered, None)
+            }
+            (Prompt::Chat(_), None) => return Err(wrong_kind().0),
+        };
+        let mut tokens = self.tokenizer.encode(text)?;
+        if tokens.is_empty() {
+            return Err(format!("`{name}` has no tokens: give it some text"));
+        }
+        tokens.splice(0..0, start);
+        let (found, window) = (tokens.len(), self.decoder.window());
+        if found > window {
+            return Err(format!(
+                "`{name}` has {found} tokens, but this model's maximum context length is {window} \
+                 tokens: shorten it"
+            ));
+        }
+        match self.tokenizer.unknown_character(text) {
+            Some(letter) => Err(format!(
+                "`{name}` has the character {letter:?}, for which the model's tokenizer has no token"
+            )),
+            None => Ok(tokens),
+        }
+    }
+
+    /// Whether a text may go on when the context is full. Only models that were trained here from the
+    /// beginning have learnt from windows that begin anywhere.
+    fn slides(&self) -> bool {
+        let Parameters { is_imported, start_token, chat_template, .. } = &self.parameters;
+        !is_imported && start_token.is_none() && chat_template.is_none()
     }
 
     /// Logits after appending `token`. If the window is full, half of it is dropped first:
@@ -132,36 +161,28 @@ impl Predictor for TextPredictor {
         emit: &mut dyn FnMut(&str) -> ControlFlow<()>,
     ) -> Result<Response, RequestError> {
         self.check_input(input)?;
-        let rendered;
-        let prompt = match (&input.prompt, &self.chat) {
-            (Prompt::Text(text), _) => text,
-            (Prompt::Chat(messages), Some(template)) => {
-                rendered = template.render(messages).map_err(RequestError)?;
-                &rendered
-            }
-            (Prompt::Chat(_), None) => return Err(wrong_kind()),
+        let mut context = self.encode(&input.prompt).map_err(RequestError)?;
+        let prompt_tokens = context.len() as u32;
+        let sampling = Sampling {
+            temperature: input.temperature.or(self.parameters.temperature).unwrap_or(1.0),
+            top_k: input.top_k.or(self.parameters.top_k),
+            seed: input.seed.unwrap_or_else(|| RandomState::new().hash_one(())),
         };
-        let mut context = self.tokenizer.encode(prompt).map_err(RequestError)?;
-        if context.is_empty() {
-            return Err(RequestError("`prompt` has no tokens: give it some text".into()));
-        }
-        // The template of a conversation puts it where it belongs.
-        if matches!(input.prompt, Prompt::Text(_)) {
-            context.splice(0..0, self.start);
-        }
-        let window = self.decoder.window();
-        context.drain(..context.len().saturating_sub(window));
+        let room =
+            if self.slides() { u32::MAX } else { self.decoder.window() as u32 - prompt_tokens + 1 };
+        let max_tokens = input.max_tokens.min(room);
         self.decoder.clear();
         let mut logits = self.decoder.read(&context);
         let tokenizer = Arc::clone(&self.tokenizer);
-        let (mut stream, mut text) = (tokenizer.stream(), String::new());
+        let (mut stream, mut text) = (tokenizer.stream(&context), String::new());
         let (mut tokens, mut stopped, mut ended) = (0, false, false);
-        while tokens < input.max_tokens && !stopped {
+        let mut read = prompt_tokens;
+        while tokens < max_tokens && !stopped {
             if !logits.iter().all(|logit| logit.is_finite()) {
                 return Err(RequestError("the model's arithmetic overflows on this text".into()));
             }
-            let token = next_token(&logits[..self.known], input, u64::from(tokens));
-            ended = self.end_tokens.contains(&token);
+            let token = next_token(&logits[..self.known], &sampling, u64::from(tokens));
+            ended = self.parameters.end_tokens.contains(&token);
             if ended {
                 break;
             }
@@ -169,8 +190,9 @@ impl Predictor for TextPredictor {
             let piece = stream.push(token);
             text.push_str(&piece);
             stopped = !piece.is_empty() && emit(&piece).is_break();
-            if tokens < input.max_tokens && !stopped {
+            if tokens < max_tokens && !stopped {
                 logits = self.advance(&mut context, token);
+                read += 1;
             }
         }
         let rest = stream.finish();
@@ -183,7 +205,8 @@ impl Predictor for TextPredictor {
             (false, true) => "stop",
             (false, false) => "length",
         };
-        Ok(Response::Text { text, tokens, finish_reason: finish_reason.into() })
+        let (forgotten, finish_reason) = (read - context.len() as u32, finish_reason.into());
+        Ok(Response::Text { text, tokens, prompt_tokens, forgotten, finish_reason })
     }
 
     fn request_types(&self) -> Vec<String> {

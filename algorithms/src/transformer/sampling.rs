@@ -2,11 +2,18 @@
 
 use std::cmp::Ordering;
 
-use crate::algorithm::GenerateInput;
 use ops::random;
 
+/// The settings of a request, with their defaults.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sampling {
+    pub(super) temperature: f32,
+    pub(super) top_k: Option<u32>,
+    pub(super) seed: u64,
+}
+
 /// The `index`-th generated token of a request.
-pub(super) fn next_token(logits: &[f32], input: &GenerateInput, index: u64) -> u32 {
+pub(super) fn next_token(logits: &[f32], input: &Sampling, index: u64) -> u32 {
     if input.temperature == 0.0 || input.top_k == Some(1) {
         return best(logits);
     }
@@ -51,8 +58,8 @@ fn best(logits: &[f32]) -> u32 {
 mod tests {
     use super::*;
 
-    fn request(temperature: f32, top_k: Option<u32>, seed: u64) -> GenerateInput {
-        GenerateInput { prompt: "x".into(), max_tokens: 1, temperature, top_k, seed }
+    fn request(temperature: f32, top_k: Option<u32>, seed: u64) -> Sampling {
+        Sampling { temperature, top_k, seed }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The transformer's schema, and a job's hyperparameters as sizes.
 
+use std::collections::BTreeMap;
+
 use api::JobSpec;
 use api::schema::{AlgorithmSchema, ChannelSchema};
 use serde::{Deserialize, Serialize};
@@ -12,6 +14,7 @@ use crate::schema::{
     setting, text, validation_fraction,
 };
 use crate::transformer::architecture::Architecture;
+use crate::transformer::chat::{ChatTemplate, Purpose};
 use crate::transformer::family::{Family, Llama};
 use crate::transformer::tuning::adopt;
 use data::{TextTokenizer, open_tokenizer};
@@ -56,6 +59,12 @@ pub(super) fn schema() -> AlgorithmSchema {
         ),
         boolean("tied", false, "Whether the token embeddings are also the weights of the output."),
         text("tokenizer", "", "Path of a tokenizer.json; empty: every byte is a token."),
+        choice(
+            "text_layout",
+            &["model", "joined"],
+            "model: texts begin and end as the model expects, and its chat template renders \
+             conversations; joined: texts are only joined, and conversations are plain text.",
+        ),
         validation_fraction(),
     ];
     hyperparameters.extend(optimizer_hyperparameters());
@@ -106,11 +115,27 @@ pub(super) struct Parameters {
     /// Tokens after which there is nothing more to say.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) end_tokens: Vec<u32>,
+    /// The token with which other software fills up a batch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) pad_token: Option<u32>,
+    /// The special tokens as the tokenizer's settings name them, such as `unk_token`; empty: it has none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) named_tokens: BTreeMap<String, String>,
+    /// For requests without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) temperature: Option<f32>,
+    /// For requests without one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) top_k: Option<u32>,
+    /// Whether other software has trained it first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_imported: bool,
 }
 
 /// A job's hyperparameters, checked against each other.
 pub(super) struct Setup {
-    pub(super) architecture: Architecture,
+    /// Of the model that the job makes.
+    pub(super) parameters: Parameters,
     /// Tokens of a training sample, at most those of the model's context.
     pub(super) sequence_length: usize,
     pub(super) dropout: f32,
@@ -151,9 +176,10 @@ impl Setup {
                 _ => Family::Gpt2,
             },
         };
+        architecture.checked().map_err(AlgorithmError::Hyperparameters)?;
         Ok(Self {
             sequence_length: architecture.sequence_length,
-            architecture: architecture.checked().map_err(AlgorithmError::Hyperparameters)?,
+            parameters: Parameters::new(architecture, &tokenizer),
             dropout: setting(spec, "dropout")?,
             validation_fraction: setting(spec, "validation_fraction")?,
             tokenizer,
@@ -169,33 +195,74 @@ impl Setup {
         adopt(model, &mut spec.hyperparameters.clone())?;
         let (parameters, tokenizer) = Parameters::read(model)?;
         Ok(Self {
-            architecture: parameters.architecture,
+            parameters,
             sequence_length: setting(spec, "sequence_length")?,
             dropout: setting(spec, "dropout")?,
             validation_fraction: setting(spec, "validation_fraction")?,
             tokenizer,
         })
     }
-
-    pub(super) fn descriptor(&self) -> ModelDescriptor {
-        let parameters = Parameters {
-            architecture: self.architecture,
-            tokenizer: self.tokenizer.json().map(str::to_owned),
-            chat_template: None,
-            start_token: None,
-            has_start: false,
-            end_tokens: self.tokenizer.end_of_text().into_iter().collect(),
-        };
-        ModelDescriptor::new(NAME, &parameters)
-    }
 }
 
 impl Parameters {
+    /// Of a model without special tokens.
+    pub(super) fn new(architecture: Architecture, tokenizer: &TextTokenizer) -> Self {
+        Self {
+            architecture,
+            tokenizer: tokenizer.json().map(str::to_owned),
+            chat_template: None,
+            start_token: None,
+            has_start: false,
+            end_tokens: Vec::new(),
+            pad_token: None,
+            named_tokens: BTreeMap::new(),
+            temperature: None,
+            top_k: None,
+            is_imported: false,
+        }
+    }
+
+    /// The token before every prompt that is a text.
+    pub(super) fn start(&self) -> Option<u32> {
+        self.start_token.filter(|_| self.has_start)
+    }
+
+    /// Makes generation stop at this token, too.
+    pub(super) fn stop_at(&mut self, token: Option<u32>) {
+        let new = token.filter(|token| !self.end_tokens.contains(token));
+        self.end_tokens.extend(new);
+    }
+
+    /// The special tokens by the names that templates and `transformers` have for them.
+    pub(super) fn names(&self, tokenizer: &TextTokenizer) -> BTreeMap<String, String> {
+        let mut names = self.named_tokens.clone();
+        let end = self.end_tokens.first().copied();
+        for (name, id) in [("bos_token", self.start_token), ("eos_token", end)] {
+            let token = id.and_then(|id| tokenizer.token(id));
+            names.entry(name.into()).or_insert(token.unwrap_or_default());
+        }
+        names
+    }
+
+    /// Its chat template, if it has one.
+    pub(super) fn chat(&self, tokenizer: &TextTokenizer, purpose: Purpose) -> Option<ChatTemplate> {
+        Some(ChatTemplate::new(self.chat_template.as_ref()?, self.names(tokenizer), purpose))
+    }
+
+    /// The special token with which the template ends an answer. Often no setting names it.
+    fn end_of_turn(&self, tokenizer: &TextTokenizer) -> Option<u32> {
+        let after = self.chat(tokenizer, Purpose::Training)?.after_answer()?;
+        let after = after.trim_start();
+        let tokens =
+            tokenizer.added().into_iter().filter(|token| after.starts_with(token.as_str()));
+        tokenizer.id(&tokens.max_by_key(String::len)?).filter(|&id| tokenizer.is_special(id))
+    }
+
     /// Reads and checks `model.json`.
     pub(super) fn read(
         descriptor: &ModelDescriptor,
     ) -> Result<(Self, TextTokenizer), AlgorithmError> {
-        let parameters: Self = descriptor.read(NAME)?;
+        let mut parameters: Self = descriptor.read(NAME)?;
         let architecture = parameters.architecture;
         architecture.checked().map_err(AlgorithmError::descriptor)?;
         let tokenizer = match &parameters.tokenizer {
@@ -208,6 +275,12 @@ impl Parameters {
                 "vocabulary {given} is less than the tokenizer's {least}"
             )));
         }
+        // Small models often keep the default of their class, which is no token of theirs.
+        let exists = |token: &u32| (*token as usize) < least;
+        parameters.end_tokens.retain(exists);
+        parameters.pad_token = parameters.pad_token.filter(exists);
+        parameters.start_token = parameters.start_token.filter(exists);
+        parameters.stop_at(parameters.end_of_turn(&tokenizer));
         Ok((parameters, tokenizer))
     }
 }

@@ -268,7 +268,8 @@ fn trained(text: &str) -> (ModelDescriptor, Vec<u8>) {
 }
 
 fn request(prompt: &str, temperature: f32, max_tokens: u32) -> GenerateInput {
-    GenerateInput { prompt: prompt.into(), max_tokens, temperature, top_k: None, seed: 4 }
+    let temperature = Some(temperature);
+    GenerateInput { prompt: prompt.into(), max_tokens, temperature, top_k: None, seed: Some(4) }
 }
 
 fn predictor(descriptor: &ModelDescriptor, weights: &[u8]) -> Box<dyn Predictor> {
@@ -285,11 +286,13 @@ fn a_served_model_streams_the_text_that_it_learned() {
         ControlFlow::Continue(())
     };
     let answer = model.generate(&request("héjk ", 0.0, 50), &mut emit).expect("answers");
-    let Response::Text { text, tokens, finish_reason } = answer.clone() else { panic!("text") };
+    let Response::Text { text, tokens, finish_reason, forgotten, .. } = answer.clone() else {
+        panic!("text")
+    };
     // 50 tokens run far past the window of 8.
     assert!(text.starts_with("wörd héjk wörd héjk"), "{text}");
     assert_eq!((tokens, finish_reason.as_str()), (50, "length"));
-    assert_eq!(pieces.concat(), text);
+    assert_eq!((pieces.concat(), forgotten), (text, 50));
     assert!(pieces.iter().all(|piece| piece.chars().count() <= 2));
     let input = Request::Generate(request("héjk ", 0.0, 50));
     assert_eq!(model.predict(vec![input.clone(), input]), [Ok(answer.clone()), Ok(answer)]);
@@ -299,13 +302,14 @@ fn a_served_model_streams_the_text_that_it_learned() {
 fn generation_is_a_function_of_the_request() {
     let (descriptor, weights) = trained("abcabd");
     let mut model = predictor(&descriptor, &weights);
-    let mut say = |seed: u64| {
+    let mut say = |seed| {
         let input = GenerateInput { seed, top_k: Some(40), ..request("ab", 3.0, 40) };
         model.generate(&input, &mut |_| ControlFlow::Continue(())).expect("answers")
     };
-    let first = say(1);
-    assert_ne!(first, say(2));
-    assert_eq!(first, say(1));
+    let first = say(Some(1));
+    assert_ne!(first, say(Some(2)));
+    assert_ne!(say(None), say(None));
+    assert_eq!(first, say(Some(1)));
 }
 
 #[test]
@@ -318,7 +322,7 @@ fn a_caller_that_leaves_stops_the_generation() {
         if seen == 3 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     let answer = model.generate(&request("ab", 0.0, 50), &mut emit).expect("answers");
-    let Response::Text { text, tokens, finish_reason } = answer else { panic!("text") };
+    let Response::Text { text, tokens, finish_reason, .. } = answer else { panic!("text") };
     assert_eq!((text.as_str(), tokens, finish_reason.as_str()), ("cda", 3, "stopped"));
     // The next request starts afresh.
     let next = model.generate(&request("bc", 0.0, 2), &mut |_| ControlFlow::Continue(()));
@@ -331,8 +335,26 @@ fn an_end_token_ends_the_text() {
     descriptor.parameters["end_tokens"] = serde_json::json!([b'd']);
     let mut model = predictor(&descriptor, &weights);
     let answer = model.generate(&request("a", 0.0, 50), &mut |_| ControlFlow::Continue(()));
-    let Ok(Response::Text { text, tokens, finish_reason }) = answer else { panic!("text") };
+    let Ok(Response::Text { text, tokens, finish_reason, .. }) = answer else { panic!("text") };
     assert_eq!((text.as_str(), tokens, finish_reason.as_str()), ("bc", 2, "stop"));
+}
+
+#[test]
+fn an_imported_model_never_forgets_its_prompt() {
+    let mut parameters = Parameters::new(BYTES, &data::TextTokenizer::bytes());
+    parameters.is_imported = true;
+    let model = BYTES.model(0.0);
+    let weights = safetensors(&model, &perturbed(&model, 0.1));
+    let mut model = predictor(&ModelDescriptor::new(NAME, &parameters), &weights);
+    let mut ask =
+        |prompt| model.generate(&request(prompt, 0.0, 50), &mut |_| ControlFlow::Continue(()));
+    let Ok(Response::Text { tokens, prompt_tokens, forgotten, finish_reason, .. }) = ask("abcde")
+    else {
+        panic!("text")
+    };
+    assert_eq!((prompt_tokens, tokens, forgotten, finish_reason.as_str()), (5, 4, 0, "length"));
+    let error = ask("abcdefghi").expect_err("too long").0;
+    assert!(error.contains("has 9 tokens") && error.contains("context length is 8"), "{error}");
 }
 
 #[test]
@@ -348,8 +370,8 @@ fn bad_requests_say_what_is_wrong() {
         ),
         (GenerateInput { max_tokens: 0, ..good.clone() }, "expected 1 to 8192"),
         (GenerateInput { max_tokens: u32::MAX, ..good.clone() }, "expected 1 to 8192"),
-        (GenerateInput { temperature: f32::NAN, ..good.clone() }, "`temperature` is NaN"),
-        (GenerateInput { temperature: -1.0, ..good.clone() }, "`temperature` is -1"),
+        (GenerateInput { temperature: Some(f32::NAN), ..good.clone() }, "`temperature` is NaN"),
+        (GenerateInput { temperature: Some(-1.0), ..good.clone() }, "`temperature` is -1"),
         (GenerateInput { top_k: Some(0), ..good.clone() }, "`top_k` is 0"),
     ];
     for (input, expected) in cases {
@@ -407,10 +429,10 @@ mod opening {
 
     use burn::tensor::Device;
 
-    use crate::algorithm::{Algorithm, Problem};
+    use crate::algorithm::{Algorithm, ModelDescriptor, Problem};
     use crate::testing::job;
     use crate::transformer::Transformer;
-    use crate::transformer::settings::{Parameters, Setup};
+    use crate::transformer::settings::{NAME, Parameters, Setup};
     use data::BlockInput;
     use data::LocalChannels;
     use data::byte_level_json;
@@ -435,7 +457,7 @@ mod opening {
         let parameters = &problem.descriptor.parameters;
         assert_eq!(parameters["architecture"]["vocabulary"], 256);
         assert!(parameters.get("tokenizer").is_none());
-        assert!(open("").validation.is_none());
+        assert!(open("").validation.is_none() && parameters.get("end_tokens").is_none());
     }
 
     #[test]
@@ -446,8 +468,8 @@ mod opening {
         let settings = format!("tokenizer = \"{}\"\n", path.display());
         let read = |settings: &str| Setup::read(&job(&Transformer, Path::new("/x"), settings));
         let setup = read(&settings).expect("reads");
-        assert_eq!(setup.architecture.vocabulary, 257);
-        let descriptor = setup.descriptor();
+        assert_eq!(setup.parameters.architecture.vocabulary, 257);
+        let descriptor = ModelDescriptor::new(NAME, &setup.parameters);
         assert_eq!(descriptor.parameters["tokenizer"], byte_level_json());
         let (_, tokenizer) = Parameters::read(&descriptor).expect("reads back");
         assert_eq!(tokenizer.vocabulary(), 257);
@@ -469,9 +491,9 @@ mod opening {
     fn a_job_can_ask_for_a_llama() {
         let settings = "family = \"llama\"\nkey_value_heads = 2\ntied = true\n";
         let setup = Setup::read(&job(&Transformer, Path::new("/x"), settings)).expect("reads");
-        let architecture = setup.architecture;
+        let architecture = setup.parameters.architecture;
         assert_eq!((architecture.attention().packed(), architecture.mlp_width()), (256, 344));
-        let descriptor = setup.descriptor();
+        let descriptor = ModelDescriptor::new(NAME, &setup.parameters);
         let (parameters, _) = Parameters::read(&descriptor).expect("reads back");
         assert_eq!(parameters.architecture, architecture);
     }

@@ -74,20 +74,17 @@ mod tests {
     use crate::transformer::Transformer;
     use crate::transformer::settings::NAME;
     use crate::transformer::tests::TINY_LLAMA;
-    use data::LocalChannels;
-    use data::byte_level_json;
+    use data::{LocalChannels, TextTokenizer, byte_level_json};
 
     #[test]
     fn training_starts_from_the_weights_sizes_and_tokenizer_of_the_model() {
         let folder = tempfile::tempdir().expect("a folder");
         let architecture = Architecture { vocabulary: 257, ..TINY_LLAMA };
+        let tokenizer = TextTokenizer::from_json(&byte_level_json()).expect("valid");
         let parameters = Parameters {
-            architecture,
-            tokenizer: Some(byte_level_json()),
             chat_template: Some("{{ messages }}".into()),
-            start_token: None,
-            has_start: false,
             end_tokens: vec![5],
+            ..Parameters::new(architecture, &tokenizer)
         };
         let descriptor = ModelDescriptor::new(NAME, &parameters);
         let model = architecture.model(0.0);
@@ -113,6 +110,10 @@ mod tests {
         let initial = |entry| problem.initial(entry, 7, 0).expect("read");
         assert_eq!(table.entries.iter().flat_map(initial).collect::<Vec<f32>>(), values);
         assert_eq!(problem.descriptor, descriptor, "with its chat template");
+        let tokens = |spec| Transformer.open(spec, &channels).expect("opens").reports()[0].tokens;
+        let mut released = spec.clone();
+        released.hyperparameters.remove("text_layout");
+        assert_eq!(tokens(&spec), tokens(&released).map(|count| count + 1), "the end token");
 
         for (name, value, message) in [
             ("layers", 3, "hyperparameters.layers = 3, but the model to start from has 2"),

@@ -16,7 +16,11 @@ use crate::output;
 pub async fn import(global: &Global, args: &Import) -> Result<()> {
     let (access, section) = Access::find(global)?;
     let name = args.name.clone().map_or_else(|| name_of(&args.path), Ok)?;
-    let model = import::open(&args.path)?;
+    let mut model = import::open(&args.path)?;
+    if args.ignore_generation_config {
+        model.ignore_generation_config();
+    }
+    model.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
     // Beside the store if that is on this machine, because the folder for temporary files may be small.
     let place = match access.is_here() {
         true => global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into()),

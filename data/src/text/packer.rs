@@ -13,6 +13,7 @@ use crate::error::DataError;
 use crate::files::limits::{CHANNEL_BYTES_MAX, VOCABULARY_MAX};
 use crate::files::source::Source;
 use crate::findings::Findings;
+use crate::text::layout::{Marks, Text, TextLayout};
 use crate::text::pack::{PackHeader, TokenWriter, Width};
 use crate::text::{self, SEPARATOR};
 use crate::tokenizer::{TOKENIZER_BYTES_MAX, TextTokenizer};
@@ -89,14 +90,14 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
     let mut out = BufWriter::with_capacity(1 << 20, &partial.file);
     // This reserves the header's place: its content is known only at the end.
     out.write_all(&header.encode()).map_err(|e| target.unwritable(&e))?;
-    let mut packer = Packer::new(&target, &tokenizer, TokenWriter::new(out, vocabulary));
+    let mut packer = Packer::new(&target, &tokenizer, None, TokenWriter::new(out, vocabulary));
     let mut done = 0;
     for file in &files {
-        file.read(&mut findings, &mut |text| packer.add(text))?;
+        file.read(TextLayout::default(), &mut findings, &mut |text| packer.add(text))?;
         done += size(&file.path);
         progress(done, total);
     }
-    packer.write_waiting()?;
+    packer.finish(&mut findings)?;
     let (texts, bytes) = (packer.texts, packer.bytes);
     let (out, tokens, digest, unigram_entropy) = packer.writer.finish();
     if tokens == 0 {
@@ -135,9 +136,10 @@ pub fn open_tokenizer(path: &Path) -> Result<TextTokenizer, DataError> {
 pub(crate) struct Packer<'a, W> {
     target: &'a Source<'a>,
     tokenizer: &'a TextTokenizer,
+    marks: Option<Marks<'a>>,
     pub(crate) writer: TokenWriter<W>,
     /// Texts that are not encoded yet, and their length in bytes.
-    waiting: Vec<String>,
+    waiting: Vec<Text>,
     waiting_bytes: usize,
     /// Texts and bytes of text so far.
     pub(crate) texts: u64,
@@ -148,42 +150,68 @@ impl<'a, W: Write> Packer<'a, W> {
     pub(crate) fn new(
         target: &'a Source<'a>,
         tokenizer: &'a TextTokenizer,
+        marks: Option<Marks<'a>>,
         writer: TokenWriter<W>,
     ) -> Self {
         let (waiting, waiting_bytes, texts, bytes) = (Vec::new(), 0, 0, 0);
-        Self { target, tokenizer, writer, waiting, waiting_bytes, texts, bytes }
+        Self { target, tokenizer, marks, writer, waiting, waiting_bytes, texts, bytes }
     }
 
-    pub(crate) fn add(&mut self, text: String) -> Result<(), DataError> {
+    pub(crate) fn add(&mut self, text: Text) -> Result<(), DataError> {
         self.texts += 1;
-        self.bytes += text.len() as u64;
+        self.bytes += text.content.len() as u64;
         if self.tokenizer.json().is_none() {
             let separator: &[u8] = if self.texts > 1 { &[SEPARATOR] } else { &[] };
             let written = self.writer.write_bytes(separator);
-            let written = written.and_then(|()| self.writer.write_bytes(text.as_bytes()));
+            let written = written.and_then(|()| self.writer.write_bytes(text.content.as_bytes()));
             written.map_err(|e| self.target.unwritable(&e))?;
             return self.check_size();
         }
-        self.waiting_bytes += text.len();
+        self.waiting_bytes += text.content.len();
         self.waiting.push(text);
         if self.waiting_bytes >= BATCH_BYTES { self.write_waiting() } else { Ok(()) }
     }
 
-    pub(crate) fn write_waiting(&mut self) -> Result<(), DataError> {
+    /// Writes the last texts.
+    pub(crate) fn finish(&mut self, findings: &mut Findings) -> Result<(), DataError> {
+        let has_end = self.tokenizer.json().is_none()
+            || self.tokenizer.end_of_text().is_some()
+            || self.marks.is_some_and(|marks| !marks.ends.is_empty());
+        if self.texts > 1 && !has_end {
+            findings.warn("nothing separates the texts: the tokenizer has no known end token");
+        }
+        self.write_waiting()
+    }
+
+    fn write_waiting(&mut self) -> Result<(), DataError> {
         let first = self.texts - self.waiting.len() as u64;
         let texts = std::mem::take(&mut self.waiting);
         self.waiting_bytes = 0;
-        let encoded = texts.into_par_iter().map(|text| self.tokenizer.encode(&text));
-        let encoded = encoded.collect::<Result<Vec<_>, _>>().map_err(DataError::Mismatch)?;
-        for (at, tokens) in (first..).zip(encoded) {
-            let separator = if at > 0 { self.tokenizer.end_of_text() } else { None };
-            let mut written = self.writer.write(separator);
-            for tokens in tokens.chunks(WRITTEN_TOKENS) {
-                written = written.and_then(|()| self.writer.write(tokens.iter().copied()));
-            }
-            written.map_err(|e| self.target.unwritable(&e))?;
+        let tokenizer = self.tokenizer;
+        let encode = |text: Text| Ok((tokenizer.encode(&text.content)?, text.is_rendered));
+        let encoded: Result<Vec<_>, String> = texts.into_par_iter().map(encode).collect();
+        for (at, (tokens, is_rendered)) in (first..).zip(encoded.map_err(DataError::Mismatch)?) {
+            self.write(&tokens, is_rendered, at == 0)?;
         }
         self.check_size()
+    }
+
+    /// Writes the tokens of a text, and those that belong around it.
+    pub(crate) fn write(
+        &mut self,
+        tokens: &[u32],
+        is_rendered: bool,
+        is_first: bool,
+    ) -> Result<(), DataError> {
+        let (before, after) = match self.marks {
+            Some(marks) => marks.missing(tokens, is_rendered, self.tokenizer),
+            None => (self.tokenizer.end_of_text().filter(|_| !is_first), None),
+        };
+        let mut written = self.writer.write(before);
+        for tokens in tokens.chunks(WRITTEN_TOKENS) {
+            written = written.and_then(|()| self.writer.write(tokens.iter().copied()));
+        }
+        written.and_then(|()| self.writer.write(after)).map_err(|e| self.target.unwritable(&e))
     }
 
     fn check_size(&self) -> Result<(), DataError> {
@@ -247,7 +275,7 @@ impl Drop for Partial {
 mod tests {
     use super::*;
     use crate::dataset::Dataset;
-    use crate::{Channel, open_text, open_tokens};
+    use crate::{Channel, Message, open_text, open_tokens};
 
     fn run(
         inputs: &[&Path],
@@ -334,7 +362,9 @@ mod tests {
         assert_eq!(set.tokens(), 6);
         let tokenizer = TextTokenizer::from_json(WORDS).expect("valid");
         let text = folder.path().join("src/a.rs");
-        let direct = open_text(&Channel::new("train", &text), 1, 301, &tokenizer).expect("opens");
+        let direct =
+            open_text(&Channel::new("train", &text), 1, 301, &tokenizer, TextLayout::default());
+        let direct = direct.expect("opens");
         let packed = run(&[&text], &output, Some(&json)).expect("packs");
         assert_eq!(direct.digest(), packed.digest, "the same tokens without a pack");
         let error = open_tokens(&Channel::new("train", &output), 5, 300)
@@ -365,6 +395,33 @@ mod tests {
             progress: &mut |_, _| {},
         });
         assert_eq!(report.expect("packs").found.files, 2);
+    }
+
+    #[test]
+    fn texts_and_packs_get_the_start_and_the_end_of_a_model() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |name: &str| folder.path().join(name);
+        let talk = r#"{"messages": [{"role": "user", "content": "fn"}]}"#;
+        for (name, content) in [
+            ("tokenizer.json", WORDS),
+            ("a.jsonl", "{\"text\": \"fn fn\"}\n{\"text\": \"a() fn ?\"}"),
+            ("b.jsonl", &format!("{talk}\n{talk}")),
+        ] {
+            std::fs::write(at(name), content).expect("writes");
+        }
+        run(&[&at("a.jsonl")], &at("a.pack"), Some(&at("tokenizer.json"))).expect("packs");
+        let tokenizer = TextTokenizer::from_json(WORDS).expect("valid");
+        let render = |messages: &[Message]| Ok(format!("{} </s>", messages[0].content));
+        let marks = Some(Marks { start: Some(1), ends: &[2, 300] });
+        let layout = TextLayout { texts_only: false, marks, render: Some(&render) };
+        let texts = [1u16, 0, 0, 2, 1, 0, 2];
+        for (name, tokens) in
+            [("a.jsonl", &texts[..]), ("a.pack", &texts), ("b.jsonl", &[0, 300, 0, 300])]
+        {
+            let set = open_text(&Channel::new("train", &at(name)), 1, 301, &tokenizer, layout);
+            let bytes: Vec<u8> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
+            assert_eq!(set.expect(name).digest(), blake3::hash(&bytes).to_hex().as_str(), "{name}");
+        }
     }
 
     /// Words apart by spaces, unknown ones as one token, an end token beyond a gap.

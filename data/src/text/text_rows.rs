@@ -7,40 +7,15 @@ use std::path::Path;
 use parquet::basic::ConvertedType;
 use parquet::record::Field;
 use rayon::prelude::*;
-use serde::Deserialize;
-use serde_json::Value;
 
 use crate::error::DataError;
 use crate::findings::Findings;
 use crate::rows::parquet_file::ParquetFile;
+use crate::text::json_rows::{EXPECTED, NAMES, Shape};
+use crate::text::layout::{Render, Text};
 
-/// Names of the key or column with the text; the first one that a file has is used.
-const NAMES: [&str; 2] = ["text", "content"];
 /// Rows parsed at once.
 const BATCH_ROWS: usize = 1024;
-
-/// The keys of an object that may hold its text. Other keys are not parsed.
-#[derive(Deserialize)]
-struct Line {
-    text: Option<Value>,
-    content: Option<Value>,
-}
-
-impl Line {
-    fn take(line: &str, key: &str) -> Option<String> {
-        let Self { text, content } = serde_json::from_str(line).ok()?;
-        match if key == NAMES[0] { text } else { content } {
-            Some(Value::String(text)) => Some(text),
-            _ => None,
-        }
-    }
-}
-
-/// The key of the texts in JSON lines; none if the first line is not an object with a text.
-pub(crate) fn json_key(file: &str) -> Option<&'static str> {
-    let first = file.lines().find(|line| !line.trim().is_empty())?;
-    NAMES.into_iter().find(|key| Line::take(first, key).is_some())
-}
 
 /// Opens a Parquet file and finds its column of texts. `Err` holds what is wrong with it.
 fn open_parquet(path: &Path) -> Result<(ParquetFile, usize), String> {
@@ -53,7 +28,8 @@ fn open_parquet(path: &Path) -> Result<(ParquetFile, usize), String> {
                 && matches!(column.converted_type(), ConvertedType::UTF8 | ConvertedType::JSON)
         })
     });
-    let column = column.ok_or("has no column `text` or `content`")?;
+    let column = column
+        .ok_or_else(|| format!("has no column `text` or `content`: add one, or {EXPECTED}"))?;
     Ok((file, column))
 }
 
@@ -66,21 +42,26 @@ pub(crate) struct TextRows<'a> {
     /// The file's name in messages.
     pub(crate) file: &'a str,
     pub(crate) findings: &'a mut Findings,
-    pub(crate) each: &'a mut dyn FnMut(String) -> Result<(), DataError>,
+    pub(crate) each: &'a mut dyn FnMut(Text) -> Result<(), DataError>,
 }
 
 impl TextRows<'_> {
-    /// Reads JSON lines with a text under `key`.
-    pub(crate) fn read_json(&mut self, file: &str, key: &str) -> Result<(), DataError> {
-        let mut lines = (1u64..).zip(file.lines()).filter(|(_, line)| !line.trim().is_empty());
+    /// Reads numbered rows of JSON, which messages call `unit`.
+    pub(crate) fn read_json<'r>(
+        &mut self,
+        mut rows: impl Iterator<Item = (u64, &'r str)>,
+        unit: &str,
+        shape: Shape,
+        render: Option<Render<'_>>,
+    ) -> Result<(), DataError> {
         loop {
-            let batch: Vec<(u64, &str)> = lines.by_ref().take(BATCH_ROWS).collect();
+            let batch: Vec<(u64, &str)> = rows.by_ref().take(BATCH_ROWS).collect();
             if batch.is_empty() {
                 return Ok(());
             }
-            let texts = batch.par_iter().map(|(at, line)| (*at, Line::take(line, key)));
+            let texts = batch.par_iter().map(|(at, row)| (*at, shape.read(row, render)));
             for (at, text) in texts.collect::<Vec<_>>() {
-                self.add(text, &format!("line {at}"))?;
+                self.add(text, &format!("{unit} {at}"))?;
             }
         }
     }
@@ -109,6 +90,7 @@ impl TextRows<'_> {
                 break;
             }
             for (text, row) in texts.values.into_iter().zip(&mut rows) {
+                let text = text.map(Text::from).ok_or_else(|| "has no text".into());
                 self.add(text, &format!("row {row}"))?;
             }
         }
@@ -116,16 +98,16 @@ impl TextRows<'_> {
         Ok(())
     }
 
-    fn add(&mut self, text: Option<String>, place: &str) -> Result<(), DataError> {
+    fn add(&mut self, text: Result<Text, String>, place: &str) -> Result<(), DataError> {
         let place = || format!("{} {place}", self.file);
         match text {
-            None => self.findings.unusable_sample("has no text", place()),
-            Some(text) if text.is_empty() => self.findings.not_data("an empty text", place()),
+            Err(reason) => self.findings.unusable_sample(&reason, place()),
+            Ok(text) if text.content.is_empty() => self.findings.not_data("an empty text", place()),
             // Where tokens are bytes, this byte separates texts.
-            Some(text) if text.contains('\0') => {
+            Ok(text) if text.content.contains('\0') => {
                 self.findings.unusable_sample("the text has a zero byte", place());
             }
-            Some(text) => return (self.each)(text),
+            Ok(text) => return (self.each)(text),
         }
         Ok(())
     }

@@ -17,6 +17,8 @@ use crate::error::DataError;
 use crate::files::limits::{CHANNEL_BYTES_MAX, VOCABULARY_MAX};
 use crate::files::source::Source;
 use crate::findings::Findings;
+use crate::text::conversation::Message;
+use crate::text::layout::{Marks, Text, TextLayout};
 use crate::text::pack::{BYTE_VOCABULARY, MAGIC, PackHeader, TokenWriter, Width};
 use crate::text::packer::Packer;
 use crate::text::{self, SEPARATOR};
@@ -45,7 +47,7 @@ struct Sequence {
 
 /// Opens a channel of text: a pack (`cluster data pack`), a text file, or a folder of text files
 /// (walked in order of names, one 0 byte between texts); text files give the bytes of their UTF-8
-/// text.
+/// text, and conversations those of their messages.
 ///
 /// `sequence_length` is in tokens; `vocabulary` is that of the model, at least that of the data.
 ///
@@ -57,25 +59,33 @@ pub fn open_tokens(
     sequence_length: usize,
     vocabulary: usize,
 ) -> Result<TokenDataset, DataError> {
-    open_text(channel, sequence_length, vocabulary, &TextTokenizer::bytes())
+    let render =
+        |messages: &[Message]| Ok(messages.iter().map(|one| &*one.content).collect::<String>());
+    let layout = TextLayout { render: Some(&render), ..TextLayout::default() };
+    open_text(channel, sequence_length, vocabulary, &TextTokenizer::bytes(), layout)
 }
 
-/// The same, but text files give the tokens of `tokenizer`.
+/// The same, but text files give the tokens of `tokenizer`, in the layout that a model needs.
 pub fn open_text(
     channel: &Channel<'_>,
     sequence_length: usize,
     vocabulary: usize,
     tokenizer: &TextTokenizer,
+    layout: TextLayout<'_>,
 ) -> Result<TokenDataset, DataError> {
     let source = channel.source();
     let mut findings = Findings::new(&source);
     let sequence = if is_pack(&source)? {
         findings.used_file();
-        read_pack(&source)?
+        let pack = read_pack(&source)?;
+        match layout.marks {
+            Some(marks) => mark_pack(&source, pack, tokenizer, marks, &mut findings)?,
+            None => pack,
+        }
     } else if tokenizer.json().is_some() {
-        encode_texts(&source, channel.allow_skipped, tokenizer, &mut findings)?
+        encode_texts(&source, channel.allow_skipped, tokenizer, layout, &mut findings)?
     } else {
-        read_texts(&source, channel.allow_skipped, &mut findings)?
+        read_texts(&source, channel.allow_skipped, layout, &mut findings)?
     };
     if sequence.vocabulary as usize > vocabulary {
         return Err(source.malformed(format!(
@@ -95,6 +105,10 @@ pub fn open_text(
              {sequence_length} and its last target",
             sequence_length as u64 + 1
         )));
+    }
+    let rest = tokens - 1 - count * sequence_length as u64;
+    if layout.marks.is_some() && rest > 0 {
+        findings.note(format!("the last {rest} tokens fill no sample and are not used"));
     }
     let report = Arc::new(findings.of_text(tokens, count));
     Ok(TokenDataset { sequence: Arc::new(sequence), sequence_length, first: 0, count, report })
@@ -152,14 +166,46 @@ fn read_pack(source: &Source<'_>) -> Result<Sequence, DataError> {
     Ok(Sequence { bytes, width, vocabulary, tokenizer, digest })
 }
 
+/// The texts of a pack with a model's tokens around them, in place of the separators.
+fn mark_pack(
+    source: &Source<'_>,
+    pack: Sequence,
+    tokenizer: &TextTokenizer,
+    marks: Marks<'_>,
+    findings: &mut Findings,
+) -> Result<Sequence, DataError> {
+    // The caller refuses such a pack.
+    if tokenizer.json().map(str::as_bytes) != Some(pack.tokenizer.as_slice()) {
+        return Ok(pack);
+    }
+    let separator = tokenizer.end_of_text();
+    if separator.is_none() {
+        findings.warn("this pack does not show where its texts end: give the job the texts");
+    }
+    let writer = TokenWriter::new(Vec::new(), pack.vocabulary);
+    let mut packer = Packer::new(source, tokenizer, Some(marks), writer);
+    let mut tokens = pack.width.decode(&pack.bytes).peekable();
+    while tokens.peek().is_some() {
+        let text: Vec<u32> =
+            tokens.by_ref().take_while(|token| Some(*token) != separator).collect();
+        if !text.is_empty() {
+            packer.write(&text, false, false)?;
+        }
+    }
+    drop(tokens);
+    let (bytes, _, digest, _) = packer.writer.finish();
+    Ok(Sequence { bytes, digest: digest.to_hex().to_string(), ..pack })
+}
+
 fn read_texts(
     source: &Source<'_>,
     allow_skipped: bool,
+    layout: TextLayout<'_>,
     findings: &mut Findings,
 ) -> Result<Sequence, DataError> {
     let (mut bytes, mut texts) = (Vec::new(), 0);
     for file in text::gather(&[*source], &[], findings)? {
-        file.read(findings, &mut |text| {
+        file.read(layout, findings, &mut |Text { content: text, .. }| {
             texts += 1;
             if bytes.is_empty() {
                 bytes = text.into_bytes();
@@ -187,14 +233,16 @@ fn encode_texts(
     source: &Source<'_>,
     allow_skipped: bool,
     tokenizer: &TextTokenizer,
+    layout: TextLayout<'_>,
     findings: &mut Findings,
 ) -> Result<Sequence, DataError> {
     let vocabulary = tokenizer.vocabulary() as u32;
-    let mut packer = Packer::new(source, tokenizer, TokenWriter::new(Vec::new(), vocabulary));
+    let mut packer =
+        Packer::new(source, tokenizer, layout.marks, TokenWriter::new(Vec::new(), vocabulary));
     for file in text::gather(&[*source], &[], findings)? {
-        file.read(findings, &mut |text| packer.add(text))?;
+        file.read(layout, findings, &mut |text| packer.add(text))?;
     }
-    packer.write_waiting()?;
+    packer.finish(findings)?;
     if packer.texts == 0 {
         return Err(source.malformed(format!("holds no text{}", findings.describe_left_out())));
     }
@@ -214,6 +262,12 @@ impl TokenDataset {
     /// The `tokenizer.json` the tokens were made with; none when they are bytes.
     pub fn tokenizer(&self) -> Option<&[u8]> {
         Some(self.sequence.tokenizer.as_slice()).filter(|json| !json.is_empty())
+    }
+
+    /// The byte between texts, if the tokens are bytes of several texts.
+    pub fn separating_byte(&self) -> Option<u32> {
+        let is_there = self.tokenizer().is_none() && self.sequence.bytes.contains(&SEPARATOR);
+        is_there.then_some(SEPARATOR.into())
     }
 
     /// Tokens in the whole sequence, before any split.

@@ -20,9 +20,9 @@ pub struct TextStream<'a> {
 }
 
 impl<'a> TextStream<'a> {
-    /// Before the first token.
-    pub(super) fn new(tokenizer: &'a TextTokenizer) -> Self {
-        Self { tokenizer, bytes: Vec::new(), ids: Vec::new(), shown: 0, context: 0 }
+    /// After the tokens of a prompt. Some tokenizers drop the first blank of a text.
+    pub(super) fn new(tokenizer: &'a TextTokenizer, prompt: &[u32]) -> Self {
+        Self { tokenizer, bytes: Vec::new(), ids: prompt.to_vec(), shown: prompt.len(), context: 0 }
     }
 
     /// The text that `token` completes; empty while a character is incomplete.
@@ -55,13 +55,15 @@ impl<'a> TextStream<'a> {
         let decode = |ids: &[u32]| tokenizer.decode(ids, true).unwrap_or_default();
         let before = decode(&self.ids[self.context..self.shown]);
         let now = decode(&self.ids[self.context..]);
-        let Some(new) = now.strip_prefix(before.as_str()) else { return String::new() };
+        // A byte that fits no character can change the text of the bytes before it.
+        let alone = || decode(&self.ids[self.shown..]);
+        let new = now.strip_prefix(before.as_str()).map_or_else(alone, str::to_owned);
         if new.is_empty() || (!last && new.ends_with(char::REPLACEMENT_CHARACTER)) {
             return String::new();
         }
         self.context = self.shown;
         self.shown = self.ids.len();
-        new.to_owned()
+        new
     }
 }
 

@@ -1,5 +1,7 @@
 //! Turns text into tokens, for packs, jobs and endpoints.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use tokenizers::{PostProcessorWrapper, Tokenizer};
 
@@ -83,19 +85,53 @@ impl TextTokenizer {
 
     /// The token that ends a text, if the tokenizer.json has one.
     pub fn end_of_text(&self) -> Option<u32> {
-        match &self.kind {
-            Kind::Bytes => None,
-            Kind::Json { tokenizer, .. } => {
-                END_TOKENS.iter().find_map(|token| tokenizer.token_to_id(token))
-            }
-        }
+        END_TOKENS.iter().find_map(|token| self.id(token))
     }
 
     /// The text that stands for a token, also for a special one.
     pub fn token(&self, id: u32) -> Option<String> {
+        self.library()?.id_to_token(id)
+    }
+
+    /// The token for which a text stands.
+    pub fn id(&self, token: &str) -> Option<u32> {
+        self.library()?.token_to_id(token)
+    }
+
+    /// The texts that are one token wherever they occur.
+    pub fn added(&self) -> BTreeSet<String> {
+        let added = self.library().map(|tokenizer| tokenizer.get_added_vocabulary().get_vocab());
+        added.into_iter().flat_map(|added| added.keys().cloned()).collect()
+    }
+
+    /// Whether a token controls the model, and is no part of a text.
+    pub fn is_special(&self, id: u32) -> bool {
+        let found = self.library().zip(self.token(id));
+        found.is_some_and(|(tokenizer, token)| {
+            tokenizer.get_added_vocabulary().is_special_token(&token)
+        })
+    }
+
+    /// Whether tokens are at most white space.
+    pub(crate) fn is_blank(&self, tokens: &[u32]) -> bool {
+        let mut stream = self.stream(&[]);
+        tokens.iter().all(|&token| stream.push(token).trim().is_empty())
+            && stream.finish().is_empty()
+    }
+
+    /// A character of the text that has no token, and so would vanish.
+    pub fn unknown_character(&self, text: &str) -> Option<char> {
+        let tokenizer = self.library()?;
+        let letters: BTreeSet<char> = text.chars().filter(|c| !c.is_whitespace()).collect();
+        letters.into_iter().find(|letter| {
+            tokenizer.encode_fast(letter.to_string(), false).is_ok_and(|tokens| tokens.is_empty())
+        })
+    }
+
+    fn library(&self) -> Option<&Tokenizer> {
         match &self.kind {
             Kind::Bytes => None,
-            Kind::Json { tokenizer, .. } => tokenizer.id_to_token(id),
+            Kind::Json { tokenizer, .. } => Some(tokenizer),
         }
     }
 
@@ -132,9 +168,9 @@ impl TextTokenizer {
         document.to_string()
     }
 
-    /// Begins to turn tokens into text piece by piece.
-    pub fn stream(&self) -> TextStream<'_> {
-        TextStream::new(self)
+    /// Begins to turn the tokens that follow a prompt into text, piece by piece.
+    pub fn stream(&self, prompt: &[u32]) -> TextStream<'_> {
+        TextStream::new(self, prompt)
     }
 }
 
@@ -204,7 +240,7 @@ mod tests {
     use super::*;
 
     fn pieces(tokenizer: &TextTokenizer, tokens: &[u32]) -> Vec<String> {
-        let mut stream = tokenizer.stream();
+        let mut stream = tokenizer.stream(&[]);
         let mut pieces: Vec<String> = tokens.iter().map(|&token| stream.push(token)).collect();
         pieces.push(stream.finish());
         pieces
@@ -239,6 +275,25 @@ mod tests {
             cut.last().is_some_and(|last| last.contains(char::REPLACEMENT_CHARACTER)),
             "{cut:?}"
         );
+    }
+
+    #[test]
+    fn a_continuation_keeps_its_first_blank_and_survives_a_stray_byte() {
+        let steps = json!([
+            {"type": "Replace", "pattern": {"String": "▁"}, "content": " "},
+            {"type": "ByteFallback"}, {"type": "Fuse"},
+            {"type": "Strip", "content": " ", "start": 1, "stop": 0},
+        ]);
+        let vocabulary = json!({"▁a": 0, "<0xC3>": 1, "<0xB6>": 2, "b": 3});
+        let document = json!({
+            "version": "1.0", "decoder": {"type": "Sequence", "decoders": steps},
+            "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
+        });
+        let tokenizer = TextTokenizer::from_json(&document.to_string()).expect("valid");
+        let mut stream = tokenizer.stream(&[0]);
+        let pieces = [0, 1, 2, 2, 0].map(|token| stream.push(token));
+        assert_eq!(pieces, [" a", "", "ö", "", "\u{fffd} a"]);
+        assert_eq!(tokenizer.unknown_character("b c"), Some('c'));
     }
 
     #[test]

@@ -116,7 +116,8 @@ impl Predictor for Summer {
             }
         }
         let tokens = text.len() as u32;
-        Ok(Response::Text { text, tokens, finish_reason: "length".into() })
+        let finish_reason = "length".into();
+        Ok(Response::Text { text, tokens, prompt_tokens: 1, forgotten: 0, finish_reason })
     }
 
     fn request_types(&self) -> Vec<String> {

@@ -82,6 +82,7 @@ fn small_model() -> Writer {
         )
         .list("tokenizer.ggml.merges", 8, &[text("h e")])
         .number("tokenizer.ggml.eos_token_id", 0)
+        .number("tokenizer.ggml.eot_token_id", 3)
         .number("tokenizer.ggml.bos_token_id", 0)
         .entry("tokenizer.ggml.add_bos_token", 7, &[1])
         .tensor("token_embd.weight", &[4, 4])
@@ -102,7 +103,7 @@ fn a_file_becomes_a_model_as_hugging_face_stores_it() {
     assert_eq!(model.config["num_key_value_heads"], 1);
     assert_eq!(model.config["vocab_size"], 4);
     assert_eq!(model.config["tie_word_embeddings"], true);
-    assert_eq!(model.config["eos_token_id"], 0);
+    assert_eq!(model.generation["eos_token_id"], json!([0, 3]));
     let expected = [
         ("model.embed_tokens.weight", vec![4, 4]),
         ("model.layers.0.post_attention_layernorm.weight", vec![4]),
@@ -143,6 +144,8 @@ fn what_cannot_be_read_is_named() {
     assert!(open(&words).err().expect("refused").contains("`deepseek-llm`"));
     let other = small_model().text("general.architecture", "mamba").bytes();
     assert!(open(&other).err().expect("refused").contains("`mamba`"));
+    let partial = small_model().number("llama.rope.dimension_count", 1).bytes();
+    assert!(open(&partial).err().expect("refused").contains("dimension_count"));
     assert!(Encoding::of(10).expect_err("refused").contains("Q2_K"));
 }
 

@@ -8,8 +8,49 @@ use serde_json::{Map, Value, json};
 const LLAMA3_WORDS: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
 /// Types of tokens in the metadata.
+const NORMAL: u64 = 1;
 const CONTROL: u64 = 3;
 const USER_DEFINED: u64 = 4;
+
+/// Tokens at which llama.cpp ends an answer, whatever the metadata say.
+const ENDS: [&str; 7] = [
+    "<|eot_id|>",
+    "<|eom_id|>",
+    "<|im_end|>",
+    "<|end|>",
+    "<end_of_turn>",
+    "<|endoftext|>",
+    "<|end_of_text|>",
+];
+
+fn tokens(metadata: &BTreeMap<String, Value>) -> &[Value] {
+    metadata.get("tokenizer.ggml.tokens").and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+fn id(metadata: &BTreeMap<String, Value>, name: &str) -> Option<usize> {
+    Some(metadata.get(&format!("tokenizer.ggml.{name}_token_id"))?.as_u64()? as usize)
+}
+
+/// The tokens that end a text, a turn or a message.
+pub(super) fn end_tokens(metadata: &BTreeMap<String, Value>) -> Vec<usize> {
+    let named = ["eos", "eot", "eom"].into_iter().filter_map(|name| id(metadata, name));
+    let known = ENDS.iter().filter_map(|end| tokens(metadata).iter().position(|one| one == end));
+    named.chain(known).collect()
+}
+
+/// The special tokens as in a `tokenizer_config.json`.
+pub(super) fn named_tokens(metadata: &BTreeMap<String, Value>) -> Value {
+    let kinds = metadata.get("tokenizer.ggml.token_type").unwrap_or(&Value::Null);
+    // A name would make an ordinary token special.
+    let token =
+        |name: &str| tokens(metadata).get(id(metadata, name).filter(|&id| kinds[id] != NORMAL)?);
+    json!({
+        "bos_token": token("bos"),
+        "eos_token": token("eos"),
+        "pad_token": token("padding"),
+        "unk_token": token("unknown"),
+    })
+}
 
 /// The text of a `tokenizer.json`.
 pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<String, String> {
@@ -66,6 +107,9 @@ pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<Strin
     let adds_start = find("add_bos_token").and_then(Value::as_bool).unwrap_or(words == "llama-bpe");
     let start = find("bos_token_id").and_then(Value::as_u64).filter(|_| adds_start);
     let start = start.and_then(|id| Some((id, tokens.get(id as usize)?)));
+    if start.is_none() && find("add_bos_token") == Some(&Value::Bool(true)) {
+        return Err("`add_bos_token` is set, but `bos_token_id` names no token".into());
+    }
     Ok(json!({
         "version": "1.0",
         "post_processor": start.map(|(id, token)| starting_with(id, token)),

@@ -1,0 +1,92 @@
+//! What a model's `generation_config.json` asks of generation. Each key that changes an answer is
+//! used, refused or named in a warning.
+
+use serde_json::Value;
+
+use super::ForeignModel;
+use crate::error::AlgorithmError;
+use data::is_blank;
+
+/// Keys that change even the most likely answer, and the number with which they do not.
+const REFUSED: [(&str, Option<f64>); 23] = [
+    ("repetition_penalty", Some(1.0)),
+    ("encoder_repetition_penalty", Some(1.0)),
+    ("presence_penalty", Some(0.0)),
+    ("frequency_penalty", Some(0.0)),
+    ("no_repeat_ngram_size", Some(0.0)),
+    ("encoder_no_repeat_ngram_size", Some(0.0)),
+    ("min_length", Some(0.0)),
+    ("min_new_tokens", Some(0.0)),
+    ("num_beams", Some(1.0)),
+    ("guidance_scale", Some(1.0)),
+    ("penalty_alpha", Some(0.0)),
+    ("stop_strings", None),
+    ("bad_words_ids", None),
+    ("force_words_ids", None),
+    ("suppress_tokens", None),
+    ("begin_suppress_tokens", None),
+    ("sequence_bias", None),
+    ("forced_bos_token_id", None),
+    ("forced_eos_token_id", None),
+    ("exponential_decay_length_penalty", None),
+    ("token_healing", None),
+    ("dola_layers", None),
+    ("watermarking_config", None),
+];
+
+/// Keys that only keep unlikely tokens from being drawn.
+const FILTERS: [(&str, Option<f64>); 6] = [
+    ("top_p", Some(1.0)),
+    ("min_p", Some(0.0)),
+    ("typical_p", Some(1.0)),
+    ("top_h", None),
+    ("epsilon_cutoff", Some(0.0)),
+    ("eta_cutoff", Some(0.0)),
+];
+
+impl ForeignModel {
+    /// Forgets all of `generation_config.json` but its special tokens.
+    pub fn ignore_generation_config(&mut self) {
+        if let Some(keys) = self.generation.as_object_mut() {
+            keys.retain(|key, _| {
+                ["bos_token_id", "eos_token_id", "pad_token_id"].contains(&&**key)
+            });
+        }
+    }
+
+    /// What the model has, and the imported one will not have.
+    pub fn warnings(&self) -> Vec<String> {
+        let filters = FILTERS.into_iter().filter(|_| self.is_sampled());
+        let unused = filters.chain([("max_new_tokens", None)]).filter_map(|key| self.asked(key));
+        let unused = unused.map(|asked| format!("the model recommends {asked}, which is not used"));
+        self.left_out.iter().cloned().chain(unused).collect()
+    }
+
+    /// The temperature and the `top_k` for requests that have none.
+    pub(crate) fn sampling(&self) -> Result<(Option<f32>, Option<u32>), AlgorithmError> {
+        let asked: Vec<String> = REFUSED.into_iter().filter_map(|key| self.asked(key)).collect();
+        if !asked.is_empty() {
+            let message = format!(
+                "asks for {}, which is not supported: use --ignore-generation-config to import the \
+                 model without it",
+                asked.join(" and ")
+            );
+            return Err(AlgorithmError::foreign("generation_config.json", message));
+        }
+        let number = |key: &str| self.generation[key].as_f64().filter(|_| self.is_sampled());
+        let top_k = number("top_k").filter(|top_k| *top_k >= 1.0);
+        Ok((number("temperature").map(|value| value as f32), top_k.map(|value| value as u32)))
+    }
+
+    /// Without this, `transformers` does not read the settings of sampling.
+    fn is_sampled(&self) -> bool {
+        self.generation["do_sample"] == true
+    }
+
+    /// The key and its value, if that asks for something.
+    fn asked(&self, (key, neutral): (&str, Option<f64>)) -> Option<String> {
+        let found: &Value = &self.generation[key];
+        let is_neutral = neutral.is_some() && found.as_f64() == neutral;
+        (!is_neutral && !is_blank(found) && *found != false).then(|| format!("`{key}` = {found}"))
+    }
+}
