@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a notebook that was written for SageMaker on a new cluster, and lists the jobs that it created.
 
-Usage: benches/notebook.py CLUSTER NOTEBOOK [--skip REGEX] [--raises REGEX]
+Usage: benches/notebook.py CLUSTER NOTEBOOK [--skip REGEX] [--raises REGEX] [--data s3://BUCKET/KEY=FILE]...
 Run it with a Python that has IPython and the packages of the notebook. The notebook runs in its own folder.
 Exits with 1 if a cell does not end as expected.
 """
@@ -33,12 +33,23 @@ def run_cells(notebook, skip, raises):
             sys.exit(f"cell {number} did not end as expected")
 
 
+def upload(variables, uri, path):
+    import boto3
+
+    keys = {name.lower(): variables[name] for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")}
+    s3 = boto3.client("s3", variables["AWS_REGION"], endpoint_url=variables["AWS_ENDPOINT_URL"], **keys)
+    bucket, key = uri.removeprefix("s3://").split("/", 1)
+    s3.create_bucket(Bucket=bucket)
+    s3.upload_file(path, bucket, key)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=os.path.abspath)
     parser.add_argument("notebook", type=lambda path: pathlib.Path(path).resolve())
     parser.add_argument("--skip", default="(?!)", help="leaves out the cells that match")
     parser.add_argument("--raises", default="(?!)", help="the cells that match must fail")
+    parser.add_argument("--data", action="append", default=[], help="an object that the notebook expects to find")
     parser.add_argument("--cells", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.cells:
@@ -50,6 +61,8 @@ def main():
             up.stdout.readline()
             variables = os.environ | json.loads(ask("--json", "env"))
             variables["PATH"] = os.path.dirname(sys.executable) + os.pathsep + variables["PATH"]
+            for pair in args.data:
+                upload(variables, *pair.rsplit("=", 1))
             # A new process, because Python reads PYTHONPATH when it starts.
             command = [sys.executable, __file__, args.cluster, args.notebook, "--cells", "--skip", args.skip, "--raises", args.raises]
             ended = subprocess.run(command, cwd=args.notebook.parent, env=variables)

@@ -16,6 +16,8 @@ static TABLE: LazyLock<Table> =
 struct Table {
     oldest_transformers: String,
     missing: Vec<String>,
+    toolkits: Vec<String>,
+    common: Vec<String>,
     image: Vec<Entry>,
 }
 
@@ -25,6 +27,8 @@ struct Entry {
     oldest: Option<String>,
     algorithm: Option<Algorithm>,
     packages: Vec<String>,
+    /// Without it, the image has no toolkits and no common packages.
+    toolkits: Option<Vec<String>>,
     imports: Option<String>,
 }
 
@@ -64,6 +68,10 @@ impl Algorithm {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Environment {
     pub(crate) packages: Vec<String>,
+    /// The libraries of AWS. Their dependencies are among the packages.
+    pub(crate) toolkits: Vec<String>,
+    /// Whether the user's folder is installed if it has a `setup.py`.
+    pub(crate) installs_source: bool,
     /// The modules that most jobs import, separated by commas.
     pub(crate) imports: Option<String>,
     /// Its version of Python, if that matters.
@@ -121,11 +129,17 @@ pub(crate) fn find(image: &str) -> Option<Environment> {
         let transformers = transformers.map_or("4".into(), |version| {
             nearest("transformers", version, &TABLE.oldest_transformers)
         });
-        let packages =
-            entry.packages.iter().map(|package| package.replace("{transformers}", &transformers));
+        let common = entry.toolkits.iter().flat_map(|_| &TABLE.common);
+        let toolkits = entry.toolkits.iter().flat_map(|own| TABLE.toolkits.iter().chain(own));
+        let cuda = if tag.contains("-gpu") { "[and-cuda]" } else { "" };
+        let packages = entry.packages.iter().chain(common).map(|package| {
+            package.replace("{transformers}", &transformers).replace("{cuda}", cuda)
+        });
         Some(Environment {
             note: (!notes.is_empty()).then(|| notes.join("; ")),
             algorithm: entry.algorithm,
+            toolkits: toolkits.cloned().collect(),
+            installs_source: true,
             imports: entry.imports.clone(),
             packages: packages.map(|package| package.replace("{version}", version)).collect(),
             python: python.map(|(major, minor)| format!("{major}.{minor}")),
@@ -170,6 +184,9 @@ mod tests {
         assert_eq!(base.python.as_deref(), Some("3.10"));
         let hugging = find("x/huggingface-pytorch-training:2.1.0-transformers4.36.0-gpu-py310");
         assert_eq!(hugging.expect("known").packages[1], "transformers==4.36.0.*");
+        let gpu = find("x/tensorflow-training:2.16.2-gpu-py310").expect("known");
+        assert_eq!(gpu.packages[0], "tensorflow[and-cuda]==2.16.2.*");
+        assert!(gpu.packages.contains(&"boto3".into()) && base.toolkits.is_empty());
         assert!(check("382416733822.dkr.ecr.us-east-1.amazonaws.com/kmeans:1").is_err());
         assert!(check("registry.example/kmeans:1").is_ok());
         assert_eq!(find("registry.example/mine:1.2"), None);

@@ -1,60 +1,105 @@
-//! The files from which a worker makes the Python environment that takes the place of one of AWS's images.
+//! The files from which a worker makes the Python environment that takes the place of one of AWS's images. The worker's
+//! `exec/python/aws.rs` describes them.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use crate::images::Environment;
+use api::spec::command::PythonSpec;
 
-/// The packages of an image, and those that the user adds.
+use crate::images::{Algorithm, Environment};
+
+/// The folder with these files.
+const FOLDER: &str = ".cluster";
+/// The packages of an image.
 pub(crate) const REQUIREMENTS: &str = ".cluster/requirements.txt";
-/// Largest `requirements.txt`.
-const REQUIREMENTS_BYTES_MAX: u64 = 1 << 20;
+/// The file that makes the user's folder a package.
+pub(crate) const SETUP: &str = "setup.py";
+const LIST: &str = "requirements.txt";
 
-/// Writes what takes the place of an image to a folder: its packages and those of the user's `requirements.txt`, as
-/// [`REQUIREMENTS`], and its version of Python. `own`: the folder with the user's file.
-pub(crate) fn write_environment(own: &Path, image: &Environment, to: &Path) -> io::Result<()> {
-    // The folder comes from the user, who may have put links there.
-    let path = own.join("requirements.txt");
-    let mut text = String::new();
-    if path.symlink_metadata().is_ok_and(|found| found.is_file()) {
-        File::open(path)?.take(REQUIREMENTS_BYTES_MAX).read_to_string(&mut text)?;
-    }
-    let name = |line: &str| {
-        let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)));
-        line[..end.unwrap_or(line.len())].to_lowercase().replace('_', "-")
+macro_rules! libraries {
+    ($($path:literal),* $(,)?) => {
+        &[$(($path, include_str!(concat!("../python/cohort/libraries/", $path)))),*]
     };
-    // The user can ask for another version of a package of the image.
-    let named: Vec<String> = text.lines().map(|line| name(line.trim())).collect();
-    let packages = image.packages.iter().filter(|package| !named.contains(&name(package)));
-    let all: Vec<&str> = packages.map(String::as_str).chain([text.as_str()]).collect();
-    let requirements = to.join(REQUIREMENTS);
-    let folder = requirements.parent().unwrap_or(to);
+}
+
+/// What takes the place of the libraries of AWS that cannot be installed.
+const LIBRARIES: &[(&str, &str)] = libraries![
+    "gethostname.py",
+    "sagemaker_containers/__init__.py",
+    "sagemaker_containers/_worker.py",
+    "sagemaker_containers/beta/__init__.py",
+    "sagemaker_containers/beta/framework.py",
+    "sagemaker_xgboost_container/__init__.py",
+    "sagemaker_xgboost_container/checkpointing.py",
+    "sagemaker_xgboost_container/data_utils.py",
+    "sagemaker_xgboost_container/distributed.py",
+    "sagemaker_xgboost_container/encoder.py",
+];
+
+/// Writes what takes the place of an image to the folder `to`. `own`: the folder in it with the user's
+/// `requirements.txt` and `setup.py`. They are not read here, because they may be links.
+pub(crate) fn write_environment(own: &Path, image: &Environment, to: &Path) -> io::Result<()> {
+    let write = clear(to)?;
+    write(LIST, &image.packages.join("\n"))?;
+    let code = own.strip_prefix(to).map_err(io::Error::other)?.to_string_lossy();
+    let user = [&*code].into_iter().chain(to_install(own, image.installs_source));
+    write("user", &user.collect::<Vec<_>>().join("\n"))?;
+    if let Some(python) = &image.python {
+        write(".python-version", python)?;
+    }
+    if let Some(imports) = &image.imports {
+        write("imports.py", &format!("import {imports}"))?;
+    }
+    if !image.toolkits.is_empty() {
+        write("toolkits.txt", &image.toolkits.join("\n"))?;
+        for (path, text) in LIBRARIES {
+            write(&format!("site/{path}"), text)?;
+        }
+    }
+    if image.algorithm == Some(Algorithm::Xgboost) {
+        write("bin/boosting.py", include_str!("../python/cohort/boosting.py"))?;
+    }
+    let train = image.algorithm.map(|algorithm| ("bin/train", algorithm.script()));
+    for (name, text) in [("bin/conda", include_str!("conda.py"))].into_iter().chain(train) {
+        write(name, text)?;
+        fs::set_permissions(to.join(FOLDER).join(name), Permissions::from_mode(0o755))?;
+    }
+    Ok(())
+}
+
+/// What pip installs from the user's folder in an image of the user.
+pub(crate) fn in_image(folder: &Path, installs_source: bool) -> io::Result<Option<PythonSpec>> {
+    let line = |name: &str| if name == SETUP { ".".into() } else { format!("-r ../{name}") };
+    let lines: Vec<String> = to_install(folder, installs_source).map(line).collect();
+    if lines.is_empty() {
+        return Ok(None);
+    }
+    clear(folder)?(LIST, &lines.join("\n"))?;
+    Ok(Some(PythonSpec { requirements: REQUIREMENTS.into(), is_fresh: false }))
+}
+
+/// The files of a folder that say what to install. As on SageMaker, a `pyproject.toml` alone says nothing.
+fn to_install(folder: &Path, installs_source: bool) -> impl Iterator<Item = &str> {
+    let names = [LIST].into_iter().chain(installs_source.then_some(SETUP));
+    names.filter(move |name| folder.join(name).symlink_metadata().is_ok())
+}
+
+/// Removes what the user has put in the place of [`FOLDER`]. Returns a function that writes a file there.
+fn clear(to: &Path) -> io::Result<impl Fn(&str, &str) -> io::Result<()>> {
+    let folder = to.join(FOLDER);
     match folder.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(folder)?,
-        Ok(_) => fs::remove_file(folder)?,
+        Ok(found) if found.is_dir() => fs::remove_dir_all(&folder)?,
+        Ok(_) => fs::remove_file(&folder)?,
         Err(_) => {}
     }
-    let conda = folder.join("bin/conda");
-    fs::create_dir_all(conda.with_file_name(""))?;
-    let write = |path: PathBuf, text: &str| {
+    Ok(move |name: &str, text: &str| {
+        let path = folder.join(name);
+        fs::create_dir_all(path.with_file_name(""))?;
         fs::write(&path, text)?;
         // The same files make the same folder.
         File::open(path)?.set_modified(UNIX_EPOCH)
-    };
-    if let Some(python) = &image.python {
-        write(folder.join(".python-version"), python)?;
-    }
-    if let Some(imports) = &image.imports {
-        write(folder.join("imports.py"), &format!("import {imports}"))?;
-    }
-    let train = image.algorithm.map(|algorithm| ("train", algorithm.script()));
-    for (name, text) in [("conda", include_str!("conda.py"))].into_iter().chain(train) {
-        let path = conda.with_file_name(name);
-        write(path.clone(), text)?;
-        fs::set_permissions(path, Permissions::from_mode(0o755))?;
-    }
-    write(requirements, &all.join("\n"))
+    })
 }

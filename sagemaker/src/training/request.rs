@@ -1,5 +1,7 @@
 //! Turns `CreateTrainingJob` into a command.
 
+mod script;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -16,10 +18,8 @@ use crate::error::ApiError;
 use crate::front::{Api, Caller};
 use crate::jobs;
 use crate::values::text;
-use crate::{artifacts, hosting, images, resources};
-
-/// Hyperparameters with this prefix are for the container.
-const OWN: &str = "sagemaker_";
+use crate::{hosting, images, packages, resources};
+use script::OWN;
 
 /// The command that does what a request asks for.
 pub(super) async fn command(
@@ -42,25 +42,36 @@ pub(super) async fn command(
     let image = text(algorithm, "TrainingImage");
     images::check(image)?;
     let mut argv = jobs::argv(algorithm);
-    let runtime = images::find(image);
+    let mut runtime = images::find(image);
     let folder = tempfile::tempdir()?;
-    if argv.is_empty() {
-        argv = match (&runtime, script(api, &hyperparameters, folder.path()).await?) {
-            (_, Some(argv)) => argv,
-            (None, None) => vec!["train".into()],
-            (Some(runtime), None) if runtime.algorithm.is_some() => vec!["train".into()],
-            (Some(_), None) => {
-                let text = format!(
-                    "the image {image} needs a script: use `entry_point` of the SDK; of SageMaker's own algorithms, only \
-                     XGBoost and image-classification are available here"
-                );
-                return Err(ApiError::validation(text));
-            }
-        };
+    let folder = folder.path();
+    let script = match argv.is_empty() {
+        true => script::unpack(api, request, folder, runtime.is_some()).await?,
+        false => None,
+    };
+    if let Some(script) = &script {
+        argv.clone_from(&script.argv);
+    } else if argv.is_empty() {
+        if runtime.as_ref().is_some_and(|runtime| runtime.algorithm.is_none()) {
+            let text = format!(
+                "the image {image} needs a script: use `entry_point` of the SDK; of SageMaker's own algorithms, only \
+                 XGBoost and image-classification are available here"
+            );
+            return Err(ApiError::validation(text));
+        }
+        argv.push("train".into());
     }
-    let source = match &runtime {
-        Some(runtime) => Some(jobs::source(api, folder.path(), runtime).await?),
-        None => None,
+    let installs_source = script.as_ref().is_some_and(|script| script.installs_source);
+    let (source, python) = match &mut runtime {
+        Some(runtime) => {
+            runtime.installs_source = installs_source;
+            (Some(jobs::source(api, folder, runtime).await?), None)
+        }
+        None if script.is_some() => {
+            let python = packages::in_image(folder, installs_source)?;
+            (Some(store(api, folder).await?), python)
+        }
+        None => (None, None),
     };
     let count = request["ResourceConfig"]["InstanceCount"].as_u64().unwrap_or(1);
     let ranks = u32::try_from(count).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
@@ -81,6 +92,7 @@ pub(super) async fn command(
         note: notes.reduce(|all, one| format!("{all}; {one}")),
         ranks: Ranks::Fixed(ranks),
         source,
+        python: python.or(command.python.clone()),
         checkpoints: checkpoints(api, request).await?,
         channels: channels.uris,
         pipes: pipes(request),
@@ -89,6 +101,7 @@ pub(super) async fn command(
         metrics: metrics(algorithm)?,
         secrets: jobs::access(api, caller),
         environment,
+        instance: crate::instances::of(api, &request["ResourceConfig"]),
         request: Some(request.clone()),
         ..command
     })
@@ -107,9 +120,13 @@ async fn checkpoints(api: &Api, request: &Value) -> Result<Option<SourceId>, Api
     let copy = tempfile::tempdir_in(&api.options.staging)?;
     let found = api.options.buckets.read(uri, copy.path()).await?;
     let folder = found.unwrap_or_else(|| copy.path().to_owned());
+    Ok(Some(store(api, &folder).await?))
+}
+
+async fn store(api: &Api, folder: &Path) -> Result<SourceId, ApiError> {
     let store = resources::store(api)?;
-    let tree = Tree::of_folder(&folder)?;
-    Ok(Some(save_source(&store, &folder, tree, |_| (), &mut |_| ()).await?))
+    let tree = Tree::of_folder(folder)?;
+    Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
 }
 
 /// The channels that are named pipes.
@@ -193,70 +210,6 @@ fn refuse_missing(request: &Value) -> Result<(), ApiError> {
     hosting::refuse(&missing)
 }
 
-/// Unpacks the script of the SDK's framework estimators. Returns how it is called.
-async fn script(
-    api: &Api,
-    hyperparameters: &BTreeMap<String, String>,
-    folder: &Path,
-) -> Result<Option<Vec<String>>, ApiError> {
-    let own = |name: &str| {
-        let value = hyperparameters.get(&format!("{OWN}{name}"))?;
-        // The SDK writes its own values as JSON.
-        Some(serde_json::from_str::<String>(value).unwrap_or_else(|_| value.clone()))
-    };
-    let (Some(program), Some(uri)) = (own("program"), own("submit_directory")) else {
-        return Ok(None);
-    };
-    let copy = tempfile::tempdir()?;
-    let archive = api.options.buckets.read(&uri, copy.path()).await?.filter(|path| path.is_file());
-    let archive =
-        archive.ok_or_else(|| ApiError::validation(format!("there is no object {uri}")))?;
-    let unpacked = artifacts::unpack(archive, folder.to_owned()).await;
-    unpacked.map_err(|error| ApiError::validation(format!("cannot unpack {uri}: {error}")))?;
-    let runner = if program.ends_with(".sh") { "bash" } else { "python" };
-    let mut argv = vec![runner.to_owned(), program];
-    for (name, value) in hyperparameters.iter().filter(|(name, _)| !name.starts_with(OWN)) {
-        let dashes = if name.len() == 1 { "-" } else { "--" };
-        argv.push(format!("{dashes}{name}"));
-        argv.push(argument(value));
-    }
-    Ok(Some(argv))
-}
-
-/// A hyperparameter in a command line, as the toolkit `sagemaker-training` writes it: the value is read as JSON, and
-/// written as Python does.
-fn argument(value: &str) -> String {
-    match serde_json::from_str(value) {
-        Ok(Value::Null) => String::new(),
-        Ok(Value::String(text)) => text,
-        Ok(Value::Object(members)) => {
-            let pairs = members.iter().map(|(name, value)| match value {
-                Value::String(text) => format!("{name}={text}"),
-                value => format!("{name}={}", python(value)),
-            });
-            pairs.collect::<Vec<_>>().join(",")
-        }
-        Ok(read @ (Value::Bool(_) | Value::Array(_))) => python(&read),
-        _ => value.to_owned(),
-    }
-}
-
-fn python(value: &Value) -> String {
-    let list = |values: Vec<String>| values.join(", ");
-    match value {
-        Value::Null => "None".into(),
-        Value::Bool(true) => "True".into(),
-        Value::Bool(false) => "False".into(),
-        Value::Number(number) => number.to_string(),
-        Value::String(text) => format!("'{}'", text.replace('\\', r"\\").replace('\'', r"\'")),
-        Value::Array(values) => format!("[{}]", list(values.iter().map(python).collect())),
-        Value::Object(members) => {
-            let pair = |(name, value): (&String, &Value)| format!("'{name}': {}", python(value));
-            format!("{{{}}}", list(members.iter().map(pair).collect()))
-        }
-    }
-}
-
 fn metrics(algorithm: &Value) -> Result<BTreeMap<String, String>, ApiError> {
     let definitions = algorithm["MetricDefinitions"].as_array().into_iter().flatten();
     let read = |definition: &Value| {
@@ -267,24 +220,4 @@ fn metrics(algorithm: &Value) -> Result<BTreeMap<String, String>, ApiError> {
         Ok((name.to_owned(), pattern.to_owned()))
     };
     definitions.map(read).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hyperparameters_are_written_as_the_toolkit_does() {
-        for (value, expected) in [
-            ("0.10", "0.10"),
-            ("text", "text"),
-            ("\"text\"", "text"),
-            ("true", "True"),
-            ("null", ""),
-            (r#"["a", 1]"#, "['a', 1]"),
-            (r#"{"a": 1, "b": "x"}"#, "a=1,b=x"),
-        ] {
-            assert_eq!(argument(value), expected, "{value}");
-        }
-    }
 }

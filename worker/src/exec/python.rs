@@ -1,21 +1,28 @@
 //! Python environments of commands, made by uv. Commands with the same requirements share one.
 
+mod aws;
+mod keep;
+mod list;
+mod uv;
+
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{fs, io};
 
-use api::spec::command::GIT_SECRET;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::cache::HostCache;
-use super::{ENVIRONMENT_VARIABLE, ExecError, file_error, run};
+use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error, run};
+use aws::{AwsImage, OWN_FOLDER};
+pub(crate) use keep::keep_requirements;
+use list::{List, Places};
+use uv::{Uv, git_settings};
 
-const UV: &str = "uv";
-/// The folder of the files that a coordinator adds to those of the user. It can contain programs, in `bin`.
-const OWN_FOLDER: &str = ".cluster";
+/// The files beside the requirements that uv reads, too.
+const SETTINGS: [&str; 3] = [".python-version", "pyproject.toml", "uv.toml"];
 
 /// A Python environment and where it is kept.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,23 +38,49 @@ pub(crate) struct PythonEnvironment {
 }
 
 impl PythonEnvironment {
-    /// The same for a process in another folder.
-    pub(super) fn absolute(&self) -> Result<Self, ExecError> {
-        let requirements = std::path::absolute(&self.requirements);
-        let requirements = requirements.map_err(file_error(&self.requirements))?;
-        Ok(Self { requirements, ..self.clone() })
+    /// The same for a process that leaves its folder. `channels`: where its data are.
+    pub(super) fn locate(
+        &self,
+        channels: &BTreeMap<String, PathBuf>,
+    ) -> Result<Located, ExecError> {
+        let folder = std::env::current_dir().map_err(file_error(Path::new(".")))?;
+        let requirements = folder.join(&self.requirements);
+        let exported = Some(requirements.with_file_name(keep::EXPORTED));
+        let requirements = exported.filter(|path| path.exists()).unwrap_or(requirements);
+        let data = Path::new("/opt/ml/input/data");
+        let mounts = channels.iter().map(|(name, path)| (data.join(name), path.clone()));
+        let model = channels.get(MODEL).map(|path| ("/opt/ml/model".into(), path.clone()));
+        let places = Places { folder, mounts: mounts.chain(model).collect() };
+        Ok(Located { of: Self { requirements, ..self.clone() }, places })
     }
 
+    /// Where pip keeps what it has downloaded for images.
+    pub(crate) fn pip_cache(&self) -> PathBuf {
+        self.cache.0.join("pip")
+    }
+}
+
+/// An environment whose paths are absolute.
+pub(super) struct Located {
+    of: PythonEnvironment,
+    places: Places,
+}
+
+impl Located {
     /// Makes the environment if there is none, and returns the variables with which the program uses it. `git`:
     /// credentials for private packages.
     pub(super) fn prepare(
         &self,
         git: &[(String, String)],
     ) -> Result<BTreeMap<String, OsString>, ExecError> {
+        let PythonEnvironment { cache, requirements, .. } = &self.of;
+        let failed = |error: io::Error| self.failed(error.to_string());
+        let wanted = Wanted::read(requirements, &self.places).map_err(failed)?;
         // An upgrade of the system may have taken its interpreter away.
         let has_python = |folder: &Path| folder.join("bin/python").exists();
-        let folder =
-            self.cache.hold(&self.hash()?, has_python, |folder| self.install(folder, git))?;
+        let install =
+            |folder: &Path| wanted.install(&Uv::find(cache, git)?, folder).map_err(failed);
+        let folder = cache.hold(&self.hash(&wanted), has_python, install)?;
         let before = |path: PathBuf, name: &str| {
             let mut all = OsString::from(path);
             if let Some(own) = std::env::var_os(name).filter(|own| !own.is_empty()) {
@@ -56,19 +89,21 @@ impl PythonEnvironment {
             }
             (name.to_owned(), all)
         };
-        let mut programs = folder.join("bin").into_os_string();
-        let own = self.requirements.with_file_name("bin");
-        if own.parent().is_some_and(|folder| folder.ends_with(OWN_FOLDER)) && own.is_dir() {
-            programs.push(":");
+        let mut programs = OsString::new();
+        let own = requirements.with_file_name("bin");
+        if wanted.image.is_some() && own.is_dir() {
+            // First, because AWS's toolkit has a program `train`, too.
             programs.push(own);
+            programs.push(":");
         }
+        programs.push(folder.join("bin"));
         let mut variables = BTreeMap::from([
             before(programs.into(), "PATH"),
             (ENVIRONMENT_VARIABLE.into(), folder.into()),
         ]);
         // The packages of the project itself are not installed: they are in the folder of the command.
-        let source = self.requirements.with_file_name("src");
-        if !self.is_list() && source.is_dir() {
+        let source = requirements.with_file_name("src");
+        if !is_list(requirements) && source.is_dir() {
             variables.extend([before(source, "PYTHONPATH")]);
         }
         Ok(variables)
@@ -82,7 +117,7 @@ impl PythonEnvironment {
         git: &[(String, String)],
     ) -> Result<(), ExecError> {
         let failed = |problem| self.failed(problem);
-        if !self.is_list() {
+        if !is_list(&self.of.requirements) {
             return Err(failed("images need a requirements.txt".into()));
         }
         // The interpreter of the program.
@@ -101,108 +136,113 @@ impl PythonEnvironment {
             "--disable-pip-version-check",
             "--requirement",
         ]);
-        pip.arg(&self.requirements).env_clear().envs(environment).envs(git_settings(git, 0));
-        pip.env("PIP_CACHE_DIR", self.pip_cache()).env("PIP_ROOT_USER_ACTION", "ignore");
+        pip.arg(&self.of.requirements).env_clear().envs(environment).envs(git_settings(git, 0));
+        pip.env("PIP_CACHE_DIR", self.of.pip_cache()).env("PIP_ROOT_USER_ACTION", "ignore");
         // The image is for this program alone.
         pip.env("PIP_BREAK_SYSTEM_PACKAGES", "1");
         eprintln!(
             "cluster: installing the packages of {} in the image",
-            self.requirements.display()
+            self.of.requirements.display()
         );
         run(pip).map_err(failed)
     }
 
-    /// Where pip keeps what it has downloaded for images.
-    pub(crate) fn pip_cache(&self) -> PathBuf {
-        self.cache.0.join("pip")
-    }
-
     fn failed(&self, problem: String) -> ExecError {
-        let file = self.requirements.file_name().unwrap_or_default().into();
+        let file = self.of.requirements.file_name().unwrap_or_default().into();
         ExecError::Install { file, problem }
     }
 
-    /// Whether it is a requirements.txt, which describes no project.
-    fn is_list(&self) -> bool {
-        !self.requirements.extension().is_some_and(|kind| kind == "toml" || kind == "lock")
-    }
-
     /// The name of the environment: a hash of the files with the requirements. Packages on this host can change without
-    /// them, so other commands do not share an environment with such packages.
-    fn hash(&self) -> Result<String, ExecError> {
-        let files = requirements(&self.requirements).map_err(file_error(&self.requirements))?;
-        let (mut hash, mut is_fresh) = (Sha256::new(), self.is_fresh);
-        for (path, text) in files {
-            hash.update(format!("{}\n{text}\0", path.file_name().unwrap_or_default().display()));
-            is_fresh |= text.lines().any(|line| is_local(without_comment(line)));
+    /// them, so other commands and models do not share an environment with such packages.
+    fn hash(&self, wanted: &Wanted) -> String {
+        let mut hash = Sha256::new();
+        for (path, text) in wanted.files() {
+            let name = path.file_name().unwrap_or_default().display();
+            hash.update(format!("{name}\n{}\0", list::expand(text)));
         }
-        if let Some(imports) = self.imports() {
-            hash.update(fs::read(&imports).map_err(file_error(&imports))?);
+        if self.of.is_fresh || wanted.has_local_packages() {
+            hash.update(format!("{}\0{}", self.of.command, self.places.folder.display()));
         }
-        if is_fresh {
-            hash.update(&self.command);
+        api::hex(&hash.finalize()[..16])
+    }
+}
+
+/// What an environment is made of.
+struct Wanted {
+    file: PathBuf,
+    /// Of a project, it has only the file.
+    list: List,
+    /// The [`SETTINGS`] that exist, with their texts.
+    beside: Vec<(PathBuf, String)>,
+    image: Option<AwsImage>,
+}
+
+impl Wanted {
+    fn read(file: &Path, places: &Places) -> io::Result<Self> {
+        let with_text = |path: PathBuf| list::read(&path).map(|text| (path, text));
+        let mut list = List::default();
+        match is_list(file) {
+            true => list = List::read(file, places)?,
+            false => list.files.push(with_text(file.to_owned())?),
         }
-        Ok(api::hex(&hash.finalize()[..16]))
+        let beside = SETTINGS.iter().map(|name| file.with_file_name(name));
+        let beside = beside.filter(|path| path.exists() && path != file).map(with_text);
+        let own = file.parent().filter(|folder| folder.ends_with(OWN_FOLDER));
+        let image = own.map(|folder| AwsImage::read(folder, list.clone(), places)).transpose()?;
+        Ok(Self { file: file.to_owned(), list, beside: beside.collect::<io::Result<_>>()?, image })
     }
 
-    fn install(&self, environment: &Path, git: &[(String, String)]) -> Result<(), ExecError> {
-        let uv = self.find_uv()?;
-        let requirements = &self.requirements;
-        eprintln!("cluster: installing the packages of {}", requirements.display());
-        let own = std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
-        let own = own.unwrap_or(0);
-        let project = requirements.parent().unwrap_or(Path::new("/"));
-        let run = |arguments: &[&OsStr]| {
-            let mut command = Command::new(&uv);
-            command.args(arguments).env("UV_PROJECT_ENVIRONMENT", environment);
-            // Certificates of companies are in the system's store.
-            command.env("UV_SYSTEM_CERTS", "true").envs(git_settings(git, own));
-            run(command).map_err(|problem| self.failed(problem))
-        };
-        if requirements.file_name().is_some_and(|name| name == "uv.lock") {
-            let sync = ["sync", "--frozen", "--no-install-project", "--project"].map(OsStr::new);
-            return run(&[&sync[..], &[project.as_os_str()]].concat());
-        }
-        let version = fs::read_to_string(requirements.with_file_name(".python-version"));
-        let version = version.ok().map(|version| version.trim().to_owned());
-        let python = version.iter().flat_map(|version| ["--python".as_ref(), version.as_ref()]);
-        let venv = ["venv".as_ref(), "--quiet".as_ref(), environment.as_ref()];
-        run(&venv.into_iter().chain(python).collect::<Vec<_>>())?;
-        let install = ["pip", "install", "--python"].map(OsStr::new);
-        let what = [environment.as_os_str(), "--requirement".as_ref(), requirements.as_ref()];
-        run(&[&install[..], &what].concat())?;
-        if let Some(imports) = self.imports() {
-            eprintln!("cluster: importing the packages once, so that jobs start faster");
-            let mut python = Command::new(environment.join("bin/python"));
-            python.arg("-I").arg(imports).stdout(Stdio::null()).stderr(Stdio::null());
-            // If a package is broken, the program that needs it reports that.
-            let _ = python.status();
-        }
-        Ok(())
+    fn lists(&self) -> impl Iterator<Item = &List> {
+        [&self.list].into_iter().chain(self.image.iter().map(|image| &image.user))
     }
 
-    /// A script that imports common modules. Python then stores their bytecode in the environment.
-    fn imports(&self) -> Option<PathBuf> {
-        let folder = self.requirements.parent().filter(|folder| folder.ends_with(OWN_FOLDER))?;
-        Some(folder.join("imports.py")).filter(|path| path.is_file())
+    fn files(&self) -> impl Iterator<Item = &(PathBuf, String)> {
+        let of_image = self.image.iter().flat_map(|image| &image.files);
+        self.lists().flat_map(|list| &list.files).chain(&self.beside).chain(of_image)
     }
 
-    /// The host's uv, or one that is installed with pip.
-    fn find_uv(&self) -> Result<PathBuf, ExecError> {
-        if Command::new(UV).arg("--version").output().is_ok() {
-            return Ok(UV.into());
+    /// Whether it depends on more of this host than its [`files`](Self::files).
+    fn has_local_packages(&self) -> bool {
+        if is_list(&self.file) {
+            return self.lists().flat_map(List::lines).any(|line| line.path().is_some());
         }
-        let has_uv = |folder: &Path| folder.join("bin").join(UV).exists();
-        let (folder, _lock) = self.cache.ensure(UV, has_uv, |folder| {
-            eprintln!("cluster: this host has no uv: getting it with pip");
-            let mut create = Command::new("python3");
-            create.args(["-m", "venv"]).arg(folder);
-            let mut install = Command::new(folder.join("bin/python"));
-            install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", UV]);
-            run(create).and_then(|()| run(install)).map_err(ExecError::NoUv)
-        })?;
-        Ok(folder.join("bin").join(UV))
+        let is_program = ["setup.py", "setup.cfg"].iter().any(|name| self.file.ends_with(name));
+        is_program || self.files().flat_map(|(_, text)| text.lines()).any(is_local)
     }
+
+    fn install(&self, uv: &Uv, environment: &Path) -> io::Result<()> {
+        let run = |command| run(command).map_err(io::Error::other);
+        eprintln!("cluster: installing the packages of {}", self.file.display());
+        let refresh = self.has_local_packages().then_some("--refresh");
+        if self.file.ends_with("uv.lock") {
+            let mut sync = uv.command(&["sync", "--frozen", "--no-install-project", "--project"]);
+            sync.arg(self.file.with_file_name(".")).args(refresh);
+            sync.env("UV_PROJECT_ENVIRONMENT", environment);
+            return run(sync);
+        }
+        let version = self.beside.iter().find(|(path, _)| path.ends_with(".python-version"));
+        let mut create = uv.command(&["venv", "--quiet"]);
+        create.arg(environment).args(version.iter().flat_map(|(_, it)| ["--python", it.trim()]));
+        run(create)?;
+        if !is_list(&self.file) {
+            let mut install = uv.install(environment, &["--requirement"]);
+            install.arg(&self.file).args(refresh);
+            return run(install);
+        }
+        let scratch = environment.join("lists");
+        match &self.image {
+            Some(image) => image.install(uv, environment, &scratch)?,
+            None => run(uv.install(environment, &uv::arguments(&self.list, &scratch)?))?,
+        }
+        // The variables in them may be secrets.
+        fs::remove_dir_all(scratch)
+    }
+}
+
+/// Whether a file is a requirements.txt, which describes no project.
+fn is_list(file: &Path) -> bool {
+    let kind = file.extension().and_then(OsStr::to_str);
+    !matches!(kind, Some("toml" | "lock" | "py" | "cfg"))
 }
 
 /// A file with requirements, those that it includes and those that describe the project beside it, with their texts.
@@ -210,62 +250,20 @@ impl PythonEnvironment {
 /// # Errors
 /// If one of them cannot be read.
 pub fn requirements(file: &Path) -> io::Result<Vec<(PathBuf, String)>> {
-    let mut files = vec![(file.to_owned(), fs::read_to_string(file)?)];
-    for path in [".python-version", "pyproject.toml"].map(|name| file.with_file_name(name)) {
-        if path.exists() && path != file {
-            files.push((path.clone(), fs::read_to_string(path)?));
-        }
-    }
-    let mut at = 0;
-    while let Some((path, text)) = files.get(at).cloned() {
-        for line in text.lines().map(without_comment) {
-            let options = ["--requirement", "--constraint", "-r", "-c"];
-            let included = options.iter().find_map(|option| line.strip_prefix(option));
-            let included = included.map(|name| name.trim_start_matches([' ', '=']));
-            let Some(included) = included.filter(|name| !name.contains("://")) else { continue };
-            let included = path.with_file_name(included);
-            if !files.iter().any(|(known, _)| *known == included) {
-                let text = fs::read_to_string(&included).map_err(|error| {
-                    io::Error::new(error.kind(), format!("`{}`: {error}", included.display()))
-                })?;
-                files.push((included, text));
-            }
-        }
-        at += 1;
-    }
-    Ok(files)
+    Ok(Wanted::read(file, &Places::default())?.files().cloned().collect())
 }
 
-fn without_comment(line: &str) -> &str {
-    line.split(" #").next().unwrap_or(line).trim()
-}
-
-/// The variables with which git replaces addresses by those with credentials. It stores neither. `own`: the number of
-/// settings that are there already.
-fn git_settings(git: &[(String, String)], own: usize) -> BTreeMap<String, String> {
-    let count = ("GIT_CONFIG_COUNT".to_owned(), (own + git.len()).to_string());
-    let settings = git.iter().zip(own..).flat_map(|((name, address), number)| {
-        let plain = name.trim_start_matches(GIT_SECRET).to_owned();
-        [
-            (format!("GIT_CONFIG_KEY_{number}"), format!("url.{address}.insteadOf")),
-            (format!("GIT_CONFIG_VALUE_{number}"), plain),
-        ]
-    });
-    settings.chain([count]).collect()
-}
-
-/// Whether a line of a requirements.txt, pyproject.toml or uv.lock names a package on this host.
+/// Whether a line of a pyproject.toml or uv.lock names a package on this host, or a file with the dependencies.
 fn is_local(line: &str) -> bool {
-    let starts = ["-e", "--editable", ".", "/", "file:"];
-    let contains = ["@ file:", "@ .", "@ /", "workspace = true"];
+    let line = line.split('#').next().unwrap_or(line).replace(' ', "").replace('\'', "\"");
+    let contains = ["@file:", "@.", "@/", "workspace=true", "dependencies={file="];
     let is_path = |key: &str| {
         // `.` is the project itself, which is not installed.
-        let value = line.split_once(key).map(|(_, value)| value.trim_start_matches([' ', '=']));
-        value.is_some_and(|value| value.starts_with('"') && !value.starts_with("\".\""))
+        let value = line.split_once(key).map(|(_, value)| value);
+        value.is_some_and(|value| !value.starts_with(".\""))
     };
-    starts.iter().any(|start| line.starts_with(start))
-        || contains.iter().any(|part| line.contains(part))
-        || ["path", "editable", "directory"].into_iter().any(is_path)
+    contains.iter().any(|part| line.contains(part))
+        || ["path=\"", "editable=\"", "directory=\""].into_iter().any(is_path)
 }
 
 #[cfg(test)]
@@ -277,13 +275,15 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let write =
             |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("written");
-        let hash = |command: &str, is_fresh| {
-            let requirements = folder.path().join("requirements.txt");
-            let command = command.to_owned();
+        let hash_of = |file: &str, command: &str, place: &str, is_fresh| {
+            let (requirements, command) = (folder.path().join(file), command.to_owned());
+            let places = Places { folder: place.into(), mounts: Vec::new() };
+            let wanted = Wanted::read(&requirements, &places).expect("readable");
             let cache = HostCache(PathBuf::new());
-            let environment = PythonEnvironment { cache, requirements, command, is_fresh };
-            environment.hash().expect("readable")
+            let of = PythonEnvironment { cache, requirements, command, is_fresh };
+            Located { of, places }.hash(&wanted)
         };
+        let hash = |command: &str, is_fresh| hash_of("requirements.txt", command, "/", is_fresh);
         write("requirements.txt", "numpy\n-r more.txt\n");
         write("more.txt", "six");
         let first = hash("a", false);
@@ -293,10 +293,20 @@ mod tests {
         assert_ne!(first, hash("a", false));
         write("more.txt", "six # comment\n-c https://host/constraints.txt\n");
         assert_eq!(hash("a", false), hash("b", false));
-        // A package on this host may change.
-        for local in ["-e ./library", "mine @ ./mine", "mine = { path = \"../mine\" }"] {
+        // A package on this host may change, also when an endpoint gets another model.
+        for local in ["-e ./library", "mine @ ./mine", "mine-1.whl", "lib/mine", "-f wheels"] {
             write("more.txt", local);
             assert_ne!(hash("a", false), hash("b", false), "{local}");
+            assert_ne!(hash("a", false), hash_of("requirements.txt", "a", "/new", false));
+        }
+        for (text, is_shared) in [
+            ("source = { editable = \".\" }", true),
+            ("mine = { path = '../mine' }", false),
+            ("dependencies = { file = [\"more.txt\"] }", false),
+        ] {
+            write("pyproject.toml", text);
+            let [a, b] = ["a", "b"].map(|name| hash_of("pyproject.toml", name, "/", false));
+            assert_eq!(a == b, is_shared, "{text}");
         }
     }
 }

@@ -1,0 +1,1 @@
+"""The name under which scripts import the modules of `sagemaker_containers`."""

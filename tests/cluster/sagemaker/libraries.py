@@ -1,0 +1,74 @@
+"""A script with a package of its own trains on three instances, of which one has no data."""
+
+import io
+import json
+import tarfile
+
+from support import channel, end, get, put, same, start
+
+TRAIN = """
+import json, os, sys
+import boto3, inflection, six, xgboost
+from sagemaker_containers import entry_point
+from sagemaker_containers.beta.framework import encoders, transformer, worker
+from sagemaker_inference import content_types
+from sagemaker_training import environment
+from sagemaker_xgboost_container import checkpointing, data_utils, distributed, encoder
+
+env = environment.Environment()
+rows = data_utils.get_dmatrix(env.channel_input_dirs["train"], "csv")
+
+def train(is_master):
+    settings = {"eta": 0.5, "lambda": 0, "base_score": 0, "max_depth": 1, "tree_method": "hist"}
+    for rounds in (1, env.hyperparameters["rounds"]):
+        arguments = {"params": settings, "dtrain": rows, "num_boost_round": rounds}
+        model = checkpointing.train(arguments, "/opt/ml/checkpoints/" + env.current_host)
+    if is_master:
+        asked = [encoder.decode("1;", "text/csv"), encoder.libsvm_to_dmatrix(b"0:1 1:1")]
+        answers = [float(model.predict(one)[0]) for one in asked]
+        found = {
+            "answer": worker.Response(encoders.encode(answers, content_types.JSON)).json,
+            "versions": [xgboost.__version__[:3], six.__version__],
+            "word": inflection.pluralize("cat"),
+        }
+        json.dump(found, open(env.model_dir + "/found", "w"))
+
+entry_point._wait_hostname_resolution()
+distributed.rabit_run(train, {}, rows is not None, env.hosts, env.current_host, update_rabit_args=True)
+"""
+FILES = {
+    "mine/train.py": TRAIN,
+    "mine/__init__.py": "",
+    "setup.py": "import setuptools\n"
+    "setuptools.setup(name='mine', packages=['mine'], install_requires=['inflection'])",
+    # The image has the first two.
+    "requirements.txt": "xgboost\nsagemaker-containers\n-r /opt/ml/code/more.txt",
+    "more.txt": "six==1.16.0",
+}
+
+packed = io.BytesIO()
+with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+    for name, text in FILES.items():
+        member = tarfile.TarInfo(name)
+        member.size = len(text)
+        archive.addfile(member, io.BytesIO(text.encode()))
+put("source.tar.gz", packed.getvalue())
+# The mean of the labels is 8 only on both instances together.
+put("rows/a.csv", "4,1,1\n" * 5)
+put("rows/b.csv", "12\t1\t1\n" * 5)
+start(
+    "libraries",
+    3,
+    "x/sagemaker-xgboost:1.7-1",
+    InputDataConfig=[channel("train", "rows/", "ShardedByS3Key")],
+    HyperParameters={
+        "sagemaker_program": "mine.train",
+        "sagemaker_submit_directory": "s3://mine/source.tar.gz",
+        "rounds": "2",
+    },
+    StoppingCondition={"MaxRuntimeInSeconds": 600},
+)
+end("libraries")
+with tarfile.open(fileobj=io.BytesIO(get("out/libraries/output/model.tar.gz"))) as archive:
+    found = json.load(archive.extractfile("found"))
+same(found, {"answer": [6, 6], "versions": ["1.7", "1.16.0"], "word": "cats"})

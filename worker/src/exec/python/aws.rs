@@ -1,0 +1,162 @@
+//! The environment that takes the place of an image of AWS. A coordinator describes it in a folder beside the user's files:
+//!
+//! ```text
+//! requirements.txt  the packages of the image
+//! user              the user's folder, and in further lines what to install from it: `requirements.txt`, `setup.py`
+//! toolkits.txt      AWS's toolkits, which are installed without their dependencies
+//! site/             modules that take the place of further libraries of AWS
+//! imports.py        imports common modules once, so that Python stores their bytecode
+//! bin/              programs
+//! ```
+//!
+//! Only the first file is always there.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use super::list::{Line, List, Places};
+use super::uv::{Uv, arguments};
+use crate::exec::run;
+
+/// The name of the folder.
+pub(super) const OWN_FOLDER: &str = ".cluster";
+const SITE: &str = "site";
+const IMPORTS: &str = "imports.py";
+/// Lets Python find the folder $1 after all packages.
+const ADD_SITE: &str = "import pathlib, shutil, sys, sysconfig
+packages = pathlib.Path(sysconfig.get_path('purelib'))
+shutil.copytree(sys.argv[1], packages / 'cohort-site')
+(packages / 'cohort-site.pth').write_text('cohort-site')";
+
+/// What the folder says.
+pub(super) struct AwsImage {
+    folder: PathBuf,
+    packages: List,
+    toolkits: List,
+    /// What the user adds.
+    pub(super) user: List,
+    /// The other files on which the environment depends.
+    pub(super) files: Vec<(PathBuf, String)>,
+}
+
+impl AwsImage {
+    /// `packages`: the requirements.txt in `folder`.
+    pub(super) fn read(folder: &Path, packages: List, places: &Places) -> io::Result<Self> {
+        let toolkits = Some(folder.join("toolkits.txt")).filter(|path| path.exists());
+        let toolkits = toolkits.map(|path| List::read(&path, places)).transpose()?;
+        let toolkits = toolkits.unwrap_or_default();
+        let mut files = toolkits.files.clone();
+        for name in [IMPORTS, SITE] {
+            add_files(&folder.join(name), &mut files)?;
+        }
+        let mut user = read_user(folder, places)?;
+        // The image has these, so pip would not install them.
+        let is_provided = |name: String| folder.join(SITE).join(name.replace('-', "_")).is_dir();
+        user.requirements.retain(|line| !line.name().is_some_and(is_provided));
+        Ok(Self { folder: folder.to_owned(), packages, toolkits, user, files })
+    }
+
+    /// `scratch`: a folder for the lists that uv reads.
+    pub(super) fn install(&self, uv: &Uv, environment: &Path, scratch: &Path) -> io::Result<()> {
+        self.install_packages(uv, environment, scratch)?;
+        let toolkits = self.without_those_of_user(&self.toolkits);
+        if !toolkits.requirements.is_empty() {
+            let mut install = uv.install(environment, &arguments(&toolkits, &scratch.join("aws"))?);
+            // Their only C code changes the host name for MPI. Without it, the host needs no compiler.
+            install.arg("--no-deps").env("CC", "true").env("LDSHARED", "true");
+            // uv keeps what it builds with a setting apart from what it builds for others.
+            install.arg("--config-setting=cohort=no-compiler");
+            if let Err(problem) = run(install) {
+                eprintln!("cluster: scripts cannot import the toolkits of AWS: {problem}");
+            }
+        }
+        let python = || {
+            let mut python = Command::new(environment.join("bin/python"));
+            python.arg("-I");
+            python
+        };
+        if self.folder.join(SITE).is_dir() {
+            let mut add = python();
+            add.args(["-c", ADD_SITE]).arg(self.folder.join(SITE));
+            run(add).map_err(io::Error::other)?;
+        }
+        let imports = self.folder.join(IMPORTS);
+        // No other job shares an environment with local packages.
+        if imports.is_file() && self.user.lines().all(|line| line.path().is_none()) {
+            eprintln!("cluster: importing the packages once, so that jobs start faster");
+            // If a package is broken, the program that needs it reports that.
+            let _ = python().arg(imports).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        }
+        Ok(())
+    }
+
+    /// On SageMaker, pip installs the user's packages in the finished image. That is the last resort here, because it
+    /// can download large packages twice, and leave versions that do not fit together.
+    fn install_packages(&self, uv: &Uv, environment: &Path, scratch: &Path) -> io::Result<()> {
+        let install =
+            |what: &[OsString]| run(uv.install(environment, what)).map_err(io::Error::other);
+        let image = arguments(&self.packages, &scratch.join("image"))?;
+        if self.user.lines().next().is_none() {
+            return install(&image);
+        }
+        let user = arguments(&self.user, &scratch.join("user"))?;
+        let rest = arguments(&self.without_those_of_user(&self.packages), &scratch.join("rest"))?;
+        let together = [&image, &rest].map(|own| [&own[..], &user].concat());
+        if let Some(all) = together.iter().find(|all| uv.can_install(environment, all)) {
+            return install(all);
+        }
+        install(&image)?;
+        // The `setup.py` of a package may import packages of the image.
+        let in_image = [&user[..], &["--no-build-isolation".into()]].concat();
+        let needs_image =
+            !uv.can_install(environment, &user) && uv.can_install(environment, &in_image);
+        install(if needs_image { &in_image } else { &user })
+    }
+
+    fn without_those_of_user(&self, list: &List) -> List {
+        let named: BTreeSet<String> = self.user.lines().filter_map(Line::name).collect();
+        let mut list = list.clone();
+        list.requirements.retain(|line| !line.name().is_some_and(|name| named.contains(&name)));
+        list
+    }
+}
+
+/// What SageMaker installs from the user's folder.
+fn read_user(folder: &Path, places: &Places) -> io::Result<List> {
+    let description = fs::read_to_string(folder.join("user")).unwrap_or_default();
+    let root = folder.parent().unwrap_or(folder);
+    let mut names = description.lines();
+    let code = root.join(names.next().unwrap_or_default());
+    let mut places = Places { folder: code.components().collect(), ..places.clone() };
+    places.mounts.push(("/opt/ml/code".into(), code.clone()));
+    let mut list = List::default();
+    for name in names {
+        let path = code.join(name);
+        let is_inside = |found: PathBuf| root.canonicalize().is_ok_and(|it| found.starts_with(it));
+        if !path.canonicalize().is_ok_and(is_inside) {
+            eprintln!("cluster: {name} is ignored: it links to a file that is not in the archive");
+        } else if name != "setup.py" {
+            list = List::read(&path, &places)?;
+        } else if list.lines().all(|line| line.path() != Some(&places.folder)) {
+            let (before, after) = Default::default();
+            list.requirements.push(Line::Local { before, path: places.folder.clone(), after });
+        }
+    }
+    Ok(list)
+}
+
+/// Adds a file, or all files of a folder.
+fn add_files(path: &Path, files: &mut Vec<(PathBuf, String)>) -> io::Result<()> {
+    if path.is_file() {
+        files.push((path.to_owned(), fs::read_to_string(path)?));
+    } else if path.is_dir() {
+        let paths = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
+        for path in paths.collect::<io::Result<BTreeSet<_>>>()? {
+            add_files(&path, files)?;
+        }
+    }
+    Ok(())
+}
