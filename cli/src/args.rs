@@ -74,6 +74,8 @@ pub enum Command {
     Example(Example),
     /// Run a cluster on this machine until Ctrl-C.
     Up(Up),
+    /// Stop the cluster that `cluster up` runs in this folder, and wait until it has ended. Jobs save a checkpoint first.
+    Down,
     /// Submit a job; with --local, run it on this machine without a cluster.
     Submit(Submit),
     /// Estimate the memory and time of a job on some GPUs, and recommend how to divide it among them.
@@ -115,7 +117,7 @@ pub enum Command {
     Endpoints,
     /// Serve a registered model on the cluster, or change the model that an endpoint serves.
     Deploy(Deploy),
-    /// Delete a job, an endpoint or a command that has ended, or a model.
+    /// Delete jobs, endpoints or commands that have ended, or models.
     Delete(Delete),
     /// Serve a model on this machine, without a cluster.
     Serve(Serve),
@@ -196,7 +198,8 @@ pub struct Up {
     /// Slots per worker. Each rank uses one. 0 divides the processor cores among the workers.
     #[arg(long, default_value_t = 0)]
     pub slots: u32,
-    /// Port of the first coordinator. The others use the next ports. 0 chooses free ports.
+    /// Port of the first coordinator. The others use the next ports. Their HTTP ports are 10 higher, unless
+    /// cluster.toml changes http.listen. 0 chooses free ports.
     #[arg(long, default_value_t = 7070)]
     pub port: u16,
 }
@@ -301,11 +304,12 @@ pub struct Stop {
 /// `cluster delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
-    /// The name or id. For a model: NAME:VERSION, or NAME for the newest version.
-    pub name: String,
-    /// What to delete.
-    #[arg(long, value_enum, default_value_t = Deletable::Job)]
-    pub kind: Deletable,
+    /// Names or ids. For a model: NAME:VERSION, or with `--kind model` NAME for the newest version.
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// What to delete [default: the job with that name, or else the command, or else the endpoint].
+    #[arg(long, value_enum)]
+    pub kind: Option<Deletable>,
 }
 
 /// What can be deleted.
@@ -336,6 +340,9 @@ pub struct Resume {
     /// Show the progress until the job ends. --local always does this.
     #[arg(long, short)]
     pub follow: bool,
+    /// For a command: print its output and return its exit code, as `cluster run` does. It may also be running.
+    #[arg(long, conflicts_with_all = ["local", "follow", "overrides"])]
+    pub attach: bool,
 }
 
 /// `cluster drain`.
@@ -450,9 +457,9 @@ pub struct Predict {
     /// Sample only from this many of the most likely tokens [default: all].
     #[arg(long)]
     pub top_k: Option<u32>,
-    /// Random seed. The same seed gives the same text.
-    #[arg(long, default_value_t = 0)]
-    pub seed: u64,
+    /// Random seed. The same seed gives the same text [default: another one each time].
+    #[arg(long)]
+    pub seed: Option<u64>,
 }
 
 /// `cluster download`.
@@ -487,6 +494,9 @@ pub struct Import {
     /// The model's name [default: that of the file or folder].
     #[arg(long)]
     pub name: Option<Name>,
+    /// Import the model although its generation_config.json asks for something that is not supported.
+    #[arg(long)]
+    pub ignore_generation_config: bool,
 }
 
 /// What `cluster export` writes.

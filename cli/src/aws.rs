@@ -1,6 +1,6 @@
 //! SageMaker's API on the HTTP ports of the coordinators, and `cluster env`, with which clients find it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api::config::{ClusterConfig, StoreSection};
 use api::{Address, Secret};
@@ -11,10 +11,17 @@ use crate::args::{Env, Global};
 use crate::certificates::{make_private_folder, write_private};
 use crate::context::{Access, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
-use crate::output;
+use crate::{http, output};
 
 /// The bucket that the SDK uses if the user names none.
 const BUCKET: &str = "cohort";
+
+/// Where Debian, Red Hat and SUSE keep the public certificate authorities.
+const SYSTEM_BUNDLES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
 
 /// The API. `None` if the cluster's store is S3 and its keys are not in cluster.toml: clients need them.
 pub fn router(
@@ -35,6 +42,7 @@ pub fn router(
         token: token.clone(),
         buckets,
         staging,
+        instance_types: config.instance_types.clone(),
         store: StoreSection { uri: uri.clone(), ..config.store.clone() },
     };
     sagemaker::router(options).map(Some).or_usage(format!("cannot use `{uri}` for buckets"))
@@ -49,14 +57,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
              store.s3.secret_access_key",
         ));
     }
-    let status = access.connect().await?.status().await?;
-    let http = status.coordinators.into_iter().find_map(|one| one.http);
-    let http = http.ok_or_else(|| {
+    let url = http::url(&access, &access.connect().await?).await?.ok_or_else(|| {
         CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
     })?;
     let user = args.user.clone().or_else(|| std::env::var("USER").ok());
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     let settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
+    make_private_folder(&settings)?;
     let settings = settings.join("sagemaker.yaml");
     let text = format!(
         "SchemaVersion: '1.0'\nSageMaker:\n  PythonSDK:\n    Modules:\n      Session:\n        \
@@ -73,7 +80,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let paths = std::env::join_paths([&*python].into_iter().chain(paths));
     let paths = paths.or_usage("PYTHONPATH")?;
     let user = user.as_deref().unwrap_or("user");
-    let mut variables = variables(&store, &access.token()?, user, &format!("http://{http}"));
+    let mut variables = variables(&store, &access.token()?, user, &url);
+    if url.starts_with("https:") {
+        http::check(&access, &url).await?;
+        let bundle = settings.with_file_name("ca-bundle.pem");
+        write_private(&bundle, authorities(&access.tls.ca)?.as_bytes())?;
+        variables.push(("AWS_CA_BUNDLE", bundle.to_string_lossy().into_owned()));
+    }
     variables.extend([
         ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),
         ("PYTHONPATH", paths.to_string_lossy().into_owned()),
@@ -87,4 +100,13 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         output::line(&format!("export {name}={value}"));
     }
     Ok(())
+}
+
+/// The cluster's certificate authority, and those that clients trust so far: they need these for S3.
+fn authorities(ca: &Path) -> Result<String> {
+    let own = std::fs::read_to_string(ca).or_usage(format!("cannot read `{}`", ca.display()))?;
+    let given = std::env::var_os("AWS_CA_BUNDLE").map(PathBuf::from);
+    let mut files = given.into_iter().chain(SYSTEM_BUNDLES.map(PathBuf::from));
+    let others = files.find_map(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
+    Ok(if others.contains(&own) { others } else { format!("{own}\n{others}") })
 }

@@ -13,6 +13,10 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use rustls::client::verify_server_name;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use time::OffsetDateTime;
 
 use crate::error::{Context, Result};
@@ -48,25 +52,38 @@ impl Authority {
         Ok(Self { folder: folder.to_owned(), issuer: Issuer::new(params, key_pair) })
     }
 
-    /// Returns the certificate of a host, which it uses as a client and as a server. Creates one if
-    /// there is none.
-    pub fn issue(&self, host: &str) -> Result<TlsSection> {
+    /// Returns the certificate of a host, which it uses as a client and as a server. Creates one if there is none, or
+    /// if it lacks one of the `names` by which HTTP clients reach the host.
+    pub fn issue(&self, host: &str, names: &[String]) -> Result<TlsSection> {
         let section = TlsSection {
             ca: self.folder.join("ca.pem"),
             certificate: self.folder.join(format!("{host}.pem")),
             key: self.folder.join(format!("{host}.key")),
         };
-        if section.certificate.exists() && section.key.exists() {
+        let mut is_complete = section.certificate.exists() && section.key.exists();
+        for name in names {
+            let parsed = ServerName::try_from(name.as_str());
+            let parsed = parsed.or_usage(format!("`{name}` is no DNS name and no IP address"))?;
+            is_complete = is_complete && is_valid_for(&section.certificate, &parsed);
+        }
+        if is_complete {
             return Ok(section);
         }
-        let mut params = CertificateParams::new(vec![CERTIFICATE_NAME.to_owned()])
-            .or_internal(NO_CERTIFICATE)?;
+        let usual = [CERTIFICATE_NAME, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
+        let mut params =
+            CertificateParams::new([&usual[..], names].concat()).or_internal(NO_CERTIFICATE)?;
         params.distinguished_name.push(DnType::CommonName, host);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let (certificate, key) = self.sign(&params)?;
-        write_private(&section.key, key.as_bytes())?;
-        write_private(&section.certificate, certificate.as_bytes())?;
+        // Python 3.13 requires it.
+        params.use_authority_key_identifier_extension = true;
+        // With the same key, a host needs only the new certificate.
+        let key = fs::read_to_string(&section.key).ok();
+        let key = key.map_or_else(KeyPair::generate, |text| KeyPair::from_pem(&text));
+        let key = key.or_usage(format!("cannot use `{}`", section.key.display()))?;
+        let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
+        write_private(&section.key, key.serialize_pem().as_bytes())?;
+        write_private(&section.certificate, certificate.pem().as_bytes())?;
         Ok(section)
     }
 
@@ -79,14 +96,16 @@ impl Authority {
         // Clocks differ.
         params.not_before = now - SKEW;
         params.not_after = now + valid;
-        self.sign(&params)
-    }
-
-    fn sign(&self, params: &CertificateParams) -> Result<(String, String)> {
         let key = KeyPair::generate().or_internal(NO_KEY)?;
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
         Ok((certificate.pem(), key.serialize_pem()))
     }
+}
+
+fn is_valid_for(certificate: &Path, name: &ServerName<'_>) -> bool {
+    let Ok(pem) = fs::read(certificate) else { return false };
+    let Ok(der) = CertificateDer::from_pem_slice(&pem) else { return false };
+    ParsedCertificate::try_from(&der).is_ok_and(|found| verify_server_name(&found, name).is_ok())
 }
 
 /// The contents of the authority's certificate, without its key. They never change, so the key is
@@ -145,9 +164,14 @@ mod tests {
     fn authority_and_token_are_made_once_and_private() {
         let folder = tempfile::tempdir().expect("a folder");
         let tls = folder.path().join("tls");
-        let first = Authority::open(&tls).expect("made").issue("a").expect("issued");
+        let first = Authority::open(&tls).expect("made").issue("a", &[]).expect("issued");
         let ca = fs::read(tls.join("ca.pem")).expect("written");
-        Authority::open(&tls).expect("opened").issue("b").expect("issued");
+        let (key, name) = (fs::read(&first.key).expect("written"), "10.0.0.1");
+        let is_valid = || is_valid_for(&first.certificate, &name.try_into().expect("a name"));
+        assert!(!is_valid());
+        Authority::open(&tls).expect("opened").issue("a", &[name.into()]).expect("issued");
+        assert!(is_valid());
+        assert_eq!(fs::read(&first.key).expect("kept"), key);
         assert_eq!(fs::read(tls.join("ca.pem")).expect("kept"), ca);
         let mode = fs::metadata(&first.key).expect("written").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);

@@ -27,7 +27,9 @@ use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
 
 /// The process that runs the cluster holds a lock on this file.
-const LOCK_FILE: &str = "cluster.lock";
+pub const LOCK_FILE: &str = "cluster.lock";
+/// This file exists from when the cluster is asked to stop until it has stopped.
+pub const STOPPING_FILE: &str = "stopping";
 /// Whoever uses the records holds a lock on this file.
 const RECORDS_LOCK_FILE: &str = "records.lock";
 /// How often to look whether a lock is free.
@@ -36,6 +38,9 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(20);
 const LOCK_ATTEMPTS: u32 = 10;
 /// Attempts to lock the records, for about a minute.
 const RECORDS_ATTEMPTS: u32 = 3_000;
+
+/// From the port of a coordinator to its HTTP port, as from 7070 to 7080.
+const HTTP_OFFSET: u16 = 10;
 
 /// Extra time for a shutdown, after the time that ranks have to stop. In this time, workers kill
 /// the remaining ranks and report the last events and log lines.
@@ -174,12 +179,17 @@ impl Embedded {
             coordinator::check_format(&dir.join(format!("raft/n{node}")))
                 .map_err(|error| CliError::new(ExitClass::Usage, error.to_string()))?;
         }
+        // It remains if the process is killed.
+        let _ = std::fs::remove_file(dir.join(STOPPING_FILE));
         let mut config = options.config;
         config.cluster.dir = dir.clone();
         config.cluster.token_file = dir.join("token");
         ensure_token(&config.cluster.token_file)?;
         let authority = Authority::open(&dir.join("tls"))?;
-        config.tls = authority.issue("host")?;
+        let listen = config.http.listen.ip();
+        let reached = if listen.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen };
+        let names = Vec::from_iter((!listen.is_loopback()).then(|| reached.to_string()));
+        config.tls = authority.issue("host", &names)?;
         config.store.uri = config.store_uri();
         probe_store(&config).await?;
         probe_data_plane(&config)?;
@@ -187,10 +197,12 @@ impl Embedded {
         config.coordinator.members = members(&listeners)?;
         if options.port == 0 {
             config.http.listen.set_port(0);
+        } else if config.http.listen == ClusterConfig::default().http.listen {
+            config.http.listen.set_port(options.port.checked_add(HTTP_OFFSET).unwrap_or(0));
         }
         let access = Access {
             coordinators: config.coordinator.addresses(),
-            tls: authority.issue("client")?,
+            tls: authority.issue("client", &[])?,
             token_file: config.cluster.token_file.clone(),
             store_uri: config.store.uri.clone(),
             config: options.config_file.as_deref().map(absolute).transpose()?,
@@ -301,8 +313,12 @@ impl Embedded {
     /// again.
     pub async fn stop(self) -> Result<()> {
         let limit = self.config.worker.stop_timeout.0 + STOP_MARGIN;
+        let stopping = self.config.cluster.dir.join(STOPPING_FILE);
+        // A full disk must not keep the cluster from stopping.
+        let _ = File::create(&stopping);
         let workers = self.workers.stop("the workers", limit).await;
         let coordinators = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
+        let _ = std::fs::remove_file(stopping);
         workers.and(coordinators)
     }
 }

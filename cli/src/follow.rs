@@ -30,6 +30,10 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
                 status.data.iter().for_each(|report| view.say(&report.to_string()));
             }
             let ended = status.phase.is_terminal();
+            if ended && !status.not_finite.is_empty() {
+                let values = api::metrics::join(Default::default(), &status.not_finite);
+                view.say(&format!("not finite at the end: {}", output::metrics(&values)));
+            }
             last = Some(*status);
             if ended {
                 break;
@@ -53,8 +57,9 @@ pub fn first_failure(failure: &Failure) -> String {
 /// The phase and the reason, such as "succeeded: its model is recorded". If the reason already
 /// starts with the phase, it is not repeated.
 pub fn sentence(phase: Phase, reason: &str) -> String {
+    let reason = worker::plain(reason);
     match reason.starts_with(&phase.to_string()) {
-        true => reason.to_owned(),
+        true => reason.into_owned(),
         false => format!("{phase}: {reason}"),
     }
 }
@@ -151,7 +156,7 @@ impl View {
             Self::Bar(bar, _) => {
                 bar.set_prefix(status.phase.to_string());
                 if status.phase != Phase::Running {
-                    bar.set_message(status.reason.clone());
+                    bar.set_message(output::cell(&status.reason));
                 }
             }
             // The command prints the last status as its result.
@@ -191,6 +196,7 @@ impl View {
 
     /// Prints a line, above the progress bar if there is one.
     fn say(&self, text: &str) {
+        let text = worker::plain(text);
         match self {
             Self::Json => {}
             Self::Bar(bar, _) => bar.println(text),

@@ -10,6 +10,7 @@ mod context;
 mod embedded;
 mod error;
 mod follow;
+mod http;
 mod output;
 mod processes;
 mod retired;
@@ -52,7 +53,7 @@ fn main() -> ExitCode {
             if json && !error.is_told_by_result() {
                 output::json(&error.to_json());
             }
-            eprintln!("error: {error}");
+            eprintln!("error: {}", worker::plain(&error.to_string()));
             ExitCode::from(error.class().code())
         }
     }

@@ -75,17 +75,30 @@ pub fn table(header: &[&str], rows: Vec<Vec<String>>, empty: &str) {
     }
     let mut table = Table::new();
     table.load_preset(NOTHING);
-    table.set_header(header.iter().map(|name| name.to_uppercase()));
-    table.add_rows(rows);
+    table.set_header(header.iter().map(|name| cell(name).to_uppercase()));
+    table.add_rows(rows.iter().map(|row| row.iter().map(|text| cell(text)).collect::<Vec<_>>()));
     for text in table.to_string().lines() {
         line(text.trim_end());
+    }
+}
+
+/// A text of a user or a program as one line, which cannot change the terminal.
+pub fn cell(text: &str) -> String {
+    worker::plain(text).replace(['\n', '\t'], " ")
+}
+
+/// The value of a metric: "0.9731", "7.0000e-5" or "NaN".
+pub fn metric(value: f64) -> String {
+    match value == 0.0 || (1e-3..1e9).contains(&value.abs()) {
+        true => format!("{value:.4}"),
+        false => format!("{value:.4e}"),
     }
 }
 
 /// "accuracy 0.9731, loss 0.0912".
 pub fn metrics(metrics: &BTreeMap<String, f64>) -> String {
     let shown: Vec<String> =
-        metrics.iter().map(|(name, value)| format!("{name} {value:.4}")).collect();
+        metrics.iter().map(|(name, value)| format!("{} {}", cell(name), metric(*value))).collect();
     shown.join(", ")
 }
 
@@ -145,6 +158,10 @@ mod tests {
 
     #[test]
     fn sizes_and_spans_read_well() {
+        assert_eq!(
+            [0.0, -0.5, 7e-5, f64::NAN].map(metric),
+            ["0.0000", "-0.5000", "7.0000e-5", "NaN"]
+        );
         assert_eq!(bytes(512), "512 B");
         assert_eq!(bytes(3 << 20), "3.0 MiB");
         assert_eq!(span(Duration::from_secs(185)), "3 min 5 s");

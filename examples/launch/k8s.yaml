@@ -28,7 +28,7 @@ data:
     [http]
     listen = "0.0.0.0:7080"
     [store]
-    uri = "$STORE"
+    uri = $STORE
     [tls]
     ca = "/etc/cohort/ca.pem"
     certificate = "/etc/cohort/host.pem"
@@ -61,6 +61,15 @@ spec:
     metadata:
       labels: { app: cohort-coordinator }
     spec:
+      automountServiceAccountToken: false
+      # Each on another node, if there are three. Else the loss of one node could stop the cluster.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: { app: cohort-coordinator }
       containers:
         - name: coordinator
           image: $IMAGE
@@ -70,6 +79,9 @@ spec:
           envFrom:
             # For the keys of S3, such as AWS_ACCESS_KEY_ID, unless the nodes have a role.
             - secretRef: { name: cohort-store, optional: true }
+          securityContext:
+            allowPrivilegeEscalation: false
+            seccompProfile: { type: RuntimeDefault }
           readinessProbe:
             tcpSocket: { port: 7070 }
           volumeMounts:
@@ -113,6 +125,9 @@ spec:
     spec:
       # Time to save checkpoints before a pod is moved.
       terminationGracePeriodSeconds: 120
+      automountServiceAccountToken: false
+      # The pod's first process then collects the orphans of programs.
+      shareProcessNamespace: true
       containers:
         - name: worker
           image: $IMAGE
@@ -121,12 +136,20 @@ spec:
             - { name: COHORT_CONFIG, value: /etc/cohort/cluster.toml }
           envFrom:
             - secretRef: { name: cohort-store, optional: true }
+          # The worker mounts /opt/ml and images, which the default profiles forbid. `privileged` would also show it the
+          # GPUs of other pods.
+          securityContext:
+            capabilities: { add: [SYS_ADMIN] }
+            appArmorProfile: { type: Unconfined }
+            seccompProfile: { type: Unconfined }
           resources:
             limits: { nvidia.com/gpu: $GPUS }
           volumeMounts:
             - { name: config, mountPath: /etc/cohort }
             - { name: state, mountPath: /var/lib/cohort }
             - { name: shared-memory, mountPath: /dev/shm }
+            # podman cannot keep its layers on the container's own overlay.
+            - { name: state, mountPath: /var/lib/containers, subPath: containers }
       volumes:
         - name: config
           projected:

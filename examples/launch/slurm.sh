@@ -1,68 +1,102 @@
 #!/bin/bash
 # Runs a program on all nodes of a Slurm job, one process per node:
 #
-#   sbatch --nodes=4 --time=8:00:00 examples/launch/slurm.sh python3 train.py --epochs 10
+#   sbatch --nodes=4 --gpus-per-node=8 --time=8:00:00 examples/launch/slurm.sh python3 train.py --epochs 10
 #
-# Start it in a folder that all nodes share. Two minutes before its time is over, or when Slurm wants the nodes back, the
-# processes get SIGTERM. The job is queued again, and the program continues with the files in CLUSTER_CHECKPOINT_DIR.
+# Start it in a folder that all nodes share. The program runs in that folder, with the processors, memory and GPUs of the
+# job. Two minutes before its time is over, or when Slurm wants the nodes back, the processes get SIGTERM. The job is
+# queued again, and the program continues with the files in CLUSTER_CHECKPOINT_DIR.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=B:TERM@120
 set -euo pipefail
+is_warned=''
+trap 'is_warned=1' TERM
 
-dir=$PWD/.cohort/slurm-$SLURM_JOB_ID
+name=slurm-$SLURM_JOB_ID
+dir=$PWD/.cohort/$name
 export COHORT_CONFIG=$dir/cluster.toml
 port=${COHORT_PORT:-$((10000 + SLURM_JOB_ID % 10000))}
-mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
+# The name of a node need not be known to DNS.
+host=$(scontrol show node "$SLURMD_NODENAME" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')
+if [[ $host == *:* ]]; then host="[$host]"; fi
 
-mkdir -p "$dir"
+# Prints $1 as a string of TOML.
+toml() { printf '"%s"' "$(printf %s "$1" | sed -z 's/["\\]/\\&/g; s/\n/\\n/g')"; }
+
 cluster certs --output "$dir/tls" >/dev/null
 cat >"$COHORT_CONFIG" <<TOML
 [cluster]
-id = "slurm-$SLURM_JOB_ID"
-dir = "$dir"
-token_file = "$dir/tls/token"
+id = "$name"
+dir = $(toml "$dir")
+token_file = $(toml "$dir/tls/token")
 [coordinator]
-members = [{ node = 1, address = "${nodes[0]}:$port" }]
+members = [{ node = 1, address = "$host:$port" }]
 [worker]
 slots = 1
+# Slurm chooses the GPUs: the program keeps its CUDA_VISIBLE_DEVICES.
+gpus = 0
 stop_timeout = "90s"
+[http]
+listen = "127.0.0.1:0"
 [tls]
-ca = "$dir/tls/ca.pem"
-certificate = "$dir/tls/host.pem"
-key = "$dir/tls/host.key"
+ca = $(toml "$dir/tls/ca.pem")
+certificate = $(toml "$dir/tls/host.pem")
+key = $(toml "$dir/tls/host.key")
 TOML
 
 cluster coordinator &
 coordinator=$!
-# shellcheck disable=SC2016
-srun --overlap bash -c 'name=${SLURMD_NODENAME,,}; exec cluster worker --name "${name//[^a-z0-9]/-}"' &
-workers=$!
-
-stop() {
-    for role in "$workers" "$coordinator"; do
-        kill -TERM "$role" 2>/dev/null || continue
-        wait "$role" || true
-    done
-}
-
-name=slurm-$SLURM_JOB_ID
+# The client comes before the workers, so that it misses nothing.
 until cluster status >/dev/null 2>&1; do
-    kill -0 "$coordinator" "$workers"
-    sleep 1
+    kill -0 "$coordinator"
+    sleep 0.5
 done
 if cluster job "$name" >/dev/null 2>&1; then
-    # The job has started again: the coordinator still knows the program.
-    cluster logs "$name" -f && cluster follow "$name" &
+    cluster resume --attach "$name" &
 else
-    cluster run --name "$name" --ranks "${#nodes[@]}" -- "$@" &
+    cluster run --name "$name" --ranks "$SLURM_JOB_NUM_NODES" --shared-folder \
+        ${OMP_NUM_THREADS:+--env OMP_NUM_THREADS} -- "$@" &
 fi
-client=$! code=0
-trap 'kill -KILL "$client"; stop; scontrol requeue "$SLURM_JOB_ID"; exit 0' TERM
-# Without workers, the program would wait until the time is over.
-wait -n "$client" "$workers" "$coordinator" || code=$?
-if kill "$client" 2>/dev/null; then code=1; fi
-stop
+client=$!
+# Ranks follow the order of the workers' names, so RANK is SLURM_PROCID.
+# shellcheck disable=SC2016
+srun --overlap --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --cpu-bind=none --export=ALL --kill-on-bad-exit \
+    ${SLURM_CPUS_PER_TASK:+--cpus-per-task="$SLURM_CPUS_PER_TASK"} bash -c '
+    # With this variable, Lightning would not start a process for each GPU.
+    if [ "$SLURM_NTASKS" = 1 ]; then unset SLURM_NTASKS; fi
+    node=${SLURMD_NODENAME,,} node=${node//[^a-z0-9]/}
+    exec cluster worker --name "$(printf %05d-%.50s "$SLURM_PROCID" "$node")"' &
+workers=$!
+
+code=0
+[ "$is_warned" ] || wait -n "$client" "$workers" "$coordinator" || code=$?
+trap '' TERM
+
+if [[ $(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%T || echo RUNNING) != RUNNING ]]; then
+    # Slurm ends the job itself, and has sent SIGTERM to every process. They need time to save.
+    kill -KILL "$client" 2>/dev/null || true
+    wait "$workers" || true
+    exit 143
+fi
+continues=''
+if [ "$is_warned" ] || kill -0 "$client" 2>/dev/null; then
+    # The time is nearly over, or Slurm has asked the workers to leave, or something has failed.
+    if [ "$is_warned" ] || [ "$code" = 0 ]; then continues=1; fi
+    # The client stops the program and waits until it has saved.
+    kill -TERM "$client" 2>/dev/null || true
+    code=0
+    wait "$client" || code=$?
+fi
+# After a signal to srun itself, it would kill the workers.
+if kill -0 "$workers" 2>/dev/null && scancel --signal=TERM "$SLURM_JOB_ID"; then
+    timeout 15 tail --sleep-interval=0.1 --pid="$workers" -f /dev/null || true
+fi
+kill -TERM "$coordinator" 2>/dev/null || true
+wait "$coordinator" || true
+if [ "$continues" ] && [ "$code" != 0 ]; then
+    scontrol requeue "$SLURM_JOB_ID"
+fi
 exit "$code"

@@ -6,6 +6,7 @@
 # The store is S3, or a folder that all hosts share, such as file:///shared/cohort. With three hosts or more, the first
 # three run coordinators. systemd starts the cluster again when a host restarts. Run the script again to update
 # `cluster`, or with more hosts to add workers: the coordinators stay the same.
+# The hosts get the keys, the region and the endpoint of S3 from the AWS_* variables of this shell.
 set -euo pipefail
 umask 077
 
@@ -15,16 +16,49 @@ if [ $# -lt 2 ]; then
 fi
 store=$1
 shift
-if [ "$(printf '%s\n' "${@#*@}" | sort -u | wc -l)" != $# ]; then
+if [ "$(printf '%s\n' "${@##*@}" | sort -u | wc -l)" != $# ]; then
     echo "$0: a host is named twice" >&2
     exit 2
 fi
+for host; do
+    if [[ ! ${host##*@} =~ ^[A-Za-z0-9:_][A-Za-z0-9:_.-]*$ ]]; then
+        echo "$0: \`$host\`: expected HOST or USER@HOST, with a DNS name or an IP address" >&2
+        exit 2
+    fi
+done
 dir=$PWD/.cohort/ssh
 mkdir -p "$dir"
 
+# Prints $1 as a string of TOML.
+toml() { printf '"%s"' "$(printf %s "$1" | sed -z 's/["\\]/\\&/g; s/\n/\\n/g')"; }
+
+# Sets the key $1 of [store.s3] to $2. If that is empty, the value of an earlier run stays.
+s3() {
+    [ "$2" ] || return 0
+    sed -i "/^$1 = /d" "$dir/s3.toml"
+    echo "$1 = $(toml "$2")" >>"$dir/s3.toml"
+}
+touch "$dir/s3.toml"
+if [[ $store == s3://* ]]; then
+    s3 endpoint "${AWS_ENDPOINT_URL_S3:-${AWS_ENDPOINT_URL:-${AWS_ENDPOINT:-}}}"
+    s3 region "${AWS_REGION:-${AWS_DEFAULT_REGION:-}}"
+    # Temporary keys would expire, and hide the role of a host.
+    if [ -z "${AWS_SESSION_TOKEN:-}" ]; then
+        s3 access_key_id "${AWS_ACCESS_KEY_ID:-}"
+        s3 secret_access_key "${AWS_SECRET_ACCESS_KEY:-}"
+    fi
+    if grep -q ^secret_access_key "$dir/s3.toml"; then
+        echo "copying the keys of S3 to the hosts"
+    else
+        echo "no permanent keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: each host needs a role or ~/.aws" >&2
+    fi
+fi
+allow_http=false
+if grep -q '^endpoint = "http:' "$dir/s3.toml"; then allow_http=true; fi
+
 # Prints the address of a coordinator on the host $1.
 address() {
-    local host=${1#*@}
+    local host=${1##*@}
     if [[ $host == *:* ]]; then host="[$host]"; fi
     echo "\"$host:${COHORT_PORT:-7070}\""
 }
@@ -43,23 +77,27 @@ config() {
     cat <<TOML
 [cluster]
 id = "ssh"
-dir = "$1/state"
-token_file = "$1/token"
+dir = $(toml "$1/state")
+token_file = $(toml "$1/token")
 [coordinator]
 node = $2
 members = [$members]
 [worker]
 name = "$3"
 [store]
-uri = "$store"
+uri = $(toml "$store")
+[store.s3]
+allow_http = $allow_http
+$(<"$dir/s3.toml")
 [tls]
-ca = "$1/ca.pem"
-certificate = "$1/host.pem"
-key = "$1/host.key"
+ca = $(toml "$1/ca.pem")
+certificate = $(toml "$1/host.pem")
+key = $(toml "$1/host.key")
 TOML
 }
 
-cluster certs --output "$dir" >/dev/null
+names=$(grep -o '"[^"]*"' <<<"$members" | sed 's/:[0-9]*"$//; s/[]["]//g' | paste -sd,)
+cluster certs --output "$dir" --names "$names" >/dev/null
 config "$dir" 1 "" >"$dir/cluster.toml"
 cp "$(command -v cluster)" "$dir"
 cat >"$dir/cohort@.service" <<'UNIT'
@@ -67,10 +105,13 @@ cat >"$dir/cohort@.service" <<'UNIT'
 Description=Cohort %i
 Wants=network-online.target
 After=network-online.target
+# DNS or the store may be ready only long after the start.
+StartLimitIntervalSec=0
 [Service]
 WorkingDirectory=%h/cohort
 ExecStart=%h/cohort/cluster %i --config host.toml
 Restart=on-failure
+RestartSec=5
 Delegate=yes
 KillMode=mixed
 TimeoutStopSec=120
@@ -82,6 +123,8 @@ UNIT
 # Runs on each host. An ordinary user's services also run while the user is not logged in.
 cat >"$dir/install.sh" <<'INSTALL'
 set -eu
+# Fails if this host has another processor or an older glibc.
+./cluster --version >/dev/null
 units=/etc/systemd/system user=--system
 if [ "$(id -u)" != 0 ]; then
     units=$HOME/.config/systemd/user user=--user
@@ -95,17 +138,17 @@ systemctl "$user" restart "$@"
 INSTALL
 
 for host; do
-    name=${host#*@} node=1 services=cohort@worker
+    name=${host##*@} node=1 services=cohort@worker
     before=${members%%"address = $(address "$host")"*}
     if [ "$before" != "$members" ]; then
         node=${before##*node = } node=${node%%,*} services="cohort@coordinator $services"
     fi
-    name=${name,,}
-    config . "$node" "${name//[^a-z0-9]/-}" >"$dir/host.toml"
+    name=$(sed 's/[^a-z0-9]/-/g; s/^-*//' <<<"${name,,}" | cut -c-63 | sed 's/-*$//')
+    config . "$node" "$name" >"$dir/host.toml"
     # shellcheck disable=SC2029
-    tar -C "$dir" -cz cluster cohort@.service install.sh host.toml token ca.pem host.pem host.key |
+    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml token ca.pem host.pem host.key |
         ssh -- "$host" "mkdir -p cohort && cd cohort && tar -xz && bash install.sh $services"
     echo "$host: $services"
 done
 echo "$members" >"$dir/members"
-echo "now: export COHORT_CONFIG=$dir/cluster.toml; cluster workers"
+printf 'now: export COHORT_CONFIG=%q; cluster workers\n' "$dir/cluster.toml"

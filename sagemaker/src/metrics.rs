@@ -91,9 +91,10 @@ async fn points(
     let part = Part::between(milliseconds("StartTime"), milliseconds("EndTime"));
     let period = period.as_u64().unwrap_or(60).max(1);
     for line in lines(api, &job, 0, &part).await? {
-        let value =
-            pattern.captures(&line.text).and_then(|found| found.get(1)?.as_str().parse().ok());
-        if let Some(value) = value {
+        let captured = pattern.captures(&line.text).and_then(|found| found.get(1).or(found.get(0)));
+        let value = captured.and_then(|text| text.as_str().trim().parse::<f64>().ok());
+        // CloudWatch has no other values.
+        if let Some(value) = value.filter(|value| value.is_finite()) {
             found.entry(line.time_ms / 1000 / period * period).or_default().push(value);
         }
     }

@@ -97,6 +97,6 @@ fn a_command_is_listed_while_it_runs_and_stopped_by_its_name() {
     assert_eq!(again, "nothing to stop: command `waits` has ended already (stopped)");
     assert_eq!(ask_json(&dir, &["jobs"]).expect_code(0).stdout, "");
     assert_eq!(ask_json(&dir, &["jobs", "--all"]).expect_code(0).last_json()["name"], "waits");
-    let job = common::ask(&dir, &["delete", "waits"]).expect_code(3);
-    assert!(job.stderr.contains("`cluster delete --kind command waits` deletes it"), "{job:?}");
+    let job = common::ask(&dir, &["delete", "--kind", "job", "waits"]).expect_code(3);
+    assert!(job.stderr.contains("that is a command"), "{job:?}");
 }

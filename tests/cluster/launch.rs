@@ -5,34 +5,30 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use nix::sys::signal::Signal;
+use crate::common::{self, Running, free_ports, repository, run, scratch};
 
-use crate::common::{self, Running, eventually, free_ports, repository, run, scratch};
-
-/// The commands of Slurm that the script uses. Nodes are addresses of this machine.
-const SLURM: [(&str, &str); 2] = [
-    ("scontrol", "case $1 in show) tr , '\\n' <<< \"$3\";; requeue) touch \"$FAKE/requeued\";; esac"),
-    (
-        "srun",
-        "shift; pids=()
-         for node in ${SLURM_JOB_NODELIST//,/ }; do SLURMD_NODENAME=$node \"$@\" & pids+=($!); done
-         trap 'kill -TERM \"${pids[@]}\"' TERM
-         for pid in \"${pids[@]}\"; do while kill -0 \"$pid\" 2>/dev/null; do wait \"$pid\"; done; done",
-    ),
-];
-
-/// Waits at 1 until it is told to end. Exits with 3 when both processes have continued from there.
+/// Saves when it is told to end, and pretends to have succeeded. Exits with 3 at its third start.
 const PROGRAM: &str = r#"
-n=$(cat $CLUSTER_CHECKPOINT_DIR/$RANK 2>/dev/null || echo 0)
-echo "rank $RANK begins at $n"
-if [ $n = 1 ]; then
-    touch $FAKE/continued-$RANK
-    until [ -e $FAKE/continued-0 ] && [ -e $FAKE/continued-1 ]; do sleep 0.05; done
+n=$(cat "$CLUSTER_CHECKPOINT_DIR/$RANK" 2>/dev/null || echo 0)
+trap 'trap "" TERM; sleep 1; echo $((n + 1)) > "$CLUSTER_CHECKPOINT_DIR/$RANK"; exit 0' TERM
+echo "task $SLURM_PROCID begins at $n with $OMP_NUM_THREADS threads and GPUs $CUDA_VISIBLE_DEVICES."
+touch ready-$n-$RANK
+if [ $n = 2 ]; then
+    until [ -e ready-2-0 ] && [ -e ready-2-1 ]; do sleep 0.1; done
     exit 3
 fi
-echo 1 > $CLUSTER_CHECKPOINT_DIR/$RANK
-touch $FAKE/ready-$RANK
-exec sleep 1000
+while :; do sleep 0.2; done
+"#;
+
+/// Interrupts the job with the warning that precedes its time limit, and then as for a preemption.
+const SLURM_ROUND: &str = r#"
+has_ended() { scontrol show job 1 | grep -q 'JobState=\(FAILED\|COMPLETED\)'; }
+ready() { until [ -e ready-$1-0 ] && [ -e ready-$1-1 ] || has_ended; do sleep 0.3; done; }
+cluster launch slurm --apply --option=--cpus-per-task=3 --option=--gres=gpu:2 -- bash -c "$PROGRAM" || exit
+ready 0; scancel --batch --signal=TERM 1
+ready 1; has_ended || scontrol requeue 1
+until has_ended; do sleep 0.3; done
+cat slurm-1.out; scontrol show job 1
 "#;
 
 /// Writes a program for bash.
@@ -49,32 +45,61 @@ fn path(programs: &Path) -> String {
     format!("{}:{}:{path}", programs.display(), cluster.display())
 }
 
-fn slurm(folder: &Path, port: u16, nodes: &str) -> Running {
-    let path = path(&folder.join("bin"));
-    let mut script = Command::new(repository("examples/launch/slurm.sh"));
-    script.args(["sh", "-c", PROGRAM]).current_dir(folder).env("PATH", path);
-    script.env("FAKE", folder).env("SLURM_JOB_ID", "7").env("SLURM_JOB_NODELIST", nodes);
-    Running::start(script.env("COHORT_PORT", port.to_string()))
+/// Runs a script in `folder` beside a real server. `None` if that is not possible here.
+fn beside(server: &str, folder: &Path, script: &str) -> Option<Command> {
+    let variable = format!("COHORT_TEST_{}", server.to_uppercase());
+    let unshare = Command::new("unshare").args(["--net", "--pid", "--fork", "true"]).output();
+    if std::env::var_os(&variable).is_none() || !unshare.is_ok_and(|it| it.status.success()) {
+        eprintln!("SKIPPED: {server}: needs root and {variable}");
+        return None;
+    }
+    let mut command = Command::new("timeout");
+    command.args(["280", "bash"]).arg(repository(&format!("tests/tools/with-{server}")));
+    command.args(["bash", "-c", script]).current_dir(folder).env("PATH", path(folder));
+    for name in ["COHORT_DIR", "COHORT_CONFIG", "OMP_NUM_THREADS"] {
+        command.env_remove(name);
+    }
+    Some(command)
 }
 
 #[test]
-fn a_slurm_job_continues_on_other_nodes() {
-    let folder = &*scratch();
-    SLURM.iter().for_each(|(name, text)| write_program(&folder.join("bin").join(name), text));
-    let port = free_ports(1)[0];
-    let first = slurm(folder, port, "127.0.0.2,127.0.0.3");
-    eventually("both processes run", || {
-        (0..2).all(|rank| folder.join(format!("ready-{rank}")).exists()).then_some(())
-    });
-    first.signal(Signal::SIGTERM);
-    first.finish().expect_code(0);
-    assert!(folder.join("requeued").exists());
-    let second = slurm(folder, port, "127.0.0.4,127.0.0.5").finish();
-    for rank in 0..2 {
-        let text = format!("rank {rank} begins at 1");
-        assert!(second.stdout.contains(&text), "{second:?}");
+fn under_slurm_a_program_has_its_allocation_saves_and_continues() {
+    let scratch = scratch();
+    let folder = scratch.join("a \"folder\" $x");
+    fs::create_dir(&folder).expect("created");
+    let Some(mut round) = beside("slurm", &folder, SLURM_ROUND) else { return };
+    let told = run(round.env("PROGRAM", PROGRAM)).expect_code(0).stdout;
+    for (rank, start) in [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2), (1, 2)] {
+        let line = format!("r{rank}: task {rank} begins at {start} with 3 threads and GPUs 0,1.");
+        assert!(told.contains(&line), "{line}\n{told}");
     }
-    assert_eq!(second.code, 7, "the program fails: {second:?}");
+    assert_eq!(told.matches("begins at 0").count(), 2, "nothing is repeated: {told}");
+    assert!(told.contains("Restarts=2") && told.contains("ExitCode=3:0"), "{told}");
+    assert!(folder.join("ready-2-1").exists(), "it runs in the folder itself");
+}
+
+#[test]
+fn an_api_server_of_kubernetes_accepts_the_manifests() {
+    let folder = &*scratch();
+    // The second call finds the same certificates.
+    let script = r#"set -e
+        launch() { cluster launch k8s --apply --store 's3://bucket/a"b: #$CA' --image host/cohort --gpus 1; }
+        launch; launch
+        kubectl get --output json statefulset/cohort-coordinator statefulset/cohort-worker configmap/cohort >stored"#;
+    let Some(mut round) = beside("kubernetes", folder, script) else { return };
+    let applied = run(&mut round).expect_code(0);
+    assert!(!applied.stderr.contains("Warning"), "{applied:?}");
+    let stored = fs::read(folder.join("stored")).expect("written");
+    let stored: serde_json::Value = serde_json::from_slice(&stored).expect("JSON");
+    let pod = |index: usize| &stored["items"][index]["spec"]["template"]["spec"];
+    assert_eq!(pod(0)["topologySpreadConstraints"][0]["topologyKey"], "kubernetes.io/hostname");
+    let worker = &pod(1)["containers"][0];
+    assert_eq!(worker["securityContext"]["appArmorProfile"]["type"], "Unconfined");
+    assert_eq!(worker["resources"]["limits"]["nvidia.com/gpu"], "1");
+    let config = stored["items"][2]["data"]["cluster.toml"].as_str().expect("a text");
+    let config: api::config::ClusterConfig = toml::from_str(config).expect("valid");
+    config.validate().expect("valid");
+    assert_eq!(config.store.uri, "s3://bucket/a\"b: #$CA");
 }
 
 /// Starts and stops the services of the unit file in the home folder.
@@ -172,30 +197,49 @@ fn a_cluster_is_installed_over_ssh() {
 }
 
 #[test]
-fn the_files_are_valid() {
+fn the_scripts_pass_shellcheck() {
     let Ok(python) = std::env::var("COHORT_TEST_PYTHON") else {
-        return eprintln!(
-            "SKIPPED: shellcheck, kubernetes-validate: COHORT_TEST_PYTHON is not set"
-        );
+        return eprintln!("SKIPPED: shellcheck: COHORT_TEST_PYTHON is not set");
     };
-    let tool = |name: &str| Command::new(Path::new(&python).with_file_name(name));
-    for script in ["examples/launch/slurm.sh", "examples/launch/ssh.sh"] {
-        run(tool("shellcheck").arg(repository(script))).expect_code(0);
+    let mut shellcheck = Command::new(Path::new(&python).with_file_name("shellcheck"));
+    let scripts = ["examples/launch/slurm.sh", "examples/launch/ssh.sh"];
+    run(shellcheck.args(scripts.map(repository))).expect_code(0);
+}
+
+#[test]
+fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
+    let scratch = scratch();
+    let folder = &scratch.join("a \"b\" \\c");
+    // Unpacks what a host would get.
+    write_program(&folder.join("ssh"), "exec tar -xz host.toml");
+    write_program(
+        &folder.join("cluster"),
+        &format!("exec {} \"$@\"", env!("CARGO_BIN_EXE_cluster")),
+    );
+    let launch = |hosts: &[&str], variables: &[(&str, &str)]| {
+        let mut launch = common::cluster();
+        launch.args(["launch", "ssh", "--apply", "--store", "s3://bucket/a\"b"]).args(hosts);
+        launch.env_clear().env("PATH", path(folder)).envs(variables.iter().copied());
+        run(launch.current_dir(folder))
+    };
+    let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "a\"\\/&$(b)")];
+    let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
+    launch(&["me@::1"], &[keys[0], keys[1], endpoint]).expect_code(0);
+    // Temporary keys replace nothing.
+    launch(&["me@::1"], &[("AWS_ACCESS_KEY_ID", "other"), ("AWS_SESSION_TOKEN", "t")])
+        .expect_code(0);
+    for file in ["host.toml", ".cohort/ssh/cluster.toml"] {
+        let store = api::config::ClusterConfig::load(&folder.join(file)).expect("valid").store;
+        assert_eq!((&*store.uri, &*store.s3.endpoint), ("s3://bucket/a\"b", endpoint.1));
+        let secret = store.s3.secret_access_key.expect("copied");
+        assert_eq!((&*store.s3.access_key_id, secret.reveal()), (keys[0].1, keys[1].1));
+        assert!(store.s3.allow_http);
     }
-    let mut twice = Command::new("bash");
-    twice.arg(repository("examples/launch/ssh.sh")).args(["file:///store", "gpu1", "me@gpu1"]);
-    assert!(run(&mut twice).expect_code(2).stderr.contains("a host is named twice"));
-    let folder = &*scratch();
-    let args = ["launch", "k8s", "--store", "s3://bucket", "--image", "host/cohort", "--gpus", "1"];
-    for _ in 0..2 {
-        // The second call finds the same certificates.
-        run(common::cluster().args(args).current_dir(folder)).expect_code(0);
+    for (hosts, text) in [(["gpu1", "me@gpu1"], "named twice"), (["a", "b\"c"], "expected HOST")] {
+        assert!(launch(&hosts, &[]).expect_code(2).stderr.contains(text));
     }
-    let file = folder.join("k8s.yaml");
-    run(tool("kubernetes-validate").arg("--strict").arg(&file)).expect_code(0);
-    fs::write(&file, "changed").expect("written");
-    let refused = run(common::cluster().args(args).current_dir(folder)).expect_code(2);
-    assert!(refused.stderr.contains("`k8s.yaml` exists and is different"), "{refused:?}");
+    fs::write(folder.join("ssh.sh"), "changed").expect("written");
+    assert!(launch(&["a"], &[]).expect_code(2).stderr.contains("`ssh.sh` exists and is different"));
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! All decisions are the leading coordinator's, and no tensor or GPU library is used here. While no
 //! coordinator can be reached, the ranks continue to run.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod error;
 mod exec;
@@ -17,4 +17,5 @@ mod worker;
 pub use error::WorkerError;
 pub use exec::{ExecError, ExecPlan, is_mpi, requirements, start_on_host};
 pub use host::procfs;
+pub use output::plain::plain;
 pub use worker::{Worker, WorkerOptions};

@@ -23,6 +23,10 @@ pub struct Certs {
     /// Hosts to create NAME.pem and NAME.key for, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "host")]
     pub hosts: Vec<String>,
+    /// More DNS names or IP addresses at which HTTP clients reach these hosts, separated by commas. They are also added
+    /// to certificates that exist.
+    #[arg(long, value_delimiter = ',')]
+    pub names: Vec<String>,
 }
 
 /// `cluster invite`.

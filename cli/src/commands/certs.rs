@@ -14,7 +14,7 @@ pub fn create(global: &Global, args: &Certs) -> Result<()> {
     let authority = Authority::open(&args.output)?;
     ensure_token(&args.output.join("token"))?;
     for host in &hosts {
-        let tls = authority.issue(host.as_str())?;
+        let tls = authority.issue(host.as_str(), &args.names)?;
         let document = serde_json::json!({ "host": host, "tls": tls });
         let text = format!("{host}: {} and {}", tls.certificate.display(), tls.key.display());
         output::result(global, &document, &text);

@@ -1,14 +1,12 @@
-//! Commands for everything that runs on a cluster: `jobs`, `job`, `logs`, `follow`, `stop` and
-//! `delete`. Also `status`, for the cluster itself.
+//! Commands for everything that runs on a cluster: `jobs`, `job`, `logs`, `follow` and `stop`.
+//! Also `status`, for the cluster itself.
 
 mod select;
 
 use std::time::Duration;
 
 use api::pb::LogLine;
-use api::records::{
-    Goodput, JobStatus, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, Moment, Phase, Workload,
-};
+use api::records::{Goodput, JobStatus, KIND_ENDPOINT, KIND_JOB, Moment, Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, retired};
@@ -17,8 +15,8 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio_stream::StreamExt;
 
-use crate::args::{Deletable, Delete, Global, Jobs, Logs, Stop};
-use crate::commands::{cost, models};
+use crate::args::{Global, Jobs, Logs, Stop};
+use crate::commands::cost;
 use crate::context::{Reader, connect};
 use crate::error::{CliError, Result};
 use crate::follow::{first_failure, follow, outcome, sentence};
@@ -51,7 +49,7 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
         let mut row = vec![
             if is_hidden { format!("@{}", one.id) } else { one.id.to_string() },
             one.spec.kind().to_owned(),
-            clip(&select::runs(&one.spec)),
+            clip(&output::cell(&select::runs(&one.spec))),
             one.status.phase.to_string(),
             ranks,
             checkpoint.unwrap_or_else(|| "-".into()),
@@ -59,7 +57,7 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
             one.status.reason.clone(),
         ];
         if let Some(metric) = metric {
-            let value = select::value(one, metric).map(|value| format!("{value:.4}"));
+            let value = select::value(one, metric).map(output::metric);
             row.insert(4, value.unwrap_or_else(|| "-".into()));
         }
         row
@@ -111,13 +109,15 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     let mut job = find(&*Reader::find(global).await?, name, |_| true).await?;
     count_waiting(&mut job.status, output::now_ms());
     let status = &job.status;
+    // Only the ranks of a job report their steps.
+    let has_steps = matches!(job.spec, Spec::Job(_));
     if global.json {
         output::json(&retired::workload(&json!({
             "id": job.id,
             "owner": job.owner,
             "spec": job.spec,
             "status": status,
-            "goodput_fraction": status.goodput.fraction(),
+            "goodput_fraction": status.goodput.fraction().filter(|_| has_steps),
             "cost": cost::document(status),
         })));
         return Ok(());
@@ -158,9 +158,9 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     if let Some(fingerprint) = &status.fingerprint {
         facts.push(("fingerprint", fingerprint.clone()));
     }
-    let metrics = status.model.as_ref().map_or(&status.metrics, |model| &model.metrics);
-    for (metric, value) in metrics {
-        facts.push((metric, format!("{value:.4}")));
+    let metrics = select::metrics(status);
+    for (metric, value) in &metrics {
+        facts.push((metric, output::metric(*value)));
     }
     if let Some(model) = &status.model {
         let version = status.model_version.map(|version| format!("{}:{version}, ", job.name));
@@ -176,7 +176,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         }
     }
     for (key, value) in facts {
-        output::line(&format!("{key:<20} {value}"));
+        output::line(&format!("{:<20} {}", output::cell(key), output::cell(&value)));
     }
     if let Spec::Job(spec) = &job.spec {
         output::line("");
@@ -188,7 +188,8 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         output::line("");
         status.data.iter().for_each(|report| output::line(&report.to_string()));
     }
-    show_goodput(&status.goodput);
+    let waiting = Goodput { queued_ms: status.goodput.queued_ms, ..Goodput::default() };
+    show_goodput(if has_steps { &status.goodput } else { &waiting });
     cost::show(status);
     show_history(&status.history);
     Ok(())
@@ -344,37 +345,6 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
         false => format!("{kind} `{name}` is {phase}"),
     };
     output::result(global, &json!({ "name": name, "state": phase }), &text);
-    Ok(())
-}
-
-/// `cluster delete NAME`.
-pub async fn delete(global: &Global, args: &Delete) -> Result<()> {
-    let client = connect(global).await?;
-    let mut name = args.name.clone();
-    let (kind, owned) = match args.kind {
-        Deletable::Job => (KIND_JOB, " with its checkpoints and logs; its models are kept"),
-        Deletable::Endpoint => (KIND_ENDPOINT, " with its logs"),
-        Deletable::Command => (KIND_COMMAND, " with its logs"),
-        Deletable::Model => {
-            name = models::version_to_delete(&client, &name).await?;
-            (KIND_MODEL, "")
-        }
-    };
-    let id = match client.delete(kind, &name).await {
-        Err(ClientError::NotFound(text)) => {
-            let error = CliError::new(ExitClass::NotFound, text);
-            return Err(match find(&client, &name, |_| true).await {
-                Ok(other) => error.with_hint(format!(
-                    "`cluster delete --kind {} {name}` deletes it",
-                    other.spec.kind()
-                )),
-                Err(_) => error,
-            });
-        }
-        deleted => Some(deleted?).filter(|id| !id.is_empty()).unwrap_or(name),
-    };
-    let document = json!({ "name": args.name, "id": id, "kind": kind, "deleted": true });
-    output::result(global, &document, &format!("deleted {kind} `{id}`{owned}"));
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use std::process::Command;
 use api::config::ClusterConfig;
 use regex::Regex;
 
+use super::own_program;
 use crate::args::{Global, Launch, LaunchPlace};
 use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
 use crate::context::DIR_DEFAULT;
@@ -18,7 +19,7 @@ const SLURM: &str = include_str!("../../examples/launch/slurm.sh");
 const SSH: &str = include_str!("../../examples/launch/ssh.sh");
 const K8S: &str = include_str!("../../examples/launch/k8s.yaml");
 /// Forwards a port of this machine to the cluster.
-const K8S_CLIENT: &str = "kubectl port-forward service/cohort 7070";
+const K8S_CLIENT: &str = "kubectl port-forward service/cohort 7070 7080";
 
 /// Writes the file and, with `--apply`, carries it out.
 pub fn launch(global: &Global, args: &Launch) -> Result<()> {
@@ -26,7 +27,7 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
         // Pods share no folder.
         let is_shared =
             matches!(args.place, LaunchPlace::Ssh { .. }) && store.starts_with("file:///");
-        if !(is_shared || store.starts_with("s3://")) || store.contains(['"', '\\', '\n']) {
+        if !(is_shared || store.starts_with("s3://")) || store.contains(char::is_control) {
             return Err(CliError::usage(format!(
                 "--store {store}: expected an address such as s3://bucket/cohort"
             )));
@@ -89,7 +90,12 @@ fn quoted(command: &[String]) -> Result<String> {
 
 fn apply(command: &[String]) -> Result<()> {
     let (program, arguments) = (&command[0], &command[1..]);
-    let status = Command::new(program).args(arguments).status().or_usage(program.clone())?;
+    // The scripts call `cluster`, which the user may have started by its path.
+    let (path, own) = (std::env::var_os("PATH").unwrap_or_default(), own_program()?);
+    let folders = std::env::split_paths(&path).chain(own.parent().map(Path::to_owned));
+    let path = std::env::join_paths(folders).unwrap_or(path.clone());
+    let status = Command::new(program).args(arguments).env("PATH", path).status();
+    let status = status.or_usage(program.clone())?;
     match status.success() {
         true => Ok(()),
         false => Err(CliError::usage(format!("`{}` failed: {status}", quoted(command)?))),
@@ -105,7 +111,7 @@ fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)>
     let folder = std::path::absolute(Path::new(DIR_DEFAULT).join("k8s"));
     let folder = folder.or_usage("cannot find the current folder")?;
     make_private_folder(&folder)?;
-    let tls = Authority::open(&folder)?.issue("host")?;
+    let tls = Authority::open(&folder)?.issue("host", &["127.0.0.1".to_owned()])?;
     let token_file = folder.join("token");
     ensure_token(&token_file)?;
     let mut client = ClusterConfig { tls: tls.clone(), ..ClusterConfig::default() };
@@ -116,7 +122,7 @@ fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)>
     let client = format!("# Needs `{K8S_CLIENT}`.\n{client}");
     let read = |path: &PathBuf| {
         let text = fs::read_to_string(path).or_usage(path.display().to_string())?;
-        // A JSON string is also a valid YAML string.
+        // A JSON string is also a valid string of YAML and TOML.
         serde_json::to_string(text.trim_end()).or_internal("cannot write a certificate")
     };
     let values = [
@@ -124,7 +130,7 @@ fn manifests(place: &LaunchPlace) -> Result<(String, Option<(PathBuf, String)>)>
         ("$CA", read(&tls.ca)?),
         ("$CERTIFICATE", read(&tls.certificate)?),
         ("$KEY", read(&tls.key)?),
-        ("$STORE", store.clone()),
+        ("$STORE", serde_json::json!(store).to_string()),
         ("$IMAGE", serde_json::json!(image).to_string()),
         ("$WORKERS", workers.to_string()),
         ("$GPUS", gpus.to_string()),

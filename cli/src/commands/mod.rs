@@ -7,6 +7,8 @@ mod chaos;
 mod checkpoints;
 mod cost;
 mod data;
+mod delete;
+mod down;
 mod example;
 mod export;
 mod flight;
@@ -36,6 +38,7 @@ pub async fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Example(args) => example::example(global, &args),
         Command::Up(args) => up::up(global, &args).await,
+        Command::Down => down::down(global).await,
         Command::Submit(args) => submit::submit(global, &args).await,
         Command::Plan(args) => plan::show(global, &args).await,
         Command::Resume(args) => submit::resume(global, &args).await,
@@ -46,7 +49,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Follow(args) => jobs::watch(global, &args.name).await,
         Command::Flight(args) => flight::show(global, &args).await,
         Command::Stop(args) => jobs::stop(global, &args).await,
-        Command::Delete(args) => jobs::delete(global, &args).await,
+        Command::Delete(args) => delete::delete(global, &args).await,
         Command::Workers => workers::list(global).await,
         Command::Drain(args) => workers::drain(global, &args).await,
         Command::Undrain(args) => workers::undrain(global, &args).await,

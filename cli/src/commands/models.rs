@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use algorithms::{GenerateInput, Message, ModelDescriptor, Prompt, Response};
+use algorithms::{ModelDescriptor, Response};
 use api::job::ModelSection;
 use api::records::{EndpointRecord, EndpointSpec, ModelRecord};
 use api::{ExitClass, ModelId, Name};
@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::roles::load_config;
 use crate::args::{Deploy, Global, Predict, Serve};
-use crate::context::{Access, Reader, connect};
+use crate::context::{Access, Reader};
 use crate::error::{CliError, Context, Result};
 use crate::follow::{sentence, with_first_cause};
-use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
+use crate::{http, output};
 
 /// Largest request that `cluster predict` reads.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
@@ -89,7 +89,8 @@ pub(super) async fn version_to_delete(client: &ClusterClient, text: &str) -> Res
 
 /// `cluster endpoints`.
 pub async fn endpoints(global: &Global) -> Result<()> {
-    let client = connect(global).await?;
+    let (access, _) = Access::find(global)?;
+    let client = access.connect().await?;
     let endpoints = client.endpoints().await?.into_iter().map(|(_, endpoint)| endpoint);
     let endpoints: Vec<EndpointRecord> = endpoints.collect();
     if global.json {
@@ -107,16 +108,19 @@ pub async fn endpoints(global: &Global) -> Result<()> {
     };
     let header = ["name", "model", "state", "ready replicas", "reason"];
     output::list(global, &endpoints, &header, row, "no endpoints");
-    if let Some(url) = invocations(&client, "NAME").await? {
+    if let Some(url) = invocations(&access, &client, "NAME").await? {
         output::line(&format!("send requests to {url}"));
     }
     Ok(())
 }
 
 /// The URL of an endpoint at one of the coordinators. `None` if no coordinator serves HTTP.
-async fn invocations(client: &ClusterClient, name: &str) -> Result<Option<String>> {
-    let http = client.status().await?.coordinators.into_iter().find_map(|one| one.http);
-    Ok(http.map(|address| format!("http://{address}/endpoints/{name}/invocations")))
+async fn invocations(
+    access: &Access,
+    client: &ClusterClient,
+    name: &str,
+) -> Result<Option<String>> {
+    Ok(http::url(access, client).await?.map(|url| format!("{url}/endpoints/{name}/invocations")))
 }
 
 /// `cluster deploy MODEL`: waits until the endpoint serves the model. Returns an error if it fails.
@@ -126,7 +130,8 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
         Some(name) => name.parse()?,
         None => model.name.clone(),
     };
-    let client = connect(global).await?;
+    let (access, _) = Access::find(global)?;
+    let client = access.connect().await?;
     registered(&client, &args.model).await?;
     let (listen, replicas) = (args.listen, args.replicas);
     let spec = EndpointSpec { name: name.clone(), model, listen, replicas };
@@ -137,7 +142,7 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
         let text = format!("endpoint `{name}` {}", sentence(status.phase, &status.reason));
         return Err(with_first_cause(CliError::new(ExitClass::JobFailed, text), status));
     }
-    let url = invocations(&client, name.as_str()).await?;
+    let url = invocations(&access, &client, name.as_str()).await?;
     let at = match &url {
         Some(url) => format!("at {url}"),
         None => format!("but {NO_HTTP}"),
@@ -303,21 +308,17 @@ fn print_answer(args: &Predict, answer: &Response) {
 
 /// The request and its content type, from the command line, a file or standard input.
 fn request_body(args: &Predict) -> Result<(&'static str, Vec<u8>)> {
-    let message = |content: &String| Message { role: "user".into(), content: content.clone() };
-    let prompt = match (&args.text, &args.chat) {
-        (Some(text), _) => Some((text.as_str().into(), 64)),
-        (None, Some(text)) => Some((Prompt::Chat(vec![message(text)]), 512)),
-        (None, None) => None,
-    };
-    if let Some((prompt, max_tokens)) = prompt {
-        let body = serve::prompt_json(&GenerateInput {
-            prompt,
-            max_tokens: args.max_tokens.unwrap_or(max_tokens),
-            temperature: args.temperature,
-            top_k: args.top_k,
-            seed: args.seed,
+    if args.text.is_some() || args.chat.is_some() {
+        let mut body = serde_json::json!({
+            "max_tokens": args.max_tokens, "temperature": args.temperature, "top_k": args.top_k, "seed": args.seed,
         });
-        return Ok(("application/json", body.into_bytes()));
+        match &args.text {
+            Some(text) => body["prompt"] = text.as_str().into(),
+            None => {
+                body["messages"] = serde_json::json!([{ "role": "user", "content": args.chat }])
+            }
+        }
+        return Ok(("application/json", body.to_string().into_bytes()));
     }
     let Some(path) = &args.input else {
         return Err(CliError::usage(
@@ -354,7 +355,7 @@ fn content_type(path: &Path) -> &'static str {
 /// The URL of the running endpoint with this name. `None` if there is none, or if the name is a
 /// path.
 async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
-    if name.starts_with("http://") {
+    if name.starts_with("http://") || name.starts_with("https://") {
         let url = name.trim_end_matches('/');
         let url = url.strip_suffix("/invocations").unwrap_or(url);
         return Ok(Some(format!("{url}/invocations")));
@@ -366,7 +367,7 @@ async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
     let client = access.connect().await?;
     match client.endpoint(name).await {
         Ok((_, endpoint)) if !endpoint.status.phase.is_terminal() => {
-            let url = invocations(&client, name).await?.ok_or_else(|| {
+            let url = invocations(&access, &client, name).await?.ok_or_else(|| {
                 CliError::new(ExitClass::Unavailable, NO_HTTP)
                     .with_hint("another program may use the port of http.listen in cluster.toml")
             });
@@ -384,12 +385,12 @@ async fn predict_remote(
     content_type: &str,
     body: Vec<u8>,
 ) -> Result<()> {
-    let unreachable = |e: reqwest::Error| {
-        CliError::new(ExitClass::Unavailable, format!("no answer from {url}: {e}"))
+    let unreachable = |error: reqwest::Error| http::no_answer(url, &error);
+    let request = match url.starts_with("https:") {
+        true => http::post(&Access::find(global)?.0, url)?,
+        false => reqwest::Client::builder().build().map_err(unreachable)?.post(url),
     };
-    let client = reqwest::Client::builder().build().map_err(unreachable)?;
-    let answer = client
-        .post(url)
+    let answer = request
         .header("content-type", content_type)
         .body(body)
         .send()

@@ -140,6 +140,9 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
     }
     let (access, _) = Access::find(global)?;
     let client = access.connect().await?;
+    if args.attach {
+        return attach(global, &client, name).await;
+    }
     resume_changed(&client, name, &args.overrides).await?;
     let is_job = client.job(name).await.is_ok();
     if args.follow {
@@ -152,6 +155,19 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
     let document = serde_json::json!({ "job": name, "state": "queued" });
     output::result(global, &document, &format!("`{name}` is queued again"));
     Ok(())
+}
+
+/// Resumes a command if that is necessary, and continues as `cluster run` does.
+async fn attach(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
+    let mut signals = Signals::new()?;
+    let found = jobs::find(client, name, |one| matches!(one.spec, api::Spec::Command(_))).await?;
+    let started = run::Started::again(&found).ok_or_else(|| {
+        CliError::usage(format!("--attach: `{name}` is not a command of `cluster run`"))
+            .with_hint("--follow shows the progress of a job")
+    })?;
+    resume_unless_done(client, &format!("@{}", found.id), &[]).await?;
+    let ended = run::follow(global, client, &started, &mut signals, false).await?;
+    run::conclude(global, &found.name, None, ended)
 }
 
 /// The job of a local run.

@@ -1,11 +1,17 @@
 //! `cluster up`: a cluster on this machine, until Ctrl-C.
 
+use std::time::Duration;
+
 use crate::args::{Global, Up};
-use crate::context::DIR_DEFAULT;
+use crate::context::{Access, DIR_DEFAULT};
 use crate::embedded::{Embedded, EmbeddedOptions};
-use crate::error::{CliError, Result};
-use crate::output;
+use crate::error::Result;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
+use crate::{http, output};
+
+/// How often to look whether an HTTP port is open, and the time in between.
+const HTTP_ATTEMPTS: u32 = 20;
+const HTTP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the cluster until a signal arrives, or until a coordinator or worker fails.
 pub async fn up(global: &Global, args: &Up) -> Result<()> {
@@ -25,22 +31,23 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
     });
     let mut embedded = signals.or_exit(starting).await?;
     let access = embedded.access.clone();
-    // The cluster can be used as soon as a leader answers.
-    tokio::select! {
-        workers = async { access.connect().await?.workers().await.map_err(CliError::from) } => {
-            workers?;
-        }
+    let url = tokio::select! {
+        url = ready(&access) => url?,
         error = embedded.failed() => return Err(error),
-    }
+    };
+    let http = match &url {
+        Some(url) => format!("HTTP at {url}"),
+        None => format!("but cannot serve HTTP at {} yet", embedded.config.http.listen),
+    };
     let addresses: Vec<String> =
         embedded.access.coordinators.iter().map(ToString::to_string).collect();
     let document = serde_json::json!({
         "event": "up", "dir": dir, "coordinators": addresses, "workers": args.workers,
-        "slots": slots, "store": embedded.access.store_uri,
+        "slots": slots, "store": embedded.access.store_uri, "http": url,
     });
     let text = format!(
-        "the cluster runs in `{}` with {} and {} of {}, coordinators at {}\n\
-         submit a job with `cluster submit JOB.toml --follow`; stop the cluster with Ctrl-C",
+        "the cluster runs in `{}` with {} and {} of {}, coordinators at {}, {http}\n\
+         submit a job with `cluster submit JOB.toml --follow`; stop the cluster with Ctrl-C or `cluster down`",
         dir.display(),
         output::count(addresses.len(), "coordinator"),
         output::count(args.workers, "worker"),
@@ -57,7 +64,8 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         }
     }
     if !global.json {
-        output::line(
+        // This fails if the terminal has closed. The jobs must save all the same.
+        let _ = output::try_line(
             "stopping, and saving a checkpoint of each job; press Ctrl-C again to stop at once",
         );
     }
@@ -65,6 +73,19 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         ended = embedded.stop() => ended,
         () = signals.wait() => std::process::exit(EXIT_INTERRUPTED),
     }
+}
+
+/// Waits until a leader answers. Returns the URL of an HTTP port, unless other programs use them all.
+async fn ready(access: &Access) -> Result<Option<String>> {
+    let client = access.connect().await?;
+    client.workers().await?;
+    for _ in 0..HTTP_ATTEMPTS {
+        if let Some(url) = http::url(access, &client).await? {
+            return Ok(Some(url));
+        }
+        tokio::time::sleep(HTTP_INTERVAL).await;
+    }
+    Ok(None)
 }
 
 fn share_of_cores(workers: u32) -> u32 {

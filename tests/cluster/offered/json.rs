@@ -255,7 +255,7 @@ fn no_field_disappears_and_their_page_is_current() {
     fields.with_a_finished_job();
     fields.with_models();
     fields.with_a_command();
-    up.signal(Signal::SIGTERM);
+    fields.run("down", "");
     fields.add("up", &up.finish());
     fields.without_a_cluster();
 

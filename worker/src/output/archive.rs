@@ -22,8 +22,9 @@ use crate::output::spool::Tail;
 
 /// Longest time between uploads while the store answers.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// An upload that takes longer is tried again.
+/// An upload that takes this much longer than on a slow link is tried again.
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
+const SLOW_BYTES_PER_SECOND: u64 = 8 << 10;
 /// Longest pause between two attempts while the store is down.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Orders that can wait during an upload.
@@ -197,11 +198,13 @@ impl Uploader {
             let Some(mut chunk) = chunk else { return Ok(true) };
             let key = format!("{prefix}/{:012}.jsonl.zst", chunk.first);
             let bytes = Bytes::from(std::mem::take(&mut chunk.compressed));
-            match timeout(PUT_TIMEOUT, self.store.put(&key, bytes)).await {
+            let limit =
+                PUT_TIMEOUT + Duration::from_secs(bytes.len() as u64 / SLOW_BYTES_PER_SECOND);
+            match timeout(limit, self.store.put(&key, bytes)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(Failure::Store(error.to_string())),
                 Err(_) => {
-                    let text = format!("no answer within {} s", PUT_TIMEOUT.as_secs());
+                    let text = format!("no answer within {} s", limit.as_secs());
                     return Err(Failure::Store(text));
                 }
             }

@@ -15,11 +15,14 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{ChildStderr, ChildStdout};
 use tokio_util::sync::CancellationToken;
 
+use crate::host::gpu_use::GpuWatch;
 use crate::output::archive::Archive;
+use crate::output::last_error::LastError;
 use crate::output::lines::LineSplitter;
 use crate::output::metrics::Metrics;
 use crate::output::spool::{Spooler, gap};
 use crate::tasks::ledger::Ledger;
+use crate::tasks::run_folder::Notes;
 
 /// Bytes read from a pipe at a time.
 const READ_BYTES: usize = 16 << 10;
@@ -39,7 +42,7 @@ pub(crate) struct Capture {
     ledger: Arc<Ledger>,
     spooler: Spooler,
     next: u64,
-    last_error: String,
+    last_error: LastError,
     /// Lines that did not fit into the queue of the disk: the number of the last one, and how many.
     lost: Option<(u64, u64)>,
     /// Given for programs that wait until their output is in the object store.
@@ -48,6 +51,10 @@ pub(crate) struct Capture {
     metrics: Option<Metrics>,
     /// Bytes on disk that may not be in the object store yet.
     unstored: u64,
+    /// Given for programs that should use a GPU.
+    pub(crate) gpu_watch: Option<GpuWatch>,
+    /// Given for programs whose files are saved.
+    pub(crate) notes: Option<Notes>,
 }
 
 /// Milliseconds since the Unix epoch.
@@ -68,21 +75,23 @@ impl Capture {
             ledger,
             spooler,
             next: 0,
-            last_error: String::new(),
+            last_error: LastError::default(),
             lost: None,
             archive,
             metrics,
             unstored: 0,
+            gpu_watch: None,
+            notes: None,
         }
     }
 
     /// Reads until both pipes end or until `give_up`. Returns the last line of standard error.
     pub(crate) async fn run(
-        mut self,
+        &mut self,
         stdout: process::ChildStdout,
         stderr: process::ChildStderr,
         give_up: CancellationToken,
-    ) -> io::Result<String> {
+    ) -> io::Result<LastError> {
         let mut stdout = ChildStdout::from_std(stdout)?;
         let mut stderr = ChildStderr::from_std(stderr)?;
         let mut buffers = (vec![0; READ_BYTES], vec![0; READ_BYTES]);
@@ -107,7 +116,11 @@ impl Capture {
                     open.1 = bytes > 0;
                     self.take(LogStream::Stderr, &mut splitters.1, &buffers.1[..bytes]);
                 }
-                _ = measuring.tick(), if self.metrics.is_some() => {
+                _ = measuring.tick(), if self.metrics.is_some() || self.gpu_watch.is_some() || self.notes.is_some() => {
+                    self.write_notes();
+                    if let Some(note) = self.gpu_watch.as_mut().and_then(GpuWatch::look) {
+                        self.note(note);
+                    }
                     let found = self.metrics.as_mut().map(|metrics| metrics.of_file(false));
                     self.measured(found.unwrap_or_default());
                     let last = self.metrics.as_mut().and_then(|all| all.due(Instant::now()));
@@ -122,12 +135,15 @@ impl Capture {
         open.1 = open.1 && self.drain(LogStream::Stderr, &mut splitters.1, &stderr);
         let found = self.metrics.as_mut().map(|metrics| metrics.of_file(true));
         self.measured(found.unwrap_or_default());
+        if let Some(note) = self.gpu_watch.take().and_then(GpuWatch::at_end) {
+            self.note(note);
+        }
         if open.0 || open.1 {
             let text = "the task has ended, but a process that it detached still has its output open: \
                         what that process writes is not kept";
             self.emit(vec![gap(self.next, now_ms(), text.into())]);
         }
-        Ok(self.last_error)
+        Ok(std::mem::take(&mut self.last_error))
     }
 
     /// Reads what is in a pipe without waiting. Returns whether a process still has it open.
@@ -142,6 +158,13 @@ impl Capture {
         }
         self.take(stream, splitter, &[]);
         is_open
+    }
+
+    /// Adds what the worker has to say about the files of the program.
+    pub(crate) fn write_notes(&mut self) {
+        for text in self.notes.as_ref().map(Notes::take).unwrap_or_default() {
+            self.note(text);
+        }
     }
 
     /// Adds a line that the worker writes itself.
@@ -166,16 +189,12 @@ impl Capture {
 
     /// `bytes` is empty when the stream has ended.
     fn take(&mut self, stream: LogStream, splitter: &mut LineSplitter, bytes: &[u8]) {
-        let time_ms = now_ms();
+        let (time_ms, now) = (now_ms(), Instant::now());
         let (mut lines, mut measured) = (Vec::new(), Vec::new());
         let mut line = |text: String| {
             let metrics = self.metrics.as_mut();
             measured.extend(metrics.and_then(|metrics| metrics.of_output(&text)));
-            // Rust prints a hint about backtraces after the message of a panic.
-            let hint = text.trim().is_empty() || text.starts_with("note: ");
-            if stream == LogStream::Stderr && !hint {
-                self.last_error.clone_from(&text);
-            }
+            self.last_error.saw(stream, &text, now);
             lines.push(LogLine { sequence: self.next, time_ms, stream, text });
             self.next += 1;
         };

@@ -5,13 +5,13 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::Step;
 use api::protocol::events::Evaluation;
 use nix::fcntl::OFlag;
-use regex::Regex;
+use regex::{Captures, Regex};
 use serde_json::Value;
 
 use crate::output::lines::LineSplitter;
@@ -22,6 +22,17 @@ const STEP: &str = "step";
 const READ_BYTES: u64 = 1 << 20;
 /// How often the last values go to the coordinators, which keep them.
 const RECORD_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How programs print values that are not finite.
+const NOT_FINITE: &str = r"[-+]?(?-u:\b)(?i-u:nan|inf(?:inity)?)(?-u:\b)";
+static WORD: LazyLock<Regex> = LazyLock::new(|| Regex::new(NOT_FINITE).expect("it is valid"));
+static STRING_OR_WORD: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(&format!(r#""(?:[^"\\]|\\.)*"|({NOT_FINITE})"#)).expect("it is valid")
+});
+/// Numbers of the forms that patterns expect.
+const SAMPLES: [&str; 3] = ["0.0000", "0", "0.0000e-00"];
+/// So many such words of a line are tried.
+const WORDS_MAX: usize = 64;
 
 /// The last value of each metric.
 pub(crate) type LastMetrics = Arc<Mutex<BTreeMap<String, f64>>>;
@@ -73,9 +84,7 @@ impl Metrics {
     /// What a line of output tells.
     pub(crate) fn of_output(&mut self, line: &str) -> Option<Evaluation> {
         let value = |(name, pattern): &(String, Regex)| {
-            let found = pattern.captures(line)?;
-            let value = found.get(1).or(found.get(0))?.as_str().trim().parse().ok()?;
-            Some((name.clone(), value))
+            Some((name.clone(), number(pattern, line).or_else(|| not_finite(pattern, line))?))
         };
         let found = self.patterns.iter().filter_map(value).collect();
         self.measured(found)
@@ -107,8 +116,7 @@ impl Metrics {
     }
 
     fn measured(&mut self, mut found: BTreeMap<String, f64>) -> Option<Evaluation> {
-        found.retain(|_, value| value.is_finite());
-        if let Some(step) = found.remove(STEP) {
+        if let Some(step) = found.remove(STEP).filter(|step| step.is_finite()) {
             self.step = Some(step as u64);
         }
         if found.is_empty() {
@@ -126,16 +134,40 @@ pub(crate) fn open_regular(path: &Path) -> Option<File> {
     Some(file).filter(|file| file.metadata().is_ok_and(|found| found.is_file()))
 }
 
+/// The number that a pattern finds in a line.
+fn number(pattern: &Regex, line: &str) -> Option<f64> {
+    let found = pattern.captures(line)?;
+    found.get(1).or(found.get(0))?.as_str().trim().parse().ok()
+}
+
+/// The `nan` or `inf` in whose place the pattern would find a number. Most patterns accept only digits, and the last
+/// finite value would remain.
+fn not_finite(pattern: &Regex, line: &str) -> Option<f64> {
+    let word = WORD.find_iter(line).take(WORDS_MAX).find(|word| {
+        SAMPLES.iter().any(|sample| {
+            let changed = [&line[..word.start()], sample, &line[word.end()..]].concat();
+            let found = pattern.captures(&changed).and_then(|found| found.get(1));
+            found.is_some_and(|found| found.start() == word.start())
+        })
+    });
+    word?.as_str().parse().ok()
+}
+
 /// The numbers of a JSON object.
 fn numbers(line: &str) -> BTreeMap<String, f64> {
-    // Python writes NaN and Infinity, which are no JSON.
-    let parsed = serde_json::from_str(line).or_else(|_| {
-        serde_json::from_str(
-            &line.replace("NaN", "null").replace("-Infinity", "null").replace("Infinity", "null"),
-        )
-    });
+    // Python writes NaN and Infinity, which are no JSON. Others write them as strings.
+    let quoted = |found: &Captures<'_>| match found.get(1) {
+        Some(word) => format!("\"{}\"", word.as_str()),
+        None => found[0].to_owned(),
+    };
+    let parsed = serde_json::from_str(line)
+        .or_else(|_| serde_json::from_str(&STRING_OR_WORD.replace_all(line, quoted)));
     let Ok(Value::Object(object)) = parsed else { return BTreeMap::new() };
-    object.into_iter().filter_map(|(name, value)| Some((name, value.as_f64()?))).collect()
+    let number = |value: Value| match value {
+        Value::String(text) => text.parse().ok().filter(|value: &f64| !value.is_finite()),
+        value => value.as_f64(),
+    };
+    object.into_iter().filter_map(|(name, value)| Some((name, number(value)?))).collect()
 }
 
 #[cfg(test)]
@@ -161,12 +193,34 @@ mod tests {
         assert_eq!(told(metrics.of_file(false)), Vec::<String>::new());
         let lines = "{\"step\": 10, \"loss\": 0.25, \"note\": \"x\"}\nno JSON\n{\"loss\": NaN, \"acc\": 1}\n{\"lo";
         std::fs::write(&file, lines).expect("written");
-        assert_eq!(told(metrics.of_file(false)), ["10 {\"loss\": 0.25}", "10 {\"acc\": 1.0}"]);
+        assert_eq!(
+            told(metrics.of_file(false)),
+            ["10 {\"loss\": 0.25}", "10 {\"acc\": 1.0, \"loss\": NaN}"]
+        );
         std::fs::write(&file, format!("{lines}ss\": 3}}")).expect("written");
         assert_eq!(told(metrics.of_file(false)), Vec::<String>::new());
         assert_eq!(told(metrics.of_file(true)), ["10 {\"loss\": 3.0}"]);
         let last = metrics.last();
         let last: Vec<f64> = last.lock().expect("held by nobody").values().copied().collect();
         assert_eq!(last, [1.0, 3.0]);
+    }
+
+    #[test]
+    fn values_that_are_not_finite_are_found() {
+        for (pattern, line, expected) in [
+            (r"loss=(\S+)", "loss=nan", Some("NaN")),
+            (r"loss: ([0-9.]+),", "acc: inf, loss: NaN, step 3", Some("NaN")),
+            (r"loss=([0-9.eE+-]+)", "loss=-inf", Some("-inf")),
+            (r"loss (\d+\.\d+e[-+]\d+)", "loss Infinity", Some("inf")),
+            (r"loss=([0-9.]+)", "best loss=inf, loss=0.5", Some("0.5")),
+            (r"loss=([0-9.]+)", "acc=nan loss=info", None),
+        ] {
+            let patterns = [("loss".to_owned(), pattern.to_owned())].into();
+            let found = Metrics::new(&patterns, PathBuf::new()).of_output(line);
+            let found = found.map(|found| found.metrics["loss"].to_string());
+            assert_eq!(found.as_deref(), expected, "{pattern} in {line}");
+        }
+        let found = numbers(r#"{"NaN \" inf": 1, "a": -Infinity, "b": nan, "c": "NaN", "d": "1"}"#);
+        assert_eq!(format!("{found:?}"), r#"{"NaN \" inf": 1.0, "a": -inf, "b": NaN, "c": NaN}"#);
     }
 }

@@ -3,6 +3,8 @@
 pub(crate) mod archive;
 pub(crate) mod capture;
 pub(crate) mod flight;
+pub(crate) mod last_error;
 pub(crate) mod lines;
 pub(crate) mod metrics;
+pub(crate) mod plain;
 pub(crate) mod spool;

@@ -36,6 +36,7 @@ use tracing::{info, warn};
 use self::exit::{clip, exit_cause, not_started};
 use self::reports::Reader;
 use crate::host::cgroup::{ControlGroups, TaskGroup};
+use crate::host::gpu_use::GpuWatch;
 use crate::host::resources::device_environment;
 use crate::output::archive::Archive;
 use crate::output::capture::Capture;
@@ -337,22 +338,26 @@ impl Task {
 
     /// Runs it to its end. Its exit event is in the ledger when this returns.
     pub(crate) async fn run(self) -> TaskId {
-        let (id, ledger) = (self.id.clone(), self.shared.ledger.clone());
-        let cause = match self.live().await {
-            Ok(cause) => cause,
-            Err(error) => not_started(error),
-        };
+        let (id, shared) = (self.id.clone(), self.shared.clone());
+        // The log stays open until the files of the process are saved.
+        let mut log = None;
+        let cause = self.live(&mut log).await.unwrap_or_else(not_started);
+        if let Some(mut log) = log {
+            log.write_notes();
+            shared.spooler.settle(&id, true).await;
+            shared.archive.ended(&id).await;
+        }
         info!(task = %id, %cause, "task ended");
-        ledger.exited(&id, cause);
+        shared.ledger.exited(&id, cause);
         id
     }
 
-    async fn live(mut self) -> io::Result<ExitCause> {
+    async fn live(mut self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
         if self.program.control.is_socket() {
             // A replica that starts a program of the user has folders, too. They must stay while it runs.
             let has_folders = self.program.environment.contains_key(METRICS_FILE);
-            let folders = has_folders.then(|| self.shared.folders.enter(&self.id));
-            let ended = self.run_process().await;
+            let folders = has_folders.then(|| self.shared.folders.enter(&self.id, &self.program));
+            let ended = self.run_process(log).await;
             if let Some(folders) = folders {
                 // It saves nothing.
                 let _ = folders.leave(&ExitCause::Completed, None).await;
@@ -373,13 +378,13 @@ impl Task {
         let metrics = self.program.metrics.as_ref().map(Metrics::last);
         let serving = self.program.serving.take();
         let requirements = serving.as_ref().and_then(|serving| serving.requirements.clone());
-        let folders = shared.folders.enter(&id);
+        let folders = shared.folders.enter(&id, &self.program);
         let prepared = tokio::select! {
             prepared = folders.prepare(&self.program) => prepared.map(|()| None),
             cause = &mut killed => Ok(Some(cause)),
         };
         let ended = match prepared {
-            Ok(None) => self.run_process().await,
+            Ok(None) => self.run_process(log).await,
             Ok(Some(cause)) => Ok(cause),
             Err(error) => Err(io::Error::other(error)),
         };
@@ -398,6 +403,7 @@ impl Task {
             Ok(None) => {}
             Ok(Some(model)) => {
                 let program = serving.map(|serving| Box::new(serving.program));
+                let (metrics, _) = api::metrics::split(metrics);
                 report(RankReport::Finished(ModelFact { metrics, program, ..model }));
             }
             Err(error) if cause == ExitCause::Completed => {
@@ -409,15 +415,19 @@ impl Task {
         Ok(cause)
     }
 
-    async fn run_process(self) -> io::Result<ExitCause> {
+    async fn run_process(self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
         let limits = self.shared.control_groups.create(&self.id, &self.granted)?;
-        let ended = self.live_within(&limits).await;
+        let ended = self.live_within(&limits, log).await;
         // Takes a while if processes are left in them.
         let _ = tokio::task::spawn_blocking(move || limits.remove()).await;
         ended
     }
 
-    async fn live_within(mut self, limits: &TaskGroup) -> io::Result<ExitCause> {
+    async fn live_within(
+        mut self,
+        limits: &TaskGroup,
+        log: &mut Option<Capture>,
+    ) -> io::Result<ExitCause> {
         let (id, shared) = (self.id.clone(), self.shared.clone());
         let started = shared.spawner.spawn(self.launch(limits.clone())).await?;
         let Started { pid, record, guard, control, stdout, stderr, mut ended } = started;
@@ -433,10 +443,14 @@ impl Task {
         let (ledger, spooler) = (shared.ledger.clone(), shared.spooler.clone());
         let metrics = self.program.metrics.take();
         let mut capture = Capture::new(id.clone(), ledger, spooler, archive, metrics);
+        capture.gpu_watch = GpuWatch::of(pid).filter(|_| self.program.needs_gpu);
         if let Some(note) = self.program.note.take() {
             capture.note(note);
         }
-        let mut capture = tokio::spawn(capture.run(stdout, stderr, give_up.clone()));
+        capture.notes = shared.folders.notes(&id).filter(|_| !is_ours);
+        let stop = give_up.clone();
+        let mut capture =
+            tokio::spawn(async move { (capture.run(stdout, stderr, stop).await, capture) });
         let failed = Arc::new(Mutex::new(None));
         let said_last = Arc::new(Notify::new());
         let reader = Reader {
@@ -525,6 +539,7 @@ impl Task {
                 }
             }
         };
+        let end = Instant::now().into_std();
         if !is_ours && !status.success() {
             let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
             shared.folders.after_failure(&id, signal);
@@ -532,7 +547,7 @@ impl Task {
         // Also of a replica, if it has started a program of the user.
         if self.program.environment.contains_key(METRICS_FILE) {
             let (folders, id) = (Arc::clone(&shared.folders), id.clone());
-            let cleaned = tokio::task::spawn_blocking(move || folders.clean(&id));
+            let cleaned = tokio::task::spawn_blocking(move || folders.kill_detached(&id));
             drop(cleaned.await);
         }
         if listening && timeout(DRAIN_TIMEOUT, &mut reports).await.is_err() {
@@ -546,9 +561,8 @@ impl Task {
                 capture.await
             }
         };
-        let last_error = last_error.map_err(io::Error::other).and_then(|read| read);
-        shared.spooler.settle(&id, true).await;
-        shared.archive.ended(&id).await;
+        let (last_error, capture) = last_error.map_err(io::Error::other)?;
+        *log = Some(capture);
         let record = self.record.clone();
         if let Err(error) = tokio::fs::remove_file(&record).await {
             // This is harmless: the next run of this worker will not find the process.
@@ -570,7 +584,8 @@ impl Task {
             );
             String::from_utf8_lossy(&told).into_owned()
         });
-        let last_error = told.filter(|told| !told.is_empty()).or(last_error.ok());
+        let last_error = last_error.ok().and_then(|last| last.reason(status, end));
+        let last_error = told.filter(|told| !told.is_empty()).or(last_error);
         Ok(exit_cause(status, ordered, failed, &last_error.unwrap_or_default()))
     }
 

@@ -85,7 +85,8 @@ read -r order
     assert!(lines[2].text.len() <= LOG_LINE_BYTES_MAX && lines[2].text.ends_with("bytes cut]"));
 
     kill_9(pid);
-    let message = "half a line, and the rest".to_owned();
+    // What it printed before did not cause the kill.
+    let message = String::new();
     assert_eq!(session.exited(&rank).await, ExitCause::Signal { signal: 9, message });
     worker.stops_well(&session).await;
 

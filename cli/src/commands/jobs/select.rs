@@ -1,9 +1,9 @@
 //! What `cluster jobs` lists, and in which order.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use api::records::Workload;
+use api::records::{JobStatus, Workload};
 use api::spec::Spec;
 
 use crate::args::Jobs;
@@ -32,19 +32,19 @@ pub fn select(mut all: Vec<Workload<Spec>>, args: &Jobs) -> Result<Vec<Workload<
         "" => {}
         "name" => all.sort_by(|a, b| direct(natural(&a.id).cmp(&natural(&b.id)))),
         metric if !all.is_empty() && all.iter().all(|one| value(one, metric).is_none()) => {
-            let found = all.iter().flat_map(|one| {
-                let model = one.status.model.iter().flat_map(|model| model.metrics.keys());
-                model.chain(one.status.metrics.keys()).cloned()
-            });
+            let found = all.iter().flat_map(|one| metrics(&one.status).into_keys());
             let found = found.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(", ");
             let text = format!("--sort {metric}: no job has this metric (found: name, {found})");
             return Err(CliError::usage(text));
         }
-        metric => all.sort_by(|a, b| match (value(a, metric), value(b, metric)) {
-            (Some(a), Some(b)) => direct(a.total_cmp(&b)),
-            // Those without the metric are the last.
-            (a, b) => b.is_some().cmp(&a.is_some()),
-        }),
+        metric => {
+            let number = |one: &Workload<Spec>| value(one, metric).filter(|value| !value.is_nan());
+            all.sort_by(|a, b| match (number(a), number(b)) {
+                (Some(a), Some(b)) => direct(a.total_cmp(&b)),
+                // Those without a number are the last.
+                (a, b) => b.is_some().cmp(&a.is_some()),
+            });
+        }
     }
     Ok(all)
 }
@@ -62,8 +62,14 @@ fn order(args: &Jobs) -> (&str, bool) {
 
 /// The last value of a metric.
 pub fn value(one: &Workload<Spec>, metric: &str) -> Option<f64> {
-    let model = one.status.model.as_ref().map(|model| &model.metrics);
-    model.and_then(|metrics| metrics.get(metric)).or(one.status.metrics.get(metric)).copied()
+    metrics(&one.status).get(metric).copied()
+}
+
+/// The last values of all metrics.
+pub fn metrics(status: &JobStatus) -> BTreeMap<String, f64> {
+    let mut all = status.metrics.clone();
+    all.extend(status.model.iter().flat_map(|model| model.metrics.clone()));
+    api::metrics::join(all, &status.not_finite)
 }
 
 /// The algorithm, the model or the program.

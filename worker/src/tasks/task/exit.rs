@@ -9,13 +9,14 @@ use nix::sys::signal::Signal;
 
 use super::MESSAGE_CHARS_MAX;
 use super::reports::Failed;
+use crate::output::plain::plain;
 
 pub(super) fn not_started(error: io::Error) -> ExitCause {
     ExitCause::NotStarted { reason: clip(&error.to_string()) }
 }
 
 pub(super) fn clip(text: &str) -> String {
-    text.chars().take(MESSAGE_CHARS_MAX).collect()
+    plain(text).chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
 pub(super) fn exit_cause(

@@ -1,0 +1,77 @@
+//! `cluster down`: stops the cluster that runs in a folder of this machine.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use api::ExitClass;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::args::Global;
+use crate::context::{Access, DIR_DEFAULT};
+use crate::embedded::{Embedded, LOCK_FILE, STOPPING_FILE};
+use crate::error::{CliError, Context, Result};
+use crate::output;
+
+const INTERVAL: Duration = Duration::from_millis(50);
+/// A cluster that starts writes its process id within so many intervals.
+const ATTEMPTS: u32 = 200;
+
+/// Asks the cluster to stop as after Ctrl-C, and waits until its process has ended.
+pub async fn down(global: &Global) -> Result<()> {
+    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let pid = process(global, &dir).await?;
+    if let Some(pid) = pid {
+        // A second signal would end it before the jobs have saved.
+        let stopping = dir.join(STOPPING_FILE);
+        let is_asked = fs::File::create_new(&stopping)
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::AlreadyExists);
+        if !is_asked {
+            let sent = kill(pid, Signal::SIGTERM).inspect_err(|_| drop(fs::remove_file(&stopping)));
+            sent.or_usage(format!("cannot stop process {pid}"))?;
+        }
+        // It may be suspended by Ctrl-Z.
+        let _ = kill(pid, Signal::SIGCONT);
+        while fs::read_link(format!("/proc/{pid}/exe")).is_ok() || holds_lock(&dir, pid) {
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+    let text = match pid {
+        Some(_) => format!("the cluster in `{}` has stopped", dir.display()),
+        None => format!("nothing to stop: the cluster in `{}` is not running", dir.display()),
+    };
+    output::result(global, &serde_json::json!({ "dir": dir, "was_running": pid.is_some() }), &text);
+    Ok(())
+}
+
+/// The process that runs the cluster, if one does.
+async fn process(global: &Global, dir: &Path) -> Result<Option<Pid>> {
+    for _ in 0..ATTEMPTS {
+        let access = Access::read(dir);
+        if !Embedded::is_running(dir) {
+            let is_of_hosts =
+                access.as_ref().map_or(global.config.is_some(), |access| !access.is_here());
+            if is_of_hosts {
+                return Err(CliError::usage("`cluster down` stops only a cluster of `cluster up`")
+                    .with_hint("send SIGTERM to each `cluster worker`, then to the coordinators"));
+            }
+            return access.map(|_| None);
+        }
+        // The file may be that of an earlier run, whose id now belongs to another process.
+        let pid = access.ok().and_then(|access| i32::try_from(access.pid).ok()).map(Pid::from_raw);
+        if let Some(pid) = pid.filter(|pid| holds_lock(dir, *pid)) {
+            return Ok(Some(pid));
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+    let text = format!("cannot find the process that runs the cluster in `{}`", dir.display());
+    Err(CliError::new(ExitClass::Conflict, text)
+        .with_hint("run `cluster down` on the host and as the user that ran `cluster up`"))
+}
+
+fn holds_lock(dir: &Path, pid: Pid) -> bool {
+    let Ok(lock) = dir.join(LOCK_FILE).canonicalize() else { return false };
+    let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    open.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|path: PathBuf| path == lock)
+}

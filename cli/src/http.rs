@@ -1,0 +1,130 @@
+//! How this machine reaches the HTTP port of a coordinator. On any address but loopback, that port uses TLS.
+
+use std::error::Error;
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use api::protocol::connect::CERTIFICATE_NAME;
+use api::protocol::tls::Certificates;
+use api::{Address, ExitClass};
+use client::{ClusterClient, CoordinatorView};
+use reqwest::{Client, ClientBuilder, RequestBuilder, Url};
+
+use crate::context::Access;
+use crate::error::{CliError, Context, Result};
+
+/// Time limit for the test of a port.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Such as `https://host1:7080`. `None` if no coordinator serves HTTP.
+pub async fn url(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
+    let coordinators = client.status().await?.coordinators;
+    let Some((listen, reached)) = choose(&access.coordinators, &coordinators) else {
+        return Ok(None);
+    };
+    // Only an address of this host can be bound.
+    let is_elsewhere = |found: SocketAddr| UdpSocket::bind((found.ip(), 0)).is_err();
+    if listen.ip().is_loopback() && reached.resolve().is_ok_and(is_elsewhere) {
+        eprintln!(
+            "warning: the HTTP port accepts only programs on `{}`: set http.listen = \"0.0.0.0:{}\" there, or \
+             forward the port with ssh",
+            host(reached),
+            listen.port()
+        );
+    }
+    Ok(Some(url_of(listen, reached)))
+}
+
+/// Where a coordinator listens for HTTP, and by which of the `known` addresses it is reached. Behind a forwarded port, none
+/// of them is the coordinator's own.
+fn choose<'a>(
+    known: &'a [Address],
+    coordinators: &[CoordinatorView],
+) -> Option<(SocketAddr, &'a Address)> {
+    let listen = |one: &CoordinatorView| one.http.as_ref()?.parse::<SocketAddr>().ok();
+    let direct = coordinators.iter().find_map(|one| {
+        Some((listen(one)?, known.iter().find(|known| known.to_string() == one.address)?))
+    });
+    direct.or_else(|| coordinators.iter().find_map(listen).zip(known.first()))
+}
+
+fn url_of(listen: SocketAddr, reached: &Address) -> String {
+    match listen.ip() {
+        ip if ip.is_loopback() => format!("http://{listen}"),
+        ip if ip.is_unspecified() => format!("https://{}:{}", host(reached), listen.port()),
+        _ => format!("https://{listen}"),
+    }
+}
+
+fn host(address: &Address) -> String {
+    let text = address.to_string();
+    text.rsplit_once(':').map_or(&*text, |(host, _)| host).to_owned()
+}
+
+/// A client that trusts only the cluster's authority.
+fn member(access: &Access) -> Result<ClientBuilder> {
+    let tls = Certificates::load(&access.tls).and_then(|found| found.client());
+    Ok(Client::builder().no_proxy().tls_backend_preconfigured(tls.or_usage("cannot use [tls]")?))
+}
+
+/// A POST request with the cluster's token to an `https` URL of a coordinator.
+pub fn post(access: &Access, url: &str) -> Result<RequestBuilder> {
+    let mut parsed = Url::parse(url).or_usage(url)?;
+    let addresses = parsed.socket_addrs(|| None).map_err(|error| no_answer(url, &error))?;
+    // This name is in every certificate of the cluster.
+    parsed.set_host(Some(CERTIFICATE_NAME)).or_usage(url)?;
+    let client = member(access)?.resolve_to_addrs(CERTIFICATE_NAME, &addresses).build();
+    let client = client.map_err(|error| no_answer(url, &error))?;
+    Ok(client.post(parsed).bearer_auth(access.token()?.reveal()))
+}
+
+/// Warns if other programs cannot use an `https` URL. They compare its host with the names in the certificate.
+pub async fn check(access: &Access, url: &str) -> Result<()> {
+    let client = member(access)?.timeout(CHECK_TIMEOUT).build();
+    let client = client.map_err(|error| no_answer(url, &error))?;
+    if let Err(error) = client.get(format!("{url}/ping")).send().await {
+        let mut error = no_answer(url, &error);
+        if error.message().contains("not valid for name") {
+            error = error.with_hint(
+                "add this name to the coordinator's certificate with `cluster certs --names`, and restart it",
+            );
+        }
+        eprintln!("warning: {error}");
+    }
+    Ok(())
+}
+
+/// The error of a request, with its innermost cause.
+pub fn no_answer(url: &str, error: &(dyn Error + 'static)) -> CliError {
+    let cause = std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
+    CliError::new(ExitClass::Unavailable, format!("no answer from {url}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use api::NodeId;
+    use client::CoordinatorState;
+
+    use super::*;
+
+    #[test]
+    fn the_url_has_the_scheme_of_the_port_and_a_host_that_can_be_reached() {
+        for (known, member, listen, expected) in [
+            ("127.0.0.1:7070", "127.0.0.1:7070", "127.0.0.1:7080", "http://127.0.0.1:7080"),
+            ("c1:7070", "c1:7070", "0.0.0.0:7080", "https://c1:7080"),
+            ("[fd00::1]:7070", "[fd00::1]:7070", "[::]:7080", "https://[fd00::1]:7080"),
+            ("c1:7070", "c1:7070", "10.0.0.1:7080", "https://10.0.0.1:7080"),
+            ("127.0.0.1:7070", "pod-0.cohort:7070", "0.0.0.0:7080", "https://127.0.0.1:7080"),
+        ] {
+            let view = CoordinatorView {
+                node: NodeId(1),
+                address: member.to_owned(),
+                state: CoordinatorState::Leader,
+                http: Some(listen.to_owned()),
+            };
+            let known = [known.parse().expect("an address")];
+            let (listen, reached) = choose(&known, &[view]).expect("one serves HTTP");
+            assert_eq!(url_of(listen, reached), expected);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The last line of a task's standard error, and whether it explains the task's end.
+
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
+
+use api::protocol::session::LogStream;
+use nix::sys::signal::Signal;
+
+use crate::output::plain::plain;
+
+/// A process that works on for longer after a line has not failed because of it.
+const AGE_MAX: Duration = Duration::from_secs(3);
+/// Shells and launchers exit with this plus the number of the signal that ended their child.
+const SIGNAL_CODES: i32 = 128;
+
+/// Follows the output of one task.
+#[derive(Default)]
+pub(crate) struct LastError {
+    line: Option<(String, Instant)>,
+    /// Whether standard output has continued long after the line.
+    is_outdated: bool,
+}
+
+impl LastError {
+    pub(crate) fn saw(&mut self, stream: LogStream, text: &str, now: Instant) {
+        if stream != LogStream::Stderr {
+            self.is_outdated |= self.is_old(now);
+            return;
+        }
+        let text = plain(text);
+        // Rust prints a hint about backtraces after the message of a panic.
+        if !text.trim().is_empty() && !text.starts_with("note: ") {
+            *self = Self { line: Some((text.into_owned(), now)), is_outdated: false };
+        }
+    }
+
+    fn is_old(&self, now: Instant) -> bool {
+        self.line.as_ref().is_some_and(|(_, time)| now.saturating_duration_since(*time) > AGE_MAX)
+    }
+
+    /// The line, if it can be the reason why the process `ended` with this status.
+    pub(crate) fn reason(self, status: ExitStatus, ended: Instant) -> Option<String> {
+        use Signal::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGTERM, SIGTRAP};
+        let signal = |number: i32| Signal::try_from(number).ok();
+        let of_child = status.code().and_then(|code| signal(code - SIGNAL_CODES));
+        let is_warning =
+            self.line.as_ref().is_some_and(|(line, _)| line.to_lowercase().contains("warn"));
+        let explains = match (status.signal().map(signal), of_child) {
+            (Some(Some(SIGABRT | SIGBUS | SIGFPE | SIGILL | SIGSEGV | SIGTRAP)), _)
+            | (None, Some(SIGKILL | SIGTERM)) => !self.is_old(ended) && !is_warning,
+            // The signal came from outside, and the process could not say anything about it.
+            (Some(_), _) => false,
+            // A program may take long to clean up after its error.
+            (None, _) => !self.is_outdated,
+        };
+        self.line.filter(|_| explains).map(|(line, _)| line)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_is_quoted_only_if_it_can_be_the_reason() {
+        let (code, signal) = (|code: i32| ExitStatus::from_raw(code << 8), ExitStatus::from_raw);
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        // The line, the second of the last standard output and that of the end, and the status.
+        for (line, output, end, status, is_quoted) in [
+            ("ValueError", 0, 0, code(1), true),
+            ("ValueError", 1, 60, code(1), true),
+            ("downloading", 59, 60, code(1), false),
+            ("downloading", 0, 0, signal(9), false),
+            ("downloading", 0, 0, signal(15), false),
+            ("assertion failed", 0, 1, signal(6), true),
+            ("downloading", 0, 60, signal(11), false),
+            ("UserWarning: old", 0, 0, signal(11), false),
+            ("Killed", 0, 0, code(137), true),
+            ("downloading", 0, 60, code(137), false),
+        ] {
+            let mut last = LastError::default();
+            last.saw(LogStream::Stderr, &format!("\x1b[31m{line}"), start);
+            last.saw(LogStream::Stderr, "\x1b[0m", start);
+            last.saw(LogStream::Stdout, "step", at(output));
+            let reason = last.reason(status, at(end));
+            assert_eq!(reason.as_deref(), is_quoted.then_some(line), "{line} {end} {status}");
+        }
+    }
+}
