@@ -20,6 +20,8 @@ use crate::host::gpu_use::has_driver;
 const SMI_TIMEOUT: Duration = Duration::from_secs(30);
 /// The variable with the GPUs that programs with CUDA may use.
 const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+/// The variable with the number of processors that Slurm has given to this process.
+pub(crate) const SLURM_CPUS: &str = "SLURM_CPUS_ON_NODE";
 
 /// Where to look.
 pub(crate) struct Sources {
@@ -42,7 +44,7 @@ impl Allocation {
     fn of(variable: impl Fn(&str) -> Option<String>) -> Self {
         // A memory of 0 means all.
         let number = |name| variable(name)?.parse::<u32>().ok().filter(|number| *number > 0);
-        let cpus = number("SLURM_CPUS_ON_NODE");
+        let cpus = number(SLURM_CPUS);
         let mib = number("SLURM_MEM_PER_NODE")
             .or_else(|| number("SLURM_MEM_PER_CPU")?.checked_mul(cpus?));
         Self { cpus, memory: mib.map(|mib| ByteSize(u64::from(mib) << 20)) }

@@ -17,7 +17,7 @@ use crate::exec::{
     Container, ExecPlan, Image, Mpi, OptMl, PythonEnvironment, Start, StoredModel, is_mpi,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
-use crate::host::resources::inherited_gpus;
+use crate::host::resources::{SLURM_CPUS, inherited_gpus};
 use crate::output::metrics::Metrics;
 use crate::tasks::run_folder::ENVIRONMENT;
 use crate::tasks::task::Surroundings;
@@ -169,9 +169,12 @@ fn machine<'a>(
     replica: Option<&ServeAssignment>,
     shared: &'a Surroundings,
 ) -> Machine<'a> {
-    // Several workers may share a host.
+    // Several workers may share the processors of a host, unless Slurm has given each its own.
     let own = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
-    let here = assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32;
+    let here = match std::env::var_os(SLURM_CPUS) {
+        Some(_) => assignment.local_world_size,
+        None => assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32,
+    };
     let host = &shared.resources;
     // A worker without GPUs of its own passes on those that it was given, for example by Slurm.
     let passed_on = if host.gpus.is_empty() { inherited_gpus() } else { 0 };

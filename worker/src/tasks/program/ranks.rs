@@ -95,7 +95,7 @@ pub(super) fn variables(
     if launcher == Some(Launcher::Mpi) && world_size > 1 {
         // They describe the processes that `mpirun` starts, which it numbers itself.
         let is_rank = |name: &str| name.ends_with("RANK") || name.ends_with("WORLD_SIZE");
-        all.retain(|name, _| *name != RUN_ID && !is_rank(name));
+        all.retain(|name, _| name.starts_with("PET_") || *name != RUN_ID && !is_rank(name));
     }
     if launcher == Some(Launcher::Torchrun)
         && spec.resources.cpus.is_none()
