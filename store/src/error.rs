@@ -47,8 +47,8 @@ impl Place {
             Self::Bucket { .. } => (
                 "credentials",
                 "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN) in the \
-                 environment, or access_key_id and secret_access_key under [store.s3] in \
-                 cluster.toml, and that they may read and write there",
+                 environment, the profile in ~/.aws (AWS_PROFILE), or access_key_id and \
+                 secret_access_key under [store.s3] in cluster.toml, and that they may read and write there",
             ),
             _ => (
                 "access",
@@ -291,6 +291,9 @@ impl Attempt<'_> {
     }
 
     fn generic(self, error: &object_store::Error, text: &str) -> StoreError {
+        if let Some(own) = find::<StoreError>(error) {
+            return own.clone();
+        }
         match find::<SealError>(error) {
             Some(error @ (SealError::Plain | SealError::OtherKey { .. })) => {
                 return self.encryption(error.to_string());
@@ -311,9 +314,10 @@ impl Attempt<'_> {
         {
             return self.io(io);
         }
-        let code = code_of(text);
+        let code = element(text, "Code");
         let is_region = code.is_some_and(|code| REGION_CODES.contains(&code))
-            || text.contains("redirect without LOCATION");
+            || text.contains("redirect without LOCATION")
+            || status_of(text) == Some(301);
         if is_region {
             return StoreError::Settings(format!(
                 "{} is in another region than the one configured: set `region` under [store.s3] \
@@ -361,7 +365,7 @@ impl Attempt<'_> {
     }
 
     fn denied(self, text: &str, otherwise: &str) -> StoreError {
-        let code = code_of(text).unwrap_or(otherwise).to_owned();
+        let code = element(text, "Code").unwrap_or(otherwise).to_owned();
         StoreError::Denied { place: self.place.clone(), code }
     }
 
@@ -405,12 +409,15 @@ fn answer(status: u16, code: Option<&str>) -> String {
     }
 }
 
-/// `<Code>…</Code>` of an S3 error document, when it looks like one.
-fn code_of(text: &str) -> Option<&str> {
-    let (_, rest) = text.split_once("<Code>")?;
-    let (code, _) = rest.split_once("</Code>")?;
-    let is_code = code.len() <= 64 && code.bytes().all(|b| b.is_ascii_alphanumeric());
-    is_code.then_some(code)
+/// An element of an S3 error document, such as `Code`, if it is one word.
+pub(crate) fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    rest.split_once('<').map(|(word, _)| word).filter(|word| is_word(word))
+}
+
+/// Whether a text can be an error code or a region.
+pub(crate) fn is_word(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
 /// The HTTP status. The library has no field for it, so it is parsed from the text; the tests with

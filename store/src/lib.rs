@@ -5,6 +5,7 @@
 
 pub mod ahead;
 mod channels;
+mod command;
 mod direct;
 mod encryption;
 mod error;
@@ -28,5 +29,5 @@ pub use store::{ObjectInfo, Store, retry, with_retries};
 pub use trees::import::{import_model, import_weights, sha256_of};
 pub use trees::saved::{EXIT_MESSAGE, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
 pub use trees::source::{delete_old_sources, largest, restore_source, save_source};
-pub use trees::tree::{Entry, StoredFile, Tree};
+pub use trees::tree::{Entry, Locate, StoredFile, Tree};
 pub use upload::{copy_file_to_store, copy_to_store};

@@ -1,20 +1,27 @@
-//! The settings of S3 buckets: from cluster.toml, and otherwise from the AWS_* environment variables.
+//! The settings of S3 buckets: from cluster.toml, and otherwise from where AWS's SDKs find them, in
+//! the order of boto3.
 //!
 //! Nothing here sends a request.
 
+mod credentials;
+mod link;
+mod profile;
+
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use api::config::S3Section;
 use api::ids::Secret;
-use object_store::aws::{
-    AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider, S3ConditionalPut,
-};
-use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, S3ConditionalPut};
+use object_store::client::HttpClient;
+use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
 use crate::error::{Place, StoreError};
+use credentials::{KEY_ID, Keys, Source};
+use link::{Connected, Link};
+use profile::{Files, Profile};
 
 /// Retries by the library of a request that was throttled or interrupted.
 const RETRIES_MAX: usize = 8;
@@ -23,10 +30,6 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
 /// First pause between retries. It doubles up to the second value.
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Time to connect.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a request with its body, such as a part of 16 MiB over a slow uplink (1.5 Mbit/s).
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Variables with which clusters and hosts assign roles.
 const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
@@ -38,12 +41,14 @@ const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
     ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", AmazonS3ConfigKey::ContainerAuthorizationTokenFile),
 ];
 
+/// Settings of a profile whose keys only AWS's command line can provide.
+const EXPORTED: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "login_session"];
+
 /// The settings of a bucket from all sources.
 #[derive(Clone, Debug, PartialEq)]
 struct Settings {
     endpoint: Option<String>,
     region: String,
-    allow_http: bool,
     credentials: Credentials,
 }
 
@@ -52,7 +57,9 @@ struct Settings {
 enum Credentials {
     /// A key pair, and the session token that belongs to it.
     Static { key_id: String, secret: Secret, token: Option<Secret> },
-    /// A role from environment variables.
+    /// A profile of `~/.aws`.
+    Profile(Source),
+    /// The role of a container, or one for a web identity.
     Role(Vec<(AmazonS3ConfigKey, String)>),
     /// The machine's role from its metadata service, which only AWS has.
     Instance,
@@ -62,6 +69,7 @@ impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Static { .. } => "static",
+            Self::Profile(_) => "profile",
             Self::Role(_) => "role",
             Self::Instance => "instance",
         })
@@ -73,17 +81,25 @@ pub(crate) fn open(
     section: &S3Section,
     bucket: &str,
 ) -> Result<(Arc<dyn ObjectStore>, Place), StoreError> {
-    let (settings, place) = settings(section, bucket)?;
-    let store = builder(&settings, bucket).build();
+    let Access { client, server, place, .. } = access(section, bucket)?;
+    let store = builder(bucket)
+        .with_endpoint(server)
+        .with_http_connector(Connected(client))
+        // The link signs, so the library uses no keys.
+        .with_skip_signature(true)
+        .with_conditional_put(S3ConditionalPut::ETagMatch)
+        // Every S3 server supports one request per object, and few are deleted.
+        .with_disable_bulk_delete(true)
+        .build();
     let store = store.map_err(|error| unusable(&place, &error))?;
     Ok((Arc::new(store), place))
 }
 
 /// What is needed to send requests that the library does not support.
 pub(crate) struct Access {
+    /// Signs what it sends.
     pub client: HttpClient,
-    pub credentials: AwsCredentialProvider,
-    pub region: String,
+    server: String,
     /// The bucket's address, without a slash at the end.
     pub url: String,
     pub place: Place,
@@ -91,21 +107,18 @@ pub(crate) struct Access {
 
 /// Opens a bucket for such requests.
 pub(crate) fn access(section: &S3Section, bucket: &str) -> Result<Access, StoreError> {
-    let (settings, place) = settings(section, bucket)?;
-    let store = builder(&settings, bucket).build();
-    let credentials = store.map_err(|error| unusable(&place, &error))?.credentials().clone();
-    let client = ReqwestConnector::default().connect(&client_options(&settings));
-    let client = client.map_err(|error| unusable(&place, &error))?;
-    let url = format!("{}/{bucket}", server(&settings));
-    Ok(Access { client, credentials, region: settings.region, url, place })
-}
-
-fn settings(section: &S3Section, bucket: &str) -> Result<(Settings, Place), StoreError> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let variable = |name: &str| match name {
+        // A service may have a home without the variable.
+        "HOME" => std::env::home_dir()?.into_os_string().into_string().ok(),
+        _ => std::env::var(name).ok().filter(|value| !value.is_empty()),
+    };
     let settings = resolve(section, bucket, &variable)?;
-    let place = place(&settings, bucket);
+    let (server, place) = (server(&settings), place(&settings, bucket));
     install_crypto();
-    Ok((settings, place))
+    let client = keys(&settings, bucket)
+        .and_then(|keys| Link::client(keys, &server, bucket, &settings.region))
+        .map_err(|error| unusable(&place, &error))?;
+    Ok(Access { client, url: format!("{server}/{bucket}"), server, place })
 }
 
 /// The library's message contains the names of settings, not their values.
@@ -126,8 +139,12 @@ fn place(settings: &Settings, bucket: &str) -> Place {
 }
 
 fn server(settings: &Settings) -> String {
-    let aws = || format!("https://s3.{}.amazonaws.com", settings.region);
-    settings.endpoint.clone().unwrap_or_else(aws)
+    settings.endpoint.clone().unwrap_or_else(|| aws_server(&settings.region))
+}
+
+fn aws_server(region: &str) -> String {
+    let country = if region.starts_with("cn-") { ".cn" } else { "" };
+    format!("https://s3.{region}.amazonaws.com{country}")
 }
 
 fn resolve(
@@ -137,21 +154,39 @@ fn resolve(
 ) -> Result<Settings, StoreError> {
     let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let first = |names: &[&str]| names.iter().find_map(|name| variable(name));
+    let is_true = |value: Option<String>| value.is_some_and(|it| it.eq_ignore_ascii_case("true"));
+    let files = Files::new(variable);
+    // Keys of cluster.toml must not go to the server of somebody's profile. A worker gives the key
+    // of its environment to its ranks in the same setting.
+    let has_own_key =
+        given(&section.access_key_id).is_some_and(|key| Some(key) != variable("AWS_ACCESS_KEY_ID"));
+    let profile = if has_own_key { Profile::default() } else { files.read() };
+    let is_ignored = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+        .or_else(|| profile.get("ignore_configured_endpoint_urls"));
     let endpoint = given(&section.endpoint)
         .or_else(|| first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]))
+        .or_else(|| profile.endpoint().filter(|_| !is_true(is_ignored)))
         .map(|endpoint| endpoint.trim_end_matches('/').to_owned());
     let region = given(&section.region)
         .or_else(|| first(&["AWS_REGION", "AWS_DEFAULT_REGION"]))
+        .or_else(|| profile.get("region"))
         .unwrap_or_else(|| "us-east-1".to_owned());
-    let allow_http = section.allow_http
-        || variable("AWS_ALLOW_HTTP").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    if let Some(endpoint) = &endpoint {
-        check_endpoint(endpoint, allow_http)?;
+    if !region.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let text = format!("S3 region {region:?} cannot be used: expected a name like `eu-west-1`");
+        return Err(StoreError::Settings(text));
     }
-    let credentials = credentials(section, variable)?;
-    let settings = Settings { endpoint, region, allow_http, credentials };
-    if settings.endpoint.is_some() && settings.credentials == Credentials::Instance {
-        // Other servers have no metadata service, and asking for it would take long.
+    if let Some(endpoint) = &endpoint {
+        check_endpoint(endpoint, section.allow_http || is_true(variable("AWS_ALLOW_HTTP")))?;
+    }
+    let credentials = match given_keys(section, variable)? {
+        Some(keys) => keys,
+        None => found_keys(files, &profile, variable)?,
+    };
+    let settings = Settings { endpoint, region, credentials };
+    // Other servers have no metadata service, and asking for it would take long.
+    let has_service =
+        settings.endpoint.is_none() && !is_true(variable("AWS_EC2_METADATA_DISABLED"));
+    if settings.credentials == Credentials::Instance && !has_service {
         let place = place(&settings, bucket);
         return Err(StoreError::Denied { place, code: "none given".into() });
     }
@@ -164,7 +199,7 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<(), StoreError> {
     };
     let rest = match (endpoint.strip_prefix("https://"), endpoint.strip_prefix("http://")) {
         (Some(rest), _) => rest,
-        (None, Some(_)) if !allow_http => {
+        (None, Some(_)) if !allow_http && !is_this_host(endpoint) => {
             return bad(
                 "it is not encrypted: use https://, or set `allow_http = true` under [store.s3] \
                  on a network you trust",
@@ -173,16 +208,25 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<(), StoreError> {
         (None, Some(rest)) => rest,
         (None, None) => return bad("expected https://host or http://host"),
     };
-    if rest.is_empty() || rest.contains(['@', '?', '#', ' ']) {
+    let is_address = reqwest::Url::parse(endpoint).is_ok();
+    if !is_address || rest.contains(['@', '?', '#', ' ']) {
         return bad("expected https://host or http://host, without user, query or fragment");
     }
     Ok(())
 }
 
-fn credentials(
+fn is_this_host(endpoint: &str) -> bool {
+    let url = reqwest::Url::parse(endpoint).ok();
+    let host = url.as_ref().and_then(|url| url.host_str()).unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+/// The keys of cluster.toml or of the environment.
+fn given_keys(
     section: &S3Section,
     variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Credentials, StoreError> {
+) -> Result<Option<Credentials>, StoreError> {
     let from_file = !section.access_key_id.is_empty();
     let key_id = match from_file {
         true => Some(section.access_key_id.clone()),
@@ -198,7 +242,7 @@ fn credentials(
         token.map(Secret::new)
     });
     match (key_id, secret) {
-        (Some(key_id), Some(secret)) => Ok(Credentials::Static { key_id, secret, token }),
+        (Some(key_id), Some(secret)) => Ok(Some(Credentials::Static { key_id, secret, token })),
         (Some(_), None) => Err(StoreError::Settings(
             "an S3 access key id is set but no secret: set `secret_access_key` under [store.s3] \
              in cluster.toml, or AWS_SECRET_ACCESS_KEY"
@@ -209,55 +253,79 @@ fn credentials(
              cluster.toml, or AWS_ACCESS_KEY_ID"
                 .into(),
         )),
-        (None, None) => {
-            let role: Vec<_> = ROLE_VARIABLES
-                .iter()
-                .filter_map(|(name, key)| Some((*key, variable(name)?)))
-                .collect();
-            Ok(if role.is_empty() { Credentials::Instance } else { Credentials::Role(role) })
-        }
+        (None, None) => Ok(None),
     }
 }
 
-fn client_options(settings: &Settings) -> ClientOptions {
-    ClientOptions::new()
-        .with_allow_http(settings.allow_http)
-        .with_connect_timeout(CONNECT_TIMEOUT)
-        .with_timeout(REQUEST_TIMEOUT)
+/// The keys of a profile or of a role.
+fn found_keys(
+    files: Files,
+    profile: &Profile,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Result<Credentials, StoreError> {
+    let name = files.name.clone();
+    if !profile.exists && name != "default" {
+        return Err(StoreError::Settings(format!(
+            "the AWS profile `{name}` is neither in `{}` nor in `{}`: correct AWS_PROFILE, or run \
+             `aws configure`",
+            files.config.display(),
+            files.credentials.display()
+        )));
+    }
+    if let (Some(file), Some(arn)) =
+        (profile.get("web_identity_token_file"), profile.get("role_arn"))
+    {
+        let mut role = vec![
+            (AmazonS3ConfigKey::WebIdentityTokenFile, file),
+            (AmazonS3ConfigKey::RoleArn, arn),
+        ];
+        role.extend(
+            profile.get("role_session_name").map(|it| (AmazonS3ConfigKey::RoleSessionName, it)),
+        );
+        return Ok(Credentials::Role(role));
+    }
+    let role = ROLE_VARIABLES.iter().filter_map(|(name, key)| Some((*key, variable(name)?)));
+    let role: Vec<_> = role.collect();
+    let has = |setting: &str| profile.get(setting).is_some();
+    let command = profile.get("credential_process");
+    let source = match command {
+        _ if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() && !has("role_arn") => None,
+        _ if EXPORTED.iter().any(|setting| has(setting)) => Some(Source::Export { profile: name }),
+        Some(command) if !profile.credentials.contains_key(KEY_ID) => {
+            Some(Source::Process { profile: name, command })
+        }
+        _ => has(KEY_ID).then_some(Source::Files(files)),
+    };
+    Ok(match source {
+        Some(source) => Credentials::Profile(source),
+        None if role.is_empty() => Credentials::Instance,
+        None => Credentials::Role(role),
+    })
 }
 
-fn builder(settings: &Settings, bucket: &str) -> AmazonS3Builder {
+fn keys(settings: &Settings, bucket: &str) -> object_store::Result<Keys> {
+    let role = match settings.credentials.clone() {
+        Credentials::Static { key_id, secret, token } => {
+            let secret_key = secret.reveal().to_owned();
+            let token = token.map(|token| token.reveal().to_owned());
+            return Ok(Keys::Fixed(Arc::new(AwsCredential { key_id, secret_key, token })));
+        }
+        Credentials::Profile(source) => return Ok(Keys::Profile(source, Default::default())),
+        Credentials::Role(role) => role,
+        Credentials::Instance => Vec::new(),
+    };
+    let start = builder(bucket).with_region(&settings.region);
+    let store = role.into_iter().fold(start, |all, (key, value)| all.with_config(key, value));
+    Ok(Keys::Role(store.build()?.credentials().clone()))
+}
+
+fn builder(bucket: &str) -> AmazonS3Builder {
     let retry = RetryConfig {
         backoff: BackoffConfig { init_backoff: BACKOFF_FIRST, max_backoff: BACKOFF_MAX, base: 2.0 },
         max_retries: RETRIES_MAX,
         retry_timeout: RETRY_TIMEOUT,
     };
-    let mut builder = AmazonS3Builder::new()
-        .with_bucket_name(bucket)
-        .with_region(&settings.region)
-        .with_client_options(client_options(settings))
-        .with_retry(retry)
-        .with_conditional_put(S3ConditionalPut::ETagMatch)
-        // Every S3 server supports one request per object, and few are deleted.
-        .with_disable_bulk_delete(true);
-    if let Some(endpoint) = &settings.endpoint {
-        builder = builder.with_endpoint(endpoint);
-    }
-    match &settings.credentials {
-        Credentials::Static { key_id, secret, token } => {
-            builder = builder.with_access_key_id(key_id).with_secret_access_key(secret.reveal());
-            if let Some(token) = token {
-                builder = builder.with_token(token.reveal());
-            }
-        }
-        Credentials::Role(role) => {
-            for (key, value) in role {
-                builder = builder.with_config(*key, value);
-            }
-        }
-        Credentials::Instance => {}
-    }
-    builder
+    AmazonS3Builder::new().with_bucket_name(bucket).with_retry(retry)
 }
 
 #[cfg(test)]
@@ -305,6 +373,62 @@ mod tests {
             token: None,
         };
         assert!(settings.credentials == expected, "the environment's token has another key");
+    }
+
+    #[test]
+    fn profiles_are_used_in_the_order_of_boto3() {
+        let home = tempfile::tempdir().expect("a folder");
+        let aws = home.path().join(".aws");
+        let config = "[default]\nregion = eu-north-1\ncredential_process = unused\n\
+            [profile 'my tool']\ncredential_process = tool x\naws_access_key_id = unused\n\
+            endpoint_url = https://all\nservices = lan\n\
+            [services lan]\ns3 =\n  endpoint_url = http://127.0.0.1:9000\n\
+            [profile sso]\nsso_session = work\nendpoint_url = https://all\n\
+            [profile role]\nrole_arn = arn\n[profile bare]\n";
+        let keys = "[default]\naws_access_key_id = a\n[role]\naws_access_key_id = unused\n";
+        std::fs::create_dir(&aws).expect("created");
+        std::fs::write(aws.join("config"), config).expect("written");
+        std::fs::write(aws.join("credentials"), keys).expect("written");
+        let home = ("HOME", home.path().to_str().expect("UTF-8"));
+        let with = |env: &[(&str, &str)]| resolved(&S3Section::default(), &[&[home], env].concat());
+        let of = |name: &str| with(&[("AWS_PROFILE", name)]).expect("resolves");
+
+        let default = with(&[]).expect("resolves");
+        assert_eq!((default.region.as_str(), &default.endpoint), ("eu-north-1", &None));
+        assert!(matches!(default.credentials, Credentials::Profile(Source::Files(_))));
+        let process = Source::Process { profile: "my tool".into(), command: "tool x".into() };
+        assert_eq!(of("my tool").credentials, Credentials::Profile(process));
+        assert_eq!(of("my tool").endpoint.as_deref(), Some("http://127.0.0.1:9000"));
+        assert_eq!(of("sso").endpoint.as_deref(), Some("https://all"));
+        for name in ["sso", "role"] {
+            assert_eq!(
+                of(name).credentials,
+                Credentials::Profile(Source::Export { profile: name.into() })
+            );
+        }
+        assert_eq!(of("bare").credentials, Credentials::Instance);
+        with(&[("AWS_PROFILE", "bare"), ("AWS_EC2_METADATA_DISABLED", "true")])
+            .expect_err("no keys");
+        let missing = with(&[("AWS_PROFILE", "typo")]).expect_err("refused").to_string();
+        assert!(missing.contains("`typo`") && missing.contains(".aws/config"), "{missing}");
+        let moved = with(&[("AWS_SHARED_CREDENTIALS_FILE", "~/none")]).expect("resolves");
+        assert!(matches!(moved.credentials, Credentials::Profile(Source::Process { .. })));
+
+        // Keys of the environment come first, also in a rank, but the profile still names the server.
+        let env = [
+            home,
+            ("AWS_PROFILE", "sso"),
+            ("AWS_ACCESS_KEY_ID", "env"),
+            ("AWS_SECRET_ACCESS_KEY", "s"),
+        ];
+        for (key, endpoint) in
+            [("", Some("https://all")), ("env", Some("https://all")), ("own", None)]
+        {
+            let section = S3Section { access_key_id: key.into(), ..S3Section::default() };
+            let found = resolved(&section, &env).expect("resolves");
+            assert!(matches!(found.credentials, Credentials::Static { .. }));
+            assert_eq!(found.endpoint.as_deref(), endpoint);
+        }
     }
 
     #[test]

@@ -2,15 +2,15 @@
 //!
 //! `object_store` does not support some keys (`a//b`, a leading slash, control characters), confuses
 //! others (`train/` with `train`), and cannot list a bucket that contains one of them. So this module
-//! sends its own requests, which the library only signs. It never writes.
+//! makes its own requests. It never writes.
 
 use std::fmt;
 use std::ops::Range;
 
 use api::config::S3Section;
 use bytes::Bytes;
+use futures::StreamExt;
 use object_store::Error;
-use object_store::aws::AwsAuthorizer;
 use object_store::client::{HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
@@ -141,10 +141,28 @@ impl Bucket {
 
     /// Reads a range of an object. An error if it is no longer the one that was listed.
     pub async fn read(&self, object: &Object, range: Range<u64>) -> Result<Bytes, StoreError> {
-        retry(RETRY_TIMEOUT, || self.read_once(object, range.clone())).await
+        let mut content = Vec::new();
+        loop {
+            let rest = range.start + content.len() as u64..range.end;
+            let arrived = retry(RETRY_TIMEOUT, || self.read_some(object, rest.clone())).await?;
+            if content.is_empty() {
+                content = arrived;
+            } else {
+                content.extend(arrived);
+            }
+            if range.start + content.len() as u64 >= range.end {
+                break;
+            }
+        }
+        if range.start == 0 && is_encrypted(&content) {
+            let problem = "the cluster has encrypted it: export it, and use the exported file";
+            return Err(self.no_data(&object.key, problem));
+        }
+        Ok(content.into())
     }
 
-    async fn read_once(&self, object: &Object, range: Range<u64>) -> Result<Bytes, StoreError> {
+    /// Reads a range, or as much of it as arrives before the connection breaks.
+    async fn read_some(&self, object: &Object, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
         let attempt = self.attempt("read", &object.key);
         let changed =
             || StoreError::Changed { key: object.key.clone(), place: self.access.place.clone() };
@@ -161,12 +179,20 @@ impl Bucket {
             // The answer is not read, since it may be larger than the memory.
             return Err(attempt.refused("with the whole object in place of a part".into()));
         }
-        let content = answer.into_body().bytes().await;
-        let content = content.map_err(|error| attempt.failed(generic(error)))?;
-        let content = attempt.complete(content, expected)?;
-        if range.start == 0 && is_encrypted(&content) {
-            let problem = "the cluster has encrypted it: export it, and use the exported file";
-            return Err(self.no_data(&object.key, problem));
+        let mut body = answer.into_body().bytes_stream();
+        let mut content = Vec::with_capacity(expected as usize);
+        while let Some(bytes) = body.next().await {
+            match bytes {
+                Ok(bytes) if (content.len() + bytes.len()) as u64 > expected => {
+                    return Err(changed());
+                }
+                Ok(bytes) => content.extend_from_slice(&bytes),
+                Err(error) if content.is_empty() => return Err(attempt.failed(generic(error))),
+                Err(_) => break,
+            }
+        }
+        if content.is_empty() {
+            attempt.complete(Bytes::new(), expected)?;
         }
         Ok(content)
     }
@@ -179,7 +205,7 @@ impl Bucket {
         query: &str,
         range: Option<&Range<u64>>,
     ) -> Result<HttpResponse, Error> {
-        let Access { client, credentials, region, url, .. } = &self.access;
+        let Access { client, url, .. } = &self.access;
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = method.parse().map_err(generic)?;
         let slash = if key.is_empty() { "" } else { "/" };
@@ -189,8 +215,6 @@ impl Bucket {
             let range = format!("bytes={start}-{}", end.saturating_sub(1));
             request.headers_mut().insert("range", range.parse().map_err(generic)?);
         }
-        let credential = credentials.get_credential().await?;
-        AwsAuthorizer::new(&credential, "s3", region).try_authorize(&mut request, None)?;
         let answer = client.execute(request).await.map_err(generic)?;
         let status = answer.status();
         if status.is_success() {

@@ -14,12 +14,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::copies::{Copies, append, keep_for_life, short_digest};
 use crate::channels::local_names::{LocalNames, is_usable, parent};
+use crate::channels::pace::{Pace, REQUESTS_MAX};
 use crate::error::StoreError;
 
-/// Bytes per request.
+/// Bytes per request. All requests together take at most 256 MiB of memory.
 const PIECE_BYTES: u64 = 4 << 20;
-/// Requests at once. They take at most 256 MiB of memory.
-const REQUESTS: usize = 64;
 
 /// The progress of a download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,15 +155,17 @@ impl Bucket {
         let missing = small.iter().chain(&large);
         held.make_room(missing.map(|missing| missing.range.end - missing.range.start))?;
 
-        let small = small.iter().map(|missing| self.piece(missing, missing.range.clone()));
+        let pace = &Pace::new();
+        let small = small.iter().map(|missing| self.piece(pace, missing, missing.range.clone()));
         let large = large.iter().flat_map(|missing| {
             let starts = missing.range.clone().step_by(PIECE_BYTES as usize);
-            starts
-                .map(|start| self.piece(missing, start..missing.range.end.min(start + PIECE_BYTES)))
+            starts.map(move |start| {
+                self.piece(pace, missing, start..missing.range.end.min(start + PIECE_BYTES))
+            })
         });
         // The pieces of a large object are appended to its file, so they must arrive in order.
-        let small = stream::iter(small).buffer_unordered(REQUESTS);
-        let mut pieces = small.chain(stream::iter(large).buffered(REQUESTS));
+        let small = stream::iter(small).buffer_unordered(REQUESTS_MAX);
+        let mut pieces = small.chain(stream::iter(large).buffered(REQUESTS_MAX));
         while let Some((missing, end, content)) = pieces.try_next().await? {
             append(&missing.path, &content)?;
             bytes += content.len() as u64;
@@ -176,28 +177,36 @@ impl Bucket {
 
     async fn piece<'a>(
         &self,
+        pace: &Pace,
         missing: &'a Missing<'a>,
         range: Range<u64>,
     ) -> Result<(&'a Missing<'a>, u64, Bytes), StoreError> {
         let end = range.end;
-        Ok((missing, end, self.read(missing.object, range).await?))
+        Ok((missing, end, pace.run(self.read(missing.object, range)).await?))
+    }
+
+    /// The object with this key, and the objects in the folder of this name. It is enough that the
+    /// caller may read one of the two: policies often allow only `folder/*`, or no listing.
+    pub async fn at(&self, key: &str) -> Result<(Option<Object>, Vec<Object>), StoreError> {
+        if key.is_empty() || key.ends_with('/') {
+            return Ok((None, self.list(key).await?));
+        }
+        let object = match self.find(key).await {
+            Err(error) if !matches!(error, StoreError::Denied { .. }) => return Err(error),
+            object => object,
+        };
+        match (object, self.list(&format!("{key}/")).await) {
+            (Ok(Some(object)), Err(StoreError::Denied { .. })) => Ok((Some(object), Vec::new())),
+            (Ok(object), below) => Ok((object, below?)),
+            (Err(denied), Ok(below)) if below.is_empty() => Err(denied),
+            (Err(_), below) => Ok((None, below?)),
+        }
     }
 
     /// Finds out whether a key is an object or a folder, and lists the folder.
     async fn look_up(&self, key: &str) -> Result<Found, StoreError> {
         let (key, place) = (key.to_owned(), self.place().clone());
-        if key.is_empty() || key.ends_with('/') {
-            let objects = self.list(&key).await?;
-            let is_empty = objects.iter().all(only_folder);
-            let found = Found { objects, is_folder: true };
-            return if is_empty { Err(StoreError::NotFound { key, place }) } else { Ok(found) };
-        }
-        let object = self.find(&key).await?;
-        let below = match self.list(&format!("{key}/")).await {
-            // Some credentials allow reading an object but not listing.
-            Err(StoreError::Denied { .. }) if object.is_some() => Vec::new(),
-            below => below?,
-        };
+        let (object, below) = self.at(&key).await?;
         let is_folder = !below.iter().all(only_folder);
         match object {
             Some(object) if !is_folder => Ok(Found { objects: vec![object], is_folder }),

@@ -4,3 +4,4 @@ pub(crate) mod bucket;
 pub(crate) mod copies;
 pub(crate) mod download;
 pub(crate) mod local_names;
+mod pace;

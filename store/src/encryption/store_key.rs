@@ -2,17 +2,11 @@
 //! shown.
 
 use std::io::Read;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 use api::config::EncryptionSection;
-use nix::sys::signal::{Signal, killpg};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
-use nix::unistd::Pid;
 
+use crate::command::output_of;
 use crate::encryption::sealing::{KEY_BYTES, MasterKey, id_text};
 use crate::error::StoreError;
 
@@ -34,9 +28,12 @@ impl StoreKey {
         let (source, bytes) = match (&section.key_file, section.key_command.as_slice()) {
             (file, [program, arguments @ ..]) if file.as_os_str().is_empty() => {
                 let source = format!("store.encryption.key_command `{program}`");
-                let output = run(program, arguments, COMMAND_WAIT).map_err(|problem| {
-                    StoreError::Settings(format!("{source}: {problem}: run it by hand to see why"))
-                })?;
+                let output = output_of(program, arguments, COMMAND_WAIT, OUTPUT_BYTES_MAX)
+                    .map_err(|problem| {
+                        StoreError::Settings(format!(
+                            "{source}: {problem}: run it by hand to see why"
+                        ))
+                    })?;
                 (source, output)
             }
             (file, _) if !file.as_os_str().is_empty() => {
@@ -96,43 +93,12 @@ fn parse(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
     Some(key)
 }
 
-/// Runs a command and returns its output. Its error output is that of this process.
-fn run(program: &str, arguments: &[String], wait: Duration) -> Result<Vec<u8>, String> {
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        // So that the processes it starts can be killed with it.
-        .process_group(0)
-        .spawn()
-        .map_err(|error| format!("it cannot be started: {error}"))?;
-    let id = Pid::from_raw(child.id() as i32);
-    let stdout = child.stdout.take().ok_or("it has no output")?;
-    let (sender, receiver) = mpsc::channel();
-    thread::spawn(move || {
-        let mut output = Vec::new();
-        let read = stdout.take(OUTPUT_BYTES_MAX).read_to_end(&mut output);
-        // Leaves the process in place, so that its id stays valid for `killpg`.
-        let _ = waitid(Id::Pid(id), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT);
-        // After a timeout nobody receives this.
-        let _ = sender.send(read.map(|_| output));
-    });
-    let output = receiver.recv_timeout(wait);
-    if output.is_err() {
-        // Fails if the process ended just now.
-        let _ = killpg(id, Signal::SIGKILL);
-    }
-    let status = child.wait().map_err(|error| error.to_string())?;
-    let output = output.map_err(|_| format!("it did not end within {} s", wait.as_secs()))?;
-    match status.success() {
-        true => output.map_err(|error| error.to_string()),
-        false => Err(format!("it failed ({status})")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::process::Command;
+    use std::sync::mpsc;
+    use std::thread;
 
     use super::*;
 
@@ -195,7 +161,9 @@ mod tests {
     #[test]
     fn a_command_that_does_not_end_is_killed_with_its_child_processes() {
         let wait = Duration::from_millis(200);
-        let sh = |script: &str| run("sh", &["-c".to_owned(), script.to_owned()], wait);
+        let sh = |script: &str| {
+            output_of("sh", &["-c".to_owned(), script.to_owned()], wait, OUTPUT_BYTES_MAX)
+        };
         // It closes its output and keeps running.
         let text = sh("exec 1>&-; exec sleep 3600").expect_err("it does not end");
         assert!(text.contains("did not end"), "{text}");
