@@ -1,8 +1,11 @@
 //! S3. If the store of the cluster is a folder, each bucket is a folder in it, each object a file, and this API is the server.
 //! If the store is S3, the buckets are those of that server. Clients use it directly, with the keys of the cluster.
 
+mod checksums;
+mod listing;
 mod objects;
 mod server;
+mod uploads;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,7 +16,7 @@ use store::{Bucket, Entry, Object, Store, Tree, copy_file_to_store};
 
 use crate::error::ApiError;
 pub(crate) use objects::find_keys;
-pub(crate) use server::service;
+pub(crate) use server::{serve, service};
 
 /// So much of an object is read at once.
 const PART_BYTES: u64 = 16 << 20;
@@ -50,13 +53,14 @@ impl Buckets {
         };
         let Some((name, key)) = split(uri) else { return Ok(None) };
         let bucket = Bucket::open(section, name)?;
+        let (object, below) = bucket.at(key).await?;
+        if let Some(object) = object.filter(|object| object.bytes > 0 || below.is_empty()) {
+            let path = copy.join("object");
+            fetch(&bucket, &object, &path).await?;
+            return Ok(Some(path));
+        }
         let (folder, mut is_found) = (copy.join("folder"), false);
-        for object in bucket.list(key).await? {
-            if object.key == key {
-                let path = copy.join("object");
-                fetch(&bucket, &object, &path).await?;
-                return Ok(Some(path));
-            }
+        for object in below {
             if let Some(path) = path_in(key, &object.key) {
                 fetch(&bucket, &object, &folder.join(path)).await?;
                 is_found = true;

@@ -8,7 +8,7 @@ use api::config::{StoreSection, TlsSection};
 use api::random::random_hex;
 use api::{Address, NodeId, Secret};
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
@@ -21,7 +21,7 @@ use tokio::sync::{Mutex, OnceCell};
 use crate::buckets::Buckets;
 use crate::error::ApiError;
 use crate::signature::Scope;
-use crate::{buckets, identity, jobs, logs, metrics, model, operations, runtime, scaling};
+use crate::{buckets, identity, jobs, logs, metrics, model, operations, runtime, scaling, sizes};
 
 /// The header with the id of a request.
 const REQUEST_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
@@ -47,6 +47,8 @@ pub struct ApiOptions {
     pub buckets: Buckets,
     /// A folder for files on their way to a bucket, on the same disk if the buckets are folders.
     pub staging: PathBuf,
+    /// The instance types of cluster.toml.
+    pub instance_types: std::collections::BTreeMap<String, api::resources::InstanceSize>,
 }
 
 /// What requests are answered with.
@@ -131,11 +133,7 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
             let text = "S3 is at another address here: use the variables of `cluster env`";
             return ApiError::validation(text).into_response();
         };
-        let request = Request::from_parts(head, body);
-        return match s3.call(request.map(s3s::Body::http_body_unsync)).await {
-            Ok(response) => response.map(Body::new),
-            Err(error) => ApiError::validation(format!("{error:?}")).into_response(),
-        };
+        return buckets::serve(s3, Request::from_parts(head, body)).await;
     }
     let answered = async {
         let body = to_bytes(body, REQUEST_BYTES_MAX)
@@ -161,7 +159,8 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
             "sagemaker" => {
                 let (operation, request) = parse(&head.headers, &body)?;
                 if operations::is_available(&operation) {
-                    model::check(&operation, &request)?;
+                    let added = &api.options.instance_types;
+                    model::check(&operation, &crate::instances::for_check(added, &request))?;
                 }
                 let reply = operations::answer(&api, &caller, &operation, &request).await?;
                 Ok(json(&reply))
@@ -177,6 +176,13 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
             "application-autoscaling" => {
                 let (operation, request) = parse(&head.headers, &body)?;
                 Ok(json(&scaling::answer(&api, &caller, &operation, &request).await?))
+            }
+            "sts" | "iam" if body.len() > sizes::TEXT_BYTES_MAX => {
+                Err(ApiError::validation(format!(
+                    "the request has {} bytes, expected at most {}",
+                    body.len(),
+                    sizes::TEXT_BYTES_MAX
+                )))
             }
             "sts" | "iam" => identity::answer(&caller, &body),
             other => Err(ApiError::new(
@@ -243,8 +249,7 @@ fn parse(headers: &HeaderMap, body: &[u8]) -> Result<(String, Value), ApiError> 
     let operation = target.and_then(|target| target.rsplit('.').next()).unwrap_or_default();
     let request = match body {
         [] => Value::Object(serde_json::Map::new()),
-        body => serde_json::from_slice(body)
-            .map_err(|error| ApiError::new("SerializationException", error.to_string()))?,
+        body => sizes::parse(body)?,
     };
     Ok((operation.to_owned(), request))
 }

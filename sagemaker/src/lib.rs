@@ -14,6 +14,7 @@ mod front;
 mod hosting;
 mod identity;
 mod images;
+mod instances;
 mod jobs;
 mod keys;
 mod logs;
@@ -26,6 +27,7 @@ mod resources;
 mod runtime;
 mod scaling;
 mod signature;
+mod sizes;
 mod tags;
 #[cfg(test)]
 mod tests;

@@ -4,13 +4,14 @@
 //! `api-model.json` comes from botocore (see NOTICE).
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use fancy_regex::Regex;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::ApiError;
+use crate::sizes::shown;
 
 static MODEL: LazyLock<ServiceModel> = LazyLock::new(|| {
     serde_json::from_str(include_str!("api-model.json")).expect("a test reads this file")
@@ -51,6 +52,9 @@ struct Shape {
     min: Option<f64>,
     max: Option<f64>,
     pattern: Option<String>,
+    /// The pattern, compiled when it is first needed.
+    #[serde(skip)]
+    regex: OnceLock<Option<Regex>>,
     #[serde(default, rename = "enum")]
     values: Vec<String>,
 }
@@ -115,12 +119,15 @@ impl ServiceModel {
             return Err(ApiError::new("SerializationException", text));
         }
         let mut violate = |constraint: String| {
-            let shown = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let shown = value.as_str().map_or_else(|| shown(&value.to_string()), shown);
             violations.push(format!(
                 "Value '{shown}' at '{path}' failed to satisfy constraint: Member must {constraint}"
             ));
         };
-        shape.check_size(value, &mut violate);
+        // What is too long may be much too long, so its content is not looked at.
+        if shape.check_size(value, &mut violate) {
+            return Ok(());
+        }
         if let Some(text) = value.as_str() {
             shape.check_text(text, &mut violate);
         }
@@ -156,7 +163,12 @@ impl ServiceModel {
         {
             for (name, member) in members {
                 self.check(key, &Value::from(name.as_str()), path, violations)?;
-                self.check(of_value, member, &format!("{path}.{name}.member"), violations)?;
+                self.check(
+                    of_value,
+                    member,
+                    &format!("{path}.{}.member", shown(name)),
+                    violations,
+                )?;
             }
         }
         Ok(())
@@ -164,8 +176,8 @@ impl ServiceModel {
 }
 
 impl Shape {
-    /// The length of texts, lists and maps, and the value of numbers.
-    fn check_size(&self, value: &Value, violate: &mut impl FnMut(String)) {
+    /// The length of texts, lists and maps, and the value of numbers. Returns whether it is too large.
+    fn check_size(&self, value: &Value, violate: &mut impl FnMut(String)) -> bool {
         let (size, what) = match value {
             Value::Number(number) => (number.as_f64(), "value"),
             Value::String(text) if self.kind == Kind::String => {
@@ -173,7 +185,7 @@ impl Shape {
             }
             Value::Array(members) => (Some(members.len() as f64), "length"),
             Value::Object(members) => (Some(members.len() as f64), "length"),
-            _ => return,
+            _ => return false,
         };
         let size = size.unwrap_or_default();
         if let Some(max) = self.max.filter(|max| size > *max) {
@@ -182,6 +194,7 @@ impl Shape {
         if let Some(min) = self.min.filter(|min| size < *min) {
             violate(format!("have {what} greater than or equal to {min}"));
         }
+        self.max.is_some_and(|max| size > max)
     }
 
     fn check_text(&self, text: &str, violate: &mut impl FnMut(String)) {
@@ -189,7 +202,8 @@ impl Shape {
             violate(format!("satisfy enum value set: [{}]", self.values.join(", ")));
         }
         if let Some(pattern) = &self.pattern
-            && whole(pattern).is_some_and(|regex| !regex.is_match(text).unwrap_or(false))
+            && let Some(regex) = self.regex.get_or_init(|| whole(pattern))
+            && !regex.is_match(text).unwrap_or(false)
         {
             violate(format!("satisfy regular expression pattern: {pattern}"));
         }
@@ -258,6 +272,15 @@ mod tests {
         assert_eq!(wrong.kind, "SerializationException");
         let missing = check("DescribeTrainingJob", &json!({})).expect_err("refused").message;
         assert!(missing.contains("Value null at 'trainingJobName'"), "{missing}");
+    }
+
+    #[test]
+    fn what_is_too_long_is_one_short_error() {
+        let tags = vec![json!({ "Key": "?", "Value": "?" }); 5_000];
+        let request = json!({ "ModelName": "?".repeat(100_000), "Tags": tags });
+        let text = check("CreateModel", &request).expect_err("refused").message;
+        assert!(text.starts_with("2 validation errors") && text.len() < 1000, "{text}");
+        assert!(text.ends_with("length less than or equal to 50"), "{text}");
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //!
 //! Source: "Create a signed AWS API request" in AWS's IAM user guide.
 
+use std::collections::HashSet;
+
 use api::config::StoreSection;
 use api::{Secret, hex};
 use axum::http::request::Parts;
@@ -63,7 +65,12 @@ impl<'a> Scope<'a> {
             )
         })?;
         let wrong = |text: &str| ApiError::denied("InvalidSignatureException", text);
-        let is_signed = |name: &str| self.signed.split(';').any(|signed| signed == name);
+        // A repeated name would have its header hashed again each time.
+        let mut signed = HashSet::new();
+        if !self.signed.split(';').all(|name| signed.insert(name)) {
+            return Err(wrong("SignedHeaders names a header twice"));
+        }
+        let is_signed = |name: &str| signed.contains(name);
         let must = |name: &&str| *name == "host" || name.starts_with("x-amz-");
         if let Some(name) =
             head.headers.keys().map(|name| name.as_str()).filter(must).find(|name| !is_signed(name))

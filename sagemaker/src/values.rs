@@ -59,7 +59,10 @@ pub(crate) fn page(
         };
         (format!("{first} {}", of(&one, &name)), one.into())
     });
-    cut(request, member, keyed.collect(), request["SortOrder"] == "Ascending", 10)
+    // By default, jobs begin with the oldest, and everything else with the newest.
+    let is_ascending =
+        request["SortOrder"].as_str().map_or(kind.ends_with("Job"), |it| it == "Ascending");
+    cut(request, member, keyed.collect(), is_ascending, 10)
 }
 
 /// One page of a list that is sorted by unique keys. The token contains the last key, so that nothing is skipped or
@@ -91,6 +94,24 @@ pub(crate) fn cut(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_order_is_that_of_the_service_model() {
+        for (kind, first) in [
+            ("TrainingJob", 1),
+            ("ProcessingJob", 1),
+            ("Model", 2),
+            ("EndpointConfig", 2),
+            ("Endpoint", 2),
+        ] {
+            let one = |time| json!({ "CreationTime": time }).as_object().cloned();
+            let all: Vec<_> = [1, 2].into_iter().filter_map(one).collect();
+            for (order, first) in [(None, first), (Some("Ascending"), 1), (Some("Descending"), 2)] {
+                let found = page(&json!({ "SortOrder": order }), kind, "All", all.clone());
+                assert_eq!(found.expect("a page")["All"][0]["CreationTime"], first, "{kind}");
+            }
+        }
+    }
 
     #[test]
     fn nothing_is_skipped_if_each_page_is_deleted() {

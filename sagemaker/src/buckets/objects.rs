@@ -13,10 +13,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::HeaderMap;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum, Md5};
 use s3s::dto::{ETag, ETagCondition, StreamingBlob, Timestamp};
-use s3s::{S3Error, S3Request, S3Result, s3_error};
+use s3s::path::check_bucket_name;
+use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tempfile::TempPath;
@@ -24,11 +24,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_stream::StreamExt;
 use tokio_util::io::ReaderStream;
 
+use super::checksums::{self, Checksums, checksums_in};
+use super::{has_files, is_path};
+
 /// Folders beside the buckets. The name of a bucket cannot begin with a period.
 const ATTRIBUTES: &str = ".attributes";
 pub(super) const UPLOADS: &str = ".uploads";
-/// Headers with checksums begin with this.
-const CHECKSUM: &str = "x-amz-checksum-";
+/// Objects whose keys end with a slash are files of the second name below the first, where jobs do not see them.
+const FOLDERS: &str = ".folders";
+const FOLDER_OBJECT: &str = ".cohort-folder";
 /// Headers of a request that are stored with its object, besides the user's metadata.
 const STORED: [&str; 6] = [
     "cache-control",
@@ -53,8 +57,32 @@ pub(super) struct Objects(pub(super) PathBuf);
 pub(super) struct Attributes {
     pub(super) e_tag: String,
     pub(super) headers: BTreeMap<String, String>,
-    /// By the names of their headers.
-    pub(super) checksums: BTreeMap<String, String>,
+    pub(super) checksums: Checksums,
+    /// The multipart upload that has made it, and its parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) upload: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) parts: Vec<Piece>,
+    /// Of an upload: the algorithm of its checksum, and whether that is of the content instead of the parts' checksums.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) algorithm: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_full: bool,
+}
+
+/// What an object remembers of a part.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub(super) bytes: u64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) checksums: Checksums,
+}
+
+/// What a write expects of the object that it replaces: `If-Match` and `If-None-Match`.
+#[derive(Default)]
+pub(super) struct Conditions {
+    pub(super) is: Option<ETagCondition>,
+    pub(super) is_not: Option<ETagCondition>,
 }
 
 /// An open object. It stays the same if somebody replaces it.
@@ -77,6 +105,65 @@ impl Objects {
         fs::create_dir_all(folder.join(ATTRIBUTES))?;
         fs::create_dir_all(folder.join(UPLOADS))?;
         Ok(Self(folder.to_owned()))
+    }
+
+    /// Does work that waits for the disk in another thread.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Self) -> S3Result<T> + Send + 'static,
+    ) -> S3Result<T> {
+        let objects = self.clone();
+        tokio::task::spawn_blocking(move || work(objects)).await.map_err(S3Error::internal_error)?
+    }
+
+    pub(super) fn bucket(&self, name: &str) -> S3Result<PathBuf> {
+        let path = self.0.join(name);
+        (check_bucket_name(name) && path.is_dir())
+            .then_some(path)
+            .ok_or_else(|| s3_error!(NoSuchBucket))
+    }
+
+    pub(super) fn remove_bucket(&self, name: &str) -> S3Result<()> {
+        let folders = [self.0.join(FOLDERS).join(name), self.bucket(name)?];
+        if folders.iter().any(|folder| has_files(folder)) {
+            return Err(s3_error!(BucketNotEmpty, "The bucket you tried to delete is not empty"));
+        }
+        folders.iter().filter(|it| it.exists()).try_for_each(|it| remove_empty(it)).map_err(failed)
+    }
+
+    /// The file of an object.
+    pub(super) fn path(&self, bucket: &str, key: &str) -> S3Result<PathBuf> {
+        let folder = self.bucket(bucket)?;
+        if !is_path(key.strip_suffix('/').unwrap_or(key)) || key.contains('\0') {
+            return Err(s3_error!(
+                InvalidRequest,
+                "keys cannot have empty parts, `.` or `..` here"
+            ));
+        }
+        Ok(match key.ends_with('/') {
+            true => self.0.join(FOLDERS).join(bucket).join(key).join(FOLDER_OBJECT),
+            false => folder.join(key),
+        })
+    }
+
+    /// The keys of a bucket that begin with a prefix, in any order.
+    pub(super) fn keys(&self, bucket: &str, prefix: &str) -> S3Result<Vec<String>> {
+        let (mut keys, mut folders) = (Vec::new(), Vec::new());
+        find_keys(&self.bucket(bucket)?, "", prefix, &mut keys).map_err(failed)?;
+        find_keys(&self.0.join(FOLDERS).join(bucket), "", prefix, &mut folders).map_err(failed)?;
+        let folders = folders.iter().filter_map(|file| file.strip_suffix(FOLDER_OBJECT));
+        keys.extend(folders.filter(|key| key.starts_with(prefix)).map(str::to_owned));
+        Ok(keys)
+    }
+
+    /// Keeps all coordinators from changing an object until the file is closed. Objects share 256 locks.
+    fn lock(&self, path: &Path) -> io::Result<File> {
+        let path = path.strip_prefix(&self.0).unwrap_or(path).as_os_str();
+        let name = format!("lock-{:02x}", Sha256::digest(path.as_encoded_bytes())[0]);
+        let file =
+            File::options().create(true).append(true).open(self.0.join(ATTRIBUTES).join(name))?;
+        file.lock()?;
+        Ok(file)
     }
 
     pub(super) fn open(&self, path: &Path) -> S3Result<Object> {
@@ -117,25 +204,19 @@ impl Objects {
         Ok(Draft { file: file.into(), path, attributes })
     }
 
-    /// Writes the body of a request, and verifies its checksums.
+    /// Writes the body of a request, and verifies its checksums. `also`: the header of one more that is computed.
     pub(super) async fn receive<T>(
         &self,
         body: Option<StreamingBlob>,
         request: &S3Request<T>,
+        also: Option<String>,
     ) -> S3Result<Draft> {
         let mut given = request.headers.clone();
-        let has = |name: &str| {
-            let name = format!("{CHECKSUM}{name}");
-            given.contains_key(&name)
+        let mut hasher = checksums::hasher(|name| {
+            given.contains_key(name)
                 || given.get("x-amz-trailer").is_some_and(|trailer| *trailer == name)
-        };
-        let mut hasher = ChecksumHasher {
-            crc32: has("crc32").then(Default::default),
-            crc32c: has("crc32c").then(Default::default),
-            crc64nvme: has("crc64nvme").then(Default::default),
-            sha1: has("sha1").then(Default::default),
-            sha256: has("sha256").then(Default::default),
-        };
+                || also.as_deref() == Some(name)
+        });
         let (mut draft, mut md5) = (self.draft(Attributes::of(&given))?, Md5::new());
         let hash = |bytes: &[u8]| {
             md5.update(bytes);
@@ -144,17 +225,9 @@ impl Objects {
         draft.append(body.ok_or_else(|| s3_error!(IncompleteBody))?, hash).await?;
         given
             .extend(request.trailing_headers.as_ref().and_then(|it| it.take()).unwrap_or_default());
-        let (md5, found) = (md5.finalize(), hasher.finalize());
-        let found = [
-            ("crc32", found.checksum_crc32),
-            ("crc32c", found.checksum_crc32c),
-            ("crc64nvme", found.checksum_crc64nvme),
-            ("sha1", found.checksum_sha1),
-            ("sha256", found.checksum_sha256),
-        ];
-        let found =
-            found.into_iter().filter_map(|(name, sum)| Some((format!("{CHECKSUM}{name}"), sum?)));
-        (draft.attributes.e_tag, draft.attributes.checksums) = (api::hex(md5), found.collect());
+        let md5 = md5.finalize();
+        draft.attributes.e_tag = api::hex(md5);
+        draft.attributes.checksums = checksums_in!(hasher.finalize());
         let md5 = ("content-md5".to_owned(), BASE64_STANDARD.encode(md5));
         for (name, sum) in draft.attributes.checksums.clone().into_iter().chain([md5]) {
             if given.get(&name).is_some_and(|given| *given != sum) {
@@ -167,27 +240,49 @@ impl Objects {
         Ok(draft)
     }
 
-    /// Makes an object visible. `conditions`: the headers of the request.
+    /// Makes an object visible.
     pub(super) async fn commit(
         &self,
         mut draft: Draft,
         to: &Path,
-        conditions: &HeaderMap,
+        conditions: Conditions,
     ) -> S3Result<Option<ETag>> {
-        refuse_if_match(conditions)?;
         draft.file.flush().await.map_err(failed)?;
         draft.file.sync_all().await.map_err(failed)?;
-        let file = draft.file.into_std().await;
-        // The clock of the file system is too coarse to tell two versions apart.
-        file.set_modified(SystemTime::now()).map_err(failed)?;
+        let Draft { file, path, attributes } = draft;
+        let (file, to) = (file.into_std().await, to.to_owned());
+        self.blocking(move |objects| {
+            let _lock = match objects.lock(&to) {
+                Err(error) if conditions.is.is_some() => {
+                    return Err(s3_error!(NotImplemented, "If-Match needs file locks: {error}"));
+                }
+                // Other writes work on a file system without locks, too.
+                lock => lock,
+            };
+            conditions.check(&objects, &to)?;
+            // The clock of the file system is too coarse to tell two versions apart.
+            file.set_modified(SystemTime::now()).map_err(failed)?;
+            let is_new = conditions.is_not.is_some_and(|it| it.is_any());
+            objects.rename(path, &to, &attributes, is_new)?;
+            Ok(Some(ETag::Strong(attributes.e_tag)))
+        })
+        .await
+    }
+
+    /// `is_new`: nothing may be replaced, not even the result of a job, which is written without the lock.
+    fn rename(
+        &self,
+        from: TempPath,
+        to: &Path,
+        attributes: &Attributes,
+        is_new: bool,
+    ) -> S3Result<()> {
         make_room(to).map_err(failed)?;
         let old = to.metadata().ok().map(|found| self.attributes_path(to, &found));
-        let new = self.attributes_path(to, &file.metadata().map_err(failed)?);
-        fs::write(&new, serde_json::json!(draft.attributes).to_string()).map_err(failed)?;
-        let renamed = match conditions.contains_key("if-none-match") {
-            true => draft.path.persist_noclobber(to),
-            false => draft.path.persist(to),
-        };
+        let new = self
+            .attributes_path(to, &File::open(&from).and_then(|it| it.metadata()).map_err(failed)?);
+        fs::write(&new, serde_json::json!(attributes).to_string()).map_err(failed)?;
+        let renamed = if is_new { from.persist_noclobber(to) } else { from.persist(to) };
         if old.as_ref() != Some(&new) {
             let unused = if renamed.is_ok() { old } else { Some(new) };
             // The results of jobs have no such file.
@@ -196,12 +291,15 @@ impl Objects {
         renamed.map_err(|refused| match refused.error.kind() {
             ErrorKind::AlreadyExists => s3_error!(PreconditionFailed),
             _ => failed(refused.error),
-        })?;
-        Ok(Some(ETag::Strong(draft.attributes.e_tag)))
+        })
     }
 
     /// Deletes an object if it is there. Its folder stays, because another request may be about to write there.
-    pub(super) fn remove(&self, path: &Path) -> S3Result<()> {
+    pub(super) fn remove(&self, path: &Path, is_meant: impl Fn(&Object) -> bool) -> S3Result<()> {
+        let _lock = self.lock(path);
+        if self.open(path).is_ok_and(|object| !is_meant(&object)) {
+            return Err(s3_error!(PreconditionFailed));
+        }
         let Some(found) = path.metadata().ok().filter(fs::Metadata::is_file) else { return Ok(()) };
         let _ = fs::remove_file(self.attributes_path(path, &found));
         match fs::remove_file(path) {
@@ -211,15 +309,43 @@ impl Objects {
     }
 }
 
+impl Conditions {
+    pub(super) fn of(headers: &HeaderMap) -> S3Result<Self> {
+        let read = |name: &str| {
+            let found = headers.get(name).map(|it| ETagCondition::parse_http_header(it.as_bytes()));
+            found.transpose().map_err(|_| s3_error!(InvalidArgument, "{name} is no ETag"))
+        };
+        Ok(Self { is: read("if-match")?, is_not: read("if-none-match")? })
+    }
+
+    pub(super) fn check(&self, objects: &Objects, path: &Path) -> S3Result<()> {
+        if self.is.is_none() && self.is_not.is_none() {
+            return Ok(());
+        }
+        let object = match objects.open(path) {
+            Err(error) if *error.code() == S3ErrorCode::NoSuchKey && self.is.is_none() => {
+                return Ok(());
+            }
+            object => object?,
+        };
+        match (object.is(&self.is, &None), object.is(&self.is_not, &None)) {
+            (Some(false), _) | (_, Some(true)) => Err(s3_error!(PreconditionFailed)),
+            _ => Ok(()),
+        }
+    }
+}
+
 impl Attributes {
     /// Those that the headers of a request give to an object.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let stored = headers.iter().filter_map(|(name, value)| {
-            let (name, mut value) = (name.as_str(), value.to_str().ok()?.to_owned());
+            let (name, mut value) =
+                (name.as_str(), str::from_utf8(value.as_bytes()).ok()?.to_owned());
             if name == "content-encoding" {
                 // This one only describes the request.
                 let others = value.split(',').filter(|one| one.trim() != "aws-chunked");
                 value = others.map(str::to_owned).reduce(|all, one| format!("{all},{one}"))?;
+                value = value.trim().to_owned();
             }
             (STORED.contains(&name) || name.starts_with("x-amz-meta-"))
                 .then(|| (name.to_owned(), value))
@@ -269,12 +395,12 @@ impl Draft {
     }
 }
 
-/// A file cannot be compared and replaced in one step.
-pub(super) fn refuse_if_match(headers: &HeaderMap) -> S3Result<()> {
-    match headers.contains_key("if-match") {
-        true => Err(s3_error!(NotImplemented, "If-Match is available here only for reading")),
-        false => Ok(()),
-    }
+/// The sorted names in a folder.
+pub(super) fn names(folder: &Path) -> S3Result<Vec<String>> {
+    let entries = fs::read_dir(folder).map_err(failed)?.flatten();
+    let mut names: Vec<_> = entries.filter_map(|it| it.file_name().into_string().ok()).collect();
+    names.sort();
+    Ok(names)
 }
 
 /// Adds the keys below a folder that begin with `prefix`. `start`: what all keys in this folder begin with.
@@ -307,7 +433,7 @@ pub(super) fn make_room(path: &Path) -> io::Result<()> {
 }
 
 /// Removes a folder that contains only folders.
-pub(super) fn remove_empty(folder: &Path) -> io::Result<()> {
+fn remove_empty(folder: &Path) -> io::Result<()> {
     fs::read_dir(folder)?.try_for_each(|entry| remove_empty(&entry?.path()))?;
     fs::remove_dir(folder)
 }

@@ -3,39 +3,70 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use api::Secret;
 use api::random::random_hex;
-use axum::http::{HeaderMap, HeaderName};
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderName, header};
+use axum::response::{IntoResponse, Response};
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::crypto::{Checksum as _, Md5};
+use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::dto::*;
-use s3s::path::check_bucket_name;
 use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::{S3, S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
+use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 
-use super::objects::{
-    self, Attributes, Objects, UPLOADS, failed, find_keys, refuse_if_match, remove_empty,
-};
-use super::{has_files, is_path};
+use super::checksums::{self, with_checksums};
+use super::listing::{PAGE_MAX, VERSION, cut, owner};
+use super::objects::{self, Attributes, Conditions, Objects, failed, names};
+use crate::error::ApiError;
 use crate::keys;
 
-/// Limits of S3: the keys in one answer, the parts of an upload, and the size of each part but the last.
-const KEYS_MAX: i32 = 1000;
-const PARTS_MAX: i32 = 10_000;
-const PART_BYTES_MIN: u64 = 5 << 20;
-/// An object beside the parts of an upload. It contains `bucket/key`, and has the attributes of the whole.
-const HEAD: &str = "head";
+/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
+const XML_BYTES_MAX: usize = 4 << 20;
 
 type Reply<T> = S3Result<S3Response<T>>;
+
+/// Marks an answer whose ETag has no quotes in S3. `s3s` always writes them.
+#[derive(Clone)]
+struct Unquoted;
 
 /// The server for the buckets in a folder. It refuses requests without a signature.
 pub(crate) fn service(folder: &Path, token: &Secret) -> io::Result<S3Service> {
     let mut service = S3ServiceBuilder::new(Objects::new(folder)?);
     service.set_auth(Keys(token.clone()));
+    let mut config = S3Config::default();
+    config.xml_max_body_size = XML_BYTES_MAX;
+    service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
     Ok(service.build())
+}
+
+/// Answers a request, and gives it the id that clients show with errors.
+pub(crate) async fn serve(service: &S3Service, request: Request) -> Response {
+    let (mut head, mut body) = match service.call(request.map(s3s::Body::http_body_unsync)).await {
+        Ok(response) => response.into_parts(),
+        Err(error) => return ApiError::validation(format!("{error:?}")).into_response(),
+    };
+    let id = random_hex::<8>().unwrap_or_default();
+    let change = match head.extensions.get::<Unquoted>() {
+        Some(_) => {
+            Some(vec![("<ETag>\"", "<ETag>".to_owned()), ("\"</ETag>", "</ETag>".to_owned())])
+        }
+        None if head.status.is_success() => None,
+        None => Some(vec![("</Error>", format!("<RequestId>{id}</RequestId></Error>"))]),
+    };
+    if let (Some(change), Some(xml)) = (change, body.bytes()) {
+        let xml = String::from_utf8_lossy(&xml).into_owned();
+        body = change.iter().fold(xml, |xml, (old, new)| xml.replace(old, new)).into();
+        head.headers.remove(header::CONTENT_LENGTH);
+    }
+    if let Ok(id) = id.parse() {
+        head.headers.insert("x-amz-request-id", id);
+    }
+    Response::from_parts(head, Body::new(body))
 }
 
 /// The secret keys of the users.
@@ -52,102 +83,37 @@ impl S3Auth for Keys {
 }
 
 impl Objects {
-    fn bucket(&self, name: &str) -> S3Result<PathBuf> {
-        let path = self.0.join(name);
-        (check_bucket_name(name) && path.is_dir())
-            .then_some(path)
-            .ok_or_else(|| s3_error!(NoSuchBucket))
+    fn object(&self, bucket: &str, key: &str, version: Option<&str>) -> S3Result<objects::Object> {
+        require_only_version(version)?;
+        self.open(&self.path(bucket, key)?)
     }
 
-    fn path(&self, bucket: &str, key: &str) -> S3Result<PathBuf> {
-        match is_path(key.strip_suffix('/').unwrap_or(key)) && !key.contains('\0') {
-            true => Ok(self.bucket(bucket)?.join(key)),
-            false => {
-                Err(s3_error!(InvalidRequest, "keys cannot have empty parts, `.` or `..` here"))
-            }
-        }
-    }
-
-    fn source(&self, source: &CopySource) -> S3Result<objects::Object> {
-        match source {
-            CopySource::Bucket { bucket, key, .. } => self.open(&self.path(bucket, key)?),
-            _ => Err(s3_error!(NotImplemented)),
-        }
-    }
-
-    /// The folder with the parts of an upload.
-    fn upload(&self, id: &str) -> S3Result<PathBuf> {
-        let path = self.0.join(UPLOADS).join(id);
-        let is_there =
-            id.bytes().all(|digit| digit.is_ascii_hexdigit()) && path.join(HEAD).exists();
-        is_there.then_some(path).ok_or_else(|| s3_error!(NoSuchUpload))
-    }
-
-    fn part(&self, upload: &str, number: i32) -> S3Result<PathBuf> {
-        match number {
-            1..=PARTS_MAX => Ok(self.upload(upload)?.join(number.to_string())),
-            _ => Err(s3_error!(InvalidArgument, "parts have numbers from 1 to {PARTS_MAX}")),
-        }
-    }
-
-    fn named_part(&self, upload: &str, named: &CompletedPart) -> S3Result<objects::Object> {
-        let part = self.open(&self.part(upload, named.part_number.unwrap_or(0))?);
-        part.ok().filter(|part| part.e_tag() == named.e_tag).ok_or_else(|| s3_error!(InvalidPart))
-    }
-
-    fn remove_upload(&self, folder: &Path) -> S3Result<()> {
-        names(folder)?.iter().try_for_each(|name| self.remove(&folder.join(name)))?;
-        fs::remove_dir_all(folder).map_err(failed)
-    }
-
-    /// Keys are not URL-encoded. Clients accept that if the answer names no encoding.
-    fn list(&self, input: ListObjectsV2Input) -> S3Result<ListObjectsV2Output> {
-        let (bucket, prefix) = (self.bucket(&input.bucket)?, input.prefix.unwrap_or_default());
-        let mut keys = Vec::new();
-        find_keys(&bucket, "", &prefix, &mut keys).map_err(failed)?;
-        let delimiter = input.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty());
-        let group = |key: &str| {
-            Some(prefix.len() + key[prefix.len()..].find(delimiter?)? + delimiter?.len())
+    /// The source of a copy. `is` and `is_not`: the conditions for it, each by ETag and by time.
+    fn source(
+        &self,
+        source: &CopySource,
+        is: (&Option<ETagCondition>, &Option<Timestamp>),
+        is_not: (&Option<ETagCondition>, &Option<Timestamp>),
+    ) -> S3Result<objects::Object> {
+        let CopySource::Bucket { bucket, key, version_id } = source else {
+            return Err(s3_error!(NotImplemented));
         };
-        keys.iter_mut().for_each(|key| key.truncate(group(key).unwrap_or(key.len())));
-        let after = input.continuation_token.as_ref().or(input.start_after.as_ref());
-        keys.retain(|key| Some(key) > after);
-        keys.sort();
-        keys.dedup();
-        let most = input.max_keys.unwrap_or(KEYS_MAX).clamp(0, KEYS_MAX);
-        let has_more = keys.len() > most as usize;
-        keys.truncate(most as usize);
-        let next = keys.last().filter(|_| has_more).cloned();
-        let (mut contents, mut groups) = (Vec::new(), Vec::new());
-        for key in keys {
-            if group(&key).is_some() {
-                groups.push(CommonPrefix { prefix: Some(key) });
-                continue;
-            }
-            let object = match self.open(&bucket.join(&key)) {
-                Err(error) if *error.code() == S3ErrorCode::NoSuchKey => continue,
-                object => object?,
-            };
-            contents.push(Object {
-                key: Some(key),
-                e_tag: object.e_tag(),
-                size: Some(object.bytes as i64),
-                last_modified: Some(object.modified),
-                storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
-                ..Default::default()
-            });
-        }
-        Ok(ListObjectsV2Output {
-            name: Some(input.bucket),
-            prefix: Some(prefix),
-            delimiter: input.delimiter,
-            max_keys: Some(most),
-            key_count: Some((contents.len() + groups.len()) as i32),
-            contents: Some(contents),
-            common_prefixes: Some(groups),
-            is_truncated: Some(next.is_some()),
-            next_continuation_token: next,
-            ..Default::default()
+        let object = self.object(bucket, key, version_id.as_deref())?;
+        require(object.is(is.0, is.1))?;
+        require(object.is(is_not.0, is_not.1).map(|is_old| !is_old))?;
+        Ok(object)
+    }
+
+    /// Deletes an object if it has the ETag, time and size that are named.
+    fn delete(&self, bucket: &str, named: &ObjectIdentifier) -> S3Result<()> {
+        require_only_version(named.version_id.as_deref())?;
+        self.remove(&self.path(bucket, &named.key)?, |object| {
+            named
+                .e_tag
+                .as_ref()
+                .is_none_or(|it| ["*", &object.attributes.e_tag].contains(&it.value()))
+                && named.last_modified_time.as_ref().is_none_or(|it| *it == object.modified)
+                && named.size.is_none_or(|it| it == object.bytes as i64)
         })
     }
 }
@@ -177,65 +143,107 @@ impl S3 for Objects {
         &self,
         request: S3Request<DeleteBucketInput>,
     ) -> Reply<DeleteBucketOutput> {
-        let folder = self.bucket(&request.input.bucket)?;
-        match has_files(&folder) {
-            true => Err(s3_error!(BucketNotEmpty, "The bucket you tried to delete is not empty")),
-            false => remove_empty(&folder).map_err(failed).and_then(done),
-        }
+        let bucket = request.input.bucket;
+        let delete = move |objects: Self| {
+            let mut uploads = Vec::new();
+            for (key, id) in objects.uploads(&bucket)? {
+                uploads.extend(objects.upload(&bucket, &key, &id).ok());
+            }
+            objects.remove_bucket(&bucket)?;
+            uploads.iter().try_for_each(|upload| objects.remove_upload(upload))
+        };
+        self.blocking(delete).await.and_then(done)
     }
 
     async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
-        let prefix = request.input.prefix.unwrap_or_default();
-        let names = names(&self.0)?.into_iter().filter(|name| name.starts_with(&prefix));
-        let buckets = names.filter_map(|name| {
+        let ListBucketsInput { prefix, continuation_token, max_buckets, .. } = request.input;
+        let mut names = names(&self.0)?;
+        names.retain(|name| {
+            name.starts_with(prefix.as_deref().unwrap_or_default())
+                && Some(name) > continuation_token.as_ref()
+                && self.bucket(name).is_ok()
+        });
+        let has_more = max_buckets.is_some() && cut(&mut names, max_buckets)?.1;
+        let continuation_token = names.last().filter(|_| has_more).cloned();
+        let buckets = names.into_iter().filter_map(|name| {
             let found = self.bucket(&name).ok()?.metadata().ok()?;
             let creation_date = found.created().or(found.modified()).ok().map(Timestamp::from);
             Some(Bucket { name: Some(name), creation_date, bucket_region: None })
         });
-        reply(ListBucketsOutput { buckets: Some(buckets.collect()), ..Default::default() })
+        reply(ListBucketsOutput {
+            buckets: Some(buckets.collect()),
+            continuation_token,
+            owner: owner(),
+            prefix,
+        })
     }
 
     async fn list_objects_v2(
         &self,
         request: S3Request<ListObjectsV2Input>,
     ) -> Reply<ListObjectsV2Output> {
-        let objects = self.clone();
-        let listed = tokio::task::spawn_blocking(move || objects.list(request.input)).await;
-        reply(listed.map_err(S3Error::internal_error)??)
+        self.blocking(move |objects| objects.list(request.input)).await.and_then(reply)
     }
 
     async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
-        let found = self.list_objects_v2(request.map_input(Into::into)).await?.output;
-        reply(ListObjectsOutput {
-            name: found.name,
-            prefix: found.prefix,
-            delimiter: found.delimiter,
-            max_keys: found.max_keys,
-            contents: found.contents,
-            common_prefixes: found.common_prefixes,
-            is_truncated: found.is_truncated,
-            next_marker: found.next_continuation_token,
-            ..Default::default()
-        })
+        self.blocking(move |objects| objects.list_v1(request.input)).await.and_then(reply)
+    }
+
+    async fn list_object_versions(
+        &self,
+        request: S3Request<ListObjectVersionsInput>,
+    ) -> Reply<ListObjectVersionsOutput> {
+        self.blocking(move |objects| objects.list_versions(request.input)).await.and_then(reply)
+    }
+
+    /// No status says that versioning was never enabled.
+    async fn get_bucket_versioning(
+        &self,
+        request: S3Request<GetBucketVersioningInput>,
+    ) -> Reply<GetBucketVersioningOutput> {
+        self.bucket(&request.input.bucket).and_then(done)
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
         let input = request.input;
-        let object = self.open(&self.path(&input.bucket, &input.key)?)?;
+        let object = self.object(&input.bucket, &input.key, input.version_id.as_deref())?;
         require(object.is(&input.if_match, &input.if_unmodified_since))?;
         if object.is(&input.if_none_match, &input.if_modified_since) == Some(true) {
-            return Err(s3_error!(NotModified));
-        }
-        if input.part_number.is_some() {
-            return Err(s3_error!(NotImplemented, "PartNumber is not available here: use Range"));
+            let mut error = s3_error!(NotModified);
+            let e_tag = object.e_tag().and_then(|it| it.to_http_header().ok());
+            error.set_headers(e_tag.map(|it| (header::ETAG, it)).into_iter().collect());
+            return Err(error);
         }
         let bytes = object.bytes;
-        let range = input.range.map(|range| range.check(bytes)).transpose()?;
-        let range = range.filter(|range| !range.is_empty());
-        let Attributes { mut headers, checksums, .. } = object.attributes.clone();
+        let Attributes { mut headers, mut checksums, parts, .. } = object.attributes.clone();
+        let kind = checksums::kind(&checksums);
+        let range = match (input.part_number, input.range) {
+            (Some(_), Some(_)) => {
+                return Err(s3_error!(InvalidRequest, "use either Range or PartNumber"));
+            }
+            (None, Some(range)) => {
+                checksums.clear();
+                Some(range.check(bytes)?)
+            }
+            (Some(number), None) if number != 1 || !parts.is_empty() => {
+                let index = usize::try_from(number).ok().and_then(|it| it.checked_sub(1));
+                let index = index.filter(|index| *index < parts.len());
+                let index =
+                    index.ok_or_else(|| s3_error!(InvalidPart, "the object has no such part"))?;
+                let start: u64 = parts[..index].iter().map(|part| part.bytes).sum();
+                checksums = parts[index].checksums.clone();
+                headers.insert("x-amz-mp-parts-count".into(), parts.len().to_string());
+                Some(start..start + parts[index].bytes)
+            }
+            _ => None,
+        };
         headers.entry("content-type".into()).or_insert_with(|| "binary/octet-stream".into());
         headers.insert("accept-ranges".into(), "bytes".into());
-        headers.extend(checksums.into_iter().filter(|_| range.is_none()));
+        let is_wanted = input.checksum_mode.is_some() || input.part_number.is_some();
+        if let Some(kind) = kind.filter(|_| is_wanted && !checksums.is_empty()) {
+            headers.insert("x-amz-checksum-type".into(), kind.into());
+            headers.extend(checksums);
+        }
         // An address can override headers, such as the name of a download.
         let query = request.uri.query().unwrap_or_default();
         headers.retain(|name, _| !query.contains(&format!("response-{name}=")));
@@ -245,6 +253,7 @@ impl S3 for Objects {
             content_length: Some(range.as_ref().map_or(bytes, |it| it.end - it.start) as i64),
             content_range: range
                 .as_ref()
+                .filter(|it| !it.is_empty())
                 .map(|it| format!("bytes {}-{}/{bytes}", it.start, it.end - 1)),
             body: Some(object.read(range)?),
             ..Default::default()
@@ -257,6 +266,9 @@ impl S3 for Objects {
             bucket: input.bucket,
             key: input.key,
             range: input.range,
+            part_number: input.part_number,
+            version_id: input.version_id,
+            checksum_mode: input.checksum_mode,
             if_match: input.if_match,
             if_none_match: input.if_none_match,
             if_modified_since: input.if_modified_since,
@@ -267,8 +279,55 @@ impl S3 for Objects {
             e_tag: found.e_tag,
             last_modified: found.last_modified,
             content_length: found.content_length,
+            content_range: found.content_range,
             ..Default::default()
         }))
+    }
+
+    async fn get_object_attributes(
+        &self,
+        request: S3Request<GetObjectAttributesInput>,
+    ) -> Reply<GetObjectAttributesOutput> {
+        let input = request.input;
+        let object = self.object(&input.bucket, &input.key, input.version_id.as_deref())?;
+        let wants = |name: &str| {
+            let mut names =
+                input.object_attributes.iter().flat_map(|list| list.as_str().split(','));
+            names.any(|wanted| wanted.trim() == name)
+        };
+        let Attributes { checksums, parts, .. } = &object.attributes;
+        let later = parts.iter().zip(1..).filter(|(_, it)| Some(*it) > input.part_number_marker);
+        let later = later.map(|(piece, number)| {
+            let (part_number, size) = (Some(number), Some(piece.bytes as i64));
+            with_checksums!(ObjectPart { part_number, size, ..Default::default() }, piece.checksums)
+        });
+        let mut page: Vec<ObjectPart> = later.collect();
+        let (most, has_more) = cut(&mut page, input.max_parts)?;
+        let object_parts = GetObjectAttributesParts {
+            is_truncated: Some(has_more),
+            max_parts: Some(most),
+            part_number_marker: input.part_number_marker,
+            next_part_number_marker: page.last().and_then(|part| part.part_number),
+            parts: Some(page),
+            total_parts_count: Some(parts.len() as i32),
+        };
+        let checksum = checksums::kind(checksums).map(|kind| {
+            let checksum_type = Some(ChecksumType::from_static(kind));
+            with_checksums!(Checksum { checksum_type, ..Default::default() }, checksums)
+        });
+        let class = StorageClass::from_static(StorageClass::STANDARD);
+        let mut answer = S3Response::new(GetObjectAttributesOutput {
+            checksum: checksum.filter(|_| wants(ObjectAttributes::CHECKSUM)),
+            e_tag: object.e_tag().filter(|_| wants(ObjectAttributes::ETAG)),
+            object_parts: (wants(ObjectAttributes::OBJECT_PARTS) && !parts.is_empty())
+                .then_some(object_parts),
+            object_size: wants(ObjectAttributes::OBJECT_SIZE).then_some(object.bytes as i64),
+            storage_class: wants(ObjectAttributes::STORAGE_CLASS).then_some(class),
+            last_modified: Some(object.modified.clone()),
+            ..Default::default()
+        });
+        answer.extensions.insert(Unquoted);
+        Ok(answer)
     }
 
     /// The `aws` command asks before it copies a large object.
@@ -280,38 +339,48 @@ impl S3 for Objects {
     }
 
     async fn put_object(&self, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
-        let path = self.path(&request.input.bucket, &request.input.key)?;
-        if request.input.key.ends_with('/') {
-            return match request.input.content_length {
-                None | Some(0) => fs::create_dir_all(path).map_err(failed).and_then(done),
-                _ => Err(s3_error!(
-                    InvalidRequest,
-                    "a key that ends with `/` cannot have content here"
-                )),
-            };
+        let (body, input) = (request.input.body.take(), &request.input);
+        let path = self.path(&input.bucket, &input.key)?;
+        if input.write_offset_bytes.is_some() {
+            return Err(s3_error!(NotImplemented, "objects cannot be appended to here"));
         }
-        let draft = self.receive(request.input.body.take(), &request).await?;
+        let draft = self.receive(body, &request, None).await?;
+        // The bucket may have been deleted meanwhile.
+        let bucket = self.bucket(&input.bucket)?;
+        if input.key.ends_with('/') {
+            // Jobs get an empty folder.
+            fs::create_dir_all(bucket.join(&input.key)).map_err(failed)?;
+        }
         let checksums = draft.attributes.checksums.clone();
-        let e_tag = self.commit(draft, &path, &request.headers).await?;
+        let e_tag = self.commit(draft, &path, Conditions::of(&request.headers)?).await?;
         reply_with(PutObjectOutput { e_tag, ..Default::default() }, &checksums)
     }
 
     async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
         let input = request.input;
-        let (source, to) =
-            (self.source(&input.copy_source)?, self.path(&input.bucket, &input.key)?);
-        require(source.is(&input.copy_source_if_match, &input.copy_source_if_unmodified_since))?;
-        let is_old =
-            source.is(&input.copy_source_if_none_match, &input.copy_source_if_modified_since);
-        require(is_old.map(|is_old| !is_old))?;
-        let mut draft = self.draft(source.attributes.clone())?;
+        let source = self.source(
+            &input.copy_source,
+            (&input.copy_source_if_match, &input.copy_source_if_unmodified_since),
+            (&input.copy_source_if_none_match, &input.copy_source_if_modified_since),
+        )?;
+        let to = self.path(&input.bucket, &input.key)?;
+        let mut draft = self.draft(Attributes { upload: None, ..source.attributes.clone() })?;
         if input.metadata_directive.is_some_and(|it| it.as_str() == MetadataDirective::REPLACE) {
             draft.attributes.headers = Attributes::of(&request.headers).headers;
         }
-        draft.append(source.read(None)?, |_| ()).await?;
-        let e_tag = self.commit(draft, &to, &request.headers).await?;
+        let wanted = input.checksum_algorithm.map(|it| checksums::header(it.as_str()));
+        let mut hasher = checksums::hasher(|name| wanted.as_deref() == Some(name));
+        draft.append(source.read(None)?, |bytes| hasher.update(bytes)).await?;
+        if wanted.is_some() {
+            draft.attributes.checksums = checksums::checksums_in!(hasher.finalize());
+        }
+        let checksums = draft.attributes.checksums.clone();
+        let e_tag = self.commit(draft, &to, Conditions::of(&request.headers)?).await?;
         let last_modified = Some(SystemTime::now().into());
-        let result = CopyObjectResult { e_tag, last_modified, ..Default::default() };
+        let result = with_checksums!(
+            CopyObjectResult { e_tag, last_modified, ..Default::default() },
+            checksums
+        );
         reply(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
     }
 
@@ -319,44 +388,65 @@ impl S3 for Objects {
         &self,
         request: S3Request<DeleteObjectInput>,
     ) -> Reply<DeleteObjectOutput> {
-        refuse_if_match(&request.headers)?;
-        self.remove(&self.path(&request.input.bucket, &request.input.key)?).and_then(done)
+        let input = request.input;
+        let named = ObjectIdentifier {
+            key: input.key,
+            version_id: input.version_id,
+            e_tag: input.if_match.and_then(ETagCondition::into_etag),
+            last_modified_time: input.if_match_last_modified_time,
+            size: input.if_match_size,
+        };
+        self.blocking(move |objects| objects.delete(&input.bucket, &named)).await.and_then(done)
     }
 
     async fn delete_objects(
         &self,
         request: S3Request<DeleteObjectsInput>,
     ) -> Reply<DeleteObjectsOutput> {
-        let mut deleted = Vec::new();
-        for object in request.input.delete.objects {
-            self.remove(&self.path(&request.input.bucket, &object.key)?)?;
-            deleted.push(DeletedObject { key: Some(object.key), ..Default::default() });
+        let DeleteObjectsInput { bucket, delete, .. } = request.input;
+        self.bucket(&bucket)?;
+        if delete.objects.len() > PAGE_MAX as usize {
+            return Err(s3_error!(MalformedXML, "one request deletes at most {PAGE_MAX} objects"));
         }
-        reply(DeleteObjectsOutput { deleted: Some(deleted), ..Default::default() })
+        self.blocking(move |objects| {
+            let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+            for named in delete.objects {
+                let outcome = objects.delete(&bucket, &named);
+                let (key, version_id) = (Some(named.key), named.version_id);
+                match outcome {
+                    Ok(()) => deleted.push(DeletedObject { key, version_id, ..Default::default() }),
+                    Err(error) => {
+                        let code = Some(error.code().as_str().to_owned());
+                        let message = error.message().map(str::to_owned);
+                        errors.push(Error { code, key, message, version_id });
+                    }
+                }
+            }
+            let deleted = (delete.quiet != Some(true)).then_some(deleted);
+            reply(DeleteObjectsOutput { deleted, errors: Some(errors), ..Default::default() })
+        })
+        .await
     }
 
     async fn create_multipart_upload(
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> Reply<CreateMultipartUploadOutput> {
-        self.path(&request.input.bucket, &request.input.key)?;
-        let id = random_hex::<16>().map_err(|error| s3_error!(ServiceUnavailable, "{error}"))?;
-        let mut head = self.draft(Attributes::of(&request.headers))?;
-        let target = format!("{}/{}", request.input.bucket, request.input.key);
-        head.append(s3s::Body::from(target).into(), |_| ()).await?;
-        self.commit(head, &self.0.join(UPLOADS).join(&id).join(HEAD), &request.headers).await?;
-        let [bucket, key, upload_id] = [request.input.bucket, request.input.key, id].map(Some);
-        reply(CreateMultipartUploadOutput { bucket, key, upload_id, ..Default::default() })
+        self.begin(request).await.and_then(reply)
     }
 
     async fn upload_part(
         &self,
         mut request: S3Request<UploadPartInput>,
     ) -> Reply<UploadPartOutput> {
-        let path = self.part(&request.input.upload_id, request.input.part_number)?;
-        let draft = self.receive(request.input.body.take(), &request).await?;
+        let (body, input) = (request.input.body.take(), &request.input);
+        let upload = self.upload(&input.bucket, &input.key, &input.upload_id)?;
+        let path = upload.part(input.part_number)?;
+        let draft = self.receive(body, &request, upload.checksum()).await?;
+        // The upload may have been aborted meanwhile.
+        self.upload(&input.bucket, &input.key, &input.upload_id)?;
         let checksums = draft.attributes.checksums.clone();
-        let e_tag = self.commit(draft, &path, &request.headers).await?;
+        let e_tag = self.commit(draft, &path, Conditions::default()).await?;
         reply_with(UploadPartOutput { e_tag, ..Default::default() }, &checksums)
     }
 
@@ -365,117 +455,66 @@ impl S3 for Objects {
         request: S3Request<UploadPartCopyInput>,
     ) -> Reply<UploadPartCopyOutput> {
         let input = &request.input;
-        let path = self.part(&input.upload_id, input.part_number)?;
-        let source = self.source(&input.copy_source)?;
-        require(source.is(&input.copy_source_if_match, &input.copy_source_if_unmodified_since))?;
-        let range = input.copy_source_range.as_deref().map(Range::parse).transpose();
-        let range = range.map_err(|_| s3_error!(InvalidRange))?;
-        let range = range.map(|range| range.check(source.bytes)).transpose()?;
-        let draft = self.receive(Some(source.read(range)?), &request).await?;
-        let e_tag = self.commit(draft, &path, &request.headers).await?;
-        let result = CopyPartResult { e_tag, ..Default::default() };
+        let upload = self.upload(&input.bucket, &input.key, &input.upload_id)?;
+        let path = upload.part(input.part_number)?;
+        let source = self.source(
+            &input.copy_source,
+            (&input.copy_source_if_match, &input.copy_source_if_unmodified_since),
+            (&input.copy_source_if_none_match, &input.copy_source_if_modified_since),
+        )?;
+        let range = match input.copy_source_range.as_deref().map(Range::parse) {
+            None => None,
+            Some(Ok(Range::Int { last: Some(last), .. })) if last >= source.bytes => {
+                return Err(s3_error!(InvalidRange, "the source has {} bytes", source.bytes));
+            }
+            Some(Ok(range)) => Some(range.check(source.bytes)?),
+            Some(Err(_)) => return Err(s3_error!(InvalidArgument, "expected `bytes=FIRST-LAST`")),
+        };
+        let draft = self.receive(Some(source.read(range)?), &request, upload.checksum()).await?;
+        let checksums = draft.attributes.checksums.clone();
+        let e_tag = self.commit(draft, &path, Conditions::default()).await?;
+        let last_modified = Some(SystemTime::now().into());
+        let result = with_checksums!(
+            CopyPartResult { e_tag, last_modified, ..Default::default() },
+            checksums
+        );
         reply(UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
     }
 
-    /// All of them in one answer.
     async fn list_multipart_uploads(
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> Reply<ListMultipartUploadsOutput> {
-        let (bucket, prefix) = (request.input.bucket, request.input.prefix.unwrap_or_default());
-        self.bucket(&bucket)?;
-        let uploads = names(&self.0.join(UPLOADS))?.into_iter().filter_map(|id| {
-            let folder = self.upload(&id).ok()?;
-            let key = Some(key_of(&folder, &bucket).filter(|key| key.starts_with(&prefix))?);
-            let initiated = Some(self.open(&folder.join(HEAD)).ok()?.modified);
-            Some(MultipartUpload { key, upload_id: Some(id), initiated, ..Default::default() })
-        });
-        let (uploads, is_truncated) = (Some(uploads.collect()), Some(false));
-        reply(ListMultipartUploadsOutput { uploads, is_truncated, ..Default::default() })
+        self.blocking(move |objects| objects.list_uploads(request.input)).await.and_then(reply)
     }
 
     async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
-        let (folder, mut parts) = (self.upload(&request.input.upload_id)?, Vec::new());
-        for name in names(&folder)?.iter().filter(|name| *name != HEAD) {
-            let part = self.open(&folder.join(name))?;
-            let (part_number, size) = (name.parse().ok(), Some(part.bytes as i64));
-            parts.push(Part { part_number, size, e_tag: part.e_tag(), ..Default::default() });
-        }
-        parts.retain(|part| part.part_number > request.input.part_number_marker);
-        parts.sort_by_key(|part| part.part_number);
-        reply(ListPartsOutput {
-            parts: Some(parts),
-            is_truncated: Some(false),
-            ..Default::default()
-        })
+        self.blocking(move |objects| objects.parts(request.input)).await.and_then(reply)
     }
 
     async fn complete_multipart_upload(
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> Reply<CompleteMultipartUploadOutput> {
-        let input = request.input;
-        let (folder, to) = (self.upload(&input.upload_id)?, self.path(&input.bucket, &input.key)?);
-        if key_of(&folder, &input.bucket).as_ref() != Some(&input.key) {
-            return Err(s3_error!(NoSuchUpload));
-        }
-        let parts = input.multipart_upload.and_then(|upload| upload.parts).unwrap_or_default();
-        let last = parts.last().ok_or_else(|| s3_error!(InvalidPart))?.part_number;
-        if !parts.is_sorted_by(|one, next| one.part_number < next.part_number) {
-            return Err(s3_error!(InvalidPartOrder));
-        }
-        let mut md5 = Md5::new();
-        for named in &parts {
-            let part = self.named_part(&input.upload_id, named)?;
-            if part.bytes < PART_BYTES_MIN && named.part_number != last {
-                return Err(s3_error!(EntityTooSmall));
-            }
-            md5.update(
-                &u128::from_str_radix(&part.attributes.e_tag, 16).unwrap_or(0).to_be_bytes(),
-            );
-        }
-        // Checked now, because `s3s` garbles the message of an error during the join.
-        objects::make_room(&to).map_err(failed)?;
-        refuse_if_match(&request.headers)?;
-        require(Some(!(request.headers.contains_key("if-none-match") && to.is_file())))?;
-        let mut draft = self.draft(self.open(&folder.join(HEAD))?.attributes)?;
-        draft.attributes.e_tag = format!("{}-{}", api::hex(md5.finalize()), parts.len());
-        let objects = self.clone();
-        let join = async move {
-            for named in &parts {
-                draft
-                    .append(objects.named_part(&input.upload_id, named)?.read(None)?, |_| ())
-                    .await?;
-            }
-            let e_tag = objects.commit(draft, &to, &request.headers).await?;
-            objects.remove_upload(&folder)?;
-            let [bucket, key] = [input.bucket, input.key].map(Some);
-            Ok(CompleteMultipartUploadOutput { bucket, key, e_tag, ..Default::default() })
-        };
-        // During the join, `s3s` sends whitespace, so that the client does not time out.
-        reply(CompleteMultipartUploadOutput { future: Some(Box::pin(join)), ..Default::default() })
+        self.complete(request.input).await.and_then(reply)
     }
 
     async fn abort_multipart_upload(
         &self,
         request: S3Request<AbortMultipartUploadInput>,
     ) -> Reply<AbortMultipartUploadOutput> {
-        self.remove_upload(&self.upload(&request.input.upload_id)?).and_then(done)
+        let input = request.input;
+        let upload = self.upload(&input.bucket, &input.key, &input.upload_id)?;
+        self.blocking(move |objects| objects.remove_upload(&upload)).await.and_then(done)
     }
 }
 
-/// The key of the upload in a folder, if it is for this bucket.
-fn key_of(upload: &Path, bucket: &str) -> Option<String> {
-    let target = fs::read_to_string(upload.join(HEAD)).ok()?;
-    Some(target.strip_prefix(bucket)?.strip_prefix('/')?.to_owned())
-}
-
-/// The sorted names in a folder.
-fn names(folder: &Path) -> S3Result<Vec<String>> {
-    let entries = fs::read_dir(folder).map_err(failed)?.flatten();
-    let mut names: Vec<_> = entries.filter_map(|it| it.file_name().into_string().ok()).collect();
-    names.sort();
-    Ok(names)
+/// A request for another version must not read or delete the only one.
+fn require_only_version(version: Option<&str>) -> S3Result<()> {
+    match version {
+        None | Some("" | VERSION) => Ok(()),
+        Some(_) => Err(s3_error!(InvalidArgument, "objects have only the version `null` here")),
+    }
 }
 
 fn require(condition: Option<bool>) -> S3Result<()> {
