@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use api::ids::ModelId;
 use api::random::random_hex;
 use api::records::{EndpointRecord, EndpointSpec, KIND_ENDPOINT};
+use api::spec::command::PING_VARIABLE;
 use api::{Name, NodeId};
 use client::ClientError;
 use serde::{Deserialize, Serialize};
@@ -35,8 +36,10 @@ const VARIANTS_MAX: u32 = 100;
 const FAILURES_MAX: u32 = 3;
 /// The status of an endpoint that will be deleted.
 const DELETING: &str = "Deleting";
-/// Longest time for a change, in milliseconds.
-const CHANGE_MS_MAX: u64 = 30 * 60 * 1000;
+/// Longest time for a change, in seconds, besides the times that its configuration allows.
+const CHANGE_SECONDS_MAX: u64 = 30 * 60;
+/// The time within which a container must pass its health check, and SageMaker's default for it.
+const PING_LIMIT: (&str, u64) = ("ContainerStartupHealthCheckTimeoutInSeconds", 8 * 60);
 
 /// After this time, every coordinator knows the present variants.
 const KNOWN: Duration = VARIANTS_STAY.saturating_mul(2);
@@ -441,7 +444,7 @@ enum Next {
 
 /// Whether the new variants are ready.
 async fn check(api: &Api, resource: &Resource, wanted: &[Variant]) -> Result<Next, ApiError> {
-    let (mut is_ready, scaling) = (true, state(resource)?.scaling);
+    let (mut is_ready, State { scaling, config, .. }) = (true, state(resource)?);
     for variant in wanted {
         let (_, found) = api.client().await?.endpoint(variant.endpoint.as_str()).await?;
         let status = &found.status;
@@ -455,12 +458,34 @@ async fn check(api: &Api, resource: &Resource, wanted: &[Variant]) -> Result<Nex
         }
         if !serves(&found, variant, scaling.contains_key(&variant.name)) {
             is_ready = false;
-            if now_ms().saturating_sub(resource.modified_ms) > CHANGE_MS_MAX {
-                return Ok(Next::Fail(format!("not ready after 30 minutes: {}", status.reason)));
+            let seconds = now_ms().saturating_sub(resource.modified_ms) / 1000;
+            if seconds > CHANGE_SECONDS_MAX
+                && seconds > CHANGE_SECONDS_MAX + allowed_seconds(api, &config).await?
+            {
+                let text = format!("not ready after {} minutes: {}", seconds / 60, status.reason);
+                return Ok(Next::Fail(text));
             }
         }
     }
     Ok(if is_ready { Next::Finish } else { Next::Wait })
+}
+
+/// The longest time that a configuration allows for the start of a variant. In an update, one replica starts after another.
+async fn allowed_seconds(api: &Api, config: &str) -> Result<u64, ApiError> {
+    let config = ENDPOINT_CONFIG.read(api, config).await?.map(|config| config.request);
+    let variants = config.iter().filter_map(|of| of["ProductionVariants"].as_array()).flatten();
+    let allowed = variants.map(|variant| {
+        let limits = [PING_LIMIT.0, "ModelDataDownloadTimeoutInSeconds"];
+        let each: u64 = limits.iter().filter_map(|limit| variant[limit].as_u64()).sum();
+        each.saturating_mul(variant["InitialInstanceCount"].as_u64().unwrap_or(1))
+    });
+    Ok(allowed.max().unwrap_or(0))
+}
+
+/// The variable that tells the replicas of a variant within which time they must be ready.
+pub(crate) fn ping_limit(variant: &Value) -> (String, String) {
+    let seconds = variant[PING_LIMIT.0].as_u64().unwrap_or(PING_LIMIT.1);
+    (PING_VARIABLE.to_owned(), seconds.to_string())
 }
 
 fn reason(text: &str) -> String {
@@ -520,7 +545,7 @@ async fn variants(
         variants.push(Variant {
             name: own.to_owned(),
             endpoint,
-            model: hosting::register(api, caller, text(variant, "ModelName")).await?,
+            model: hosting::register(api, caller, variant).await?,
             replicas: now.scaling.get(own).map_or(replicas, |target| target.limit(replicas)),
             weight: retained[1].map_or(weight, |known| known.weight),
         });

@@ -191,7 +191,11 @@ pub(crate) async fn answer(
     match verb {
         "Create" => {
             hosting::check(kind, request)?;
-            kind.create(api, caller, &kind.resource(request)).await
+            for variant in request["ProductionVariants"].as_array().into_iter().flatten() {
+                MODEL.find(api, caller, text(variant, "ModelName")).await?;
+            }
+            let resource = Resource { state: hosting::state(kind), ..kind.resource(request) };
+            kind.create(api, caller, &resource).await
         }
         "Delete" => kind.find(api, caller, name).await?.delete(api).await,
         "Describe" => {

@@ -62,6 +62,17 @@ pub enum ServeError {
     /// The program that serves the model is not there.
     #[error("the program of the model: {0}")]
     Program(String),
+    /// The program that serves the model takes too long to start.
+    #[error(
+        "the container did not pass the ping health check within {seconds} s: {problem}; see the logs of the endpoint, or \
+         raise ContainerStartupHealthCheckTimeoutInSeconds"
+    )]
+    Unhealthy {
+        /// The time limit.
+        seconds: u64,
+        /// What the last check has found.
+        problem: String,
+    },
     /// The server failed.
     #[error("the server failed: {0}")]
     Server(String),
@@ -79,6 +90,7 @@ impl ServeError {
             | Self::Handler(_)
             | Self::Example(_)
             | Self::Program(_)
+            | Self::Unhealthy { .. }
             | Self::Server(_) => ExitClass::Internal,
         }
     }

@@ -3,20 +3,26 @@
 //! If the program ends, this server ends at once, without an answer to the requests that it has. So the gateway sends them to
 //! other replicas, and the leader starts a new one.
 
+use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::config::ServeSection;
+use api::spec::command::PING_VARIABLE;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use gateway::{HeldBody, Intake, refuse};
-use serde_json::Value;
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +33,7 @@ use crate::handlers::{self, Ask, AskHead};
 use crate::metrics::{Attended, Metrics, Waiting};
 use crate::proxy::Proxy;
 use crate::queue::Refused;
-use crate::server::{header_text, refuse_queue};
+use crate::server::refuse_queue;
 
 /// The number of processes that answer requests, as for SageMaker's containers.
 const WORKERS_VARIABLE: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
@@ -55,6 +61,54 @@ enum Program {
     Http(Proxy),
 }
 
+impl Program {
+    /// Starts it, and waits until it is ready. `failed` is told why it has ended.
+    async fn start(
+        mut exec: Value,
+        section: &ServeSection,
+        metrics: &Arc<Metrics>,
+        failed: &mpsc::Sender<ServeError>,
+    ) -> Result<Self, ServeError> {
+        let unusable = |error: io::Error| ServeError::Server(format!("a pipe: {error}"));
+        let (theirs, mut started) = pipe::pipe().map_err(unusable)?;
+        // `cluster exec` inherits it.
+        fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))
+            .map_err(|error| unusable(error.into()))?;
+        let is_server = exec["container"].is_object() || exec["argv"][0].is_string();
+        exec["replica"] = json!({ "pipe": theirs.as_raw_fd(), "is_server": is_server });
+        let seconds: Option<u64> =
+            std::env::var(PING_VARIABLE).ok().and_then(|text| text.parse().ok());
+        let (tell_port, port) = oneshot::channel();
+        // The time for the model, the image and the packages does not count.
+        let overdue = async {
+            let _ = tell_port.send(started.read_u16().await);
+            match seconds {
+                Some(seconds) => tokio::time::sleep(Duration::from_secs(seconds)).await,
+                None => std::future::pending().await,
+            }
+        };
+        let mut problem = "the model is still being loaded".to_owned();
+        let ready = async {
+            if is_server {
+                std::thread::spawn(handlers::run(exec, Vec::new(), failed.clone()));
+                let port = port.await.map_err(io::Error::other).flatten();
+                let proxy = Proxy::new(port.map_err(unusable)?);
+                proxy.wait(seconds.is_some(), &mut problem).await;
+                return Ok(Self::Http(proxy));
+            }
+            let workers = std::env::var(WORKERS_VARIABLE).ok().and_then(|text| text.parse().ok());
+            let (asks, waiting) = mpsc::channel(section.queue_max.max(1) as usize);
+            handlers::start(&exec, workers.unwrap_or(1).max(1), waiting, metrics, failed).await?;
+            Ok(Self::Handlers(asks))
+        };
+        tokio::select! {
+            ready = ready => return ready,
+            () = overdue => {}
+        }
+        Err(ServeError::Unhealthy { seconds: seconds.unwrap_or_default(), problem })
+    }
+}
+
 impl ProgramServer {
     /// Starts the program, and returns when it is ready. `exec`: what `cluster exec` reads.
     pub(crate) async fn start(
@@ -64,17 +118,7 @@ impl ProgramServer {
     ) -> Result<Self, ServeError> {
         let metrics = Arc::new(Metrics::default());
         let (sender, mut failed) = mpsc::channel(1);
-        let is_server = exec["argv"].as_array().is_some_and(|argv| !argv.is_empty());
-        let start = async {
-            if is_server || exec["container"].is_object() {
-                return Ok::<_, ServeError>(Program::Http(Proxy::start(exec, &sender).await?));
-            }
-            let workers = std::env::var(WORKERS_VARIABLE).ok().and_then(|text| text.parse().ok());
-            let (asks, waiting) = mpsc::channel(section.queue_max.max(1) as usize);
-            let workers = workers.unwrap_or(1).max(1);
-            handlers::start(&exec, workers, waiting, &metrics, &sender).await?;
-            Ok(Program::Handlers(asks))
-        };
+        let start = Program::start(exec, section, &metrics, &sender);
         let program = tokio::select! {
             // It knows more about a failure.
             biased;
@@ -146,19 +190,10 @@ async fn answer(program: &Program, head: Parts, body: HeldBody) -> Response {
     match program {
         Program::Handlers(asks) => {
             let (reply, answer) = oneshot::channel();
-            let head = AskHead {
-                content_type: header_text(&head.headers, header::CONTENT_TYPE),
-                accept: header_text(&head.headers, header::ACCEPT),
-                bytes: bytes.len(),
-            };
+            let head = AskHead::new(&head.headers, bytes.len());
             match asks.try_send(Ask { head, body: bytes, share, reply }) {
                 Ok(()) => match answer.await {
-                    Ok(reply) => {
-                        let status = StatusCode::from_u16(reply.head.status);
-                        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-                        let kind = [(header::CONTENT_TYPE, reply.head.content_type)];
-                        (status, kind, reply.body).into_response()
-                    }
+                    Ok(reply) => reply.into_response(),
                     // The process has ended, and so does this one.
                     Err(_) => std::future::pending().await,
                 },

@@ -1,9 +1,5 @@
 //! A program that answers HTTP requests itself, such as a container for SageMaker: `GET /ping` and `POST /invocations`.
 
-use std::io;
-use std::net::{Ipv4Addr, TcpListener};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -12,16 +8,9 @@ use axum::response::Response;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use serde_json::Value;
-use tokio::sync::mpsc;
 
-use crate::error::ServeError;
-use crate::handlers::run;
-
-/// The port of SageMaker's containers. Many do not ask for another one.
-const USUAL_PORT: u16 = 8080;
-/// Variables that name the port.
-const PORT_VARIABLES: [&str; 2] = ["SAGEMAKER_BIND_TO_PORT", "PORT"];
+/// How long SageMaker waits for an answer to `/ping`.
+const PING_TIME: Duration = Duration::from_secs(2);
 /// How often to look whether the program answers.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -29,40 +18,27 @@ const PING_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct Proxy {
     client: Client<HttpConnector, Body>,
     port: u16,
-    _claimed: UnixListener,
-}
-
-/// Chooses a port for a program. Other replicas on this host do not choose it while the socket is open.
-fn claim(port: u16) -> io::Result<(u16, UnixListener)> {
-    let port = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr()?.port();
-    let name = SocketAddr::from_abstract_name(format!("cohort port {port}"))?;
-    Ok((port, UnixListener::bind_addr(&name)?))
 }
 
 impl Proxy {
-    /// Starts the program, and waits until it answers. `failed` is told why it has ended.
-    pub(crate) async fn start(
-        mut exec: Value,
-        failed: &mpsc::Sender<ServeError>,
-    ) -> Result<Self, ServeError> {
-        let unusable = |error| ServeError::Server(format!("cannot find a free port: {error}"));
-        let claimed = claim(USUAL_PORT).or_else(|_| claim(0)).map_err(unusable)?;
-        let port = claimed.0;
-        let variables = PORT_VARIABLES.map(|name| (name, port.to_string()));
-        // The program of an image gets no others.
-        if let Some(environment) = exec["container"]["environment"].as_object_mut() {
-            let own = variables.clone().map(|(name, value)| (name.to_owned(), value.into()));
-            environment.extend(own);
-        }
-        std::thread::spawn(run(exec, variables.to_vec(), failed.clone()));
+    /// `port`: where the program listens on this host.
+    pub(crate) fn new(port: u16) -> Self {
         // Many programs close idle connections after a few seconds, and a request could meet that.
         let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build_http();
-        let proxy = Self { client, port, _claimed: claimed.1 };
+        Self { client, port }
+    }
+
+    /// Waits until the program is healthy. `problem`: why it is not. `is_strict`: slow answers do not count.
+    pub(crate) async fn wait(&self, is_strict: bool, problem: &mut String) {
+        let limit = if is_strict { PING_TIME } else { Duration::MAX };
         loop {
-            let ping = proxy.send(Request::get("/ping").body(Body::empty()).unwrap_or_default());
-            if ping.await.is_ok_and(|answer| answer.status() == StatusCode::OK) {
-                return Ok(proxy);
-            }
+            let ping = self.send(Request::get("/ping").body(Body::empty()).unwrap_or_default());
+            *problem = match tokio::time::timeout(limit, ping).await {
+                Ok(Ok(answer)) if answer.status() == StatusCode::OK => return,
+                Ok(Ok(answer)) => format!("GET /ping is answered with {}", answer.status()),
+                Ok(Err(_)) => "nothing answers HTTP requests on port 8080".to_owned(),
+                Err(_) => format!("GET /ping takes more than {} s", PING_TIME.as_secs()),
+            };
             tokio::time::sleep(PING_INTERVAL).await;
         }
     }

@@ -57,6 +57,7 @@ pub fn run_replica() -> ExitCode {
         | ServeError::Algorithm(_)
         | ServeError::Handler(_)
         | ServeError::Example(_)
+        | ServeError::Unhealthy { .. }
         | ServeError::Plaintext(_) => false,
         ServeError::Store(error) => !error.is_key_mistake(),
         _ => true,

@@ -2,15 +2,19 @@
 //!
 //! The worker writes an [`ExecPlan`] to its standard input, so that no secret is in a command line.
 
+mod arguments;
 mod cache;
 mod container;
+mod driver;
 mod image;
 mod model;
 mod mpi;
 mod namespace;
 mod opt_ml;
-mod processing;
 mod python;
+mod replica;
+mod seccomp;
+mod start;
 mod user;
 
 use std::collections::BTreeMap;
@@ -33,10 +37,13 @@ pub(crate) use model::StoredModel;
 pub(crate) use mpi::Mpi;
 pub use mpi::is_mpi;
 pub use mpi::start_on_host;
-pub(crate) use opt_ml::OptMl;
-pub(crate) use processing::Processing;
-pub(crate) use python::PythonEnvironment;
+pub(crate) use opt_ml::{OPT_ML, OptMl};
 pub use python::requirements;
+pub(crate) use python::{PythonEnvironment, keep_requirements};
+use replica::Replica;
+pub(crate) use start::Start;
+
+use crate::tasks::run_folder::offer_view;
 
 /// Exit code if there is no such program, as in a shell.
 pub const EXIT_NOT_FOUND: u8 = 127;
@@ -53,6 +60,9 @@ const MODEL: &str = "model";
 pub struct ExecPlan {
     /// The program and its arguments, as for `docker run` if there is an image.
     pub argv: Vec<String>,
+    /// Whether they can name folders, such as `$CLUSTER_MODEL_DIR`.
+    #[serde(default)]
+    pub(crate) expands_arguments: bool,
     /// Secret environment variables, or why there are none.
     pub(crate) secrets: Result<BTreeMap<String, String>, String>,
     /// The data channels: their names and addresses.
@@ -67,6 +77,8 @@ pub struct ExecPlan {
     pub(crate) container: Option<Container>,
     /// The other processes if it is `mpirun`.
     pub(crate) mpi: Option<Mpi>,
+    /// What the replica adds if it has started this process.
+    pub(crate) replica: Option<Replica>,
 }
 
 /// Why a program did not start.
@@ -153,7 +165,7 @@ impl ExecPlan {
     }
 
     /// Replaces this process by the program. `channels`: where the data are. Returns the error if that fails. If
-    /// another process runs `mpirun`, this one waits for its end and exits.
+    /// another process runs `mpirun`, or the program is a server, this one waits for its end and exits.
     pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
         let prepared = match &self.model {
             Some(model) => model.fetch(&self.store).and_then(|folder| {
@@ -164,7 +176,13 @@ impl ExecPlan {
             None => self.prepare(channels),
         };
         match prepared {
-            Ok((program, mut command)) => ExecError::Program { program, error: command.exec() },
+            Ok((program, mut command)) => {
+                let error = match &self.replica {
+                    Some(replica) => replica.run(command),
+                    None => command.exec(),
+                };
+                ExecError::Program { program, error }
+            }
             Err(error) => error,
         }
     }
@@ -174,8 +192,11 @@ impl ExecPlan {
         channels: &BTreeMap<String, PathBuf>,
     ) -> Result<(String, Command), ExecError> {
         let mut environment = BTreeMap::new();
-        let mut argv = self.argv.clone();
-        if argv.is_empty() && self.opt_ml.is_some() {
+        let mut argv = match self.expands_arguments {
+            true => arguments::with_folders(&self.argv, channels),
+            false => self.argv.clone(),
+        };
+        if argv.is_empty() && self.opt_ml.as_ref().is_some_and(|of| of.processing.is_none()) {
             // What SageMaker passes to an image.
             argv.push(if self.model.is_some() { "serve" } else { "train" }.into());
         }
@@ -184,35 +205,35 @@ impl ExecPlan {
             secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET));
         let opt_ml =
             self.opt_ml.as_ref().map(|opt_ml| opt_ml.write(&argv, channels)).transpose()?;
-        let python = self.python.as_ref().map(PythonEnvironment::absolute).transpose()?;
+        let python = self.python.as_ref().map(|python| python.locate(channels)).transpose()?;
+        let mut own_folder = None;
         if let Some(container) = &self.container {
             let entered = container.enter(&argv, channels)?;
-            (argv, environment) = (entered.argv, entered.environment);
+            (argv, environment, own_folder) = (entered.argv, entered.environment, entered.folder);
         }
-        match &python {
-            Some(python) if self.container.is_some() => {
-                python.install_in_image(&argv, &environment, &git)?;
-            }
-            Some(python) => environment.extend(python.prepare(&git)?),
-            None => {}
+        if let Some(python) = python.as_ref().filter(|_| self.container.is_none()) {
+            environment.extend(python.prepare(&git)?);
         }
         environment.extend(secrets.into_iter().map(|(name, value)| (name, value.into())));
         for (name, data) in channels {
             environment.insert(format!("CLUSTER_DATA_{}", variable(name)), data.into());
         }
         if let Some(opt_ml) = opt_ml {
-            let python = environment.get(ENVIRONMENT_VARIABLE).map(PathBuf::from);
-            let is_in_container = self.container.is_some();
-            environment.extend(opt_ml.enter(
-                &argv,
-                channels,
-                python.as_deref(),
-                is_in_container,
-            )?);
+            opt_ml.enter(&argv, &mut environment, self.container.is_some())?;
         }
         if let Some(container) = &self.container {
+            if let Some(python) = &python {
+                // Requirements can name files in `/opt/ml`.
+                python.install_in_image(&argv, &environment, &git)?;
+            }
+            if let Some(folder) = &own_folder {
+                // It may be in `/opt/ml`. An image may name a folder that it does not contain.
+                let _ = std::fs::create_dir_all(folder);
+                std::env::set_current_dir(folder).map_err(file_error(folder))?;
+            }
             container.protect()?;
         }
+        offer_view();
         if let Some(mpi) = &self.mpi {
             if mpi.has_hosts() && self.container.is_some() {
                 let text =

@@ -10,7 +10,6 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use api::random::random_hex;
 use nix::errno::Errno;
@@ -18,27 +17,15 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pivot_root;
 use serde::{Deserialize, Serialize};
 
-use super::image::{Image, ImageConfig};
+use super::driver::{DEVICE_VARIABLES, Driver};
+use super::image::Image;
 use super::namespace::{self, bind, errno};
+use super::start::{CODE, Start, copy_over, find_program};
 use super::user::ImageUser;
 use super::{ExecError, file_error};
 
 /// What the program sees of this host besides its own folders.
 const HOST_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/etc/hosts", "/etc/resolv.conf"];
-/// The libraries of the GPU driver, which must be those of the host. Source: Apptainer's `nvliblist.conf`.
-const DRIVER_LIBRARIES: [&str; 6] = [
-    "libcuda.so",
-    "libcudadebugger.so",
-    "libnvidia-ml.so",
-    "libnvidia-nvvm",
-    "libnvidia-ptxjitcompiler.so",
-    "libnvidia-gpucomp.so",
-];
-/// Where the program finds them.
-const DRIVER: &str = "/.cohort-driver";
-/// Names the GPUs that the program may use.
-const DEVICE_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
-const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 /// For images that set no PATH; the same as Docker's.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -46,6 +33,7 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Container {
     pub(crate) image: Image,
+    pub(crate) start: Start,
     /// For the files that the program changes in the image.
     pub(crate) changes: PathBuf,
     /// Whether it can write only to its own folders and `/tmp`.
@@ -59,6 +47,8 @@ pub(crate) struct Container {
 /// What the program gets from the image.
 pub(super) struct Entered {
     pub(super) argv: Vec<String>,
+    /// Where it runs; absent: in the folder of the command.
+    pub(super) folder: Option<PathBuf>,
     pub(super) environment: BTreeMap<String, OsString>,
 }
 
@@ -75,18 +65,17 @@ impl Container {
         let user = image.config.user.as_deref().unwrap_or_default();
         let user = ImageUser::find(&image.files, user).map_err(wrong)?;
         delete_changes(&self.changes).map_err(file_error(&self.changes))?;
-        let libraries = driver_libraries();
+        let driver = Driver::find();
         for folder in &self.folders {
             fs::create_dir_all(folder).map_err(file_error(folder))?;
         }
-        let in_driver = |path: &PathBuf| {
-            (path.clone(), Path::new(DRIVER).join(path.file_name().unwrap_or_default()))
-        };
         let same = |path: &PathBuf| (path.clone(), path.clone());
         let host_paths = HOST_PATHS.map(PathBuf::from);
-        let folders =
-            self.folders.iter().chain(channels.values()).chain([&here]).chain(&host_paths);
-        let seen = folders.map(same).chain(libraries.iter().map(in_driver));
+        // Otherwise it is the worker's folder, which would hide what the image has there.
+        let has_folder = matches!(self.start, Start::Command | Start::Implied | Start::Script);
+        let folders = self.folders.iter().chain(channels.values());
+        let folders = folders.chain(has_folder.then_some(&here)).chain(&host_paths);
+        let seen = folders.map(same).chain(driver.iter().flat_map(Driver::mounts));
         // Links are followed now, because they lead elsewhere in the image.
         let seen = seen.filter_map(|(from, to)| Some((from.canonicalize().ok()?, to)));
         let seen: Vec<_> = seen.filter(|(_, to)| to.parent().is_some()).collect();
@@ -99,39 +88,34 @@ impl Container {
             };
             wrong(format!("cannot {step}: {error}{hint}"))
         })?;
-        let ImageConfig { env, entrypoint, cmd, working_dir, user: _ } = image.config;
-        // The image's own program runs in its own folder.
-        let own = working_dir.filter(|folder| argv.is_empty() && folder.is_absolute());
-        let folder = own.unwrap_or(here);
-        // An image may name a folder that it does not contain.
-        let _ = fs::create_dir_all(&folder);
-        std::env::set_current_dir(&folder).map_err(file_error(&folder))?;
-        let of_image = env.unwrap_or_default();
+        if has_folder {
+            std::env::set_current_dir(&here).map_err(file_error(&here))?;
+        }
+        if self.start == Start::Script {
+            copy_over(&here, Path::new(CODE)).map_err(file_error(Path::new(CODE)))?;
+        }
+        let of_image = image.config.env.as_deref().unwrap_or_default();
         let mut environment: BTreeMap<String, OsString> = [("PATH", PATH), ("HOME", &*user.home)]
             .into_iter()
             .chain(of_image.iter().filter_map(|pair| pair.split_once('=')))
             .map(|(name, value)| (name.to_owned(), value.into()))
             .collect();
-        if !libraries.is_empty() {
-            let own = environment.remove(LIBRARY_PATH).unwrap_or_default();
-            let mut path = OsString::from(DRIVER);
-            path.push(":");
-            path.push(own);
-            environment.insert(LIBRARY_PATH.into(), path);
-        }
         let devices = DEVICE_VARIABLES.map(|name| Some((name.to_owned(), std::env::var_os(name)?)));
         environment.extend(devices.into_iter().flatten());
         environment.extend(self.environment.clone().into_iter().map(|(k, v)| (k, v.into())));
-        let arguments = match argv {
-            [] => cmd.unwrap_or_default(),
-            given => given.to_vec(),
-        };
-        let argv: Vec<String> =
-            entrypoint.unwrap_or_default().into_iter().chain(arguments).collect();
-        if argv.is_empty() {
-            return Err(wrong("it names no program: write one after `--`".to_owned()));
+        if driver.is_some() {
+            Driver::announce(&mut environment);
         }
-        Ok(Entered { argv, environment })
+        let find = |name: &str| find_program(environment.get("PATH")?, name);
+        let (argv, folder) = self.start.line(argv, &image.config, &find);
+        if argv.is_empty() {
+            let how = match self.start {
+                Start::Command => "write one after `--`",
+                _ => "give it an ENTRYPOINT or CMD, or the job a ContainerEntrypoint",
+            };
+            return Err(wrong(format!("it names no program: {how}")));
+        }
+        Ok(Entered { argv, folder, environment })
     }
 
     /// Forbids the program to write to the image, if it was asked for.
@@ -202,29 +186,6 @@ fn make_place(path: &Path, is_folder: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// The libraries of the GPU driver if this process has a GPU.
-fn driver_libraries() -> Vec<PathBuf> {
-    let has_gpu = std::env::var_os(DEVICE_VARIABLES[0]).is_some_and(|gpus| !gpus.is_empty());
-    if !has_gpu {
-        return Vec::new();
-    }
-    let path = std::env::var("PATH").unwrap_or_default() + ":/sbin:/usr/sbin";
-    let known = Command::new("ldconfig").arg("-p").env("PATH", path).output();
-    let known = known.map(|output| output.stdout).unwrap_or_default();
-    select_libraries(&String::from_utf8_lossy(&known))
-}
-
-/// Selects them from lines such as `libcuda.so.1 (libc6,x86-64) => /usr/lib/x86_64-linux-gnu/libcuda.so.1`.
-fn select_libraries(known: &str) -> Vec<PathBuf> {
-    let selected = known.lines().filter_map(|line| {
-        let (name, path) = line.trim().split_once(" => ")?;
-        let is_needed = DRIVER_LIBRARIES.iter().any(|library| name.starts_with(library));
-        // Not those for 32 bits.
-        (is_needed && name.contains("64")).then(|| path.into())
-    });
-    selected.collect()
-}
-
 /// Deletes what a program has written over the files of an image.
 pub(crate) fn delete_changes(changes: &Path) -> io::Result<()> {
     match fs::remove_dir_all(changes) {
@@ -245,19 +206,5 @@ fn allow(folder: &Path) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             allow(&entry.path());
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_driver_is_found_among_the_libraries() {
-        let known = "2 libs found in cache `/etc/ld.so.cache'
-\tlibcuda.so.1 (libc6,x86-64) => /lib/x86_64-linux-gnu/libcuda.so.1
-\tlibcuda.so.1 (libc6) => /lib/i386-linux-gnu/libcuda.so.1
-\tlibc.so.6 (libc6,x86-64) => /lib/x86_64-linux-gnu/libc.so.6\n";
-        assert_eq!(select_libraries(known), [Path::new("/lib/x86_64-linux-gnu/libcuda.so.1")]);
     }
 }

@@ -1,0 +1,151 @@
+//! The parts of NVIDIA's driver that an image needs. They must be the host's, because they belong to its kernel module.
+//! The devices come with the host's `/dev`.
+//!
+//! Source: the capabilities `utility`, `compute` and `video` of libnvidia-container (`src/nvc_info.c`).
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::start::find_program;
+
+/// The beginnings of the names of the libraries.
+const LIBRARIES: [&str; 20] = [
+    "libcuda.so",
+    "libcudadebugger.so",
+    "libdxcore.so",
+    "libnvcuvid.so",
+    "libnvidia-allocator.so",
+    "libnvidia-cfg.so",
+    "libnvidia-compiler.so",
+    "libnvidia-encode.so",
+    "libnvidia-fatbinaryloader.so",
+    "libnvidia-gpucomp.so",
+    "libnvidia-ml.so",
+    "libnvidia-nscq.so",
+    "libnvidia-nvvm",
+    "libnvidia-opencl.so",
+    "libnvidia-opticalflow.so",
+    "libnvidia-pkcs11-openssl3.so",
+    "libnvidia-pkcs11.so",
+    "libnvidia-ptxjitcompiler.so",
+    "libnvidia-tileiras.so",
+    "libvdpau_nvidia.so",
+];
+/// Without this one, no program finds a GPU.
+const CUDA: &str = "libcuda.so.1";
+const PROGRAMS: [&str; 4] =
+    ["nvidia-smi", "nvidia-debugdump", "nvidia-cuda-mps-control", "nvidia-cuda-mps-server"];
+/// The sockets of the driver's services, and the folder with the rest of the driver under WSL.
+const SAME_PATHS: [&str; 4] = [
+    "/var/run/nvidia-persistenced/socket",
+    "/var/run/nvidia-fabricmanager/socket",
+    "/tmp/nvidia-mps",
+    "/usr/lib/wsl/drivers",
+];
+/// Where the program finds the libraries and programs.
+const FOLDER: &str = "/.cohort-driver";
+/// The first names the GPUs that the program may use.
+pub(super) const DEVICE_VARIABLES: [&str; 2] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER"];
+const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
+
+/// The files of the driver on this host.
+pub(super) struct Driver(Vec<PathBuf>);
+
+impl Driver {
+    /// Finds the driver if this process has a GPU.
+    pub(super) fn find() -> Option<Self> {
+        std::env::var_os(DEVICE_VARIABLES[0]).filter(|gpus| !gpus.is_empty())?;
+        let path = std::env::var("PATH").unwrap_or_default() + ":/sbin:/usr/sbin";
+        let run = |name: &str, words: &[&str]| {
+            let output = Command::new(name).args(words).env("PATH", &path).output();
+            output.map(|output| output.stdout).unwrap_or_default()
+        };
+        let mut files = select_libraries(&String::from_utf8_lossy(&run("ldconfig", &["-p"])));
+        if !files.iter().any(|file| file.ends_with(CUDA)) {
+            // Kubernetes and NixOS keep the driver in a folder of its own.
+            let cuda = find_program(&std::env::var_os(LIBRARY_PATH).unwrap_or_default(), CUDA);
+            let Some(cuda) = cuda else {
+                eprintln!(
+                    "cluster: the image cannot use the GPUs, because this host has no {CUDA}: install NVIDIA's driver, \
+                     or add its folder to the worker's {LIBRARY_PATH}"
+                );
+                return None;
+            };
+            let beside = fs::read_dir(cuda.with_file_name("")).into_iter().flatten().flatten();
+            let beside = beside.filter(|file| is_library(&file.file_name().to_string_lossy()));
+            files = beside.map(|file| file.path()).collect();
+        }
+        files.extend(PROGRAMS.iter().filter_map(|name| find_program(OsStr::new(&path), name)));
+        // CUDA creates this device at its first use, with a program that does not work in the image.
+        if !Path::new("/dev/nvidia-uvm").exists() {
+            run("nvidia-modprobe", &["--unified-memory", "--create-nvidia-device-file=0"]);
+        }
+        Some(Self(files))
+    }
+
+    /// Paths of the host, and where the program sees them. Some may not exist.
+    pub(super) fn mounts(&self) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+        let inside = |path: &Path| Path::new(FOLDER).join(path.file_name().unwrap_or_default());
+        let files = self.0.iter().map(move |path| (path.clone(), inside(path)));
+        files.chain(SAME_PATHS.map(|path| (path.into(), path.into())))
+    }
+
+    /// Makes the programs of the image find the driver. This process is in the image.
+    pub(super) fn announce(environment: &mut BTreeMap<String, OsString>) {
+        // First, because the image may have libraries of another version.
+        for name in [LIBRARY_PATH, "PATH"] {
+            let mut all = OsString::from(FOLDER);
+            if let Some(own) = environment.get(name).filter(|own| !own.is_empty()) {
+                all.push(":");
+                all.push(own);
+            }
+            environment.insert(name.into(), all);
+        }
+        // Compilers such as Triton link with this name. It may be there already.
+        let _ = symlink(CUDA, Path::new(FOLDER).join("libcuda.so"));
+        // For programs that replace the variable, or ask `ldconfig`. Not every image has it.
+        if fs::write("/etc/ld.so.conf.d/00-cohort-driver.conf", format!("{FOLDER}\n")).is_ok() {
+            let _ = Command::new("/sbin/ldconfig").arg("-X").output();
+        }
+    }
+}
+
+fn is_library(name: &str) -> bool {
+    LIBRARIES.iter().any(|library| name.starts_with(library))
+}
+
+/// Selects them from lines such as `libcuda.so.1 (libc6,x86-64) => /usr/lib/x86_64-linux-gnu/libcuda.so.1`.
+fn select_libraries(known: &str) -> Vec<PathBuf> {
+    let mut selected = BTreeMap::new();
+    for line in known.lines() {
+        let Some((head, path)) = line.trim().split_once(" => ") else { continue };
+        let (name, kind) = head.split_once(' ').unwrap_or_default();
+        // Not those for 32 bits, nor the CUDA toolkit's, which are only for linking. The loader takes the first of a name.
+        if is_library(name) && kind.contains("64") && !path.contains("/stubs/") {
+            selected.entry(name).or_insert(path);
+        }
+    }
+    selected.into_values().map(PathBuf::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_driver_is_found_among_the_libraries() {
+        let known = "6 libs found in cache `/etc/ld.so.cache'
+\tlibcuda.so.1 (libc6,x86-64) => /usr/local/cuda/lib64/stubs/libcuda.so.1
+\tlibcuda.so.1 (libc6,x86-64) => /lib64/libcuda.so.1
+\tlibcuda.so.1 (libc6,x86-64) => /older/libcuda.so.1
+\tlibnvidia-gpucomp.so.570.64 (libc6) => /lib32/libnvidia-gpucomp.so.570.64
+\tlibnvcuvid.so.1 (libc6,AArch64) => /lib64/libnvcuvid.so.1
+\tlibcudart.so.12 (libc6,x86-64) => /lib64/libcudart.so.12\n";
+        let expected = ["/lib64/libcuda.so.1", "/lib64/libnvcuvid.so.1"].map(Path::new);
+        assert_eq!(select_libraries(known), expected);
+    }
+}

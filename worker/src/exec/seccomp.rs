@@ -1,0 +1,203 @@
+//! Lets this process answer the calls of `bind` and `connect` that its children make.
+//!
+//! Source: the manual page `seccomp_unotify(2)`. It needs Linux 5.6.
+
+#![allow(unsafe_code, reason = "these system calls have no safe form in our libraries")]
+
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::{fs, io, mem, ptr};
+
+use libc::{c_long, sock_filter};
+use nix::errno::Errno;
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
+
+/// This host's `AUDIT_ARCH_*` of `linux/audit.h`. Programs for other processors number their calls differently.
+const ARCHITECTURE: u32 = if cfg!(target_arch = "aarch64") { 0xc000_00b7 } else { 0xc000_003e };
+/// The bit of `CAP_SYS_PTRACE`.
+const MAY_TRACE: u64 = 1 << 19;
+/// The calls that change users and owners.
+const USER_CALLS: &[c_long] = &[
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_chown,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_lchown,
+    libc::SYS_fchown,
+    libc::SYS_fchownat,
+    libc::SYS_setuid,
+    libc::SYS_setgid,
+    libc::SYS_setreuid,
+    libc::SYS_setregid,
+    libc::SYS_setresuid,
+    libc::SYS_setresgid,
+    libc::SYS_setgroups,
+];
+
+/// Where the calls arrive.
+pub(super) struct Calls(OwnedFd);
+
+/// A call whose thread waits for the answer.
+pub(super) struct Call(libc::seccomp_notif);
+
+impl Calls {
+    /// Intercepts the calls of this thread and of what it starts. Threads that exist already can answer them.
+    pub(super) fn intercept() -> io::Result<Self> {
+        let own = std::process::id();
+        let rights = u64::from_str_radix(&status(own, "CapEff:")?, 16).unwrap_or(0);
+        let scope = fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
+        if rights & MAY_TRACE == 0 || scope.trim() == "3" {
+            return Err(io::Error::other("it does not allow ptrace"));
+        }
+        copy_descriptor(own, libc::STDERR_FILENO)?;
+        let mut filter = filter();
+        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+        let install = |more: libc::c_ulong| {
+            let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER
+                | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW
+                | more;
+            let operation = c_long::from(libc::SECCOMP_SET_MODE_FILTER);
+            // SAFETY: `program` describes `filter`, and the kernel copies both. The result is a new descriptor.
+            unsafe {
+                own_descriptor(libc::syscall(
+                    libc::SYS_seccomp,
+                    operation,
+                    flags,
+                    &raw const program,
+                ))
+            }
+        };
+        // With this flag of Linux 5.19, no signal interrupts a call that is being answered.
+        install(libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV).or_else(|_| install(0)).map(Self)
+    }
+
+    /// Waits for a call.
+    pub(super) fn next(&self) -> Result<Call, Errno> {
+        loop {
+            // SAFETY: it consists of numbers, and the kernel wants them to be 0.
+            let mut call: libc::seccomp_notif = unsafe { mem::zeroed() };
+            // SAFETY: this request writes one `seccomp_notif`.
+            let result = unsafe {
+                libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut call)
+            };
+            match Errno::result(result) {
+                // The caller has got a signal.
+                Err(Errno::EINTR | Errno::ENOENT) => {}
+                result => return result.map(|_| Call(call)),
+            }
+        }
+    }
+
+    /// A copy of the socket of a call.
+    pub(super) fn socket(&self, call: &Call) -> io::Result<OwnedFd> {
+        let process = status(call.0.pid, "Tgid:")?.parse().map_err(io::Error::other)?;
+        let socket = copy_descriptor(process, call.0.data.args[0] as RawFd)?;
+        // If the caller has ended, another process may have its id.
+        // SAFETY: this request reads one `u64`.
+        Errno::result(unsafe {
+            libc::ioctl(
+                self.0.as_raw_fd(),
+                libc::SECCOMP_IOCTL_NOTIF_ID_VALID,
+                &raw const call.0.id,
+            )
+        })?;
+        Ok(socket)
+    }
+
+    /// Lets the caller continue. Without a result, the kernel makes the call as it is.
+    pub(super) fn answer(&self, call: &Call, result: Option<Result<(), Errno>>) {
+        let answer = libc::seccomp_notif_resp {
+            id: call.0.id,
+            val: 0,
+            error: result.and_then(Result::err).map_or(0, |error| -(error as i32)),
+            flags: result.map_or(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32, |_| 0),
+        };
+        // It fails only if the caller has stopped waiting.
+        // SAFETY: this request reads one `seccomp_notif_resp`.
+        unsafe {
+            libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const answer)
+        };
+    }
+}
+
+impl Call {
+    /// Otherwise it is `connect`.
+    pub(super) fn is_bind(&self) -> bool {
+        c_long::from(self.0.data.nr) == libc::SYS_bind
+    }
+
+    /// The beginning of its `sockaddr`, enough for IPv6. Empty if it cannot be read.
+    pub(super) fn address(&self) -> Vec<u8> {
+        let [_, at, length, ..] = self.0.data.args;
+        let length = (length as u32 as usize).min(size_of::<libc::sockaddr_in6>());
+        let mut bytes = vec![0_u8; length];
+        let ours = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: length };
+        let theirs =
+            libc::iovec { iov_base: ptr::without_provenance_mut(at as usize), iov_len: length };
+        // SAFETY: it writes at most `length` bytes to `bytes`, and the kernel checks the other address.
+        let read = unsafe { libc::process_vm_readv(self.0.pid as i32, &ours, 1, &theirs, 1, 0) };
+        bytes.truncate(usize::try_from(read).unwrap_or(0));
+        bytes
+    }
+}
+
+/// Makes a program end with the thread that starts it.
+pub(super) fn end_with_parent(command: &mut Command) {
+    // SAFETY: this is one system call, which needs no memory and no lock.
+    unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+}
+
+/// The program that the kernel runs for each system call.
+fn filter() -> Vec<sock_filter> {
+    let step = |code: u32, k, jt, jf| sock_filter { code: code as u16, jt, jf, k };
+    let load =
+        |offset: usize| step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset as u32, 0, 0);
+    let compare = |value, equal, other| step(libc::BPF_JMP | libc::BPF_JEQ, value, equal, other);
+    let end = |action| step(libc::BPF_RET, action, 0, 0);
+    let mut filter = vec![
+        load(mem::offset_of!(libc::seccomp_data, arch)),
+        compare(ARCHITECTURE, 1, 0),
+        end(libc::SECCOMP_RET_ALLOW),
+        load(mem::offset_of!(libc::seccomp_data, nr)),
+    ];
+    let mut add = |calls: &[c_long], action| {
+        filter.extend(calls.iter().flat_map(|call| [compare(*call as u32, 0, 1), end(action)]));
+    };
+    add(&[libc::SYS_bind, libc::SYS_connect], libc::SECCOMP_RET_USER_NOTIF);
+    // Servers such as nginx change to `nobody`, whom an ordinary user's namespace lacks. Error 0 means success.
+    let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    if geteuid().is_root() && users.split_whitespace().skip(2).eq(["1"]) {
+        add(USER_CALLS, libc::SECCOMP_RET_ERRNO);
+    }
+    filter.push(end(libc::SECCOMP_RET_ALLOW));
+    filter
+}
+
+/// A field of what the kernel says about a thread.
+fn status(thread: u32, field: &str) -> io::Result<String> {
+    // The name of the thread may be any bytes.
+    let all = fs::read(format!("/proc/{thread}/status"))?;
+    let all = String::from_utf8_lossy(&all);
+    Ok(all.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default().trim().to_owned())
+}
+
+fn copy_descriptor(process: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
+    let (process, descriptor, flags) =
+        (c_long::from(process), c_long::from(descriptor), c_long::from(0));
+    // SAFETY: both calls take numbers, and return a new descriptor.
+    unsafe {
+        let process = own_descriptor(libc::syscall(libc::SYS_pidfd_open, process, flags))?;
+        let of = c_long::from(process.as_raw_fd());
+        own_descriptor(libc::syscall(libc::SYS_pidfd_getfd, of, descriptor, flags))
+    }
+}
+
+/// # Safety
+/// `result` is that of a system call which returns a new descriptor.
+unsafe fn own_descriptor(result: c_long) -> io::Result<OwnedFd> {
+    let descriptor = Errno::result(result)? as RawFd;
+    // SAFETY: nobody else has it.
+    Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
+}
