@@ -20,6 +20,8 @@ from IPython.core.interactiveshell import InteractiveShell
 
 
 def run_cells(notebook, skip, raises):
+    # As in Jupyter, a notebook can import the modules beside it.
+    sys.path[0] = ""
     shell = InteractiveShell.instance()
     for number, cell in enumerate(json.loads(notebook.read_text())["cells"]):
         source = "".join(cell["source"])

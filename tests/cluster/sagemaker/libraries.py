@@ -17,6 +17,7 @@ from sagemaker_xgboost_container import checkpointing, data_utils, distributed, 
 
 env = environment.Environment()
 rows = data_utils.get_dmatrix(env.channel_input_dirs["train"], "csv")
+asked = [encoder.decode("1;", "text/csv"), encoder.libsvm_to_dmatrix(b"0:1 1:1")]
 
 def train(is_master):
     settings = {"eta": 0.5, "lambda": 0, "base_score": 0, "max_depth": 1, "tree_method": "hist"}
@@ -24,7 +25,6 @@ def train(is_master):
         arguments = {"params": settings, "dtrain": rows, "num_boost_round": rounds}
         model = checkpointing.train(arguments, "/opt/ml/checkpoints/" + env.current_host)
     if is_master:
-        asked = [encoder.decode("1;", "text/csv"), encoder.libsvm_to_dmatrix(b"0:1 1:1")]
         answers = [float(model.predict(one)[0]) for one in asked]
         found = {
             "answer": worker.Response(encoders.encode(answers, content_types.JSON)).json,
