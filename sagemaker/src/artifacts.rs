@@ -1,36 +1,59 @@
 //! Archives: the source of a job, its model and its other output.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use flate2::Compression;
-use flate2::read::GzDecoder;
+use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use store::{Entry, Store, Tree};
+use tracing::warn;
 
 use crate::error::ApiError;
 
 /// Largest unpacked archive.
 const ARCHIVE_BYTES_MAX: u64 = 256 << 30;
 
-/// Unpacks a `.tar.gz`.
+/// Unpacks a `.tar.gz`. Its links stay links, and nothing is written through one that leaves the folder.
 pub(crate) async fn unpack(archive: PathBuf, folder: PathBuf) -> io::Result<()> {
     let unpacking = tokio::task::spawn_blocking(move || {
-        let unpacked = GzDecoder::new(File::open(archive)?).take(ARCHIVE_BYTES_MAX);
-        tar::Archive::new(unpacked).unpack(folder)
+        fs::create_dir_all(&folder)?;
+        let unpacked = MultiGzDecoder::new(File::open(archive)?).take(ARCHIVE_BYTES_MAX);
+        for entry in tar::Archive::new(unpacked).entries()? {
+            let mut entry = entry?;
+            let path = entry.path()?.into_owned();
+            let is_folder = entry.header().entry_type().is_dir();
+            let to = folder.join(path.strip_prefix("/").unwrap_or(&path));
+            let refused = |why| io::Error::other(format!("`{}` {why}", path.display()));
+            if is_folder && to.components().collect::<PathBuf>().is_symlink() {
+                return Err(refused("is both a link and a folder; pack it as one of them"));
+            }
+            if !entry.unpack_in(&folder)? {
+                return Err(refused("contains `..`; pack the files from inside their folder"));
+            }
+            if is_folder {
+                // Files may follow in it.
+                fs::set_permissions(to, Permissions::from_mode(0o700))?;
+            }
+        }
+        Ok(())
     });
     unpacking.await.map_err(io::Error::other)?
 }
 
-/// Copies a folder, except its links.
+/// Copies a folder. Links to its own files become copies of them.
 pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
-    for (path, entry) in Tree::of_folder(from).map_err(io::Error::other)?.entries {
+    let (tree, left_out) = Tree::of_folder(from).map_err(io::Error::other)?.without_links();
+    for link in left_out {
+        warn!(folder = %from.display(), link, "left out a link: its target is not in the folder");
+    }
+    for (path, entry) in tree.entries {
         match entry {
             Entry::Folder => fs::create_dir_all(to.join(path))?,
-            Entry::File(_) => drop(fs::copy(from.join(&path), to.join(path))?),
-            Entry::Link { .. } => {}
+            _ => drop(fs::copy(from.join(&path), to.join(path))?),
         }
     }
     Ok(())

@@ -219,11 +219,11 @@ async fn copy(api: &Api, job: &Workload<Spec>, copied: &mut Tree) -> Result<(), 
     }
     let store = resources::store(api)?;
     let saved = Tree::of_saved(&store, &job.id).await?;
-    let new = saved.since(copied);
-    match request["ProcessingJobName"].is_string() {
-        true => processing::publish(api, &store, &new, request, true).await?,
-        false => training::copy_checkpoints(api, &store, &new, request).await?,
+    if !request["ProcessingJobName"].is_string() {
+        return training::copy_checkpoints(api, &store, &saved, job).await;
     }
+    let (saved, _) = saved.without_links();
+    processing::publish(api, &store, &saved.since(copied), request, true).await?;
     *copied = saved;
     Ok(())
 }
@@ -288,8 +288,8 @@ async fn write_results(api: &Api, job: &Workload<Spec>) -> Result<(), ApiError> 
     let store = resources::store(api)?;
     let saved = Tree::of_saved(&store, &job.id).await?;
     match request["ProcessingJobName"].is_string() {
-        true => processing::publish(api, &store, &saved, request, false).await,
-        false => training::publish(api, &store, &saved, job.status.phase, request).await,
+        true => processing::publish(api, &store, &saved.without_links().0, request, false).await,
+        false => training::publish(api, &store, &saved, job).await,
     }
 }
 

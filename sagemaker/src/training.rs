@@ -1,6 +1,7 @@
 //! Training jobs. Each one is a command of the cluster that keeps the request: the request and the status of the command
 //! are what `DescribeTrainingJob` returns.
 
+mod checkpoints;
 mod request;
 
 use std::sync::Arc;
@@ -9,8 +10,9 @@ use api::records::{JobStatus, Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use serde_json::{Map, Value, json};
-use store::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT, Store, Tree};
+use store::{Entry, SAVED_MODEL, SAVED_OUTPUT, Store, Tree};
 
+pub(crate) use self::checkpoints::copy_checkpoints;
 use crate::error::ApiError;
 use crate::front::{Api, Caller};
 use crate::jobs::{self, request_of};
@@ -70,47 +72,33 @@ fn is_packed(request: &Value) -> bool {
     request["OutputDataConfig"]["CompressionType"] != "NONE"
 }
 
-/// Copies the saved checkpoints of a job to the address in its request.
-pub(crate) async fn copy_checkpoints(
-    api: &Api,
-    store: &Store,
-    saved: &Tree,
-    request: &Value,
-) -> Result<(), ApiError> {
-    let uri = text(&request["CheckpointConfig"], "S3Uri");
-    if uri.is_empty() {
-        return Ok(());
-    }
-    let checkpoints = saved.folder(SAVED_CHECKPOINTS);
-    api.options.buckets.copy(store, checkpoints, uri, &api.options.staging).await
-}
-
 /// Writes what a job has saved to its buckets: its output and checkpoints, and its model unless it has failed.
 pub(crate) async fn publish(
     api: &Api,
     store: &Store,
     saved: &Tree,
-    phase: Phase,
-    request: &Value,
+    job: &Workload<Spec>,
 ) -> Result<(), ApiError> {
+    let Some(request) = request_of(job) else { return Ok(()) };
     let pack = async |tree: &Tree, archive: &str| {
         let uri = output_uri(request, archive);
         if !is_packed(request) {
-            return api.options.buckets.copy(store, tree.clone(), &uri, &api.options.staging).await;
+            let (files, _) = tree.without_links();
+            return api.options.buckets.copy(store, files, &uri, &api.options.staging).await;
         }
         let staging = tempfile::tempdir_in(&api.options.staging)?;
         let archive = artifacts::pack(store, tree, staging.path()).await?;
         api.options.buckets.write(&archive, &uri).await
     };
-    if phase != Phase::Failed {
+    if job.status.phase != Phase::Failed {
         // A job that has left no model gets an empty archive.
         pack(&saved.folder(SAVED_MODEL), MODEL).await?;
     }
     let output = saved.folder(SAVED_OUTPUT);
-    if output.files().next().is_some() {
+    if output.entries.values().any(|entry| *entry != Entry::Folder) {
         pack(&output, OUTPUT).await?;
     }
-    copy_checkpoints(api, store, saved, request).await
+    copy_checkpoints(api, store, saved, job).await
 }
 
 async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value, ApiError> {

@@ -17,11 +17,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, error, info, warn};
 
 use crate::error::WorkerError;
 use crate::tasks::ledger::{Ledger, frame};
+use crate::tasks::run_folder::{RunFolders, free_deleted};
 
 /// Time limit for a coordinator's answer to the first message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,6 +75,7 @@ enum Ended {
 pub(crate) struct Session {
     options: SessionOptions,
     ledger: Arc<Ledger>,
+    folders: Arc<RunFolders>,
     orders: mpsc::Sender<CoordinatorMessage>,
     /// Whether a coordinator has ever accepted this worker.
     was_welcome: bool,
@@ -83,9 +87,10 @@ impl Session {
     pub(crate) fn new(
         options: SessionOptions,
         ledger: Arc<Ledger>,
+        folders: Arc<RunFolders>,
         orders: mpsc::Sender<CoordinatorMessage>,
     ) -> Self {
-        Self { options, ledger, orders, was_welcome: false, away: None }
+        Self { options, ledger, folders, orders, was_welcome: false, away: None }
     }
 
     /// Keeps the worker connected until `stop`. Fails only if the cluster refuses the worker.
@@ -156,13 +161,15 @@ impl Session {
         let (frames, outbound) = mpsc::channel(FRAME_QUEUE);
         let opened = timeout(WELCOME_TIMEOUT, self.open(address, &frames, outbound)).await;
         let late = || Ended::Lost(format!("no answer within {} s", WELCOME_TIMEOUT.as_secs()));
-        let (inbound, heartbeat) = match opened {
+        let (channel, inbound, heartbeat) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(ended)) => return ended,
             Err(_) => return late(),
         };
         (*welcomed, self.was_welcome, self.away) = (true, true, None);
         self.ledger.attached(true);
+        let (folders, token) = (Arc::clone(&self.folders), self.options.hello.token.clone());
+        let _freeing = AbortOnDropHandle::new(tokio::spawn(free_deleted(folders, channel, token)));
         let ended = self.converse(inbound, frames, heartbeat, stop).await;
         self.ledger.attached(false);
         ended
@@ -174,7 +181,7 @@ impl Session {
         address: &Address,
         frames: &mpsc::Sender<WorkerFrame>,
         outbound: mpsc::Receiver<WorkerFrame>,
-    ) -> Result<(Streaming<CoordinatorFrame>, Duration), Ended> {
+    ) -> Result<(Channel, Streaming<CoordinatorFrame>, Duration), Ended> {
         let lost = |error: &dyn std::error::Error| Ended::Lost(chain(error));
         let channel = endpoint(address, &self.options.tls)
             .map_err(|error| lost(&error))?
@@ -192,7 +199,7 @@ impl Session {
         if let Some(token) = token_metadata(&self.options.hello.token) {
             request.metadata_mut().insert(TOKEN_KEY, token);
         }
-        let mut inbound = WorkerSessionClient::new(channel)
+        let mut inbound = WorkerSessionClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX + ENVELOPE_BYTES)
             .attach(request)
             .await
@@ -209,7 +216,7 @@ impl Session {
             return match decode(&frame)? {
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
-                    Ok((inbound, heartbeat.0.max(HEARTBEAT_MIN)))
+                    Ok((channel, inbound, heartbeat.0.max(HEARTBEAT_MIN)))
                 }
                 _ => Err(Ended::Lost("its first message has the wrong type".into())),
             };

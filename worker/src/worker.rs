@@ -100,7 +100,8 @@ impl Worker {
         let spooler = Spooler::start(folder.logs(), config.worker.log_bytes.0).map_err(thread)?;
         let flights = FlightKeeper::new(store.clone());
         let archive = Archive::start(store.clone(), folder.logs(), spooler.grown.clone());
-        let folders = RunFolders::new(options.dir.join("runs"), store, options.name.clone());
+        let folders =
+            Arc::new(RunFolders::new(options.dir.join("runs"), store, options.name.clone()));
         let ledger = Arc::new(Ledger::new());
         let found = resources::detect(&Sources::of_host(), config.worker.gpus.as_ref()).await;
         let resources = HostResources { address: Some(config.worker.address()), ..found };
@@ -122,11 +123,11 @@ impl Worker {
             spooler,
             archive: archive.clone(),
             flights: flights.clone(),
-            folders: Arc::new(folders),
+            folders: Arc::clone(&folders),
         });
         let agent = Agent::new(folder, options.slots, shared);
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
-        let session = Session::new(hello, ledger.clone(), orders);
+        let session = Session::new(hello, ledger.clone(), folders, orders);
         let stop_timeout = config.worker.stop_timeout.0;
         let notices = Notices::start(&config.worker.notices);
         info!(worker = %options.name, slots = options.slots, "worker starts");

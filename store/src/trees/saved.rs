@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::spec::command::SourceId;
 use api::{Generation, Name};
 
 use crate::store::ObjectInfo;
@@ -32,7 +33,8 @@ impl Tree {
     }
 
     /// The tree with which a generation begins. The first host that asks writes it, so that it is the same for all, and so
-    /// that hosts of earlier generations notice that they are superseded.
+    /// that hosts of earlier generations notice that they are superseded. `checkpoints`: what it finds if nothing was saved
+    /// before.
     ///
     /// # Errors
     /// Those of the store.
@@ -40,6 +42,7 @@ impl Tree {
         store: &Store,
         command: &Name,
         generation: Generation,
+        checkpoints: Option<&SourceId>,
     ) -> Result<Self, StoreError> {
         let own = keys::files_base(command, generation);
         loop {
@@ -47,10 +50,18 @@ impl Tree {
             if trees.iter().any(|tree| tree.key == own) {
                 return Self::read(store, &own).await;
             }
-            if trees.is_empty() && generation == Generation(1) {
+            if trees.is_empty() && generation == Generation(1) && checkpoints.is_none() {
                 return Ok(Self::default());
             }
-            let Some(merged) = newest(store, command, &trees, generation).await? else { continue };
+            let Some(mut merged) = newest(store, command, &trees, generation).await? else {
+                continue;
+            };
+            if let Some(id) = checkpoints.filter(|_| merged.entries.is_empty()) {
+                let given = Self::of_source(store, id).await?.entries.into_iter();
+                let inside =
+                    given.map(|(path, entry)| (format!("{SAVED_CHECKPOINTS}/{path}"), entry));
+                merged.entries.extend(inside.chain([(SAVED_CHECKPOINTS.into(), Entry::Folder)]));
+            }
             return match merged.create(store, &own).await? {
                 true => Ok(merged),
                 false => Self::read(store, &own).await,
@@ -90,13 +101,20 @@ fn merge(base: &Tree, hosts: &[Tree]) -> Tree {
     let mut merged = BTreeMap::new();
     for path in all.collect::<BTreeSet<&String>>() {
         let before = base.entries.get(path);
-        let changed =
-            || hosts.iter().map(|host| host.entries.get(path)).filter(|now| *now != before);
+        let now = || hosts.iter().map(|host| host.entries.get(path));
+        let changed = || {
+            now().filter(|now| match (now, before) {
+                (Some(now), Some(before)) => !now.is_like(before),
+                _ => *now != before,
+            })
+        };
         let written = changed().flatten().max_by_key(|entry| match entry {
             Entry::File(file) => file.modified_ns,
             Entry::Link { .. } | Entry::Folder => 0,
         });
-        let entry = written.or(before.filter(|_| changed().next().is_none()));
+        // A host may have stored it anew, because source folders are deleted after some time.
+        let unchanged = now().flatten().find(|now| Some(*now) != before).or(before);
+        let entry = written.or(unchanged.filter(|_| changed().next().is_none()));
         merged.extend(entry.map(|entry| (path.clone(), entry.clone())));
     }
     // One host may have deleted a folder into which another has written.

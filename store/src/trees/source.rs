@@ -70,12 +70,22 @@ pub async fn save_source(
     Err(StoreError::Host { path: root.join(last).display().to_string(), problem })
 }
 
+impl Tree {
+    /// The files of a source folder.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn of_source(store: &Store, id: &SourceId) -> Result<Self, StoreError> {
+        Self::read(store, &folder_key(id)).await
+    }
+}
+
 /// Makes `folder` contain a source folder. Other files in it stay.
 ///
 /// # Errors
 /// Those of the store, and if a file cannot be written.
 pub async fn restore_source(store: &Store, id: &SourceId, folder: &Path) -> Result<(), StoreError> {
-    Tree::read(store, &folder_key(id)).await?.restore(store, folder, true).await
+    Tree::of_source(store, id).await?.restore(store, folder, true).await
 }
 
 /// Deletes what is older than the last week, except the weeks in `needed`.

@@ -63,7 +63,42 @@ pub struct StoredFile {
     pub mode: u32,
 }
 
+/// Where the files of a tree are on this host. Usually that is one folder.
+pub trait Locate: Sync {
+    /// The file with this path in the tree.
+    fn locate(&self, name: &str) -> PathBuf;
+}
+
+impl Locate for Path {
+    fn locate(&self, name: &str) -> PathBuf {
+        self.join(name)
+    }
+}
+
+impl Locate for PathBuf {
+    fn locate(&self, name: &str) -> PathBuf {
+        self.join(name)
+    }
+}
+
+impl Entry {
+    /// Whether it is the same, even if its content is stored in another place.
+    pub fn is_like(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::File(one), Self::File(other)) => {
+                one.is_same(other) && (one.hash(), one.mode) == (other.hash(), other.mode)
+            }
+            _ => self == other,
+        }
+    }
+}
+
 impl StoredFile {
+    /// The hash of its content.
+    pub fn hash(&self) -> &str {
+        self.key.rsplit('/').next().unwrap_or_default()
+    }
+
     /// Whether the file has not been written since.
     pub fn is_same(&self, other: &Self) -> bool {
         (self.bytes, self.modified_ns) == (other.bytes, other.modified_ns)
@@ -148,6 +183,7 @@ impl Tree {
         } else if metadata.is_dir() {
             Entry::Folder
         } else {
+            tracing::warn!(path = %path.display(), "left out a socket, a named pipe or a device");
             return Ok(false);
         };
         let is_folder = entry == Entry::Folder;
@@ -168,7 +204,9 @@ impl Tree {
 
     /// What is not in an earlier tree of the same folder, or has changed since.
     pub fn since(&self, earlier: &Self) -> Self {
-        let is_new = |(path, entry): &(&String, &Entry)| earlier.entries.get(*path) != Some(*entry);
+        let is_new = |(path, entry): &(&String, &Entry)| {
+            !earlier.entries.get(*path).is_some_and(|former| former.is_like(entry))
+        };
         let new = self.entries.iter().filter(is_new);
         Self { entries: new.map(|(path, entry)| (path.clone(), entry.clone())).collect() }
     }
@@ -190,12 +228,16 @@ impl Tree {
     ///
     /// # Errors
     /// If a file cannot be read. One that was deleted meanwhile is removed from the tree.
-    pub async fn identify(&mut self, root: &Path, prefix: &str) -> Result<(), StoreError> {
+    pub async fn identify(
+        &mut self,
+        root: &(impl Locate + ?Sized),
+        prefix: &str,
+    ) -> Result<(), StoreError> {
         let unknown = self.files().filter(|(_, file)| file.key.is_empty());
         let unknown: Vec<(String, u64)> =
             unknown.map(|(path, file)| (path.clone(), file.bytes)).collect();
         let hash = |(name, bytes): (String, u64)| {
-            let path = root.join(&name);
+            let path = root.locate(&name);
             let hashed = tokio::task::spawn_blocking(move || {
                 let mut hasher = blake3::Hasher::new();
                 // What is appended meanwhile belongs to the next tree.
@@ -213,7 +255,7 @@ impl Tree {
                 (Err(error), _) if error.kind() == ErrorKind::NotFound => {
                     self.entries.remove(&name);
                 }
-                (Err(error), _) => return Err(StoreError::host(&root.join(&name), &error)),
+                (Err(error), _) => return Err(StoreError::host(&root.locate(&name), &error)),
                 (Ok(_), _) => {}
             }
         }
@@ -228,13 +270,13 @@ impl Tree {
     pub async fn upload(
         &self,
         store: &Store,
-        root: &Path,
+        root: &(impl Locate + ?Sized),
         is_there: impl Fn(&str) -> bool,
         sent: &mut (dyn FnMut(u64) + Send),
     ) -> Result<Vec<String>, StoreError> {
         let new = self.files().filter(|(_, file)| !is_there(&file.key));
         let upload = |(name, file): (&String, &StoredFile)| {
-            let (name, path, file) = (name.clone(), root.join(name), file.clone());
+            let (name, path, file) = (name.clone(), root.locate(name), file.clone());
             async move {
                 let is_same = send(store, &path, &file).await?
                     && fs::metadata(&path).is_ok_and(|now| StoredFile::of(&now).is_same(&file));

@@ -1,6 +1,6 @@
 //! A mount namespace: what this process mounts is there for itself and its children only.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nix::errno::Errno;
@@ -40,7 +40,7 @@ pub(super) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
 /// Shows a folder at `to`, where this process can change it without changing the folder itself. `changes`: for what it
 /// writes; [`super::delete_changes`] deletes it.
 pub(super) fn overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
-    let [upper, work] = ["upper", "work"].map(|name| changes.join(name));
+    let [upper, work] = [upper(changes), changes.join("work")];
     for folder in [&upper, &work] {
         fs::create_dir_all(folder).map_err(errno)?;
     }
@@ -49,8 +49,21 @@ pub(super) fn overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Err
     let mount_with = |options: &str| {
         mount(Some("overlay"), to, Some("overlay"), MsFlags::empty(), Some(options))
     };
-    // User namespaces need this option, and some file systems do not have it.
-    mount_with(&format!("{options},userxattr")).or_else(|_| mount_with(&options))
+    // Only root may use the option with which folders can be renamed. User namespaces need the other one.
+    let own = if is_real_root() { "redirect_dir=on" } else { "userxattr" };
+    // Some file systems have neither.
+    mount_with(&format!("{options},{own}")).or_else(|_| mount_with(&options))
+}
+
+/// The folder with what an overlay shows in front of its own folder.
+pub(super) fn upper(changes: &Path) -> PathBuf {
+    changes.join("upper")
+}
+
+/// Whether this process, which may mount, is outside of every user namespace.
+fn is_real_root() -> bool {
+    let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    users.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
 /// A path in the options of an overlay.
@@ -75,6 +88,7 @@ pub(super) fn protect(path: &Path) -> Result<(), Errno> {
         (FsFlags::ST_NODEV, MsFlags::MS_NODEV),
         (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
         (FsFlags::ST_NOATIME, MsFlags::MS_NOATIME),
+        (FsFlags::ST_NODIRATIME, MsFlags::MS_NODIRATIME),
         (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
     ];
     let kept = kept.iter().filter(|(limit, _)| limits.contains(*limit)).map(|(_, flag)| *flag);

@@ -1,15 +1,21 @@
-//! The folders that a command has on this host, one set for all of its processes here:
+//! The folders that a command has on this host:
 //!
 //! ```text
 //! runs/ID/saved          copied to the store, and restored on every host (`saved_files.rs`)
 //!    checkpoints         CLUSTER_CHECKPOINT_DIR
 //!    output              CLUSTER_OUTPUT_DIR
+//! runs/ID/model          CLUSTER_MODEL_DIR: becomes a version of the model when all processes have succeeded
+//! runs/ID/algo-1         with `--sagemaker`, the /opt/ml of process 0, which contains its own three folders (`layout.rs`)
 //! runs/ID/source         where it runs, if its folder was sent along
 //! runs/ID/metrics-0.jsonl   CLUSTER_METRICS_FILE of process 0: what it writes there are the command's metrics
-//! runs/ID/image-0        what process 0 has changed in the files of its image, until it ends
-//! runs/ID/algo-1         what process 0 sees as /opt/ml, with `--sagemaker`
-//! runs/ID/model          CLUSTER_MODEL_DIR: becomes a version of the model when process 0 has succeeded
+//! runs/ID/changes/g1-r0  what process 0 has changed in its image and its data, until it has ended
 //! ```
+
+mod deleted;
+mod layout;
+mod listing;
+mod notes;
+mod view;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,20 +25,24 @@ use std::{fs, io};
 
 use api::protocol::events::ModelFact;
 use api::protocol::session::ExitCause;
-use api::spec::command::SourceId;
-use api::{Generation, Name, TaskId};
+use api::spec::command::CommandSpec;
+use api::{Generation, Name, Rank, TaskId};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use sha2::{Digest, Sha256};
-use store::{
-    EXIT_MESSAGE, Entry, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT, Store, StoreError,
-    StoredFile, Tree, keys, restore_source,
-};
-use tokio::sync::Mutex as AsyncMutex;
+use store::{Locate, Store, StoreError, Tree, keys, restore_source};
+use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use crate::exec::{HostCache, delete_changes, requirements};
+pub(crate) use self::deleted::free_deleted;
+use self::layout::Part;
+pub(crate) use self::layout::{Layout, Owner};
+pub(crate) use self::listing::{Listing, Places};
+pub(crate) use self::notes::Notes;
+pub(crate) use self::view::{View, offer_view};
+use crate::exec::{HostCache, OPT_ML, delete_changes, keep_requirements};
 use crate::host::procfs::{OpenFiles, Stat, processes, variable};
 use crate::tasks::program::Program;
 use crate::tasks::saved_files::{Ends, SavedFiles};
@@ -48,8 +58,6 @@ const LATE_START_MAX: Duration = Duration::from_secs(60);
 /// Folders of ended commands that stay on this host, so that a restart need not fetch everything.
 const FOLDERS_MAX: usize = 8;
 
-/// The variable with the folder for the model.
-pub(crate) const MODEL_FOLDER: &str = "CLUSTER_MODEL_DIR";
 /// The folder in a model with the requirements of the program that has made it.
 pub(crate) const ENVIRONMENT: &str = ".environment";
 /// The variable with the path of the metrics. It is different for each process.
@@ -63,10 +71,13 @@ pub(crate) struct RunFolders {
     root: PathBuf,
     store: Store,
     worker: Name,
-    runs: Mutex<BTreeMap<(Name, Generation), Counted>>,
+    runs: Mutex<BTreeMap<Key, Counted>>,
 }
 
-/// One generation of a command on this host.
+/// The rank is given for a process that has its own folders.
+type Key = (Name, Generation, Option<Rank>);
+
+/// One generation of a command on this host, or one of its instances.
 struct Counted {
     run: Arc<HostRun>,
     /// Number of its processes that have not ended.
@@ -75,20 +86,34 @@ struct Counted {
     ended: Instant,
 }
 
-#[derive(Default)]
 struct HostRun {
+    layout: Layout,
+    /// Set when the source folder is there. The instances of a generation share it.
+    source: Arc<OnceCell<()>>,
     /// Set when the folders are ready.
     files: AsyncMutex<Option<SavedFiles>>,
     /// Stops the task that saves them while processes run.
     saving: Mutex<Option<DropGuard>>,
     ends: Mutex<Ends>,
+    /// Of the processes that have used the folders since they were last saved whole. Links are followed in the first.
+    views: Mutex<BTreeMap<Rank, Option<Arc<View>>>>,
+    notes: Notes,
+}
+
+impl HostRun {
+    fn view(&self) -> Option<Arc<View>> {
+        lock(&self.views).values().flatten().next().cloned()
+    }
 }
 
 /// One process that uses the folders.
 pub(crate) struct FolderUse {
     folders: Arc<RunFolders>,
     task: TaskId,
+    key: Key,
     run: Arc<HostRun>,
+    /// Waits for the view of the process.
+    _viewing: Option<AbortOnDropHandle<()>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -100,39 +125,26 @@ impl RunFolders {
         Self { root, store, worker, runs: Mutex::default() }
     }
 
-    /// The variables that tell a program where its results go.
-    pub(crate) fn environment(&self, task: &TaskId) -> [(String, String); 4] {
-        let command = &task.workload;
+    /// The variables that tell a program where its results go. `own`: its folders, unless it shares them.
+    pub(crate) fn environment(&self, task: &TaskId, own: Option<&Layout>) -> [(String, String); 4] {
+        let shared = self.of_host(task);
+        let layout = own.unwrap_or(&shared);
         let folders = [
-            ("CLUSTER_CHECKPOINT_DIR", self.saved(command).join(SAVED_CHECKPOINTS)),
-            ("CLUSTER_OUTPUT_DIR", self.output(command)),
-            (MODEL_FOLDER, self.model(command)),
+            ("CLUSTER_CHECKPOINT_DIR", layout.checkpoints()),
+            ("CLUSTER_OUTPUT_DIR", layout.output()),
+            ("CLUSTER_MODEL_DIR", layout.model()),
             (METRICS_FILE, self.metrics(task)),
         ];
         folders.map(|(name, path)| (name.to_owned(), path.to_string_lossy().into_owned()))
     }
 
-    /// The folder that a process sees as `/opt/ml`.
-    pub(crate) fn opt_ml(&self, task: &TaskId) -> PathBuf {
-        self.path(&task.workload, &format!("algo-{}", task.rank.0 + 1))
+    fn of_host(&self, task: &TaskId) -> Layout {
+        Layout::of_host(self.folder(&task.workload))
     }
 
-    /// What is linked there. `model`: where it leaves its model.
-    pub(crate) fn links(
-        &self,
-        command: &Name,
-        code: Option<&Path>,
-        model: PathBuf,
-    ) -> BTreeMap<String, PathBuf> {
-        let saved = self.saved(command);
-        let own = [
-            ("model", model),
-            ("checkpoints", saved.join(SAVED_CHECKPOINTS)),
-            ("output/data", self.output(command)),
-            ("output/message", saved.join(EXIT_MESSAGE)),
-        ];
-        let code = code.map(|path| ("code", path.to_owned()));
-        own.into_iter().chain(code).map(|(name, path)| (name.to_owned(), path)).collect()
+    /// The folders of a process that is an instance of SageMaker.
+    pub(crate) fn of_instance(&self, task: &TaskId, spec: &CommandSpec) -> Layout {
+        Layout::of_instance(self.path(&task.workload, &instance(task)), spec)
     }
 
     /// The cache for `kind`, which all clusters of a user share.
@@ -151,9 +163,9 @@ impl RunFolders {
         self.root.join(command.as_str())
     }
 
-    /// Where a process may change the files of its image.
-    pub(crate) fn image_changes(&self, task: &TaskId) -> PathBuf {
-        self.path(&task.workload, &format!("image-{}", task.rank.0))
+    /// For what a process needs only until it has ended, such as its changes to the files of its image.
+    pub(crate) fn changes(&self, task: &TaskId) -> PathBuf {
+        self.path(&task.workload, &format!("changes/{}-{}", task.generation, task.rank))
     }
 
     /// Where the command runs if its folder was sent along.
@@ -170,40 +182,57 @@ impl RunFolders {
         self.folder(command).join(name)
     }
 
-    /// Where a job of SageMaker leaves its model. It is saved while the job runs, and is no version in the registry.
-    pub(crate) fn saved_model(&self, command: &Name) -> PathBuf {
-        self.saved(command).join(SAVED_MODEL)
-    }
-
-    /// Where a command leaves its output.
-    pub(crate) fn output(&self, command: &Name) -> PathBuf {
-        self.saved(command).join(SAVED_OUTPUT)
-    }
-
-    fn saved(&self, command: &Name) -> PathBuf {
-        self.path(command, "saved")
-    }
-
-    pub(crate) fn model(&self, command: &Name) -> PathBuf {
-        self.path(command, "model")
-    }
-
     /// Begins to use the folders of a command. Every use must end with [`FolderUse::leave`].
-    pub(crate) fn enter(self: &Arc<Self>, task: &TaskId) -> FolderUse {
-        let key = (task.workload.clone(), task.generation);
+    pub(crate) fn enter(self: &Arc<Self>, task: &TaskId, program: &Program) -> FolderUse {
+        let is_replica = program.control.is_socket();
+        let alone = (is_replica || program.layout.is_some()).then_some(task.rank);
+        let key = (task.workload.clone(), task.generation, alone);
         let mut runs = lock(&self.runs);
         runs.retain(|known, counted| {
-            *known == key || counted.processes > 0 || counted.ended.elapsed() < LATE_START_MAX
+            *known == key || counted.is_used() || counted.ended.elapsed() < LATE_START_MAX
         });
-        let new = || Counted { run: Arc::default(), processes: 0, ended: Instant::now() };
-        let counted = runs.entry(key).or_insert_with(new);
+        let sibling = runs.iter().find(|(known, _)| (&known.0, known.1) == (&key.0, key.1));
+        let source =
+            sibling.map(|(_, counted)| Arc::clone(&counted.run.source)).unwrap_or_default();
+        let counted = runs.entry(key.clone()).or_insert_with(|| {
+            let run = Arc::new(HostRun {
+                layout: program.layout.clone().unwrap_or_else(|| self.of_host(task)),
+                source,
+                files: AsyncMutex::default(),
+                saving: Mutex::default(),
+                ends: Mutex::default(),
+                views: Mutex::default(),
+                notes: Notes::default(),
+            });
+            Counted { run, processes: 0, ended: Instant::now() }
+        });
         counted.processes += 1;
-        FolderUse { folders: Arc::clone(self), task: task.clone(), run: Arc::clone(&counted.run) }
+        let run = Arc::clone(&counted.run);
+        lock(&run.views).insert(task.rank, None);
+        let expected = (!is_replica).then(|| View::expect(&self.metrics(task), task.generation));
+        let _viewing = expected.map(|expected| {
+            let (run, task) = (Arc::clone(&run), task.clone());
+            AbortOnDropHandle::new(tokio::spawn(async move {
+                match async { expected?.await }.await {
+                    Ok((view, _waiting)) => {
+                        drop(lock(&run.views).insert(task.rank, Some(Arc::new(view))))
+                    }
+                    Err(error) => warn!(%task, %error, "cannot see the files of a process"),
+                }
+            }))
+        });
+        FolderUse { folders: Arc::clone(self), task: task.clone(), key, run, _viewing }
     }
 
     fn run(&self, task: &TaskId) -> Option<Arc<HostRun>> {
-        let key = (task.workload.clone(), task.generation);
-        lock(&self.runs).get(&key).map(|counted| Arc::clone(&counted.run))
+        let runs = lock(&self.runs);
+        let find = |rank| runs.get(&(task.workload.clone(), task.generation, rank));
+        find(Some(task.rank)).or_else(|| find(None)).map(|counted| Arc::clone(&counted.run))
+    }
+
+    /// What the log of a process should say about its files.
+    pub(crate) fn notes(&self, task: &TaskId) -> Option<Notes> {
+        self.run(task).map(|run| run.notes.clone())
     }
 
     /// Whether a process or its parents were started for a task.
@@ -227,17 +256,8 @@ impl RunFolders {
         }
     }
 
-    /// Kills what a process has left behind, and deletes its changes to the files of an image.
-    pub(crate) fn clean(&self, task: &TaskId) {
-        self.kill_detached(task);
-        let changes = self.image_changes(task);
-        if let Err(error) = delete_changes(&changes) {
-            warn!(folder = %changes.display(), %error, "cannot delete a folder of a command");
-        }
-    }
-
-    /// The program may have moved its children to other process groups.
-    fn kill_detached(&self, task: &TaskId) {
+    /// Kills what a process has left behind. The program may have moved its children to other process groups.
+    pub(crate) fn kill_detached(&self, task: &TaskId) {
         // A process that ends loses its environment before its files, and with them the GPUs.
         let mut killed = BTreeMap::new();
         // They may start further ones meanwhile.
@@ -259,109 +279,58 @@ impl RunFolders {
         }
     }
 
-    async fn prepare(&self, task: &TaskId, program: &Program) -> Result<SavedFiles, StoreError> {
-        self.remove_old(&task.workload);
-        let (saved, model) = (self.saved(&task.workload), self.model(&task.workload));
-        // An earlier generation may have left a part of a model.
-        let _ = fs::remove_dir_all(&model);
-        create_folder(&model)?;
-        let (store, command, generation) = (&self.store, &task.workload, task.generation);
-        let fetch = async |source: &Option<SourceId>, folder: PathBuf| {
-            let Some(source) = source else { return Ok(()) };
-            let mut patience = Patience::new("fetch the folder of a command", u32::MAX);
-            while let Err(error) = restore_source(store, source, &folder).await {
-                patience.wait(error).await?;
-            }
-            Ok::<_, StoreError>(())
-        };
-        fetch(&program.source, self.source(command)).await?;
-        let mut patience = Patience::new("restore the files of a command", u32::MAX);
-        let files = loop {
-            match SavedFiles::restore(store, command, generation, &self.worker, &saved).await {
-                Ok(files) => break files,
-                Err(error) => patience.wait(error).await?,
-            }
-        };
-        if files.is_first() {
-            fetch(&program.checkpoints, saved.join(SAVED_CHECKPOINTS)).await?;
+    /// The commands that have a folder here and no process, with the time since the folder was changed.
+    fn unused(&self) -> Vec<(Name, Duration)> {
+        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
+        let found = entries.filter_map(|entry| {
+            let changed = entry.metadata().and_then(|found| found.modified()).ok()?;
+            let name: Name = entry.file_name().to_str()?.parse().ok()?;
+            Some((name, changed.elapsed().unwrap_or_default()))
+        });
+        let mut found: Vec<_> = found.collect();
+        let runs = lock(&self.runs);
+        found.retain(|(name, _)| !runs.iter().any(|(key, run)| key.0 == *name && run.is_used()));
+        found
+    }
+
+    /// Deletes the folder of a command, unless it is used.
+    fn remove(&self, command: &Name) {
+        // No command has such a name.
+        let renamed = self.folder(command).with_extension("old");
+        let cleared = delete_changes(&renamed);
+        // While this is locked, no process begins to use the folder.
+        let mut runs = lock(&self.runs);
+        if runs.iter().any(|(key, run)| key.0 == *command && run.is_used()) {
+            return;
         }
-        [SAVED_CHECKPOINTS, SAVED_OUTPUT]
-            .iter()
-            .try_for_each(|name| create_folder(&saved.join(name)))?;
-        Ok(files)
+        runs.retain(|key, _| key.0 != *command);
+        let moved = cleared.and_then(|()| fs::rename(self.folder(command), &renamed));
+        drop(runs);
+        if let Err(error) = moved.and_then(|()| delete_changes(&renamed)) {
+            warn!(%command, %error, "cannot remove the folder of an ended command");
+        }
+    }
+
+    /// Deletes what this host has of a command that was deleted.
+    fn forget(&self, command: &Name) {
+        self.remove(command);
+        // Its output may have been removed already.
+        let _ = fs::remove_dir_all(self.root.with_file_name("logs").join(command.as_str()));
     }
 
     /// Removes folders of commands that no longer run here, except those that were used last.
-    fn remove_old(&self, command: &Name) {
-        // While this is locked, no other command begins to use its folder.
-        let runs = lock(&self.runs);
-        let is_used = |name: &str| {
-            name == command.as_str() || runs.keys().any(|(used, _)| used.as_str() == name)
-        };
-        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
-        let unused = entries.filter(|entry| !is_used(&entry.file_name().to_string_lossy()));
-        let time = |entry: &fs::DirEntry| entry.metadata().and_then(|found| found.modified()).ok();
-        let mut unused: Vec<_> = unused.map(|entry| (time(&entry), entry.path())).collect();
-        unused.sort();
-        let old = unused.iter().rev().skip(FOLDERS_MAX).map(|(_, path)| {
-            // No command has such a name.
-            let renamed = path.with_extension("old");
-            fs::rename(path, &renamed).map(|()| renamed)
-        });
-        let old: Vec<_> = old.collect();
-        drop(runs);
-        for removed in old.into_iter().map(|renamed| renamed.and_then(fs::remove_dir_all)) {
-            if let Err(error) = removed {
-                warn!(%error, "cannot remove the folder of an ended command");
-            }
-        }
+    fn remove_old(&self) {
+        let mut unused = self.unused();
+        unused.retain(|(name, _)| !lock(&self.runs).keys().any(|key| key.0 == *name));
+        unused.sort_by_key(|(_, age)| *age);
+        unused.iter().skip(FOLDERS_MAX).for_each(|(name, _)| self.remove(name));
     }
+}
 
-    /// Saves what this host adds to the model. `None`: nothing. `requirements`: the packages with which it is served.
-    async fn save_model(
-        &self,
-        task: &TaskId,
-        requirements: Option<&Path>,
-    ) -> Result<Option<ModelFact>, StoreError> {
-        let folder = self.model(&task.workload);
-        let mut tree = Tree::of_folder(&folder)?;
-        if let Some(requirements) = requirements.filter(|_| !tree.entries.is_empty()) {
-            let to = folder.join(ENVIRONMENT);
-            copy_requirements(requirements, &to).map_err(|error| StoreError::host(&to, &error))?;
-            tree = Tree::of_folder(&folder)?;
-        }
-        for (path, entry) in &mut tree.entries {
-            let path = folder.join(path);
-            // What is elsewhere on this host becomes a part of the model.
-            if let Entry::Link { .. } = entry
-                && let Ok(target) = path.canonicalize()
-                && !target.starts_with(folder.canonicalize().unwrap_or_default())
-            {
-                let found = fs::metadata(&path).ok().filter(fs::Metadata::is_file);
-                let problem = "it links to a folder elsewhere: copy that into the model".to_owned();
-                let path = path.display().to_string();
-                let found = found.ok_or(StoreError::Host { path, problem })?;
-                *entry = Entry::File(StoredFile::of(&found));
-            }
-        }
-        if tree.files().next().is_none() {
-            return Ok(None);
-        }
-        let key = keys::model(&task.workload, task.generation);
-        tree.identify(&folder, &key).await?;
-        let changed = tree.upload(&self.store, &folder, |_| false, &mut |_| ()).await?;
-        if let Some(path) = changed.first() {
-            let problem = "a process still writes to it".to_owned();
-            let path = folder.join(path).display().to_string();
-            return Err(StoreError::Host { path, problem });
-        }
-        tree.write(&self.store, &keys::model_files(&key, &self.worker)).await?;
-        let mut hash = Sha256::new();
-        for (path, file) in tree.files() {
-            hash.update(format!("{} {path}\n", file.key.rsplit('/').next().unwrap_or_default()));
-        }
-        let sha256 = api::hex(hash.finalize());
-        Ok(Some(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() }))
+impl Counted {
+    /// Whether a process runs, or its files are being saved.
+    fn is_used(&self) -> bool {
+        self.processes > 0 || Arc::strong_count(&self.run) > 1
     }
 }
 
@@ -371,7 +340,7 @@ impl FolderUse {
     pub(crate) async fn prepare(&self, program: &Program) -> Result<(), StoreError> {
         let mut files = self.run.files.lock().await;
         if files.is_none() {
-            *files = Some(self.folders.prepare(&self.task, program).await?);
+            *files = Some(self.restore(program).await?);
         }
         drop(files);
         // An earlier process may have left one.
@@ -383,7 +352,8 @@ impl FolderUse {
             tokio::spawn(async move {
                 while tokio::time::timeout(INTERVAL, stop.cancelled()).await.is_err() {
                     if let Some(files) = &mut *run.files.lock().await
-                        && let Err(error) = files.save(None).await
+                        && !stop.is_cancelled()
+                        && let Err(error) = files.save(run.view(), None).await
                     {
                         warn!(%error, "cannot save the files of a command: the next attempt follows");
                     }
@@ -393,17 +363,59 @@ impl FolderUse {
         Ok(())
     }
 
-    /// The process has ended. If it was the last one on this host, returns when everything that they left is in the
+    /// The name under which the files are stored.
+    fn writer(&self) -> Name {
+        let own = self.key.2.and_then(|_| instance(&self.task).parse().ok());
+        own.unwrap_or_else(|| self.folders.worker.clone())
+    }
+
+    async fn restore(&self, program: &Program) -> Result<SavedFiles, StoreError> {
+        let (task, HostRun { layout, notes, .. }) = (&self.task, &*self.run);
+        let (folders, own) = (Arc::clone(&self.folders), layout.clone());
+        let cleared = blocking(move || {
+            folders.remove_old();
+            own.clear()
+        });
+        cleared.await.map_err(|error| StoreError::host(&layout.root, &error))?;
+        let store = &self.folders.store;
+        let fetch = || async {
+            let Some(source) = &program.source else { return Ok(()) };
+            let folder = self.folders.source(&task.workload);
+            let mut patience = Patience::new("fetch the folder of a command", u32::MAX);
+            while let Err(error) = restore_source(store, source, &folder).await {
+                patience.wait(error).await?;
+            }
+            Ok::<_, StoreError>(())
+        };
+        self.run.source.get_or_try_init(fetch).await?;
+        let (writer, first) = (self.writer(), program.checkpoints.as_ref());
+        let mut patience = Patience::new("restore the files of a command", u32::MAX);
+        let files = loop {
+            match SavedFiles::restore(store, task, &writer, layout, first, notes).await {
+                Ok(files) => break files,
+                Err(error) => patience.wait(error).await?,
+            }
+        };
+        for folder in [layout.checkpoints(), layout.output(), layout.model()] {
+            if !folder.is_dir() {
+                // It may be a link to what only another host has.
+                let _ = fs::remove_file(&folder);
+                fs::create_dir_all(&folder).map_err(|error| StoreError::host(&folder, &error))?;
+            }
+        }
+        Ok(files)
+    }
+
+    /// The process has ended. If it was the last one to use the folders, returns when everything that they left is in the
     /// store: what they have saved, and the model if all have succeeded.
     pub(crate) async fn leave(
         self,
         cause: &ExitCause,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
-        let Self { folders, task, run } = self;
+        let Self { folders, task, key, run, .. } = &self;
         lock(&run.ends).has_failed |= *cause != ExitCause::Completed;
-        let key = (task.workload.clone(), task.generation);
-        if let Some(counted) = lock(&folders.runs).get_mut(&key) {
+        if let Some(counted) = lock(&folders.runs).get_mut(key) {
             (counted.processes, counted.ended) = (counted.processes - 1, Instant::now());
             if counted.processes > 0 {
                 return Ok(None);
@@ -412,46 +424,124 @@ impl FolderUse {
         }
         // Waits for the end of a save that is under way.
         let mut files = run.files.lock().await;
-        if lock(&folders.runs).get(&key).is_some_and(|counted| counted.processes > 0) {
+        let views = match lock(&folders.runs).get(key) {
             // Another process has started meanwhile, and does the rest.
-            return Ok(None);
-        }
+            Some(counted) if counted.processes > 0 => return Ok(None),
+            _ => std::mem::take(&mut *lock(&run.views)),
+        };
         let ends = std::mem::take(&mut *lock(&run.ends));
         // Remains for a process that starts later.
         lock(&run.ends).has_failed = ends.has_failed;
-        let Some(files) = &mut *files else { return Ok(None) };
+        let view = views.values().flatten().next().cloned();
+        let saved = match &mut *files {
+            Some(files) => self.save(files, view, &ends, requirements).await,
+            None => Ok(None),
+        };
+        if let Err(error) = &saved {
+            run.notes.add(format!("the last files are not saved: {error}"));
+        }
+        let is_done = files.is_some() && saved.is_ok() && !ends.has_failed;
+        let (layout, host) = (run.layout.clone(), folders.of_host(task));
+        let changes =
+            views.keys().map(|rank| folders.changes(&TaskId { rank: *rank, ..task.clone() }));
+        let changes: Vec<PathBuf> = changes.collect();
+        let cleaned = blocking(move || {
+            // This ends the mounts of the processes.
+            drop(views);
+            changes.iter().try_for_each(|folder| delete_changes(folder))?;
+            match layout.owner {
+                Owner::Host => Ok(()),
+                Owner::Instance if is_done => layout.hand_over(&host).and_then(|()| layout.clear()),
+                _ => layout.clear(),
+            }
+        });
+        if let Err(error) = cleaned.await {
+            warn!(%task, %error, "cannot tidy the folders of a command");
+        }
+        saved
+    }
+
+    async fn save(
+        &self,
+        files: &mut SavedFiles,
+        view: Option<Arc<View>>,
+        ends: &Ends,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelFact>, StoreError> {
         let mut patience = Patience::new("save the files of a command", LAST_ATTEMPTS);
-        while let Err(error) = files.save(Some(&ends)).await {
+        while let Err(error) = files.save(view.clone(), Some(ends)).await {
             patience.wait(error).await?;
         }
-        if ends.has_failed {
-            return Ok(None);
+        for path in self.run.layout.misplaced() {
+            let path = Path::new(OPT_ML).join(path);
+            let text =
+                format!("`{}` is not saved: write it to {OPT_ML}/output/data", path.display());
+            self.run.notes.add(text);
         }
+        let Some(model) = self.run.layout.of_model().filter(|_| !ends.has_failed) else {
+            return Ok(None);
+        };
         let mut patience = Patience::new("save a model", LAST_ATTEMPTS);
         loop {
-            match folders.save_model(&task, requirements).await {
+            match self.save_model(&model, view.clone(), requirements).await {
                 Ok(model) => return Ok(model),
                 Err(error) => patience.wait(error).await?,
             }
         }
     }
-}
 
-/// Copies a file with requirements, and those that it includes from its folder.
-fn copy_requirements(file: &Path, to: &Path) -> io::Result<()> {
-    for (path, text) in requirements(file)? {
-        let from = file.parent().unwrap_or(Path::new(""));
-        if let Ok(relative) = path.strip_prefix(from) {
-            let to = to.join(relative);
-            fs::create_dir_all(to.parent().unwrap_or(&to))?;
-            fs::write(to, text)?;
+    /// Saves what these folders add to the model. `None`: nothing. `requirements`: the packages with which it is served.
+    async fn save_model(
+        &self,
+        layout: &Layout,
+        view: Option<Arc<View>>,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelFact>, StoreError> {
+        let (task, store, notes) = (&self.task, &self.folders.store, &self.run.notes);
+        let mut listing = Listing::of(layout, view.clone(), notes).await?;
+        if listing.tree.files().next().is_none() {
+            return Ok(None);
         }
+        if let Some(requirements) = requirements.map(Path::to_owned) {
+            // The folder of the model may be a link.
+            let to = self.folders.changes(task).join(ENVIRONMENT);
+            let (folder, cache) = (to.clone(), self.folders.cache("environments"));
+            let kept = blocking(move || keep_requirements(&requirements, &folder, &cache));
+            kept.await.map_err(|error| StoreError::host(&to, &error))?;
+            let mut layout = layout.clone();
+            layout.parts.push(Part::new(ENVIRONMENT, to));
+            listing = Listing::of(&layout, view, notes).await?;
+        }
+        let Listing { mut tree, places, .. } = listing;
+        let key = keys::model(&task.workload, task.generation);
+        tree.identify(&places, &key).await?;
+        let changed = tree.upload(store, &places, |_| false, &mut |_| ()).await?;
+        if let Some(path) = changed.first() {
+            let problem = "a process still writes to it".to_owned();
+            return Err(StoreError::Host {
+                path: places.locate(path).display().to_string(),
+                problem,
+            });
+        }
+        tree.write(store, &keys::model_files(&key, &self.writer())).await?;
+        let of = |writer: &Name| keys::model_files(&key, writer);
+        notes.add_conflicts(store, &key, &of, &self.writer(), &Tree::default(), &tree).await;
+        let mut hash = Sha256::new();
+        for (path, file) in tree.files() {
+            hash.update(format!("{} {path}\n", file.hash()));
+        }
+        let sha256 = api::hex(hash.finalize());
+        Ok(Some(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() }))
     }
-    Ok(())
 }
 
-fn create_folder(path: &Path) -> Result<(), StoreError> {
-    fs::create_dir_all(path).map_err(|error| StoreError::host(path, &error))
+/// The name that a process has on SageMaker.
+fn instance(task: &TaskId) -> String {
+    format!("algo-{}", task.rank.0 + 1)
+}
+
+async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// Attempts at something that fails while the store is down.

@@ -1,21 +1,24 @@
 //! What the processes of a command save, such as checkpoints: it is copied to the store while they run, and each host gets
 //! all of it before the next generation starts (`store/src/trees/saved.rs`).
 //!
-//! Each host writes a tree of its own, and only after the content of its files.
+//! Each host, or each instance of SageMaker, writes a tree of its own, and only after the content of its files.
 //!
-//! A file that may be incomplete stays as it was in the tree before, and files that were deleted since then come back.
+//! A file that may be incomplete stays as it was in the tree before, and files that were deleted along with it come back.
 //! So a program finds its former checkpoint if it was killed while it replaced that by a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use api::{Generation, Name, Rank};
-use store::{Entry, Store, StoreError, Tree, keys};
+use api::spec::command::SourceId;
+use api::{Generation, Name, Rank, TaskId};
+use store::{Entry, Locate, Store, StoreError, Tree, keys};
 
 use crate::host::procfs::OpenFiles;
+use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View};
 
 /// What a process wrote within this time before it was killed by others may be incomplete.
 const LAST_WRITES: Duration = Duration::from_secs(2);
@@ -31,12 +34,16 @@ pub(crate) struct SavedFiles {
     store: Store,
     command: Name,
     generation: Generation,
-    worker: Name,
-    folder: PathBuf,
+    /// The worker, or the instance.
+    writer: Name,
+    layout: Layout,
+    notes: Notes,
     /// What the folder contained at the start.
     base: Tree,
     /// What the store has.
     last: Tree,
+    /// Where the files were when the folder was last looked at.
+    places: Places,
     /// Files that were open when the folder was last looked at.
     open: OpenFiles,
     /// What `last` contains and the folder did not when it was last looked at.
@@ -95,25 +102,32 @@ impl Ends {
 }
 
 impl SavedFiles {
-    /// Makes `folder` contain what the former generations have saved.
+    /// Makes the folders contain what the former generations have saved, or else `checkpoints`.
     pub(crate) async fn restore(
         store: &Store,
-        command: &Name,
-        generation: Generation,
-        worker: &Name,
-        folder: &Path,
+        task: &TaskId,
+        writer: &Name,
+        layout: &Layout,
+        checkpoints: Option<&SourceId>,
+        notes: &Notes,
     ) -> Result<Self, StoreError> {
-        let base = Tree::at_start(store, command, generation).await?;
-        base.restore(store, folder, false).await?;
+        let (command, generation) = (&task.workload, task.generation);
+        let base = Tree::at_start(store, command, generation, checkpoints).await?;
+        for part in layout.parts.iter().filter(|part| part.is_folder()) {
+            let tree = if part.name.is_empty() { base.clone() } else { base.folder(&part.name) };
+            tree.restore(store, &layout.root.join(&part.path), false).await?;
+        }
         Ok(Self {
             store: store.clone(),
             command: command.clone(),
             generation,
-            worker: worker.clone(),
-            folder: folder.to_owned(),
+            writer: writer.clone(),
+            layout: layout.clone(),
+            notes: notes.clone(),
             last: base.clone(),
             has_former: generation > Generation(1) || !base.entries.is_empty(),
             base,
+            places: Places::default(),
             open: OpenFiles::default(),
             gone: BTreeSet::new(),
             dropped: Vec::new(),
@@ -121,26 +135,38 @@ impl SavedFiles {
         })
     }
 
-    /// Whether nothing was saved before.
-    pub(crate) fn is_first(&self) -> bool {
-        self.base.entries.is_empty()
-    }
-
     /// Copies what is new to the store. `ends` is given when all processes of this host have ended.
-    pub(crate) async fn save(&mut self, ends: Option<&Ends>) -> Result<(), StoreError> {
+    pub(crate) async fn save(
+        &mut self,
+        view: Option<Arc<View>>,
+        ends: Option<&Ends>,
+    ) -> Result<(), StoreError> {
         if self.is_superseded {
             return Ok(());
         }
         let begun = SystemTime::now();
-        let mut now = Tree::of_folder(&self.folder)?;
+        let Listing { tree: mut now, places, unread } =
+            Listing::of(&self.layout, view, &self.notes).await?;
         let last = &self.last.entries;
-        let gone: BTreeSet<String> =
-            last.keys().filter(|path| !now.entries.contains_key(*path)).cloned().collect();
+        // What cannot be read was not deleted.
+        let is_unread = |path: &String| unread.iter().any(|top| Path::new(path).starts_with(top));
+        let (unread, gone): (BTreeSet<String>, BTreeSet<String>) = last
+            .keys()
+            .filter(|path| !now.entries.contains_key(*path))
+            .cloned()
+            .partition(is_unread);
         let mut changed = Vec::new();
         for (path, entry) in &mut now.entries {
             let Entry::File(file) = entry else { continue };
+            // A link may lead to another file of the same size and age.
+            let is_moved = self.places.get(path).is_some_and(|at| Some(at) != places.get(path));
             match last.get(path) {
-                Some(Entry::File(known)) if known.is_same(file) => file.key.clone_from(&known.key),
+                Some(Entry::File(known)) if known.is_same(file) && !is_moved => {
+                    // The first checkpoints are sent again, because source folders are deleted after some time.
+                    if keys::parse_source(&known.key).is_none() {
+                        file.key.clone_from(&known.key);
+                    }
+                }
                 _ => changed.push((path.clone(), file.modified())),
             }
         }
@@ -149,7 +175,7 @@ impl SavedFiles {
             _ => OpenFiles::default(),
         };
         changed.retain(|(path, written)| {
-            let Ok(found) = fs::metadata(self.folder.join(path)) else { return true };
+            let Ok(found) = fs::metadata(places.locate(path)) else { return true };
             let id = (found.dev(), found.ino());
             match ends {
                 None => open.rewritten.contains(&id) || *written + SETTLED > begun,
@@ -159,14 +185,14 @@ impl SavedFiles {
             }
         });
         let mut incomplete: Vec<String> = changed.into_iter().map(|(path, _)| path).collect();
-        self.take_back(&mut now, &incomplete);
-        let content = keys::files_content_of_host(&self.command, self.generation, &self.worker);
-        now.identify(&self.folder, &content).await?;
+        self.take_back(&mut now, incomplete.iter().chain(&unread));
+        let content = keys::files_content_of_host(&self.command, self.generation, &self.writer);
+        now.identify(&places, &content).await?;
         let known: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
         let is_there = |key: &str| known.contains(key);
-        let mut sent = now.upload(&self.store, &self.folder, is_there, &mut |_| ()).await?;
+        let mut sent = now.upload(&self.store, &places, is_there, &mut |_| ()).await?;
         sent.retain(|path| {
-            let found = fs::metadata(self.folder.join(path));
+            let found = fs::metadata(places.locate(path));
             !found.is_ok_and(|found| open.appended.contains(&(found.dev(), found.ino())))
         });
         let unused =
@@ -177,23 +203,66 @@ impl SavedFiles {
         self.dropped.extend(unused.filter(|(_, key)| !known.contains(key.as_str())));
         self.take_back(&mut now, &sent);
         incomplete.extend(sent);
-        // What has only just been deleted stays: it may have been replaced by what is incomplete, here or on another host.
-        if !incomplete.is_empty() || ends.is_none_or(|ends| ends.has_failed) {
-            let deleted = gone.difference(&self.gone);
-            let deleted = deleted.filter_map(|path| self.last.entries.get_key_value(path));
-            now.entries.extend(deleted.map(|(path, entry)| (path.clone(), entry.clone())));
-        }
+        let links = self.links_to(&now, &incomplete);
+        self.take_back(&mut now, &links);
+        // What has only just been deleted stays: it may have been replaced by what is incomplete. While the program runs,
+        // that may be on another host.
+        let top = |path: &str| path.split_once('/').map(|(top, _)| top.to_owned());
+        let replaced: BTreeSet<_> = incomplete.iter().map(|path| top(path)).collect();
+        let deleted = gone.difference(&self.gone);
+        self.take_back(
+            &mut now,
+            deleted.filter(|path| ends.is_none() || replaced.contains(&top(path))),
+        );
         let is_over = ends.is_some_and(|ends| !ends.has_failed);
         if now != self.last || is_over && !self.dropped.is_empty() {
             self.write(now, &content, is_over).await?;
         }
+        if ends.is_some() && !self.is_superseded {
+            self.name_losses(&incomplete);
+            let Self { store, command, generation, writer, base, last, .. } = &*self;
+            let of = |writer: &Name| keys::files_of_host(command, *generation, writer);
+            let trees = keys::files_trees(command);
+            self.notes.add_conflicts(store, &trees, &of, writer, base, last).await;
+        }
+        // The view must not outlive the processes.
+        self.places = if ends.is_some() { Places::default() } else { places };
         (self.open, self.gone) = (open, gone);
         Ok(())
     }
 
-    /// Files that may be incomplete stay as they were.
-    fn take_back(&self, now: &mut Tree, incomplete: &[String]) {
+    /// The links that the program has pointed at what is incomplete, such as `last.ckpt`. They must wait for it.
+    fn links_to(&self, now: &Tree, incomplete: &[String]) -> Vec<String> {
+        let links = now.entries.iter().filter(|(_, entry)| matches!(entry, Entry::Link { .. }));
+        let waits = |link: &&String| {
+            let is_moved = self.last.entries.contains_key(*link);
+            now.resolve(link).is_some_and(|target| {
+                let is_in = |path: &String| is_moved && Path::new(path).starts_with(&target);
+                incomplete.iter().any(|path| *path == target || is_in(path))
+            })
+        };
+        links.map(|(link, _)| link).filter(waits).cloned().collect()
+    }
+
+    /// Says what is missing when the processes have ended.
+    fn name_losses(&self, incomplete: &[String]) {
         for path in incomplete {
+            self.notes.add(format!(
+                "the last change of `{path}` is not saved: the program may have ended while it wrote it"
+            ));
+        }
+        if self.layout.owner == Owner::JobInstance {
+            for link in self.last.without_links().1 {
+                self.notes.add(format!(
+                    "the link `{link}` has no content to store: an archive keeps it, but it gets no object in S3"
+                ));
+            }
+        }
+    }
+
+    /// These paths stay as they were.
+    fn take_back<'a>(&self, now: &mut Tree, paths: impl IntoIterator<Item = &'a String>) {
+        for path in paths {
             match self.last.entries.get(path) {
                 Some(before) => now.entries.insert(path.clone(), before.clone()),
                 None => now.entries.remove(path),
@@ -210,7 +279,7 @@ impl SavedFiles {
         if self.is_superseded {
             return Ok(());
         }
-        let key = keys::files_of_host(&self.command, self.generation, &self.worker);
+        let key = keys::files_of_host(&self.command, self.generation, &self.writer);
         now.write(&self.store, &key).await?;
         let former = std::mem::replace(&mut self.last, now);
         let needed: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
@@ -264,23 +333,33 @@ mod tests {
             let worker = format!("w{generation}").parse().expect("a name");
             let folder = self.folder.path().join(generation.to_string());
             let generation = Generation(generation);
-            let command = Self::command();
-            let restored = SavedFiles::restore(&self.store, &command, generation, &worker, &folder);
+            let task = TaskId { workload: Self::command(), generation, rank: Rank(0) };
+            let (layout, notes) = (Layout::of_host(folder), Notes::default());
+            let restored = SavedFiles::restore(&self.store, &task, &worker, &layout, None, &notes);
             restored.await.expect("restored")
         }
     }
 
     impl SavedFiles {
+        fn path(&self, name: &str) -> std::path::PathBuf {
+            self.layout.root.join("saved").join(name)
+        }
+
+        fn link(&self, name: &str, target: &str) {
+            let _ = fs::remove_file(self.path(name));
+            std::os::unix::fs::symlink(target, self.path(name)).expect("linked");
+        }
+
         fn put(&self, name: &str, text: &str) {
-            fs::write(self.folder.join(name), text).expect("written");
+            fs::write(self.path(name), text).expect("written");
         }
 
         fn get(&self, name: &str) -> Option<String> {
-            fs::read_to_string(self.folder.join(name)).ok()
+            fs::read_to_string(self.path(name)).ok()
         }
 
         async fn end(&mut self, ends: Ends) {
-            self.save(Some(&ends)).await.expect("saved");
+            self.save(None, Some(&ends)).await.expect("saved");
         }
     }
 
@@ -296,23 +375,38 @@ mod tests {
         let mut first = hosts.restore(1).await;
         first.put("step-1", "1");
         first.put("latest", "old");
+        first.link("last", "step-1");
         first.end(Ends::default()).await;
         // It is killed just after it has replaced one checkpoint by another.
         first.put("step-2", "2");
-        fs::remove_file(first.folder.join("step-1")).expect("removed");
+        fs::remove_file(first.path("step-1")).expect("removed");
         first.put("latest", "hal");
+        first.link("last", "step-2");
         first.end(killed()).await;
         let second = hosts.restore(2).await;
         let found = ["step-1", "step-2", "latest"].map(|name| second.get(name));
         assert_eq!(found, [Some("1".into()), None, Some("old".into())]);
+        assert_eq!(second.get("last"), Some("1".into()));
+        assert!(first.notes.take().concat().contains("the last change of `step-2` is not saved"));
         assert_eq!(second.last, second.base);
+    }
+
+    #[tokio::test]
+    async fn what_a_program_deletes_before_it_fails_stays_deleted() {
+        let hosts = Hosts::new();
+        let mut first = hosts.restore(1).await;
+        first.put("damaged", "1");
+        first.end(Ends::default()).await;
+        fs::remove_file(first.path("damaged")).expect("removed");
+        first.end(Ends { has_failed: true, ..Ends::default() }).await;
+        assert_eq!(hosts.restore(2).await.get("damaged"), None);
     }
 
     #[tokio::test]
     async fn what_a_process_writes_when_it_is_told_to_end_is_kept() {
         let hosts = Hosts::new();
         let mut first = hosts.restore(1).await;
-        let half = fs::File::create(first.folder.join("half")).expect("created");
+        let half = fs::File::create(first.path("half")).expect("created");
         let found = half.metadata().expect("there");
         let mut ends = Ends { has_failed: true, ..Ends::default() };
         let rewritten = [(found.dev(), found.ino())].into();

@@ -77,6 +77,7 @@ fn command(script: &str) -> Program {
         failure: None,
         source: None,
         checkpoints: None,
+        layout: None,
         metrics: None,
         serving: None,
         path: "sh".into(),
@@ -84,6 +85,7 @@ fn command(script: &str) -> Program {
         folder: Some("/usr".into()),
         environment: [("X".to_owned(), "seen".to_owned())].into(),
         gpus: None,
+        needs_gpu: false,
         control: Control::Signals,
         generation: Generation(1),
         rank: Rank(0),
@@ -107,7 +109,7 @@ async fn end_of(
     if let Some(order) = order {
         handle.deliver(order);
     }
-    task.live().await.expect("it starts")
+    task.live(&mut None).await.expect("it starts")
 }
 
 #[tokio::test]

@@ -1,0 +1,114 @@
+//! The JSON files in `/opt/ml`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::SockaddrStorage;
+use serde_json::{Map, Value, json};
+
+use super::OptMl;
+
+/// SageMaker's name for the instances of a job that has only one kind.
+const GROUP: &str = "homogeneousCluster";
+
+impl OptMl {
+    /// The paths of the files below `/opt/ml`, and their content.
+    pub(super) fn config_files(
+        &self,
+        hyperparameters: &BTreeMap<String, String>,
+        channels: &BTreeMap<String, PathBuf>,
+    ) -> Vec<(&'static str, Value)> {
+        let mut files = vec![
+            ("input/config/hyperparameters.json", json!(hyperparameters)),
+            ("input/config/inputdataconfig.json", self.input_data(channels)),
+            ("input/config/resourceconfig.json", self.resources()),
+        ];
+        if let Some(uri) = self.request["CheckpointConfig"]["S3Uri"].as_str() {
+            let config = json!({ "LocalPath": "/opt/ml/checkpoints", "S3Uri": uri });
+            files.push(("input/config/checkpointconfig.json", config));
+        }
+        if self.processing.is_some() {
+            files.push(("config/processingjobconfig.json", self.request.clone()));
+            files.push(("config/resourceconfig.json", self.resources()));
+        }
+        files
+    }
+
+    /// What `resourceconfig.json` contains.
+    pub(super) fn resources(&self) -> Value {
+        // SageMaker sorts them as texts.
+        let hosts: BTreeSet<_> =
+            (1..=self.addresses.len()).map(|at| format!("algo-{at}")).collect();
+        let kind = &self.instance_type;
+        json!({
+            "current_host": format!("algo-{}", self.rank + 1),
+            "current_instance_type": kind,
+            "current_group_name": GROUP,
+            "hosts": hosts,
+            "instance_groups": [{ "instance_group_name": GROUP, "instance_type": kind, "hosts": hosts }],
+            "network_interface_name": self.interface(),
+        })
+    }
+
+    /// The network interface with the address of this process.
+    fn interface(&self) -> String {
+        let own = self.addresses.get(self.rank as usize);
+        let of = |storage: &SockaddrStorage| {
+            let v4 = storage.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+            v4.or_else(|| storage.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
+        };
+        let mut found = getifaddrs().into_iter().flatten();
+        let found = found.find(|one| one.address.as_ref().and_then(of).as_ref() == own);
+        found.map_or_else(|| "lo".to_owned(), |interface| interface.interface_name)
+    }
+
+    /// What `inputdataconfig.json` contains.
+    pub(super) fn input_data(&self, channels: &BTreeMap<String, PathBuf>) -> Value {
+        let config = |name: &String| {
+            let choose =
+                |set: &BTreeSet<String>, yes, no| if set.contains(name) { yes } else { no };
+            let mut config = json!({
+                "TrainingInputMode": choose(&self.pipes, "Pipe", "File"),
+                "S3DistributionType": choose(&self.sharded, "ShardedByS3Key", "FullyReplicated"),
+                "RecordWrapperType": "None",
+            });
+            let mut asked = self.request["InputDataConfig"].as_array().into_iter().flatten();
+            let asked = asked.find(|channel| channel["ChannelName"] == **name);
+            if let Some(kind) = asked.and_then(|channel| channel["ContentType"].as_str()) {
+                config["ContentType"] = kind.into();
+            }
+            (name.clone(), config)
+        };
+        channels.keys().map(config).collect::<Map<String, Value>>().into()
+    }
+}
+
+/// The hyperparameters of a command line: of `--epochs 3 --lr=0.1`, 3 and 0.1.
+pub(super) fn hyperparameters(argv: &[String]) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for (at, argument) in argv.iter().enumerate() {
+        let Some(option) = argument.strip_prefix("--").filter(|option| !option.is_empty()) else {
+            continue;
+        };
+        let next = argv.get(at + 1).filter(|next| !next.starts_with("--"));
+        let (name, value) =
+            option.split_once('=').unwrap_or((option, next.map_or("true", String::as_str)));
+        found.insert(name.to_owned(), value.to_owned());
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hyperparameters_come_from_the_command_line() {
+        let argv =
+            ["python", "train.py", "--epochs", "3", "--lr=0.1", "--fast", "--name", "a b", "x"];
+        let expected = json!({ "epochs": "3", "lr": "0.1", "fast": "true", "name": "a b" });
+        assert_eq!(json!(hyperparameters(&argv.map(String::from))), expected);
+    }
+}

@@ -1,0 +1,57 @@
+//! Frees the folders of commands and endpoints that were deleted. The worker asks the leader about those that it keeps, so
+//! it does not matter whether it was connected at the time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::pb::ExecuteRequest;
+use api::pb::cluster_client::ClusterClient;
+use api::protocol::command::Command;
+use api::protocol::connect::{TOKEN_KEY, token_metadata};
+use api::random::random_hex;
+use api::records::KIND_ENDPOINT;
+use api::spec::command::KIND_COMMAND;
+use api::{Name, Secret};
+use tonic::transport::Channel;
+use tonic::{Code, Request};
+
+use super::RunFolders;
+
+/// How often to ask about a folder that was used within [`RECENT`].
+const INTERVAL: Duration = Duration::from_secs(2);
+const RECENT: Duration = Duration::from_secs(600);
+/// The others are included once in so many times, because an idle cluster should be quiet.
+const ROUNDS: u64 = 15;
+
+/// Runs for as long as the worker is connected to this leader.
+pub(crate) async fn free_deleted(folders: Arc<RunFolders>, leader: Channel, token: Secret) {
+    let mut leader = ClusterClient::new(leader);
+    for round in 0_u64.. {
+        for (id, age) in folders.unused() {
+            let is_due = age < RECENT || round % ROUNDS == 0;
+            if is_due && is_deleted(&mut leader, &token, &id).await {
+                let folders = Arc::clone(&folders);
+                drop(tokio::task::spawn_blocking(move || folders.forget(&id)).await);
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+async fn is_deleted(leader: &mut ClusterClient<Channel>, token: &Secret, id: &Name) -> bool {
+    for kind in [KIND_COMMAND, KIND_ENDPOINT] {
+        let command = Command::Get { kind: kind.to_owned(), id: format!("@{id}") };
+        let (Ok(request_id), Ok(command_json)) = (random_hex::<16>(), serde_json::to_vec(&command))
+        else {
+            return false;
+        };
+        let mut request = Request::new(ExecuteRequest { request_id, command_json });
+        if let Some(token) = token_metadata(token) {
+            request.metadata_mut().insert(TOKEN_KEY, token);
+        }
+        if !leader.execute(request).await.is_err_and(|status| status.code() == Code::NotFound) {
+            return false;
+        }
+    }
+    true
+}
