@@ -123,7 +123,7 @@ for stays in (True, False):
 "#;
 
 /// Python with a package, in an environment that `tests/run` has made.
-fn python(variable: &str) -> Option<PathBuf> {
+pub fn python(variable: &str) -> Option<PathBuf> {
     let found = std::env::var(variable).ok().map(|path| Path::new(&path).with_file_name("python"));
     if found.is_none() {
         eprintln!("SKIPPED: clients of SageMaker: {variable} is not set");
@@ -141,7 +141,7 @@ runpy.run_path(sys.argv[0], run_name='__main__')
 ";
 
 /// Runs a script with the variables of `cluster env`. Returns what it has printed, without the log of the SDK.
-fn client(python: &Path, dir: &Path, arguments: &[&str]) -> common::Finished {
+pub fn client(python: &Path, dir: &Path, arguments: &[&str]) -> common::Finished {
     let variables = ask_json(dir, &["env", "--user", "ann"]).expect_code(0).last_json();
     let variables = variables.as_object().expect("variables").iter();
     let variables = variables.map(|(name, value)| (name, value.as_str().expect("a text")));
