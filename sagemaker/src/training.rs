@@ -183,10 +183,11 @@ fn transitions(status: &JobStatus, now: Value) -> Value {
             Phase::Queued if has_run => INTERRUPTED.into(),
             phase => states_of(phase).1.into(),
         };
+        let waits = end.is_none() && moment.phase == Phase::Queued && !status.reason.is_empty();
         let mut transition = json!({
             "Status": name,
             "StartTime": seconds(moment.time_ms),
-            "StatusMessage": moment.text,
+            "StatusMessage": if waits { &status.reason } else { &moment.text },
         });
         if let Some(end) = end {
             transition["EndTime"] = seconds(end);

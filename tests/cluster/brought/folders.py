@@ -48,7 +48,7 @@ host=$SM_CURRENT_HOST
 test -z "$(find . -type l)"
 rm -rf model
 mkdir model
-(cd input/data; find * -type f | sort | xargs) > model/found-$host
+(cd input/data; find all large one -type f | sort | xargs) > model/found-$host
 ls model | xargs > output/data/own-$host
 rm -rf input/data/all input/data/large/* input/data/one/*
 if [ $host = algo-2 ]; then exit 0; fi
@@ -66,7 +66,9 @@ echo changed > ../input/data/large/new
 ln -s /opt/ml/input/data/large/new data
 echo $TRAINING_JOB_NAME $SM_CURRENT_INSTANCE_TYPE $PWD ${PYTHONPATH%%:*} > variables
 """
+put("script", TRAIN)
 channels = [
+    channel("run", "script"),
     channel("all", "data/"),
     channel("large", "large/", "ShardedByS3Key"),
     channel("one", "large/1"),
@@ -74,7 +76,7 @@ channels = [
 start(
     "Real",
     2,
-    script=TRAIN,
+    script="sh /opt/ml/input/data/run/script",
     InputDataConfig=channels,
     CheckpointConfig={"S3Uri": "s3://mine/saved"},
 )
@@ -112,7 +114,7 @@ sagemaker.create_processing_job(
     ProcessingResources={"ClusterConfig": instances(2)},
     AppSpecification={
         "ImageUri": SKLEARN,
-        "ContainerEntrypoint": ["sh", "-c", PROCESS],
+        "ContainerEntrypoint": ["sh", "-c", "; ".join(PROCESS.strip().splitlines())],
     },
     ProcessingInputs=[
         {"InputName": "in", "S3Input": source | {"LocalPath": "/opt/ml/processing/in"}}
