@@ -71,7 +71,7 @@ for version, environment in [("1", {}), ("2", {"SAGEMAKER_DEFAULT_INVOCATIONS_AC
     deploy(EndpointName=name, EndpointConfigName=f"{name}-{version}")
     sagemaker.get_waiter("endpoint_in_service").wait(EndpointName=name)
     answer = runtime.invoke_endpoint(EndpointName=name, ContentType="text/csv", Body="5.1,3.5,1.4,0.2")
-    print("prediction", answer["Body"].read().decode())
+    print("prediction", answer["Body"].read().decode().strip())
 
 sagemaker.delete_endpoint(EndpointName=name)
 for version in ("1", "2"):
