@@ -526,6 +526,13 @@ impl FolderUse {
         tree.write(store, &keys::model_files(&key, &self.writer())).await?;
         let of = |writer: &Name| keys::model_files(&key, writer);
         notes.add_conflicts(store, &key, &of, &self.writer(), &Tree::default(), &tree).await;
+        // `cluster run --local` names this folder as the model, so its links must not lead to what ends with the process.
+        if store.folder().is_some()
+            && !layout.model().is_symlink()
+            && let Err(error) = tree.restore(store, &layout.model(), true).await
+        {
+            warn!(%task, %error, "cannot complete this host's copy of a model");
+        }
         let mut hash = Sha256::new();
         for (path, file) in tree.files() {
             hash.update(format!("{} {path}\n", file.hash()));
