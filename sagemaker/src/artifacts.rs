@@ -76,3 +76,42 @@ pub(crate) async fn pack(store: &Store, tree: &Tree, folder: &Path) -> Result<Pa
     });
     Ok(packing.await.map_err(io::Error::other).and_then(|packed| packed)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_archive_is_unpacked_whole_and_only_into_its_folder() {
+        let both = "mkdir d; ln -s ../../outside e; tar cf ../a e; rm e; mkdir e; touch e/x";
+        for (script, problem) in [
+            // Two members of gzip, a read-only folder, and a link.
+            (
+                "mkdir d; echo 1 > d/x; ln -s d/x l; tar cf ../a --mode=555 d l; \
+                 (head -c 512 ../a | gzip; tail -c +513 ../a | gzip) > ../a.gz",
+                "",
+            ),
+            ("touch x; mkdir d; tar czPf ../a.gz d/../x", "contains `..`"),
+            (&format!("{both}; tar rf ../a e; gzip ../a"), "both a link and a folder"),
+            (&format!("{both}; tar rf ../a e/x; gzip ../a"), "outside of destination"),
+        ] {
+            let folder = tempfile::tempdir().expect("a folder");
+            let script = format!("mkdir from outside; cd from; {script}");
+            let packed = Command::new("sh").args(["-ec", &script]).current_dir(&folder).status();
+            assert!(packed.expect("runs").success(), "{script}");
+            let to = folder.path().join("to/deep");
+            match unpack(folder.path().join("a.gz"), to.clone()).await {
+                Ok(()) => assert_eq!(
+                    (problem, &*fs::read(to.join("l")).expect("read")),
+                    ("", &b"1\n"[..])
+                ),
+                Err(error) => {
+                    assert!(!problem.is_empty() && error.to_string().contains(problem), "{error}")
+                }
+            }
+            assert!(!folder.path().join("outside/x").exists(), "{script}");
+        }
+    }
+}
