@@ -1,11 +1,11 @@
-//! What a model's `generation_config.json` asks of generation. Each key that changes an answer is
-//! used, refused or named in a warning.
+//! What a model's files ask of generation. Each setting that changes an answer is used, refused or
+//! named in a warning.
 
 use serde_json::Value;
 
 use super::ForeignModel;
 use crate::error::AlgorithmError;
-use data::is_blank;
+use data::{TextTokenizer, is_blank};
 
 /// Keys that change even the most likely answer, and the number with which they do not.
 const REFUSED: [(&str, Option<f64>); 23] = [
@@ -59,7 +59,24 @@ impl ForeignModel {
         let filters = FILTERS.into_iter().filter(|_| self.is_sampled());
         let unused = filters.chain([("max_new_tokens", None)]).filter_map(|key| self.asked(key));
         let unused = unused.map(|asked| format!("the model recommends {asked}, which is not used"));
-        self.left_out.iter().cloned().chain(unused).collect()
+        self.left_out.iter().cloned().chain(unused).chain(self.about_prompts()).collect()
+    }
+
+    /// Says if the tokenizer's files ask for other tokens around a prompt than it will get.
+    fn about_prompts(&self) -> Option<String> {
+        let tokenizer = TextTokenizer::from_json(self.tokenizer.as_ref()?).ok()?;
+        let (settings, has_start) = (&self.tokenizer_config, tokenizer.added_start().is_some());
+        let asked = if settings["add_bos_token"] == !has_start {
+            "`add_bos_token` contradicts tokenizer.json"
+        } else if tokenizer.adds_more() || settings["add_eos_token"] == true {
+            "the tokenizer's settings add an end token or others to every text"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{asked}: prompts get {} start token",
+            if has_start { "only the" } else { "no" }
+        ))
     }
 
     /// The temperature and the `top_k` for requests that have none.

@@ -49,17 +49,13 @@ pub fn open_gguf(path: &Path) -> Result<ForeignModel, AlgorithmError> {
     let heads = |key: &str| config[key].as_u64().unwrap_or_default() as usize;
     let heads = [heads("num_attention_heads"), heads("num_key_value_heads")];
     let generation = generation(&file.metadata);
-    let mut left_out = Vec::new();
-    if file.metadata.get("tokenizer.ggml.add_eos_token") == Some(&Value::Bool(true)) {
-        left_out.push("`add_eos_token` is used for training data, but not for prompts".into());
-    }
     Ok(ForeignModel {
         tokenizer_config: tokenizer::named_tokens(&file.metadata),
         tensors: Box::new(Tensors { file, names, heads }),
         tokenizer: Some(tokenizer),
         config,
         generation,
-        left_out,
+        left_out: Vec::new(),
         chat_template,
     })
 }

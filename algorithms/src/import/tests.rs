@@ -126,8 +126,15 @@ fn no_tensor_and_no_special_token_is_lost() {
     }
     set("generation_config.json", "temperature", json!(0.5));
     set("generation_config.json", "top_p", json!(0.9));
+    set("tokenizer_config.json", "add_bos_token", json!(true));
     let warnings = open_folder(folder).expect("opens").warnings();
-    assert_eq!(warnings, ["the model recommends `top_p` = 0.9, which is not used"]);
+    assert_eq!(
+        warnings,
+        [
+            "the model recommends `top_p` = 0.9, which is not used",
+            "`add_bos_token` contradicts tokenizer.json: prompts get no start token"
+        ]
+    );
     let (descriptor, same) = import(folder).expect("imports");
     assert!(same == weights, "the head is its own");
     export(folder, &descriptor, &same);

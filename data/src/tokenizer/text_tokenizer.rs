@@ -1,9 +1,10 @@
 //! Turns text into tokens, for packs, jobs and endpoints.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use tokenizers::{PostProcessorWrapper, Tokenizer};
+use tokenizers::{PostProcessor, PostProcessorWrapper, Tokenizer};
 
 use super::pieces::{self, Cut};
 use super::stream::TextStream;
@@ -22,7 +23,13 @@ pub struct TextTokenizer {
 
 pub(super) enum Kind {
     Bytes,
-    Json { tokenizer: Box<Tokenizer>, text: String, vocabulary: usize, start: Option<u32> },
+    Json {
+        tokenizer: Box<Tokenizer>,
+        text: String,
+        vocabulary: usize,
+        start: Option<u32>,
+        adds_more: bool,
+    },
 }
 
 impl std::fmt::Debug for TextTokenizer {
@@ -48,6 +55,8 @@ impl TextTokenizer {
         tokenizer.with_truncation(None).map_err(|error| error.to_string())?;
         tokenizer.with_padding(None);
         let start = added_start(&tokenizer);
+        let around = tokenizer.get_post_processor().map_or(0, |step| step.added_tokens(false));
+        let adds_more = around > usize::from(start.is_some());
         // It adds special tokens around a text, which are not wanted, and moves the places of tokens,
         // which are needed to join the pieces of a long text.
         tokenizer.with_post_processor(None::<PostProcessorWrapper>);
@@ -56,7 +65,9 @@ impl TextTokenizer {
         let largest = largest.ok_or_else(|| "has an empty vocabulary".to_owned())?;
         let vocabulary = largest as usize + 1;
         let tokenizer = Box::new(tokenizer);
-        Ok(Self { kind: Kind::Json { tokenizer, text: text.to_owned(), vocabulary, start } })
+        Ok(Self {
+            kind: Kind::Json { tokenizer, text: text.to_owned(), vocabulary, start, adds_more },
+        })
     }
 
     /// One more than the largest token.
@@ -81,6 +92,11 @@ impl TextTokenizer {
             Kind::Bytes => None,
             Kind::Json { start, .. } => *start,
         }
+    }
+
+    /// Whether other software puts further tokens around every text, such as an end token.
+    pub fn adds_more(&self) -> bool {
+        matches!(self.kind, Kind::Json { adds_more: true, .. })
     }
 
     /// The token that ends a text, if the tokenizer.json has one.
@@ -123,9 +139,14 @@ impl TextTokenizer {
     pub fn unknown_character(&self, text: &str) -> Option<char> {
         let tokenizer = self.library()?;
         let letters: BTreeSet<char> = text.chars().filter(|c| !c.is_whitespace()).collect();
-        letters.into_iter().find(|letter| {
+        let mut unknown = letters.into_iter().filter(|letter| {
             tokenizer.encode_fast(letter.to_string(), false).is_ok_and(|tokens| tokens.is_empty())
-        })
+        });
+        // Inside an added token, a character needs no token of its own.
+        let rest = LazyCell::new(|| {
+            self.added().iter().rev().fold(text.to_owned(), |rest, added| rest.replace(added, ""))
+        });
+        unknown.find(|letter| rest.contains(*letter))
     }
 
     fn library(&self) -> Option<&Tokenizer> {
@@ -286,6 +307,10 @@ mod tests {
         ]);
         let vocabulary = json!({"▁a": 0, "<0xC3>": 1, "<0xB6>": 2, "b": 3});
         let document = json!({
+            "added_tokens": [{
+                "id": 4, "content": "<a>", "special": true,
+                "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
+            }],
             "version": "1.0", "decoder": {"type": "Sequence", "decoders": steps},
             "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
         });
@@ -293,7 +318,7 @@ mod tests {
         let mut stream = tokenizer.stream(&[0]);
         let pieces = [0, 1, 2, 2, 0].map(|token| stream.push(token));
         assert_eq!(pieces, [" a", "", "ö", "", "\u{fffd} a"]);
-        assert_eq!(tokenizer.unknown_character("b c"), Some('c'));
+        assert_eq!(tokenizer.unknown_character("<a>b c"), Some('c'));
     }
 
     #[test]

@@ -103,7 +103,7 @@ fn a_file_becomes_a_model_as_hugging_face_stores_it() {
     assert_eq!(model.config["num_key_value_heads"], 1);
     assert_eq!(model.config["vocab_size"], 4);
     assert_eq!(model.config["tie_word_embeddings"], true);
-    assert_eq!(model.generation["eos_token_id"], json!([0, 3]));
+    assert_eq!(model.generation["eos_token_id"], json!([0, 3, 0]), "by number, then by name");
     let expected = [
         ("model.embed_tokens.weight", vec![4, 4]),
         ("model.layers.0.post_attention_layernorm.weight", vec![4]),

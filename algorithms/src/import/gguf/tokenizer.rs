@@ -49,6 +49,7 @@ pub(super) fn named_tokens(metadata: &BTreeMap<String, Value>) -> Value {
         "eos_token": token("eos"),
         "pad_token": token("padding"),
         "unk_token": token("unknown"),
+        "add_eos_token": metadata.get("tokenizer.ggml.add_eos_token"),
     })
 }
 
