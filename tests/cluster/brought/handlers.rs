@@ -49,8 +49,10 @@ fn the_output_of_a_trainer_is_served_and_the_image_of_pytorch_passes_tensors() {
     let _up = up_with_slots(&dir, 2, &[]);
     let answer = |name: &str, image: &str, script: &str, body: &str| -> Value {
         let (image, python) = (format!("COHORT_IMAGE={image}"), python.to_str().expect("UTF-8"));
-        ask(&dir, &["run", "--name", name, "--env", &image, "--", python, "-c", script])
-            .expect_code(0);
+        // Else every process compiles PyTorch and transformers again, which takes most of its time.
+        let variables = ["--env", &image, "--env", "PYTHONDONTWRITEBYTECODE="];
+        let run = [&["run", "--name", name], &variables[..], &["--", python, "-c", script]];
+        ask(&dir, &run.concat()).expect_code(0);
         let served = ask_json(&dir, &["deploy", name]).expect_code(0).last_json();
         let url = served["url"].as_str().expect("an address").trim_start_matches("http://");
         let (address, path) = url.split_once('/').expect("a path");

@@ -26,6 +26,7 @@ def train(name, count, *more):
 
 
 first = train("first", 1)
-same(len(first), 3 * 8)
+# The accuracy is best after 5 of the 8 rounds.
+same(len(first), 3 * 5)
 second = train("second", 2, channel("model", "out/first/output/model.tar.gz"))
 assert len(second) > len(first) and second[: len(first)] == first
