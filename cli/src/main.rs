@@ -2,6 +2,14 @@
 
 #![forbid(unsafe_code)]
 
+/// Replaces the usual macro, which panics if the terminal has closed. Jobs must still save then.
+macro_rules! eprintln {
+    ($($text:tt)*) => {{
+        let line = format!($($text)*) + "\n";
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    }};
+}
+
 mod args;
 mod aws;
 mod certificates;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
 
 use comfy_table::Table;
@@ -26,9 +27,18 @@ pub fn json(document: &impl Serialize) {
 /// Prints one line. If that fails, the process ends: see [`end_unread`]. An embedded cluster and
 /// its ranks end too, and `cluster resume` continues the job.
 pub fn line(text: &str) {
-    if let Err(error) = writeln!(std::io::stdout(), "{text}") {
+    if let Err(error) = writeln!(std::io::stdout(), "{text}")
+        && !is_closed_terminal(&error)
+    {
         end_unread(&error);
     }
+}
+
+/// When a terminal closes, it sends SIGHUP, and the command ends as after Ctrl-C.
+fn is_closed_terminal(error: &std::io::Error) -> bool {
+    let is_device = |found: std::fs::Metadata| found.file_type().is_char_device();
+    error.raw_os_error() == Some(nix::errno::Errno::EIO as i32)
+        && std::fs::metadata("/proc/self/fd/1").is_ok_and(is_device)
 }
 
 /// Ends the process because standard output cannot be written. There is no message if the reader

@@ -13,7 +13,7 @@ const IGNORABLE: [SignalKind; 2] = [SignalKind::hangup(), SignalKind::quit()];
 
 /// The signals that ask this process to stop.
 pub struct Signals {
-    all: Vec<Signal>,
+    all: Vec<(SignalKind, Signal)>,
 }
 
 impl Signals {
@@ -22,7 +22,7 @@ impl Signals {
         let ignored = ignored(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
         let others = IGNORABLE.into_iter().filter(|kind| !is_in(ignored, *kind));
         let kinds = [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(others);
-        let listen = |kind| signal(kind).or_internal("cannot listen for signals");
+        let listen = |kind| Ok((kind, signal(kind).or_internal("cannot listen for signals")?));
         Ok(Self { all: kinds.map(listen).collect::<Result<_>>()? })
     }
 
@@ -34,16 +34,18 @@ impl Signals {
         }
     }
 
-    /// Waits for the next signal.
+    /// Waits for the next signal. SIGHUP counts only as the first: when a terminal closes, both the kernel and the shell
+    /// send it, and a second signal would end this process before its jobs have saved.
     pub async fn wait(&mut self) {
         std::future::poll_fn(|context| {
-            let has_come = |signal: &mut Signal| signal.poll_recv(context).is_ready();
+            let has_come = |(_, signal): &mut (_, Signal)| signal.poll_recv(context).is_ready();
             match self.all.iter_mut().any(has_come) {
                 true => std::task::Poll::Ready(()),
                 false => std::task::Poll::Pending,
             }
         })
         .await;
+        self.all.retain(|(kind, _)| *kind != SignalKind::hangup());
     }
 }
 

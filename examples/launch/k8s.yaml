@@ -137,9 +137,9 @@ spec:
           envFrom:
             - secretRef: { name: cohort-store, optional: true }
           # The worker mounts /opt/ml and images, which the default profiles forbid. `privileged` would also show it the
-          # GPUs of other pods.
+          # GPUs of other pods. With SYS_PTRACE, each replica of an image gets its own port 8080.
           securityContext:
-            capabilities: { add: [SYS_ADMIN] }
+            capabilities: { add: [SYS_ADMIN, SYS_PTRACE] }
             appArmorProfile: { type: Unconfined }
             seccompProfile: { type: Unconfined }
           resources:

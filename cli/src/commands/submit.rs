@@ -1,7 +1,6 @@
 //! `cluster submit` and `cluster resume`, with and without a running cluster.
 
 use std::ffi::OsStr;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -230,9 +229,7 @@ async fn follow_or_stop(
         status = &mut watching => return status,
         () = signals.wait() => {}
     }
-    // This fails if the terminal has closed. The error does not matter then.
-    let text = "stopping, and saving a checkpoint; press Ctrl-C again to stop at once";
-    let _ = writeln!(std::io::stderr(), "{text}");
+    eprintln!("stopping, and saving a checkpoint; press Ctrl-C again to stop at once");
     client.stop::<JobSpec>(KIND_JOB, name).await?;
     tokio::select! {
         status = &mut watching => status,

@@ -64,7 +64,7 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         }
     }
     if !global.json {
-        // This fails if the terminal has closed. The jobs must save all the same.
+        // The reader may have ended with the terminal. The jobs must save all the same.
         let _ = output::try_line(
             "stopping, and saving a checkpoint of each job; press Ctrl-C again to stop at once",
         );

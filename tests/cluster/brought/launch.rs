@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use nix::sys::signal::Signal;
+
 use crate::common::{self, ask, ask_json, eventually, free_ports, http, run, scratch, start};
 
 const DIVERGES: &str = r#"echo loss=0.2 rate=7e-05; echo loss=nan
@@ -62,6 +64,24 @@ fn commands_are_described_truthfully_and_the_cluster_is_taken_down() {
     other.finish().expect_code(0);
     up.finish().expect_code(0);
     assert_eq!(ask_json(dir, &["down"]).expect_code(0).last_json()["was_running"], false);
+}
+
+#[test]
+fn a_program_saves_although_a_closing_terminal_sends_two_signals() {
+    let folder = &*scratch();
+    let script =
+        "trap 'touch asked; until [ -e go ]; do sleep 0.1; done; sleep 1; touch saved; exit 0' TERM
+        touch ready; while :; do sleep 0.1; done";
+    let mut local =
+        common::command(&folder.join("c"), &["run", "--local", "--", "sh", "-c", script]);
+    let local = common::Running::start(local.current_dir(folder));
+    for file in ["ready", "asked"] {
+        eventually(file, || folder.join(file).exists().then_some(()));
+        local.signal(Signal::SIGHUP);
+    }
+    fs::write(folder.join("go"), "").expect("written");
+    local.finish().expect_code(130);
+    assert!(folder.join("saved").exists());
 }
 
 #[test]
