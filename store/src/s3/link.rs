@@ -123,17 +123,18 @@ impl HttpService for Link {
                 *self.region() = moved;
                 continue;
             }
-            // The answer to HEAD has no code.
-            let may_be_stale = code.is_none_or(|code| STALE_CODES.contains(&code));
-            if may_be_stale && !has_new_keys && self.keys.replace(&keys).await? {
-                has_new_keys = true;
-                continue;
-            }
             if status == StatusCode::FORBIDDEN
                 && code.is_none_or(|code| code == "AccessDenied")
                 && self.is_absent(&request, &keys, &region).await == Some(true)
             {
                 *answer.status_mut() = StatusCode::NOT_FOUND;
+                return Ok(answer);
+            }
+            // The answer to HEAD has no code.
+            let may_be_stale = code.is_none_or(|code| STALE_CODES.contains(&code));
+            if may_be_stale && !has_new_keys && self.keys.replace(&keys).await? {
+                has_new_keys = true;
+                continue;
             }
             return Ok(answer);
         }

@@ -83,6 +83,8 @@ for algorithm, kind, checksum in (
         [checksum, 2, "-2"],
     )
 
+# XML cannot hold this key.
+s3.delete_object(**bucket, Key=keys[0])
 boto3.resource("s3").Bucket("near").object_versions.delete()
 s3.delete_bucket(**bucket)
 
