@@ -58,7 +58,7 @@ def main():
         return run_cells(args.notebook, args.skip, args.raises)
     with tempfile.TemporaryDirectory() as folder:
         ask = lambda *words: subprocess.check_output([args.cluster, *words], cwd=folder, text=True)
-        up = subprocess.Popen([args.cluster, "--json", "up", "--port", "0", "--slots", "2"], cwd=folder, stdout=subprocess.PIPE)
+        up = subprocess.Popen([args.cluster, "--json", "up", "--port", "0", "--slots", "8"], cwd=folder, stdout=subprocess.PIPE)
         try:
             up.stdout.readline()
             variables = os.environ | json.loads(ask("--json", "env"))
