@@ -3,7 +3,6 @@
 mod folders;
 mod handlers;
 mod images;
-mod language;
 mod launch;
 mod machine;
 mod s3;
