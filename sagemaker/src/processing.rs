@@ -120,6 +120,7 @@ async fn command(
         processing: Some(paths),
         secrets: jobs::access(api, caller),
         environment: serde_json::from_value(request["Environment"].clone()).unwrap_or_default(),
+        instance: crate::instances::of(api, &request["ProcessingResources"]["ClusterConfig"]),
         request: Some(request.clone()),
         ..command
     })

@@ -58,6 +58,7 @@ impl Cluster {
             store: StoreSection { uri: self.config.store_uri(), ..StoreSection::default() },
             buckets: Buckets::Folder(self.folder.path().join("buckets")),
             staging: self.folder.path().join("published"),
+            instance_types: self.config.instance_types.clone(),
         };
         Api::new(options).expect("folders")
     }
