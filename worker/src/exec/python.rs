@@ -158,7 +158,11 @@ impl Located {
         let mut hash = Sha256::new();
         for (path, text) in wanted.files() {
             let name = path.file_name().unwrap_or_default().display();
-            hash.update(format!("{name}\n{}\0", list::expand(text)));
+            match wanted.image.is_some() && path.ends_with(aws::IMPORTS) {
+                // So the environments of stored models keep their names.
+                true => hash.update(text),
+                false => hash.update(format!("{name}\n{}\0", list::expand(text))),
+            }
         }
         if self.of.is_fresh || wanted.has_local_packages() {
             hash.update(format!("{}\0{}", self.of.command, self.places.folder.display()));

@@ -51,7 +51,8 @@ pub(super) async fn unpack(
     unpacked.map_err(|error| ApiError::validation(format!("cannot unpack {uri}: {error}")))?;
     let mut argv = start(folder, &program, if is_of_aws { "python" } else { "python3" })?;
     let given = hyperparameters.as_object().into_iter().flatten();
-    let mut given: Vec<_> = given.filter(|(name, _)| !name.starts_with(OWN)).collect();
+    let is_own = |name: &str| name.starts_with(OWN) || name == "_tuning_objective_metric";
+    let mut given: Vec<_> = given.filter(|(name, _)| !is_own(name)).collect();
     given.sort_by_key(|(name, _)| *name);
     for (name, value) in given {
         let dashes = if name.len() == 1 { "-" } else { "--" };

@@ -24,7 +24,7 @@ use crate::exec::run;
 /// The name of the folder.
 pub(super) const OWN_FOLDER: &str = ".cluster";
 const SITE: &str = "site";
-const IMPORTS: &str = "imports.py";
+pub(super) const IMPORTS: &str = "imports.py";
 /// Lets Python find the folder $1 after all packages.
 const ADD_SITE: &str = "import pathlib, shutil, sys, sysconfig
 packages = pathlib.Path(sysconfig.get_path('purelib'))
