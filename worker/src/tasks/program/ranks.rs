@@ -5,15 +5,18 @@ use std::collections::BTreeMap;
 
 use api::TaskId;
 use api::protocol::environment::{TaskPlace, rendezvous_environment, task_environment};
-use api::spec::command::CommandAssignment;
+use api::spec::command::{CommandAssignment, CommandSpec};
 
 use super::machine::Machine;
-use crate::exec::is_mpi;
+use crate::exec::{Start, is_mpi};
 
 const RUN_ID: &str = "TORCHELASTIC_RUN_ID";
 const NCCL_ERRORS: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
 /// The number of Python processes of a replica.
 const SERVER_PROCESSES: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
+/// The hyperparameters with which SageMaker starts a script once for each GPU.
+const DISTRIBUTIONS: [&str; 2] =
+    ["sagemaker_torch_distributed_enabled", "sagemaker_pytorch_ddp_enabled"];
 
 /// A program that starts the processes that compute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +50,13 @@ impl Launcher {
 
 fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
+}
+
+/// Whether it is a script of SageMaker's API that expects torchrun.
+fn is_distributed(spec: &CommandSpec) -> bool {
+    let mut values =
+        DISTRIBUTIONS.iter().filter_map(|name| spec.hyperparameters.as_ref()?.get(*name));
+    Start::of(spec) == Start::Script && values.any(|value| value.eq_ignore_ascii_case("true"))
 }
 
 /// The variables with the ranks, addresses and threads of a process.
@@ -88,7 +98,7 @@ pub(super) fn variables(
         // Otherwise each process of accelerate and Hugging Face's Trainer would train alone.
         all.insert("ACCELERATE_USE_CPU", "true".to_owned());
     }
-    if spec.ranks.max() == 1 || is_instance && machine.gpus > 1 {
+    if (spec.ranks.max() == 1 || is_instance && machine.gpus > 1) && !is_distributed(spec) {
         // Lightning starts no processes of its own if it finds one of these.
         all.retain(|name, _| !["LOCAL_RANK", RUN_ID].contains(name));
     }
@@ -119,6 +129,7 @@ fn threads(
         _ if spec.resources.cpus.is_some() => 1,
         Some(Launcher::Mpi) => return 1,
         Some(Launcher::Accelerate(_)) => machine.gpus,
+        _ if is_distributed(spec) => machine.gpus,
         _ if is_replica => {
             spec.environment.get(SERVER_PROCESSES).and_then(|count| count.parse().ok()).unwrap_or(1)
         }
@@ -131,6 +142,14 @@ fn threads(
 pub(super) fn argv(assignment: &CommandAssignment, machine: &Machine<'_>) -> Vec<String> {
     let CommandAssignment { spec, rank, peers, .. } = assignment;
     let mut argv = spec.argv.clone();
+    if is_distributed(spec)
+        && machine.gpus > 1
+        && argv.first().is_some_and(|program| program.starts_with("python"))
+    {
+        // It reads its other arguments from `PET_*`.
+        let each = format!("--nproc_per_node={}", machine.gpus);
+        argv.splice(1..1, ["-m".to_owned(), "torch.distributed.run".to_owned(), each]);
+    }
     let is_told = argv.iter().any(|word| word.replace('-', "_").starts_with("__machine_rank"));
     if let (Some(Launcher::Accelerate(at)), [first, _, ..], false) =
         (Launcher::of(&argv), peers.as_slice(), is_told)
@@ -162,7 +181,10 @@ mod tests {
         let processes = ranks.min(2);
         let words: Vec<&str> = command.split(' ').collect();
         let assignment: CommandAssignment = serde_json::from_value(json!({
-            "spec": { "name": "a", "argv": words, "ranks": ranks, "request": request },
+            "spec": {
+                "name": "a", "argv": words, "ranks": ranks, "request": request,
+                "hyperparameters": request["HyperParameters"], "source": { "week": 1, "digest": "" },
+            },
             "generation": 1, "rank": ranks - 1, "local_rank": processes - 1, "local_world_size": processes,
             "group_rank": (ranks - 1) / 2, "group_world_size": ranks.div_ceil(2),
             "peers": vec!["10.0.0.1:20000"; ranks as usize],
@@ -193,6 +215,20 @@ mod tests {
             ("accelerate launch a.py", 4, 1, Value::Null, "0 3 a 1 -"),
         ] {
             assert_eq!(started(command, ranks, gpus, request).1, expected, "{ranks} × {command}");
+        }
+    }
+
+    #[test]
+    fn a_distribution_of_pytorch_gets_a_process_for_each_gpu() {
+        for name in DISTRIBUTIONS {
+            let start = |gpus| {
+                let (argv, variables) =
+                    started("python a.py", 1, gpus, json!({ "HyperParameters": { name: "true" } }));
+                format!("{argv}: {variables}")
+            };
+            assert_eq!(start(0), "python a.py: 0 0 a 8 -");
+            let expected = "python -m torch.distributed.run --nproc_per_node=4 a.py: 0 0 a 2 -";
+            assert_eq!(start(4), expected);
         }
     }
 
