@@ -43,14 +43,18 @@ pub(crate) async fn unpack(archive: PathBuf, folder: PathBuf) -> io::Result<()> 
     unpacking.await.map_err(io::Error::other)?
 }
 
-/// Copies a folder. Links to its own files become copies of them.
+/// Copies a folder. Links to its own files become copies of them. Links in `to` are replaced, not followed.
 pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     let (tree, left_out) = Tree::of_folder(from).map_err(io::Error::other)?.without_links();
     for link in left_out {
         warn!(folder = %from.display(), link, "left out a link: its target is not in the folder");
     }
+    // A folder comes before what is in it.
     for (path, entry) in tree.entries {
+        if to.join(&path).is_symlink() {
+            fs::remove_file(to.join(&path))?;
+        }
         match entry {
             Entry::Folder => fs::create_dir_all(to.join(path))?,
             _ => drop(fs::copy(from.join(&path), to.join(path))?),
@@ -82,6 +86,19 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_copy_does_not_follow_the_links_of_a_model() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let script = "mkdir -p from/d to outside; echo 1 | tee from/f > from/d/x; \
+                      ln -s ../outside to/d; ln -s ../outside/f to/f";
+        let made = Command::new("sh").args(["-ec", script]).current_dir(&folder).status();
+        assert!(made.expect("runs").success());
+        let at = |path: &str| folder.path().join(path);
+        copy(&at("from"), &at("to")).expect("copied");
+        assert!(at("to/f").is_file() && at("to/d/x").is_file());
+        assert_eq!(fs::read_dir(at("outside")).expect("listed").count(), 0);
+    }
 
     #[tokio::test]
     async fn an_archive_is_unpacked_whole_and_only_into_its_folder() {

@@ -575,7 +575,9 @@ impl Task {
         {
             return Ok(ExitCause::OutOfMemory { limit });
         }
-        let told = self.program.failure.as_deref().and_then(open_regular).map(|file| {
+        // A link that was made in an image would lead to a file of the host.
+        let failure = self.program.failure.as_deref().filter(|path| !path.is_symlink());
+        let told = failure.and_then(open_regular).map(|file| {
             let mut told = Vec::new();
             // What cannot be read is no reason.
             let _ = io::Read::read_to_end(

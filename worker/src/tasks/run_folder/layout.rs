@@ -142,7 +142,15 @@ impl Layout {
     /// Moves the results of an instance to the folders of its host, where the user of `cluster run --local` finds them.
     pub(crate) fn hand_over(&self, host: &Self) -> io::Result<()> {
         let folders = [Self::checkpoints, Self::output, Self::model];
-        folders.iter().try_for_each(|folder| move_into(&folder(self), &folder(host)))
+        // What is behind a link, such as one in the place of `output`, belongs to the user.
+        let is_own = |path: &Path| {
+            !path.ancestors().take_while(|above| *above != self.root).any(Path::is_symlink)
+        };
+        folders.iter().try_for_each(|folder| {
+            let (from, to) = (folder(self), folder(host));
+            fs::create_dir_all(&to)?;
+            if is_own(&from) { move_into(&from, &to) } else { Ok(()) }
+        })
     }
 }
 
@@ -186,4 +194,24 @@ fn move_into(from: &Path, to: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_behind_a_link_are_neither_moved_nor_deleted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |path: &str| folder.path().join(path);
+        for path in ["scratch/data", "run/algo-1/model"] {
+            fs::create_dir_all(at(path)).expect("created");
+            fs::write(at(path).join("x"), "").expect("written");
+        }
+        std::os::unix::fs::symlink(at("scratch"), at("run/algo-1/output")).expect("linked");
+        let spec = CommandSpec::new("a".parse().expect("a name"), Vec::new());
+        let own = Layout::of_instance(at("run/algo-1"), &spec);
+        own.hand_over(&Layout::of_host(at("run"))).and_then(|()| own.clear()).expect("moved");
+        assert!(at("scratch/data/x").exists() && at("run/model/x").exists());
+    }
 }

@@ -143,7 +143,10 @@ impl Walk<'_> {
             match self.follow(&top) {
                 Ok(Some(target)) => top = target,
                 Ok(None) => return self.leave_out(&top.seen, "it is a link to nothing"),
-                Err(why) => return self.leave_out(&top.seen, &format!("it is a link, and {why}")),
+                Err(why) => {
+                    self.listing.unread.push(top.name);
+                    return self.leave_out(&top.seen, &format!("it is a link, and {why}"));
+                }
             }
         }
         if self.part.is_folder() && top.at.is_file() {
@@ -319,6 +322,15 @@ mod tests {
             }
         });
         (entries.collect::<Vec<_>>().join(" "), notes.take())
+    }
+
+    #[test]
+    fn a_folder_behind_a_link_that_cannot_be_followed_is_not_deleted() {
+        let root = tempfile::tempdir().expect("a folder");
+        std::os::unix::fs::symlink("/elsewhere", root.path().join("kept")).expect("linked");
+        let parts = vec![Part::new("kept", "kept")];
+        let layout = Layout { root: root.path().into(), parts, owner: Owner::Instance };
+        assert_eq!(Listing::read(&layout, None, &Notes::default()).expect("read").unread, ["kept"]);
     }
 
     #[test]
