@@ -15,6 +15,7 @@ use crate::block::Model;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::parameters::Entry;
+use crate::shaping::Shaping;
 use crate::transformer::TransformerSizes;
 use data::{Dataset, LocalChannels, Message};
 
@@ -210,6 +211,8 @@ pub struct GenerateInput {
     pub temperature: Option<f32>,
     /// Choose among this many of the most likely tokens; absent: the model's own number, or all.
     pub top_k: Option<u32>,
+    /// Penalties and the nucleus; what is absent is the model's own.
+    pub shaping: Shaping,
     /// The same seed and request give the same text; absent: a random one.
     pub seed: Option<u64>,
 }

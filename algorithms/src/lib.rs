@@ -16,6 +16,7 @@ mod init;
 mod parameters;
 mod registry;
 mod schema;
+mod shaping;
 #[cfg(test)]
 mod testing;
 mod transformer;
@@ -36,4 +37,5 @@ pub use error::AlgorithmError;
 pub use export::{ExportedFile, ExportedModel};
 pub use parameters::{Entry, Table};
 pub use registry::{algorithm, algorithms};
+pub use shaping::Shaping;
 pub use transformer::TransformerSizes;

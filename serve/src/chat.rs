@@ -62,6 +62,15 @@ pub(crate) fn parse(body: &[u8]) -> Result<Chat, String> {
         max_tokens: limits.into_iter().flatten().min().unwrap_or(CHAT_TOKENS_DEFAULT),
         temperature: settings.take("temperature")?,
         top_k,
+        shaping: algorithms::Shaping {
+            top_p: settings.take("top_p")?,
+            // The second name is llama.cpp's.
+            repetition_penalty: settings
+                .take("repetition_penalty")?
+                .or(settings.take("repeat_penalty")?),
+            presence_penalty: settings.take("presence_penalty")?,
+            frequency_penalty: settings.take("frequency_penalty")?,
+        },
         // OpenAI's seeds have a sign.
         seed: settings.take::<i128>("seed")?.map(|seed| seed as u64),
     };
@@ -96,11 +105,9 @@ fn asks_nothing(key: &str, value: &Value, is_greedy: bool) -> bool {
             "tool_choice" | "function_call" => value == "none" || value == "auto",
             "logprobs" | "echo" | "ignore_eos" | "use_beam_search" => *value == false,
             "add_generation_prompt" | "skip_special_tokens" => *value == true,
-            "n" | "best_of" | "repetition_penalty" | "repeat_penalty" => number == Some(1.0),
-            "presence_penalty" | "frequency_penalty" => number == Some(0.0),
+            "n" | "best_of" => number == Some(1.0),
             "top_logprobs" | "min_tokens" => number == Some(0.0),
-            // They never remove the most likely token.
-            "top_p" => number.is_some_and(|p| p == 1.0 || (is_greedy && (0.0..1.0).contains(&p))),
+            // It never removes the most likely token.
             "min_p" => number.is_some_and(|p| p == 0.0 || (is_greedy && (0.0..=1.0).contains(&p))),
             "typical_p" => number == Some(1.0),
             "response_format" => *value == json!({ "type": "text" }),
@@ -197,12 +204,13 @@ mod tests {
             "seed": -1, "top_k": -1"#;
         let input = parse_with(nothing).map(|chat| chat.input).expect("accepted");
         assert_eq!((input.max_tokens, input.seed, input.temperature), (7, Some(u64::MAX), None));
-        assert!(parse_with(r#""temperature": 0, "top_p": 0.5"#).is_ok());
+        assert_eq!((input.shaping.top_p, input.shaping.presence_penalty), (Some(1.0), Some(0.0)));
+        assert!(parse_with(r#""temperature": 0, "min_p": 0.5"#).is_ok());
         for setting in [
-            r#""top_p": 0.5"#,
+            r#""min_p": 0.5"#,
             r#""n": 2"#,
             r#""stop": "a""#,
-            r#""frequency_penalty": 1"#,
+            r#""frequency_penalty": true"#,
             r#""logit_bias": {"1": 5}"#,
             r#""tool_choice": "required""#,
             r#""response_format": {"type": "json_object"}"#,

@@ -297,6 +297,7 @@ fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
         max_tokens: document.max_tokens.unwrap_or(max_tokens),
         temperature: document.temperature,
         top_k: document.top_k,
+        shaping: Default::default(),
         seed: document.seed,
     }))
 }
@@ -353,6 +354,7 @@ mod tests {
             max_tokens,
             temperature: None,
             top_k: None,
+            shaping: Default::default(),
             seed: None,
         })
     }
@@ -555,6 +557,7 @@ mod tests {
             max_tokens: 5,
             temperature: Some(0.7),
             top_k: Some(3),
+            shaping: Default::default(),
             seed: Some(9),
         };
         let body = parse("application/json", &prompt_json(&input)).expect("valid");

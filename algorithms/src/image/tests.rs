@@ -180,6 +180,7 @@ fn an_encoded_image_is_brought_to_the_trained_geometry() {
         max_tokens: 1,
         temperature: None,
         top_k: None,
+        shaping: Default::default(),
         seed: None,
     };
     let error = model.check(&Request::Generate(prompt)).expect_err("refused");

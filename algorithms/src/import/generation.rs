@@ -5,14 +5,12 @@ use serde_json::Value;
 
 use super::ForeignModel;
 use crate::error::AlgorithmError;
+use crate::shaping::Shaping;
 use data::{TextTokenizer, is_blank};
 
 /// Keys that change even the most likely answer, and the number with which they do not.
-const REFUSED: [(&str, Option<f64>); 23] = [
-    ("repetition_penalty", Some(1.0)),
+const REFUSED: [(&str, Option<f64>); 20] = [
     ("encoder_repetition_penalty", Some(1.0)),
-    ("presence_penalty", Some(0.0)),
-    ("frequency_penalty", Some(0.0)),
     ("no_repeat_ngram_size", Some(0.0)),
     ("encoder_no_repeat_ngram_size", Some(0.0)),
     ("min_length", Some(0.0)),
@@ -35,8 +33,7 @@ const REFUSED: [(&str, Option<f64>); 23] = [
 ];
 
 /// Keys that only keep unlikely tokens from being drawn.
-const FILTERS: [(&str, Option<f64>); 6] = [
-    ("top_p", Some(1.0)),
+const FILTERS: [(&str, Option<f64>); 5] = [
     ("min_p", Some(0.0)),
     ("typical_p", Some(1.0)),
     ("top_h", None),
@@ -93,6 +90,19 @@ impl ForeignModel {
         let number = |key: &str| self.generation[key].as_f64().filter(|_| self.is_sampled());
         let top_k = number("top_k").filter(|top_k| *top_k >= 1.0);
         Ok((number("temperature").map(|value| value as f32), top_k.map(|value| value as u32)))
+    }
+
+    /// The penalties and the nucleus for requests that have none.
+    pub(crate) fn shaping(&self) -> Result<Shaping, AlgorithmError> {
+        let number = |key: &str, neutral| self.generation[key].as_f64().filter(|n| *n != neutral);
+        let shaping = Shaping {
+            top_p: number("top_p", 1.0).filter(|_| self.is_sampled()),
+            repetition_penalty: number("repetition_penalty", 1.0),
+            presence_penalty: number("presence_penalty", 0.0),
+            frequency_penalty: number("frequency_penalty", 0.0),
+        };
+        shaping.check().map_err(|text| AlgorithmError::foreign("generation_config.json", text))?;
+        Ok(shaping)
     }
 
     /// Without this, `transformers` does not read the settings of sampling.

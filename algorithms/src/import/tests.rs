@@ -126,12 +126,14 @@ fn no_tensor_and_no_special_token_is_lost() {
     }
     set("generation_config.json", "temperature", json!(0.5));
     set("generation_config.json", "top_p", json!(0.9));
+    set("generation_config.json", "min_p", json!(0.1));
+    set("generation_config.json", "repetition_penalty", json!(1.1));
     set("tokenizer_config.json", "add_bos_token", json!(true));
     let warnings = open_folder(folder).expect("opens").warnings();
     assert_eq!(
         warnings,
         [
-            "the model recommends `top_p` = 0.9, which is not used",
+            "the model recommends `min_p` = 0.1, which is not used",
             "`add_bos_token` contradicts tokenizer.json: prompts get no start token"
         ]
     );
@@ -141,6 +143,7 @@ fn no_tensor_and_no_special_token_is_lost() {
     let generation = read("generation_config.json");
     assert_eq!(generation["eos_token_id"], json!([257, 5]));
     assert_eq!(generation["temperature"], 0.5);
+    assert_eq!([&generation["top_p"], &generation["repetition_penalty"]], [0.9, 1.1]);
     assert_eq!(read("config.json")["pad_token_id"], 258);
     assert_eq!(read("tokenizer_config.json")["eos_token"], "<turn>");
     assert_eq!(read("tokenizer.json")["added_tokens"][1]["content"], "<pad>");
@@ -190,6 +193,7 @@ fn compare_with_transformers(name: &str) {
             max_tokens: 30,
             temperature: Some(0.0),
             top_k: None,
+            shaping: Default::default(),
             seed: None,
         };
         let answer = model.generate(&input, &mut |_| ControlFlow::Continue(()));

@@ -45,12 +45,15 @@ pub(super) fn export(
         ExportedFile::text("tokenizer.json", tokenizer.portable_json(parameters.has_start)),
         ExportedFile::json("tokenizer_config.json", &settings),
     ];
-    if parameters.temperature.is_some() || parameters.top_k.is_some() {
-        let sampling = json!({
-            "do_sample": true,
-            "temperature": parameters.temperature.unwrap_or(1.0),
-            "top_k": parameters.top_k.unwrap_or(0),
-        });
+    let Parameters { temperature, top_k, shaping, .. } = parameters;
+    let is_sampled = temperature.is_some() || top_k.is_some() || shaping.top_p.is_some();
+    if is_sampled || !shaping.is_empty() {
+        let mut sampling = json!(shaping);
+        if is_sampled {
+            sampling["do_sample"] = true.into();
+            sampling["temperature"] = temperature.unwrap_or(1.0).into();
+            sampling["top_k"] = top_k.unwrap_or(0).into();
+        }
         let generation = with_tokens(sampling, &parameters);
         documents.push(ExportedFile::json("generation_config.json", &generation));
     }

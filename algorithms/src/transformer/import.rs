@@ -44,6 +44,7 @@ pub(crate) fn convert(
         chat_template: model.chat_template.clone(),
         temperature,
         top_k,
+        shaping: model.shaping()?,
         is_imported: true,
         ..with_tokens(config.architecture()?, tokenizer, &model)?
     };

@@ -1,5 +1,6 @@
 //! A trained language model that continues prompts.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -84,7 +85,7 @@ impl TextPredictor {
         if input.top_k == Some(0) {
             return refuse("`top_k` is 0, expected at least 1, or leave it out".into());
         }
-        Ok(())
+        input.shaping.check().map_err(RequestError)
     }
 
     /// All tokens of a prompt, if they fit the context.
@@ -163,9 +164,12 @@ impl Predictor for TextPredictor {
         self.check_input(input)?;
         let mut context = self.encode(&input.prompt).map_err(RequestError)?;
         let prompt_tokens = context.len() as u32;
+        let shaping = input.shaping.or(self.parameters.shaping);
+        let mut seen: BTreeMap<u32, u32> = context.iter().map(|token| (*token, 0)).collect();
         let sampling = Sampling {
             temperature: input.temperature.or(self.parameters.temperature).unwrap_or(1.0),
             top_k: input.top_k.or(self.parameters.top_k),
+            top_p: shaping.top_p,
             seed: input.seed.unwrap_or_else(|| RandomState::new().hash_one(())),
         };
         let room =
@@ -181,12 +185,14 @@ impl Predictor for TextPredictor {
             if !logits.iter().all(|logit| logit.is_finite()) {
                 return Err(RequestError("the model's arithmetic overflows on this text".into()));
             }
+            shaping.penalise(&mut logits, &seen);
             let token = next_token(&logits[..self.known], &sampling, u64::from(tokens));
             ended = self.parameters.end_tokens.contains(&token);
             if ended {
                 break;
             }
             tokens += 1;
+            *seen.entry(token).or_default() += 1;
             let piece = stream.push(token);
             text.push_str(&piece);
             stopped = !piece.is_empty() && emit(&piece).is_break();

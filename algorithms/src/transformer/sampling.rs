@@ -9,6 +9,7 @@ use ops::random;
 pub(super) struct Sampling {
     pub(super) temperature: f32,
     pub(super) top_k: Option<u32>,
+    pub(super) top_p: Option<f64>,
     pub(super) seed: u64,
 }
 
@@ -29,6 +30,15 @@ pub(super) fn next_token(logits: &[f32], input: &Sampling, index: u64) -> u32 {
     let max = candidates.iter().map(|&i| logits[i]).fold(f32::NEG_INFINITY, f32::max);
     // In f64 with the portable exponential, so that the same request gives the same text anywhere.
     let weight = |&i: &usize| libm::exp((f64::from(logits[i]) - f64::from(max)) / temperature);
+    if let Some(share) = input.top_p.filter(|share| *share < 1.0) {
+        candidates.sort_unstable_by(|&a, &b| more_likely_first(logits, a, b));
+        let mut left = share * candidates.iter().map(weight).sum::<f64>();
+        let last = candidates.iter().position(|candidate| {
+            left -= weight(candidate);
+            left <= 0.0
+        });
+        candidates.truncate(last.map_or(usize::MAX, |at| at + 1));
+    }
     let weights: Vec<f64> = candidates.iter().map(weight).collect();
     let mut generator = random::stream(
         "cohort generated token",
@@ -59,7 +69,7 @@ mod tests {
     use super::*;
 
     fn request(temperature: f32, top_k: Option<u32>, seed: u64) -> Sampling {
-        Sampling { temperature, top_k, seed }
+        Sampling { temperature, top_k, top_p: None, seed }
     }
 
     #[test]
@@ -84,6 +94,18 @@ mod tests {
         assert_eq!(counts[3], 0);
         for index in 0..1000 {
             assert_ne!(next_token(&logits, &request(5.0, Some(2), 3), index), 0);
+        }
+    }
+
+    #[test]
+    fn the_nucleus_is_the_fewest_tokens_that_have_the_probability() {
+        let logits = [0.2f32, 0.5, 0.3].map(f32::ln);
+        for (top_p, expected) in [(0.0, &[1][..]), (0.49, &[1]), (0.6, &[1, 2]), (0.9, &[0, 1, 2])]
+        {
+            let sampling = Sampling { top_p: Some(top_p), ..request(1.0, None, 1) };
+            let drawn: std::collections::BTreeSet<u32> =
+                (0..100).map(|index| next_token(&logits, &sampling, index)).collect();
+            assert_eq!(Vec::from_iter(drawn), expected, "{top_p}");
         }
     }
 

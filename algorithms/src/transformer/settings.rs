@@ -13,6 +13,7 @@ use crate::schema::{
     boolean, channels, choice, classification_metrics, float, integer, optimizer_hyperparameters,
     setting, text, validation_fraction,
 };
+use crate::shaping::Shaping;
 use crate::transformer::architecture::Architecture;
 use crate::transformer::chat::{ChatTemplate, Purpose};
 use crate::transformer::family::{Family, Llama};
@@ -127,6 +128,9 @@ pub(super) struct Parameters {
     /// For requests without one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) top_k: Option<u32>,
+    /// For requests without them.
+    #[serde(default, skip_serializing_if = "Shaping::is_empty")]
+    pub(super) shaping: Shaping,
     /// Whether other software has trained it first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_imported: bool,
@@ -218,6 +222,7 @@ impl Parameters {
             named_tokens: BTreeMap::new(),
             temperature: None,
             top_k: None,
+            shaping: Shaping::default(),
             is_imported: false,
         }
     }

@@ -269,7 +269,14 @@ fn trained(text: &str) -> (ModelDescriptor, Vec<u8>) {
 
 fn request(prompt: &str, temperature: f32, max_tokens: u32) -> GenerateInput {
     let temperature = Some(temperature);
-    GenerateInput { prompt: prompt.into(), max_tokens, temperature, top_k: None, seed: Some(4) }
+    GenerateInput {
+        prompt: prompt.into(),
+        max_tokens,
+        temperature,
+        top_k: None,
+        shaping: Default::default(),
+        seed: Some(4),
+    }
 }
 
 fn predictor(descriptor: &ModelDescriptor, weights: &[u8]) -> Box<dyn Predictor> {
