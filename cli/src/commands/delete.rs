@@ -17,47 +17,68 @@ use crate::output;
 /// Deletes all that can be deleted, and then returns the errors of the others.
 pub async fn delete(global: &Global, args: &Delete) -> Result<()> {
     let client = connect(global).await?;
-    let (mut errors, mut seen) = (Vec::new(), BTreeSet::new());
-    // The second time, a name would mean an older job or version.
-    for name in args.names.iter().filter(|name| seen.insert(*name)) {
-        errors.extend(delete_one(global, &client, name, args.kind).await.err());
+    let (mut errors, mut targets, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    // All are looked up first: after a deletion, a name can mean an older job or version.
+    for name in &args.names {
+        match find(&client, name, args.kind).await {
+            Ok((kind, id)) if seen.insert((kind, id.clone())) => targets.push((name, kind, id)),
+            Ok(_) => {}
+            Err(error) => errors.push(error),
+        }
+    }
+    for (name, kind, id) in targets {
+        errors.extend(delete_one(global, &client, name, kind, &id).await.err());
     }
     if errors.len() < 2 {
         return errors.pop().map_or(Ok(()), Err);
     }
     let all: Vec<String> = errors.iter().map(ToString::to_string).collect();
-    let text = format!("{} of {} were not deleted:\n{}", all.len(), seen.len(), all.join("\n"));
+    let text =
+        format!("{} of {} were not deleted:\n{}", all.len(), args.names.len(), all.join("\n"));
     Err(CliError::new(errors[0].class(), text))
+}
+
+/// The kind and the id of what a name means.
+async fn find(
+    client: &ClusterClient,
+    name: &str,
+    kind: Option<Deletable>,
+) -> Result<(&'static str, String)> {
+    let kind = match kind {
+        Some(kind) => kind,
+        None => kind_of(client, name).await?,
+    };
+    let kind = match kind {
+        Deletable::Job => KIND_JOB,
+        Deletable::Endpoint => KIND_ENDPOINT,
+        Deletable::Command => KIND_COMMAND,
+        Deletable::Model => {
+            return Ok((KIND_MODEL, models::version_to_delete(client, name).await?));
+        }
+    };
+    Ok((kind, client.workload(kind, name).await?.id.to_string()))
 }
 
 async fn delete_one(
     global: &Global,
     client: &ClusterClient,
     name: &str,
-    kind: Option<Deletable>,
+    kind: &str,
+    id: &str,
 ) -> Result<()> {
-    let kind = match kind {
-        Some(kind) => kind,
-        None => kind_of(client, name).await?,
+    let (target, owned) = match kind {
+        KIND_MODEL => (id, ""),
+        KIND_JOB => (name, " with its checkpoints and logs; its models are kept"),
+        _ => (name, " with its logs"),
     };
-    let mut target = name.to_owned();
-    let (kind, owned) = match kind {
-        Deletable::Job => (KIND_JOB, " with its checkpoints and logs; its models are kept"),
-        Deletable::Endpoint => (KIND_ENDPOINT, " with its logs"),
-        Deletable::Command => (KIND_COMMAND, " with its logs"),
-        Deletable::Model => {
-            target = models::version_to_delete(client, name).await?;
-            (KIND_MODEL, "")
-        }
-    };
-    let id = Some(client.delete(kind, &target).await?).filter(|id| !id.is_empty());
-    let id = id.unwrap_or(target);
+    let deleted = client.delete(kind, target).await?;
+    let id = if deleted.is_empty() { id } else { &deleted };
     let document = json!({ "name": name, "id": id, "kind": kind, "deleted": true });
     output::result(global, &document, &format!("deleted {kind} `{id}`{owned}"));
     Ok(())
 }
 
-/// What a name means. A model needs its version, so that deleting a job twice does not delete its model.
+/// The kind of a name. A model needs its version, so that deleting a job twice does not delete its model.
 async fn kind_of(client: &ClusterClient, name: &str) -> Result<Deletable> {
     if name.contains(':') {
         return Ok(Deletable::Model);

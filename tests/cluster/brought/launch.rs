@@ -49,6 +49,11 @@ fn commands_are_described_truthfully_and_the_cluster_is_taken_down() {
     let killed = program("killed", &[], "echo old warning >&2; kill -USR1 $$").expect_code(138);
     assert!(killed.stderr.trim_end().ends_with("killed by signal 10"), "{killed:?}");
 
+    // Two names of the newer command must not delete the older one, too.
+    program("red", &[], "true").expect_code(0);
+    let newer = ask_json(dir, &["job", "red"]).expect_code(0).last_json()["id"].clone();
+    let once = told(&["delete", newer.as_str().expect("an id"), "red"]);
+    assert_eq!(once.lines().count(), 1, "{once}");
     let deleted = ask(dir, &["delete", "red", "unknown", "diverges", "killed"]).expect_code(3);
     assert_eq!(deleted.stdout.matches("deleted command").count(), 3, "{deleted:?}");
     let again = ask(dir, &["delete", "diverges"]).expect_code(3);
