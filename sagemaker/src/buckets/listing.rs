@@ -12,7 +12,7 @@ use super::objects::Objects;
 use crate::front::ACCOUNT;
 
 /// S3's limit for the entries of one answer.
-pub(super) const PAGE_MAX: i32 = 1000;
+const PAGE_MAX: i32 = 1000;
 /// The version of every object in a bucket without versioning.
 pub(super) const VERSION: &str = "null";
 /// What `encoding-type=url` encodes.

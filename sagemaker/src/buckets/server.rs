@@ -20,7 +20,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 
 use super::checksums::{self, with_checksums};
-use super::listing::{PAGE_MAX, VERSION, cut, owner};
+use super::listing::{VERSION, cut, owner};
 use super::objects::{self, Attributes, Conditions, Objects, failed, names};
 use crate::error::ApiError;
 use crate::keys;
@@ -405,9 +405,6 @@ impl S3 for Objects {
     ) -> Reply<DeleteObjectsOutput> {
         let DeleteObjectsInput { bucket, delete, .. } = request.input;
         self.bucket(&bucket)?;
-        if delete.objects.len() > PAGE_MAX as usize {
-            return Err(s3_error!(MalformedXML, "one request deletes at most {PAGE_MAX} objects"));
-        }
         self.blocking(move |objects| {
             let (mut deleted, mut errors) = (Vec::new(), Vec::new());
             for named in delete.objects {

@@ -83,6 +83,9 @@ for algorithm, kind, checksum in (
         [checksum, 2, "-2"],
     )
 
+gone = {"Objects": [{"Key": f"gone/{number}"} for number in range(1001)]}
+same(len(s3.delete_objects(**bucket, Delete=gone)["Deleted"]), 1001)
+
 # XML cannot hold this key.
 s3.delete_object(**bucket, Key=keys[0])
 boto3.resource("s3").Bucket("near").object_versions.delete()
