@@ -39,7 +39,9 @@ s3() {
     echo "$1 = $(toml "$2")" >>"$dir/s3.toml"
 }
 touch "$dir/s3.toml"
-if [[ $store == s3://* ]]; then
+if [[ $store == s3://* && ${AWS_ACCESS_KEY_ID:-} == COHORT* ]]; then
+    echo "the AWS_* variables are those of \`cluster env\` for another cluster: they are not copied" >&2
+elif [[ $store == s3://* ]]; then
     s3 endpoint "${AWS_ENDPOINT_URL_S3:-${AWS_ENDPOINT_URL:-${AWS_ENDPOINT:-}}}"
     s3 region "${AWS_REGION:-${AWS_DEFAULT_REGION:-}}"
     # Temporary keys would expire, and hide the role of a host.

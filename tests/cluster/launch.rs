@@ -228,6 +228,9 @@ fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
     // Temporary keys replace nothing.
     launch(&["me@::1"], &[("AWS_ACCESS_KEY_ID", "other"), ("AWS_SESSION_TOKEN", "t")])
         .expect_code(0);
+    // Nor do those of `cluster env`.
+    launch(&["me@::1"], &[("AWS_ACCESS_KEY_ID", "COHORT61"), (endpoint.0, "http://127.0.0.1:8")])
+        .expect_code(0);
     for file in ["host.toml", ".cohort/ssh/cluster.toml"] {
         let store = api::config::ClusterConfig::load(&folder.join(file)).expect("valid").store;
         assert_eq!((&*store.uri, &*store.s3.endpoint), ("s3://bucket/a\"b", endpoint.1));
