@@ -454,7 +454,7 @@ pub struct Predict {
     /// Sampling temperature. 0 always picks the most likely token.
     #[arg(long, default_value_t = 0.8)]
     pub temperature: f32,
-    /// Sample only from this many of the most likely tokens [default: all].
+    /// Sample only from this many of the most likely tokens [default: the model's own number, or all].
     #[arg(long)]
     pub top_k: Option<u32>,
     /// Random seed. The same seed gives the same text [default: another one each time].

@@ -300,7 +300,12 @@ fn print_answer(args: &Predict, answer: &Response) {
                 output::line(&format!("  {label} ({:.1} %)", probability * 100.0));
             }
         }
-        Response::Text { text, .. } => {
+        Response::Text { text, forgotten, .. } => {
+            if *forgotten > 0 {
+                eprintln!(
+                    "warning: the context was full: the model has written the end without the first {forgotten} tokens"
+                );
+            }
             output::line(&format!("{}{text}", args.text.as_deref().unwrap_or_default()));
         }
     }

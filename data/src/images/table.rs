@@ -91,7 +91,7 @@ fn pieces(block: &Block) -> Vec<(u64, &[u8])> {
         let (line, start, seen) = open.take().unwrap_or((line, end, 0));
         let seen = seen + quotes(piece);
         end += piece.len();
-        match seen % 2 == 0 || end == block.text.len() {
+        match seen.is_multiple_of(2) || end == block.text.len() {
             true => joined.push((line, &block.text[start..end])),
             false => open = Some((line, start, seen)),
         }
