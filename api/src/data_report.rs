@@ -104,8 +104,10 @@ impl fmt::Display for ChannelReport {
         write!(f, ", from {files}")?;
         if !self.class_samples.is_empty() {
             let shown = self.class_samples.iter().take(CLASSES_SHOWN);
+            // A label may hold a terminal's escape sequences.
+            let label = |class: &ClassSamples| class.label.replace(char::is_control, "\u{fffd}");
             let shown: Vec<String> =
-                shown.map(|class| format!("{} ({})", class.label, class.samples)).collect();
+                shown.map(|class| format!("{} ({})", label(class), class.samples)).collect();
             write!(f, "\n  classes: {}", shown.join(", "))?;
             match self.classes.saturating_sub(shown.len() as u64) {
                 0 => {}
