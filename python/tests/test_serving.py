@@ -62,6 +62,13 @@ def test_files_beside_a_model_are_no_models(tmp_path):
         pipelines.find(checkpoint)
 
 
+def test_a_model_of_xgboost_0_90_can_have_any_name(tmp_path):
+    names = b"".join(len(name).to_bytes(8, "little") + name for name in (b"reg:linear", b"gbtree"))
+    (tmp_path / "mine").write_bytes(b"\0\0\0?".ljust(136, b"\0") + names)
+    (tmp_path / "notes").write_text("reg:linear gbtree " * 20)
+    assert models.find(tmp_path, script.files_of(tmp_path)) == [Path("mine")]
+
+
 def test_values_keep_their_types():
     rows = [["a,b", 0.75], [2**53 + 1, True]]
     assert json.dumps(rows) == formats.write_values(rows, "*/*")[0]

@@ -157,11 +157,12 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
         }
         match scope.service {
             "sagemaker" => {
-                let (operation, request) = parse(&head.headers, &body)?;
+                let (operation, mut request) = parse(&head.headers, &body)?;
                 if operations::is_available(&operation) {
                     let added = &api.options.instance_types;
                     model::check(&operation, &crate::instances::for_check(added, &request))?;
                 }
+                crate::urls::shorten(&mut request);
                 let reply = operations::answer(&api, &caller, &operation, &request).await?;
                 Ok(json(&reply))
             }

@@ -32,6 +32,7 @@ mod tags;
 #[cfg(test)]
 mod tests;
 mod training;
+mod urls;
 mod values;
 
 pub use buckets::Buckets;

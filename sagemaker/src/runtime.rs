@@ -58,10 +58,11 @@ pub(crate) async fn invoke(
         None => choose(&variants),
     };
     let variant = chosen.ok_or_else(|| {
-        ApiError::new(
-            "ValidationError",
-            format!("Endpoint {name} has no such variant, or is not ready yet."),
-        )
+        let problem = match variants.is_empty() {
+            true => "is not in service: see its EndpointStatus and FailureReason",
+            false => "has no such variant",
+        };
+        ApiError::new("ValidationError", format!("Endpoint {name} {problem}."))
     })?;
     api.invocations.count(&variant.endpoint);
     let gateway = head.extensions.get::<Router>().cloned();

@@ -11,8 +11,13 @@ from typing import Any
 from .formats import CSV, JSON, JSON_LINES, Answer, Refused, negotiate, write_csv
 from .script import Unusable
 
-# How JSON, UBJSON and the binary format begin. `Config` is the first key of a snapshot.
-START = re.compile(rb'\s*\{\s*"(learner|Config)"|\{L\0{7}.(learner|Config)|binf', re.DOTALL)
+# How JSON, UBJSON and the binary format begin. `Config` is the first key of a snapshot. Old binary
+# files lack `binf`: they have 136 bytes of parameters, the objective and the kind of booster.
+START = re.compile(
+    rb'\s*\{\s*"(learner|Config)"|\{L\0{7}.(learner|Config)|binf'
+    rb"|.{136}.\0{7}[\w:-]+.\0{7}(gbtree|gblinear|dart)",
+    re.DOTALL,
+)
 KEYS = (
     "predicted_label",
     "labels",

@@ -6,7 +6,7 @@ from support import *
 
 scaling, runtime = boto3.client("application-autoscaling"), boto3.client("sagemaker-runtime")
 put("model/inference.py", "def model_fn(folder): pass\ndef transform_fn(model, body, kind, accept): return body.split(',')[1]")
-sagemaker.create_model(ModelName="m", PrimaryContainer={"Image": SKLEARN, "ModelDataUrl": "s3://mine/model"})
+sagemaker.create_model(ModelName="m", PrimaryContainer={"Image": SKLEARN, "ModelDataUrl": "https://s3-us-east-1.amazonaws.com/mine/model"})
 variant = {"VariantName": "v", "ModelName": "m", "InitialInstanceCount": 1}
 configure = lambda *variants: sagemaker.create_endpoint_config(EndpointConfigName="c", ProductionVariants=variants)
 refused("two variants", configure, variant, variant)
