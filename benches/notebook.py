@@ -19,10 +19,16 @@ import time
 from IPython.core.interactiveshell import InteractiveShell
 
 
+class Shell(InteractiveShell):
+    def enable_gui(self, gui=None):
+        """`%matplotlib inline` calls this. There are no windows."""
+
+
 def run_cells(notebook, skip, raises):
     # As in Jupyter, a notebook can import the modules beside it.
     sys.path[0] = ""
-    shell = InteractiveShell.instance()
+    shell = Shell.instance()
+    shell.extension_manager.load_extension("storemagic")
     for number, cell in enumerate(json.loads(notebook.read_text())["cells"]):
         source = "".join(cell["source"])
         if cell["cell_type"] != "code" or re.search(skip, source):
@@ -63,6 +69,8 @@ def main():
             up.stdout.readline()
             variables = os.environ | json.loads(ask("--json", "env"))
             variables["PATH"] = os.path.dirname(sys.executable) + os.pathsep + variables["PATH"]
+            # What `%store` saved in another run refers to another cluster.
+            variables["IPYTHONDIR"] = folder
             for pair in args.data:
                 upload(variables, *pair.rsplit("=", 1))
             # A new process, because Python reads PYTHONPATH when it starts.
