@@ -102,6 +102,15 @@ impl ImageStore {
         if similar.len() > SHOWN {
             findings.warn(format!("{} more groups of labels look alike", similar.len() - SHOWN));
         }
+        let lonely = self.labels.lonely(&self.classes);
+        if !lonely.is_empty() {
+            let names: Vec<String> =
+                lonely.iter().take(SHOWN).map(|n| labels::excerpt(n)).collect();
+            let more = if lonely.len() > SHOWN { ", …" } else { "" };
+            let names = names.join("`, `");
+            findings
+                .warn(format!("only one image has the label `{names}`{more}: is it a mistake?"));
+        }
         let (count, classes) = (self.classes.len(), self.labels.count(&self.classes));
         if count >= MANY && classes * 2 > count {
             findings

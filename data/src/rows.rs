@@ -6,12 +6,13 @@ pub(crate) mod json_lines;
 pub(crate) mod parquet;
 pub(crate) mod parquet_file;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::error::DataError;
 use crate::files::source::Source;
 use crate::findings::Findings;
 use crate::images::geometry::{ImageGeometry, Shape};
+use crate::images::labels::excerpt;
 use crate::images::pixels::PixelBuffer;
 use crate::images::{ImageStore, check_shape};
 use crate::rows::columns::{Columns, canonical_label};
@@ -78,11 +79,19 @@ pub(crate) struct Rows<'a> {
     pub(crate) store: Option<ImageStore>,
     /// Labels of rows that are not images.
     lost: BTreeSet<String>,
+    /// The spellings of each label in the files.
+    spellings: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl<'a> Rows<'a> {
     pub(crate) fn new(expect: Option<&'a ImageGeometry>) -> Self {
-        Self { expect, columns: None, store: None, lost: BTreeSet::new() }
+        Self {
+            expect,
+            columns: None,
+            store: None,
+            lost: BTreeSet::new(),
+            spellings: BTreeMap::new(),
+        }
     }
 
     /// The columns of a further table without a header, if the first table has one.
@@ -146,6 +155,10 @@ impl<'a> Rows<'a> {
             findings.unusable_sample(&reason, format!("{file} {unit} {place}"));
             self.lost.extend(label);
         }
+        for (written, number) in &piece.numbers {
+            let spellings = self.spellings.entry(piece.labels[*number].clone()).or_default();
+            spellings.insert(written.trim().to_owned());
+        }
         store.check_room().map_err(|m| source.malformed(m))?;
         let numbers: Vec<Result<u32, String>> =
             piece.labels.iter().map(|label| store.labels.number(label)).collect();
@@ -169,6 +182,11 @@ impl<'a> Rows<'a> {
             if !store.labels.has_samples(&label, &store.classes) {
                 findings.unusable_file("a class without a usable row", label);
             }
+        }
+        for (label, spellings) in self.spellings.iter().filter(|(_, all)| all.len() > 1) {
+            let shown: Vec<String> = spellings.iter().take(4).map(|one| excerpt(one)).collect();
+            let shown = format!("`{}` as `{}`", shown.join("` and `"), excerpt(label));
+            findings.note_file("labels with the same value are one class", &shown);
         }
         Some(store)
     }

@@ -98,6 +98,19 @@ impl LabelTable {
         classes.iter().collect::<HashSet<_>>().len().min(self.names.len())
     }
 
+    /// The labels that only one sample has, if classes are much larger on average.
+    pub(crate) fn lonely(&self, classes: &[u32]) -> Vec<&str> {
+        /// Fewest samples per class, on average, among which a single one stands out.
+        const MEAN_MIN: usize = 8;
+        if self.is_fixed || classes.len() < MEAN_MIN * self.names.len() {
+            return Vec::new();
+        }
+        let mut counts = vec![0usize; self.names.len()];
+        classes.iter().for_each(|class| counts[*class as usize] += 1);
+        let names = self.names.iter().zip(counts);
+        names.filter(|(_, count)| *count == 1).map(|(name, _)| name.as_str()).collect()
+    }
+
     /// Whether any sample has this label.
     pub(crate) fn has_samples(&self, label: &str, classes: &[u32]) -> bool {
         let number = self.numbers.get(&label.nfc().collect::<String>());
@@ -195,6 +208,7 @@ mod tests {
         }
         let expected = [["CAT", "cat"], ["dog", "dog\u{200b}"], ["T-shirt", "t shirt."]];
         assert_eq!(table.similar(), expected);
+        assert_eq!(table.lonely(&[&[0; 99][..], &[4]].concat()), ["dog"]);
     }
 
     #[test]

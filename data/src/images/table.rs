@@ -307,6 +307,12 @@ mod tests {
     }
 
     #[test]
+    fn labels_that_are_joined_are_named() {
+        let set = open("1.1,5\n1.10,6\n2,7\n", None).expect("reads");
+        assert!(set.report().notes.concat().contains("`1.1` and `1.10` as `1.1`"));
+    }
+
+    #[test]
     fn labels_may_begin_like_a_comment() {
         let set = open("#a,0,1,2,3\nb,4,5,6,7\n#c,1,1,1,1\n", None).expect("reads");
         assert_eq!(set.geometry().labels, ["#a", "#c", "b"]);

@@ -183,12 +183,12 @@ pub(crate) fn is_value(cell: &str) -> bool {
 }
 
 /// Whether a cell is what a spreadsheet shows for a formula that failed, in any language: `#DIV/0!`,
-/// `#NAME?`, `#WERT!`, `#N/A`.
+/// `#NAME?`, `#WERT!`, `#N/A`, `Err:502`, or `#####` in a narrow column.
 fn is_spreadsheet_error(cell: &str) -> bool {
     cell.strip_prefix('#').is_some_and(|name| {
         let is_loud = name.len() > 3 && name.ends_with(['!', '?']) && name == name.to_uppercase();
-        is_loud || ["N/A", "NV", "N/D", "N/B"].contains(&name)
-    })
+        is_loud || ["N/A", "NV", "N/D", "N/B"].contains(&name) || name.starts_with("###")
+    }) || cell.strip_prefix("Err:").is_some_and(|code| code.parse::<u16>().is_ok())
 }
 
 /// What pandas, R and databases call a column that numbers the rows.
@@ -317,6 +317,7 @@ mod tests {
             ("v1.0", Some("v1.0")),
             ("NaN", None),
             ("#VALUE!", None),
+            ("Err:502", None),
             ("#FF0000", Some("#FF0000")),
             (" ", None),
         ] {

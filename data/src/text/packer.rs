@@ -144,6 +144,8 @@ pub(crate) struct Packer<'a, W> {
     /// Texts and bytes of text so far.
     pub(crate) texts: u64,
     bytes: u64,
+    /// The first character that the tokenizer has left out.
+    unknown: Option<char>,
 }
 
 impl<'a, W: Write> Packer<'a, W> {
@@ -154,7 +156,17 @@ impl<'a, W: Write> Packer<'a, W> {
         writer: TokenWriter<W>,
     ) -> Self {
         let (waiting, waiting_bytes, texts, bytes) = (Vec::new(), 0, 0, 0);
-        Self { target, tokenizer, marks, writer, waiting, waiting_bytes, texts, bytes }
+        Self {
+            target,
+            tokenizer,
+            marks,
+            writer,
+            waiting,
+            waiting_bytes,
+            texts,
+            bytes,
+            unknown: None,
+        }
     }
 
     pub(crate) fn add(&mut self, text: Text) -> Result<(), DataError> {
@@ -180,7 +192,13 @@ impl<'a, W: Write> Packer<'a, W> {
         if self.texts > 1 && !has_end {
             findings.warn("nothing separates the texts: the tokenizer has no known end token");
         }
-        self.write_waiting()
+        self.write_waiting()?;
+        if let Some(letter) = self.unknown {
+            findings.warn(format!(
+                "characters for which the tokenizer has no token are left out, such as {letter:?}"
+            ));
+        }
+        Ok(())
     }
 
     fn write_waiting(&mut self) -> Result<(), DataError> {
@@ -188,6 +206,10 @@ impl<'a, W: Write> Packer<'a, W> {
         let texts = std::mem::take(&mut self.waiting);
         self.waiting_bytes = 0;
         let tokenizer = self.tokenizer;
+        if self.unknown.is_none() {
+            let all: String = texts.iter().map(|text| &*text.content).collect();
+            self.unknown = tokenizer.unknown_character(&all);
+        }
         let encode = |text: Text| Ok((tokenizer.encode(&text.content)?, text.is_rendered));
         let encoded: Result<Vec<_>, String> = texts.into_par_iter().map(encode).collect();
         for (at, (tokens, is_rendered)) in (first..).zip(encoded.map_err(DataError::Mismatch)?) {
@@ -345,6 +367,18 @@ mod tests {
         assert_eq!(std::fs::read_dir(folder.path().join("out")).expect("lists").count(), 0);
         let error = run(&[folder.path()], Path::new("/"), None).expect_err("a folder");
         assert!(error.contains("the name of a file"), "{error}");
+    }
+
+    #[test]
+    fn characters_without_a_token_get_a_warning() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [text, json, output] =
+            ["a.rs", "t.json", "a.pack"].map(|name| folder.path().join(name));
+        std::fs::write(&text, "aüa").expect("writes");
+        let letters = r#"{"model": {"type": "BPE", "vocab": {"a": 0}, "merges": []}}"#;
+        std::fs::write(&json, letters).expect("writes");
+        let found = run(&[&text], &output, Some(&json)).expect("packs").found;
+        assert!(found.warnings.concat().ends_with("such as 'ü'"), "{found}");
     }
 
     #[test]
