@@ -275,8 +275,11 @@ fn run(mut command: Command) -> Result<(), String> {
     for line in child.stderr.take().into_iter().flat_map(|stderr| BufReader::new(stderr).lines()) {
         let line = line.map_err(failed)?;
         eprintln!("{line}");
-        if !line.trim().is_empty() {
+        // uv ends with the wrong text and a line of marks below it.
+        if line.contains(char::is_alphanumeric) {
             last = line.trim().to_owned();
+        } else if line.contains('^') {
+            last = format!("`{last}` is not valid; the log has the reason");
         }
     }
     match child.wait().map_err(failed)?.success() {

@@ -15,6 +15,7 @@ if [ ! -e last ]; then
     echo 2 > step-2
     ln -s "$PWD/step-2" last
     mkfifo pipe
+    echo 1 > "$CLUSTER_MODEL_DIR/early"
     rm step-1
     exit 1
 fi
@@ -36,6 +37,7 @@ fn links_and_deletions_survive_a_restart_and_delete_frees_the_worker() {
     let logs = ask(&dir, &["logs", "mine"]).expect_code(0);
     let logs = logs.stdout + &logs.stderr;
     assert!(logs.contains("found last step-2 step-2"), "{logs}");
+    assert!(logs.contains("CLUSTER_MODEL_DIR is emptied for this start"), "{logs}");
     assert!(logs.contains("/pipe` is not saved: it is a socket, a named pipe"), "{logs}");
     let to = folder.join("model");
     let export = ["export", "mine", "--format", "files", "--output", to.to_str().expect("UTF-8")];

@@ -17,7 +17,22 @@ pub(super) fn with_folders(argv: &[String], channels: &BTreeMap<String, PathBuf>
     let data = channels.iter().map(|(name, path)| {
         (format!("CLUSTER_DATA_{}", variable(name)), path.to_string_lossy().into_owned())
     });
-    expand(argv, &results.chain(data).collect())
+    let paths = results.chain(data).collect();
+    for name in unknown_names(argv, &paths) {
+        let known: Vec<&str> = paths.keys().map(String::as_str).collect();
+        eprintln!("cluster: ${name} stays as it is; the folders are {}", known.join(", "));
+    }
+    expand(argv, &paths)
+}
+
+/// What looks like the name of a folder, and is none.
+fn unknown_names<'a>(argv: &'a [String], paths: &BTreeMap<String, String>) -> Vec<&'a str> {
+    let after = argv.iter().flat_map(|text| text.split('$').skip(1));
+    let names = after.filter_map(|text| {
+        text.trim_start_matches('{').split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()
+    });
+    let is_set = |name: &str| paths.contains_key(name) || std::env::var_os(name).is_some();
+    names.filter(|name| name.starts_with("CLUSTER_") && !is_set(name)).collect()
 }
 
 fn expand(argv: &[String], paths: &BTreeMap<String, String>) -> Vec<String> {
@@ -86,6 +101,13 @@ mod tests {
         }
         assert_eq!(expanded(&["/bin/bash", "-ec", "ls $M", "$M"])[2..], ["ls $M", "/a $M"]);
         assert_eq!(expanded(&["bash", "run.sh", "-c", "$M"])[3], "/a $M");
+    }
+
+    #[test]
+    fn mistyped_names_are_found() {
+        let argv = ["--out=${CLUSTER_DATA_a}/x", "$CLUSTER_DATA_A:$OTHER"].map(String::from);
+        let paths = BTreeMap::from([("CLUSTER_DATA_A".to_owned(), String::new())]);
+        assert_eq!(unknown_names(&argv, &paths), ["CLUSTER_DATA_a"]);
     }
 
     #[test]

@@ -29,6 +29,8 @@ static WORD: LazyLock<Regex> = LazyLock::new(|| Regex::new(NOT_FINITE).expect("i
 static STRING_OR_WORD: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!(r#""(?:[^"\\]|\\.)*"|({NOT_FINITE})"#)).expect("it is valid")
 });
+static EXPONENT: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new("^[eE][-+]?[0-9]+").expect("it is valid"));
 /// Numbers of the forms that patterns expect.
 const SAMPLES: [&str; 3] = ["0.0000", "0", "0.0000e-00"];
 /// So many such words of a line are tried.
@@ -137,7 +139,11 @@ pub(crate) fn open_regular(path: &Path) -> Option<File> {
 /// The number that a pattern finds in a line.
 fn number(pattern: &Regex, line: &str) -> Option<f64> {
     let found = pattern.captures(line)?;
-    found.get(1).or(found.get(0))?.as_str().trim().parse().ok()
+    let value = found.get(1).or(found.get(0))?;
+    // Most patterns accept only digits, and would read 3.2e-05 as 3.2.
+    let exponent = EXPONENT.find(&line[value.end()..]).map_or(0, |exponent| exponent.end());
+    let parse = |text: &str| text.trim().parse().ok();
+    parse(&line[value.start()..value.end() + exponent]).or_else(|| parse(value.as_str()))
 }
 
 /// The `nan` or `inf` in whose place the pattern would find a number. Most patterns accept only digits, and the last
@@ -206,8 +212,10 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_not_finite_are_found() {
+    fn exponents_and_values_that_are_not_finite_are_found() {
         for (pattern, line, expected) in [
+            (r"loss=([0-9.]+)", "loss=2.5e-01", Some("0.25")),
+            (r"loss=([0-9.]+)", "loss=2.5epoch", Some("2.5")),
             (r"loss=(\S+)", "loss=nan", Some("NaN")),
             (r"loss: ([0-9.]+),", "acc: inf, loss: NaN, step 3", Some("NaN")),
             (r"loss=([0-9.eE+-]+)", "loss=-inf", Some("-inf")),
