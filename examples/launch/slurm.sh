@@ -97,6 +97,10 @@ fi
 kill -TERM "$coordinator" 2>/dev/null || true
 wait "$coordinator" || true
 if [ "$continues" ] && [ "$code" != 0 ]; then
-    scontrol requeue "$SLURM_JOB_ID"
+    if [[ $(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%l) == [0-2]:?? ]]; then
+        echo "error: with so short a --time the program is stopped at each start; ask for more than 3 minutes" >&2
+    else
+        scontrol requeue "$SLURM_JOB_ID"
+    fi
 fi
 exit "$code"

@@ -241,6 +241,9 @@ fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
     for (hosts, text) in [(["gpu1", "me@gpu1"], "named twice"), (["a", "b\"c"], "expected HOST")] {
         assert!(launch(&hosts, &[]).expect_code(2).stderr.contains(text));
     }
+    let released = include_str!("../releases/settings/2e51e9c/ssh.sh");
+    fs::write(folder.join("ssh.sh"), released).expect("written");
+    assert!(launch(&["a", "a"], &[]).expect_code(2).stderr.contains("named twice"));
     fs::write(folder.join("ssh.sh"), "changed").expect("written");
     assert!(launch(&["a"], &[]).expect_code(2).stderr.contains("`ssh.sh` exists and is different"));
 }

@@ -104,6 +104,6 @@ async fn kind_of(client: &ClusterClient, name: &str) -> Result<Deletable> {
         Ok((_, model)) => {
             no_job.with_hint(format!("`cluster delete {}` deletes the model", model.id()))
         }
-        Err(_) => no_job,
+        Err(_) => no_job.with_hint("`cluster jobs --all` lists commands, too"),
     })
 }

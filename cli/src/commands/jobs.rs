@@ -30,6 +30,7 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
     let client = Reader::find(global).await?;
     let mut all = client.workloads(KIND_JOB).await?;
     let commands = client.workloads(KIND_COMMAND).await?;
+    let is_empty = all.is_empty() && commands.is_empty();
     let is_search = args.text.is_some() || !args.state.is_empty() || !args.tag.is_empty();
     let with_ended = args.all || is_search || !client.is_live();
     all.extend(commands.into_iter().filter(|one| with_ended || !one.status.phase.is_terminal()));
@@ -65,7 +66,11 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
     let mut header =
         vec!["name", "kind", "runs", "state", "ranks", "checkpoint", "submitted", "reason"];
     header.splice(4..4, metric);
-    let empty = if all.is_empty() { "no jobs" } else { "no jobs match" };
+    let empty = match (is_empty, all.is_empty()) {
+        (true, _) => "no jobs",
+        (false, true) => "no jobs; --all lists the commands that have ended",
+        (false, false) => "no jobs match",
+    };
     if global.json {
         selected.iter().for_each(|one| output::json(&retired::workload(one)));
         return Ok(());

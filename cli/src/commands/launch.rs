@@ -7,6 +7,7 @@ use std::process::Command;
 
 use api::config::ClusterConfig;
 use regex::Regex;
+use sha2::{Digest, Sha256};
 
 use super::own_program;
 use crate::args::{Global, Launch, LaunchPlace};
@@ -18,6 +19,11 @@ use crate::output;
 const SLURM: &str = include_str!("../../examples/launch/slurm.sh");
 const SSH: &str = include_str!("../../examples/launch/ssh.sh");
 const K8S: &str = include_str!("../../examples/launch/k8s.yaml");
+/// SHA-256 of the scripts that earlier releases wrote.
+const RELEASED: [&str; 2] = [
+    "8f0c0f712be853e16929334d68155d4a47d80c4c6263aeab9254bd315ab4ad2d",
+    "efed664dcbe78704c362be6521e20d30710f5fae3e3efa58c648d823f0154583",
+];
 /// Forwards a port of this machine to the cluster.
 const K8S_CLIENT: &str = "kubectl port-forward service/cohort 7070 7080";
 
@@ -53,9 +59,10 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to overwrite a file with other contents.
+/// Refuses to overwrite a file that the user may have changed.
 fn write(file: &Path, text: &str) -> Result<()> {
-    if fs::read_to_string(file).is_ok_and(|found| found != text) {
+    let is_released = |found: &str| RELEASED.contains(&&*api::hex(Sha256::digest(found)));
+    if fs::read_to_string(file).is_ok_and(|found| found != text && !is_released(&found)) {
         let error = format!("`{}` exists and is different", file.display());
         return Err(CliError::usage(error).with_hint("delete it, or choose another with --output"));
     }
