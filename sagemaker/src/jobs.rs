@@ -48,14 +48,19 @@ const RESUME_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A job by the member with its name, such as `TrainingJobName`, and its name.
 pub(crate) async fn find(api: &Api, member: &str, name: &str) -> Result<Workload<Spec>, ApiError> {
-    let found = api.client().await?.workload(KIND_COMMAND, name_of(name)?.as_str()).await;
-    match found {
-        Ok(job) if request_of(&job).is_some_and(|of| of[member].is_string()) => Ok(job),
-        Ok(_) | Err(ClientError::NotFound(_)) => {
-            Err(ApiError::validation("Requested resource not found."))
+    let (client, name) = (api.client().await?, name_of(name)?);
+    let is_meant = |job: &Workload<Spec>| request_of(job).is_some_and(|of| of[member].is_string());
+    let found = match client.workload(KIND_COMMAND, name.as_str()).await {
+        Ok(job) if is_meant(&job) => Some(job),
+        // A later command may have the same name.
+        Ok(_) => {
+            let mut all = client.workloads(KIND_COMMAND).await?.into_iter();
+            all.find(|job| job.name == name && is_meant(job))
         }
-        Err(error) => Err(error.into()),
-    }
+        Err(ClientError::NotFound(_)) => None,
+        Err(error) => return Err(error.into()),
+    };
+    found.ok_or_else(|| ApiError::validation("Requested resource not found."))
 }
 
 /// The request that has created a job.
