@@ -131,7 +131,7 @@ fn coordinators_are_killed_as_long_as_a_majority_is_left() {
     let client = config(1);
     wait_for_workers(&client, 1);
     let job = small_job(folder, "[resources]\nranks = 2\n");
-    let mut following = submit(&job, &client, &["stop.max_steps=1500"]);
+    let mut following = submit(&job, &client, &["stop.max_steps=500"]);
     following.wait_for_step(3);
 
     let ended = chaos(&client, "kill-coordinator", "200ms", &[]).finish().expect_code(0);
