@@ -263,7 +263,7 @@ fn jobs_change_nothing_that_is_not_theirs() {
     }
     assert_eq!(fs::read_to_string(precious).expect("there"), "no-such-package-of-mine");
     // A command of the same name does not hide the job.
-    ask(&dir, &["run", "--name", "writes", "--", "true"]).expect_code(0);
+    common::ask(&dir, &["run", "--name", "writes", "--", "true"]).expect_code(0);
     let describe =
         "import boto3; boto3.client('sagemaker').describe_training_job(TrainingJobName='Writes')";
     fs::write(script, describe).expect("written");
