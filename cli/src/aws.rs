@@ -16,6 +16,8 @@ use crate::{http, output};
 /// The bucket that the SDK uses if the user names none.
 const BUCKET: &str = "cohort";
 
+const ADMIN_SETTINGS: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";
+
 /// Where Debian, Red Hat and SUSE keep the public certificate authorities.
 const SYSTEM_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -86,6 +88,14 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         let bundle = settings.with_file_name("ca-bundle.pem");
         write_private(&bundle, authorities(&access.tls.ca)?.as_bytes())?;
         variables.push(("AWS_CA_BUNDLE", bundle.to_string_lossy().into_owned()));
+    }
+    // Notebooks replace the user's file with their own. The SDK also reads the administrator's.
+    let has_admin_file = match std::env::var_os(ADMIN_SETTINGS) {
+        Some(file) => !Path::new(&file).ends_with("sagemaker.yaml"),
+        None => Path::new("/etc/xdg/sagemaker/config.yaml").exists(),
+    };
+    if !has_admin_file {
+        variables.push((ADMIN_SETTINGS, settings.to_string_lossy().into_owned()));
     }
     variables.extend([
         ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),

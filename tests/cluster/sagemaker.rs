@@ -261,7 +261,7 @@ fn jobs_change_nothing_that_is_not_theirs() {
     for (line, part) in told.iter().zip(expected) {
         assert!(line.contains(part), "{line}");
     }
-    assert_eq!(fs::read_to_string(precious).expect("there"), "no-such-package-of-mine");
+    assert_eq!(fs::read_to_string(link).expect("there"), "no-such-package-of-mine");
     // A command of the same name does not hide the job.
     common::ask(&dir, &["run", "--name", "writes", "--", "true"]).expect_code(0);
     let describe =

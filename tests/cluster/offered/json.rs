@@ -14,8 +14,8 @@ use crate::common::{
 };
 
 /// Objects whose keys are data, such as the names of metrics.
-const MAPS: [&str; 7] =
-    ["metrics", "rates", "replicas", "hyperparameters", "tags", "channels", "env"];
+const MAPS: [&str; 8] =
+    ["metrics", "rates", "replicas", "hyperparameters", "tags", "channels", "env", "shell"];
 /// Fields that are there or not depending on timing.
 const OCCASIONAL: [&str; 5] =
     ["slowest", "communication_mean", "started_as", "moving_ns", "started_ns"];
