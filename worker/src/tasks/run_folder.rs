@@ -371,6 +371,14 @@ impl FolderUse {
 
     async fn restore(&self, program: &Program) -> Result<SavedFiles, StoreError> {
         let (task, HostRun { layout, notes, .. }) = (&self.task, &*self.run);
+        let has_model = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
+        if has_model && layout.of_model().is_some() {
+            notes.add(
+                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
+                 in CLUSTER_CHECKPOINT_DIR"
+                    .into(),
+            );
+        }
         let (folders, own) = (Arc::clone(&self.folders), layout.clone());
         let cleared = blocking(move || {
             folders.remove_old();
@@ -389,14 +397,6 @@ impl FolderUse {
         };
         self.run.source.get_or_try_init(fetch).await?;
         let (writer, first) = (self.writer(), program.checkpoints.as_ref());
-        let has_model = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
-        if has_model && layout.of_model().is_some() {
-            notes.add(
-                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
-                 in CLUSTER_CHECKPOINT_DIR"
-                    .into(),
-            );
-        }
         let mut patience = Patience::new("restore the files of a command", u32::MAX);
         let files = loop {
             match SavedFiles::restore(store, task, &writer, layout, first, notes).await {
