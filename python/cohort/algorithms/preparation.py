@@ -157,6 +157,8 @@ class Preparation:
         delimiter = max(";,\t|", key=fits)
         delimiter = delimiter if delimiter in first else ","
         rows = [row for row in split(text, delimiter) if row]
+        if rows and len(rows[0]) == 1 == len(self.features):
+            formats.refuse_blank_lines(text)
         if rows and self.is_header(rows[0]):
             names = [name.strip() for name in rows.pop(0)]
             places = self.find(names, self.features)

@@ -7,6 +7,7 @@ import csv
 import functools
 import io
 import json
+import re
 from typing import Any
 
 JSON, JSON_LINES, CSV = "application/json", "application/jsonlines", "text/csv"
@@ -73,6 +74,14 @@ def read_libsvm(text: str, width: int | None) -> Any:
     return data
 
 
+def refuse_blank_lines(text: str) -> None:
+    """For CSV of one column. There, a guess about such a line could shift the later answers."""
+    for number, line in enumerate(re.split(r"\r*\n|\r", text.rstrip()), 1):
+        if not line.strip():
+            advice = 'write "" for a missing value, or remove the line'
+            raise Refused(400, f"line {number} is blank in a table of one column: {advice}")
+
+
 def read_rows(
     body: bytes, content_type: str, separator: str = ",", width: int | None = None
 ) -> Any:
@@ -82,7 +91,10 @@ def read_rows(
     kind = media_type(content_type)
     try:
         if kind == CSV:
-            lines = list(filter(str.strip, body.decode().removeprefix("\ufeff").splitlines()))
+            text = body.decode().removeprefix("\ufeff")
+            lines = list(filter(str.strip, text.splitlines()))
+            if lines and separator not in lines[0].strip(" "):
+                refuse_blank_lines(text)
             if separator == "," and len(lines) == 1:
                 # The usual request. The same numbers, unless it has empty cells or quotes.
                 try:

@@ -11,7 +11,7 @@ import pytest
 from cohort import boosting
 from cohort.algorithms import job, pictures
 from cohort.algorithms.preparation import Preparation, category
-from cohort.serving.formats import Refused
+from cohort.serving.formats import Refused, read_rows
 
 PEOPLE = Preparation(["id", "age", "buys", "city"], 4, 2, [1, 3], [None, ["7", "a, b"]], ["n", "y"])
 
@@ -51,6 +51,15 @@ def test_all_forms_of_a_request_give_the_same_rows(kind, body):
 def test_a_wrong_request_is_told_why(body, words):
     with pytest.raises(Refused, match=words):
         PEOPLE.request(body.encode(), "text/csv")
+
+
+@pytest.mark.parametrize("read", [Preparation([], 2, 0, [1], [None], None).request, read_rows])
+def test_a_blank_line_in_one_column_shifts_no_answer(read):
+    for body in (b'1\n""\n3', b'1\r\r\n""\r\r\n3\r\r\n\n'):
+        assert json.dumps(read(body, "text/csv").tolist()) == "[[1.0], [NaN], [3.0]]"
+    for body, line in ((b"1\n\n3", 2), (b"\r\n2\r\n", 1), (b"1\r2\r \r4", 3)):
+        with pytest.raises(Refused, match=f"line {line} is blank"):
+            read(body, "text/csv")
 
 
 def test_any_body_is_answered_or_refused():
