@@ -7,6 +7,7 @@ import hashlib
 import json
 import math
 import os
+import signal
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -22,6 +23,8 @@ except ImportError:
     import tomli as tomllib  # type: ignore[no-redef]
 
 AUTO = "auto"
+# The exit status after a stop. The job is not complete: if its host was taken away, it continues.
+STOPPED = 128 + signal.SIGTERM
 
 
 @dataclass(frozen=True)
@@ -151,6 +154,7 @@ class Job:
                     f"hyperparameter `{name}` has no effect here. {rules[name]['description']}"
                 )
         self.channels = self.find_channels()
+        self.has_signal = False
 
     def config(self, name: str) -> Any:
         path = self.base / f"input/config/{name}.json"
@@ -174,6 +178,16 @@ class Job:
         """A line of the log, once for all instances."""
         if self.rank == 0:
             print(text, flush=True)
+
+    def defer_stop(self) -> None:
+        """From now on, SIGTERM only changes `is_stopping`."""
+        # A handler in this thread would interrupt a library's communication. Older threads have
+        # no mask, so they need the handler.
+        signal.signal(signal.SIGTERM, lambda *_: setattr(self, "has_signal", True))
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def is_stopping(self) -> bool:
+        return self.has_signal or signal.SIGTERM in signal.sigpending()
 
     def identity(self, without: Iterable[str] = ()) -> str:
         """A hash of the data and the settings, to recognise a checkpoint of the same training."""

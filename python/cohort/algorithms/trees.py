@@ -55,6 +55,8 @@ class Problem:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
             job.say("the channel model has no effect here: training starts from the beginning")
+        if job.gpus:
+            job.say(f"{job.schema['name']} trains on the processor: the GPUs are not used")
         own = channels[names.pop()]
         files, is_held_shared = {"train": own.files(), "validation": []}, own.is_sharded
         categorical = gather(categorical_columns(files["train"]))

@@ -10,7 +10,7 @@ from typing import Any
 import catboost
 
 from .. import tables, trees
-from ..job import Job
+from ..job import STOPPED, Job
 from .serve import MODEL, pool, predict
 
 CHECKPOINT_SECONDS = 30
@@ -55,14 +55,15 @@ def parameters_of(job: Job, problem: trees.Problem) -> dict[str, Any]:
 
 
 class Progress:
-    """Reports the metrics of each round. The library writes the log."""
+    """Reports the metrics of each round, and ends the training at a stop. The library logs."""
 
     def __init__(self, job: Job) -> None:
-        self.job = job
+        self.job, self.is_stopped = job, False
 
     def after_iteration(self, info: Any) -> bool:
         self.job.report(info.iteration, metrics_at(info.metrics, -1), "")
-        return True
+        self.is_stopped = self.job.is_stopping()
+        return not self.is_stopped
 
 
 def metrics_at(curves: dict[str, dict[str, list[float]]], round_: int) -> dict[str, float]:
@@ -90,10 +91,12 @@ def train(job: Job, scratch: str) -> None:
     if snapshot.exists():
         job.say("continuing from the checkpoint")
     model = catboost.CatBoost(parameters_of(job, problem) | {"train_dir": scratch})
+    progress = Progress(job)
+    job.defer_stop()
     model.fit(
         data[0],
         eval_set=data[1],
-        callbacks=[Progress(job)],
+        callbacks=[progress],
         save_snapshot=True,
         snapshot_file=str(snapshot),
         snapshot_interval=CHECKPOINT_SECONDS,
@@ -103,6 +106,10 @@ def train(job: Job, scratch: str) -> None:
     rounds = max(len(values) for own in curves.values() for values in own.values())
     predictions = predict(model, problem.measured()[1].features, problem.preparation, job.threads)
     problem.finish(rounds, metrics_at(curves, model.tree_count_ - 1), predictions, "Accuracy")
+    if progress.is_stopped:
+        # The library writes its snapshot also after the last round.
+        job.say(f"stopped at round {rounds}, checkpoint saved")
+        sys.exit(STOPPED)
     snapshot.unlink(missing_ok=True)
 
 

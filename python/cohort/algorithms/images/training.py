@@ -11,7 +11,6 @@ import itertools
 import math
 import random
 import re
-import signal
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -22,7 +21,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from ..job import Job
+from ..job import STOPPED, Job
 from . import weights
 from .sources import BadData
 
@@ -142,7 +141,7 @@ class Training:
         self.schedule = schedule_of(job.settings, self.steps)
         self.pool = ThreadPoolExecutor(job.threads)
         self.file, self.identity = job.checkpoints / "state.pt", job.identity()
-        self.saved, self.is_stopping = time.monotonic(), False
+        self.saved = time.monotonic()
         # `sums`: this epoch's losses, and its images. `best`: an epoch for early stopping.
         self.state: dict[str, Any] = {"step": 0, "sums": {}, "best": None, "is_over": False}
 
@@ -217,7 +216,7 @@ class Training:
             raise BadData(f"training diverged at step {state['step'] + 1}; lower learning_rate")
         self.optimizer.step()
         own = {name: loss.item() * len(inputs) for name, loss in losses.items()}
-        sums = torch.tensor([*own.values(), float(self.is_stopping)], dtype=torch.float64)
+        sums = torch.tensor([*own.values(), float(job.is_stopping())], dtype=torch.float64)
         if job.count > 1:
             dist.all_reduce(sums)
         *values, stopping = sums.tolist()
@@ -249,7 +248,7 @@ class Training:
         state, network, results, is_stopped = self.state, self.network, None, False
         if job.count > 1:
             network = torch.nn.parallel.DistributedDataParallel(network, static_graph=True)
-        signal.signal(signal.SIGTERM, lambda *_: setattr(self, "is_stopping", True))
+        job.defer_stop()
         while not (state["is_over"] or is_stopped):
             epoch, done = divmod(state["step"], self.steps)
             order = random.Random(f"{job.seed} {epoch}").sample(range(count), count)
@@ -278,14 +277,16 @@ class Training:
         if job.rank == 0:
             job.finish(task.save(results))
         if not state["is_over"]:
-            sys.exit(128 + signal.SIGTERM)
+            sys.exit(STOPPED)
 
 
 def main(package: str | None, make: Callable[[Job], Task]) -> None:
     job = Job(package)
     torch.set_num_threads(job.threads)
     torch.manual_seed(job.seed)
-    if job.gpus > 1:
+    if job.gpus and weights.device().type == "cpu":
+        job.say("warning: PyTorch finds no GPU, so it trains on the processor; check the driver")
+    elif job.gpus > 1:
         job.say(f"only one of the {job.gpus} GPUs of an instance is used; use more instances")
     try:
         known = [*job.schema["channels"]]

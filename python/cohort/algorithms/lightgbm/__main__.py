@@ -11,7 +11,7 @@ from typing import Any
 import lightgbm
 
 from .. import tables, trees
-from ..job import Job
+from ..job import STOPPED, Job
 from .peers import Peers
 from .serve import MODEL, predict
 
@@ -61,7 +61,7 @@ class Progress:
 
     def __init__(self, job: Job, peers: Peers, watched: str, patience: int) -> None:
         self.job, self.watched, self.patience, self.saved = job, watched, patience, time.monotonic()
-        self.path = job.checkpoints / CHECKPOINT
+        self.peers, self.path, self.is_stopped = peers, job.checkpoints / CHECKPOINT, False
         # The other kinds cannot continue from a model.
         self.is_saving = job.settings["boosting"] in ("gbdt", "goss")
         self.identity = peers.gather(job.identity(without=["num_boost_round"]))
@@ -96,13 +96,20 @@ class Progress:
             state |= {"best": state["rounds"], "metrics": metrics}
         elif state["rounds"] - state["best"] >= self.patience:
             raise lightgbm.callback.EarlyStopException(state["best"] - 1, results)
-        is_due = time.monotonic() - self.saved > CHECKPOINT_SECONDS
+        if state["rounds"] < self.job.settings["num_boost_round"]:
+            self.is_stopped = any(self.peers.gather(self.job.is_stopping()))
+        is_due = self.is_stopped or time.monotonic() - self.saved > CHECKPOINT_SECONDS
         if is_due and self.is_saving and self.job.rank == 0:
             more = {"model": round_.model.model_to_string(), "identity": self.identity}
             part = self.path.with_suffix(".part")
             part.write_text(json.dumps(state | more))
             part.replace(self.path)
             self.saved = time.monotonic()
+        if self.is_stopped:
+            self.job.say(
+                f"stopped at round {state['rounds']}" + ", checkpoint saved" * self.is_saving
+            )
+            raise lightgbm.callback.EarlyStopException(state["best"] - 1, results)
 
 
 def train(job: Job) -> None:
@@ -116,6 +123,7 @@ def train(job: Job) -> None:
     has_patience = problem.validation and settings["boosting"] != "dart"
     patience = max(0, settings["early_stopping_rounds"]) if has_patience else 0
     progress = Progress(job, peers, parameters["metric"][0], patience)
+    job.defer_stop()
     if job.count > 1:
         learner = parameters["tree_learner"].replace("serial", "data")
         if learner == "feature" and problem.is_sharded:
@@ -148,6 +156,10 @@ def train(job: Job) -> None:
             (job.model / "model.pkl").write_bytes(pickle.dumps(kept))
         predictions = predict(kept, held.features, problem.preparation, job.threads)
         problem.finish(progress.state["rounds"], progress.state["metrics"], predictions, "accuracy")
+    if progress.is_stopped:
+        # The others wait for the model.
+        peers.gather(None)
+        sys.exit(STOPPED)
 
 
 try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import time
 from typing import Any
@@ -37,7 +38,7 @@ class Peers:
         lines = [stream.readline() for stream in self.streams]
         if not all(lines):
             # The cluster ends this process, and reports the cause of the other one.
-            time.sleep(60)
+            signal.sigtimedwait([signal.SIGTERM], 60)
             raise SystemExit("another instance has ended")
         return list(map(json.loads, lines))
 

@@ -27,9 +27,10 @@ class Pyramid(torch.nn.Module):  # type: ignore[misc]
     def __init__(self, base: Any) -> None:
         super().__init__()
         self.base, side = base, 128
+        black = torch.zeros(1, 3, side, side, device=next(base.parameters()).device)
         try:
             with torch.no_grad():
-                maps = self.maps(torch.zeros(1, 3, side, side), base.eval())
+                maps = self.maps(black, base.eval())
         except (AttributeError, AssertionError, RuntimeError, ValueError):
             maps = []
         places = {round(side / it.shape[-1]): at for at, it in enumerate(maps)}

@@ -63,6 +63,8 @@ class Data:
 
     def __init__(self, job: Job, given: dict[str, str], gather: tables.Gather) -> None:
         self.job, self.given, self.gather = job, given, gather
+        if job.gpus and given.get("tree_method") != "gpu_hist" and given.get("device") != "cuda":
+            job.say("training on the processor; set tree_method to gpu_hist to use a GPU")
         objective, target = given.get("objective"), tables.AS_WRITTEN
         if objective and not objective.startswith(("binary:", "multi:")):
             target = tables.NUMBERS
