@@ -26,6 +26,9 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 /// Data up to this size are checked before a job is submitted. This takes well under a second.
 pub(super) const CHECKED_BYTES_MAX: u64 = 64 << 20;
 
+/// With --local, reading more than this twice would take longer than starting the job.
+const CHECKED_LOCAL_BYTES_MAX: u64 = 512 << 10;
+
 /// How often to look whether a job has stopped.
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -157,8 +160,8 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     }
     // With --follow or --local, the output shows the report of the ranks, so only small data are
     // checked here.
-    let is_watched = args.local || args.follow;
-    let found = data::read(&spec, is_watched.then_some(CHECKED_BYTES_MAX))?;
+    let limit = if args.local { CHECKED_LOCAL_BYTES_MAX } else { CHECKED_BYTES_MAX };
+    let found = data::read(&spec, (args.local || args.follow).then_some(limit))?;
     if args.local {
         super::check::admit(&spec).await?;
         let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
@@ -275,6 +278,15 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
             eprintln!("running job `{name}` in `{}`", dir.display());
         }
         let status = follow_or_stop(global, &client, name, signals).await?;
+        // Bad data give the same error as a check before the job, and the name stays free.
+        if let What::Submit(spec) = what
+            && status.phase == Phase::Failed
+            && status.data.is_empty()
+            && let Err(error) = data::read(spec, Some(CHECKED_BYTES_MAX))
+        {
+            client.delete(KIND_JOB, name).await?;
+            return Err(error);
+        }
         let concluded = conclude(global, name, &status, &access.store_uri);
         if status.phase == Phase::Stopped && !global.json {
             eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
