@@ -1,0 +1,169 @@
+//! The checks of a job: its settings against each other, and against the schema of its algorithm.
+
+use super::{
+    Batch, CheckpointPolicy, DeviceKind, Divergence, Elastic, Evaluate, JobError, JobSpec,
+    KeepBest, LANES_MAX, Parallel, Planning, Precision, Ranks,
+};
+use crate::schema::{AlgorithmSchema, Engine};
+use crate::units::Span;
+use crate::{channel_uri, document};
+
+/// Shortest `stop.max_wait`: it also takes some time to start a job on free slots.
+const MAX_WAIT_MIN: Span = Span::seconds(1);
+
+impl JobSpec {
+    /// Checks all rules that do not depend on the algorithm.
+    pub fn validate(&self) -> Result<(), JobError> {
+        let fail = |message: String| Err(JobError::Disagreement(message));
+        let (ranks, lanes) = (self.resources.ranks.max(), self.batch.lanes.get());
+        if let Ranks::Elastic(Elastic { min, max }) = self.resources.ranks
+            && min > max
+        {
+            return fail(format!(
+                "resources.ranks.min = {min} is more than resources.ranks.max = {max}"
+            ));
+        }
+        if self.resources.precision == Precision::Tf32 && self.resources.device != DeviceKind::Cuda
+        {
+            return fail("resources.precision = \"tf32\" needs resources.device = \"cuda\"; the processor has \"f32\" and \"bf16\"".into());
+        }
+        let global = self.batch.global.get();
+        if lanes > LANES_MAX {
+            return fail(format!("batch.lanes = {lanes}, expected at most {LANES_MAX}"));
+        }
+        self.parallel.check(self.resources.ranks).map_err(JobError::Disagreement)?;
+        let per_data_rank = self.parallel.ranks_with_same_samples();
+        if ranks / per_data_rank > lanes && self.parallel.plan == Planning::Manual {
+            let most = lanes * per_data_rank;
+            return fail(format!(
+                "resources.ranks = {ranks} is too much for batch.lanes = {lanes}: ranks that compute \
+                 different samples need at least one lane each. Use at most {most} ranks, or more lanes"
+            ));
+        }
+        if !global.is_multiple_of(lanes) {
+            return fail(format!(
+                "batch.global = {global} is not a multiple of batch.lanes = {lanes}"
+            ));
+        }
+        let (per_lane, microbatch) = (global / lanes, self.batch.microbatch_size());
+        if !per_lane.is_multiple_of(microbatch) {
+            return fail(format!(
+                "batch.microbatch = {microbatch} does not divide {per_lane}, the number of samples per \
+                 lane (batch.global = {global} / batch.lanes = {lanes})"
+            ));
+        }
+        let CheckpointPolicy { every_steps, keep_every_steps, .. } = self.checkpoint;
+        if let Some(KeepBest { metric, .. }) = &self.checkpoint.keep_best {
+            let evaluations = self.evaluate.every_steps;
+            let is_validated = metric.starts_with("validation:");
+            if every_steps == 0 || (is_validated && evaluations == 0) {
+                return fail(format!(
+                    "checkpoint.keep_best needs several checkpoints with the metric `{metric}`, but \
+                     checkpoint.every_steps = {every_steps} and evaluate.every_steps = \
+                     {evaluations}; 0 means that there is only one, at the end"
+                ));
+            }
+            if !["validation:", "train:"].iter().any(|group| metric.starts_with(group)) {
+                return fail(format!(
+                    "checkpoint.keep_best.metric = `{metric}`: expected a metric such as \
+                     `validation:loss` or `train:loss`"
+                ));
+            }
+        }
+        if keep_every_steps > 0
+            && (every_steps == 0 || !keep_every_steps.is_multiple_of(every_steps))
+        {
+            return fail(format!(
+                "checkpoint.keep_every_steps = {keep_every_steps} must be a multiple of \
+                 checkpoint.every_steps = {every_steps}"
+            ));
+        }
+        if self.stop.max_steps == Some(0) || self.stop.max_epochs == Some(0) {
+            return fail("stop.max_steps and stop.max_epochs must be at least 1".into());
+        }
+        if let Some(wait) = self.stop.max_wait.filter(|wait| *wait < MAX_WAIT_MIN) {
+            return fail(format!(
+                "stop.max_wait = {wait}: expected at least {MAX_WAIT_MIN}, such as \"2h\", because it \
+                 takes some time to start a job. Remove the line for a job that waits without a limit"
+            ));
+        }
+        for (name, channel) in &self.channels {
+            channel_uri::check(&channel.uri)
+                .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
+        }
+        self.watch().validate().map_err(JobError::Disagreement)
+    }
+
+    /// Adds the default hyperparameters, and checks the job against the algorithm's schema.
+    pub fn resolve(&mut self, schema: &AlgorithmSchema) -> Result<(), JobError> {
+        self.hyperparameters = schema.resolve(&self.hyperparameters)?;
+        schema.check_channels(&self.channels)?;
+        self.check_engine(schema).map_err(JobError::Disagreement)?;
+        self.check_best_metric(schema)
+    }
+
+    /// A neural network needs an end. Other algorithms refuse the settings that only a network has.
+    fn check_engine(
+        &self,
+        AlgorithmSchema { name, engine, .. }: &AlgorithmSchema,
+    ) -> Result<(), String> {
+        let Self { batch, resources, stop, .. } = self;
+        if *engine == Engine::Network {
+            return match stop.max_steps.or(stop.max_epochs) {
+                Some(_) => Ok(()),
+                None => {
+                    Err("the job would never end: set stop.max_steps or stop.max_epochs".into())
+                }
+            };
+        }
+        let is_learner = *engine == Engine::Learner;
+        let settings = [
+            ("batch.global", batch.global != Batch::default().global),
+            ("batch.microbatch", batch.microbatch.is_some()),
+            ("stop.max_epochs", stop.max_epochs.is_some()),
+            ("stop.divergence", stop.divergence != Divergence::Stop),
+            ("evaluate.every_steps", self.evaluate != Evaluate::default()),
+            ("checkpoint.keep_best", self.checkpoint.keep_best.is_some()),
+            ("resources.precision", resources.precision != Precision::F32),
+            ("resources.device", is_learner && resources.device != DeviceKind::Cpu),
+            (
+                "[parallel]",
+                Parallel { determinism: self.parallel.determinism, ..Parallel::default() }
+                    != self.parallel,
+            ),
+        ];
+        match settings.into_iter().find(|(_, is_set)| *is_set) {
+            Some((key, _)) => Err(format!(
+                "`{name}` does not use {key}: remove it. `cluster algorithms {name}` lists its hyperparameters, \
+                 which also set the batch and the epochs"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the job reports the metric by which the best checkpoints are kept.
+    fn check_best_metric(&self, schema: &AlgorithmSchema) -> Result<(), JobError> {
+        let Some(KeepBest { metric, .. }) = &self.checkpoint.keep_best else { return Ok(()) };
+        let is_validated = self.is_validated();
+        let reported = schema.metrics.iter().map(|reported| reported.name.as_str());
+        let (validation, others): (Vec<&str>, Vec<&str>) =
+            reported.partition(|name| name.starts_with("validation:"));
+        let available = if is_validated { [&others[..], &validation].concat() } else { others };
+        if available.contains(&metric.as_str()) {
+            return Ok(());
+        }
+        let problem = match validation.contains(&metric.as_str()) {
+            true => format!(
+                "checkpoint.keep_best.metric = `{metric}`, but the job has no validation data: set \
+                 channels.validation or hyperparameters.validation_fraction, or choose one of {}",
+                available.join(", ")
+            ),
+            false => document::unknown("checkpoint.keep_best.metric", metric, &available),
+        };
+        Err(JobError::Disagreement(problem))
+    }
+}
+
+pub(super) fn unusable_uri(channel: &str, uri: &str, problem: &str) -> JobError {
+    JobError::Disagreement(format!("channels.{channel}.uri = `{uri}`: {problem}"))
+}
