@@ -53,7 +53,7 @@ impl Part {
 /// recognised by the names in the first folder that holds more than one name.
 ///
 /// # Errors
-/// When the folder holds other parts only.
+/// When the folder holds several parts, and none for the channel.
 pub(crate) fn choose(
     source: &Source<'_>,
     files: Vec<PathBuf>,
@@ -68,14 +68,24 @@ pub(crate) fn choose(
         let wanted = Part::wanted(channel).into_iter().find(|part| parts.contains(part));
         // One part beside other names may be a class: a vehicle, for example.
         let is_divided = parts.len() > 1;
-        let has_only_training =
-            parts.contains(&Part::Train) && names.iter().all(|name| Part::of(name).is_some());
-        if wanted.is_none() && (is_divided || has_only_training) {
-            let names = names.into_iter().take(3).collect::<Vec<_>>().join("`, `");
+        let listed = || Vec::from_iter(names.iter().take(3).map(String::as_str)).join("`, `");
+        if wanted.is_none() && is_divided {
             return Err(source.malformed(format!(
-                "holds no part for the channel `{channel}`, only `{names}`: name its files in the \
-                 channel's uri"
+                "holds no part for the channel `{channel}`, only `{}`: name its files in the \
+                 channel's uri",
+                listed()
             )));
+        }
+        // Programs often give the same name to the file of every channel.
+        let has_only_training =
+            !names.is_empty() && names.iter().all(|name| Part::of(name) == Some(Part::Train));
+        if wanted.is_none() && has_only_training {
+            findings.warn(format!(
+                "it holds only `{}`: if these are the training data, the metrics of `{channel}` \
+                 are too good",
+                listed()
+            ));
+            return Ok(files);
         }
         if is_divided {
             let is_wanted =
@@ -125,6 +135,15 @@ mod tests {
             kept("train", &["t10k-images-idx3", "train-images-idx3"]),
             ["train-images-idx3"]
         );
+    }
+
+    #[test]
+    fn a_held_out_channel_reads_its_only_file_whatever_its_name() {
+        let source = Source::channel("test", Path::new("/data"));
+        let (files, mut findings) = (vec![source.path.join("train.json")], Findings::new(&source));
+        assert_eq!(choose(&source, files.clone(), &mut findings).expect("read"), files);
+        let warnings = findings.of_text(0, 0).warnings;
+        assert!(warnings[0].starts_with("it holds only `train.json`"), "{warnings:?}");
     }
 
     #[test]
