@@ -25,7 +25,7 @@ use coordinator_core::kinds::pipeline::{
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use store::buckets::{default_uri, path_of, split};
+use store::buckets::{folder_of, path_of, split};
 use store::{Bucket, Buckets, Entry, Store, StoreError, Tree, digest_content};
 
 use crate::leader::tasks::{TaskError, Work, Works};
@@ -258,13 +258,6 @@ impl Content {
         }
     }
 
-    /// The folder with the buckets, if the address is in one of them.
-    fn buckets_of(&self, uri: &str) -> Option<PathBuf> {
-        let Buckets::Folder(all) = Buckets::of(&self.section) else { return None };
-        // The cluster's own bucket is never that of a stranger in AWS, even before it is created.
-        (path_of(&all, uri).is_some() || uri.starts_with(&default_uri("", ""))).then_some(all)
-    }
-
     /// Empty if nothing is there.
     async fn digest(&self, Data { uri, rule, .. }: &Data) -> Result<String, String> {
         let known = format!("{rule:?} {uri}");
@@ -273,13 +266,13 @@ impl Content {
         }
         let buckets = match (Buckets::of(&self.section), rule) {
             (Buckets::Folder(all), Some(_)) => Some(all),
-            _ => self.buckets_of(uri),
+            _ => folder_of(uri, &self.section),
         };
         let rule = rule.or(buckets.as_ref().map(|_| Rule::Prefix));
         let selection = rule.map(|rule| Selection { rule, buckets });
         let path = uri.strip_prefix("file://").map(Path::new);
         let is_absent = path.is_some_and(|path| !path.exists());
-        let digest = match digest_content(uri.clone(), selection, self.section.s3.clone()).await {
+        let digest = match digest_content(uri.clone(), selection, self.section.clone()).await {
             // A program sees the name of a single file, too, and a transform names its output after it.
             Ok(found) if found.files == 1 && !path.is_some_and(Path::is_dir) => {
                 digest(&json!([found.digest, uri.rsplit('/').next()]))
@@ -317,7 +310,7 @@ impl Content {
         let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
         let wrong = |problem: &dyn std::fmt::Display| lasting(format!("{uri}: {problem}"));
-        let in_bucket = self.buckets_of(uri).and_then(|all| path_of(&all, uri));
+        let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
         let mut json = Vec::new();
         if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {
             if !file.is_file() {

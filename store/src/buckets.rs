@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use api::config::{S3Section, StoreSection};
+use api::spec::buckets::Selection;
 
 use crate::channels::bucket::{Bucket, Object};
 use crate::error::StoreError;
@@ -14,7 +15,7 @@ use crate::error::StoreError;
 /// The error for a key that is the folder of another key.
 pub const CONFLICT: &str = "objects are files here, so the keys `a` and `a/b` cannot both exist";
 /// The bucket that a store in a folder creates when it is needed.
-pub(crate) const OWN: &str = "cohort";
+const OWN: &str = "cohort";
 /// So much of an object is read at once.
 const PART_BYTES: u64 = 16 << 20;
 
@@ -162,6 +163,40 @@ pub fn path_of(buckets: &Path, uri: &str) -> Option<PathBuf> {
     buckets.join(bucket).is_dir().then(|| buckets.join(bucket).join(key))
 }
 
+/// The folder with the cluster's buckets, if that of an address is among them.
+pub fn folder_of(uri: &str, store: &StoreSection) -> Option<PathBuf> {
+    let Buckets::Folder(all) = Buckets::of(store) else { return None };
+    let name = uri.strip_prefix("s3://")?.split('/').next()?;
+    // It must never be mistaken for a stranger's bucket in AWS. If it cannot be created, using it says why.
+    if name == OWN {
+        let _ = fs::create_dir_all(all.join(name));
+        return Some(all);
+    }
+    path_of(&all, &format!("s3://{name}")).map(|_| all)
+}
+
+/// The file or folder that the address of a channel names. `None`: it is on an S3 server.
+///
+/// # Errors
+/// If its bucket is a folder, and no file there can have its key.
+pub fn local_path(uri: &str, store: &StoreSection) -> Result<Option<PathBuf>, StoreError> {
+    let Some(all) = folder_of(uri, store) else {
+        return Ok(uri.strip_prefix("file://").map(PathBuf::from));
+    };
+    let (bucket, key) = split(uri).ok_or_else(|| {
+        StoreError::Address(format!(
+            "{uri}: this bucket is a folder of the cluster, so its keys cannot have `//`, `.` or `..`"
+        ))
+    })?;
+    Ok(Some(all.join(bucket).join(key).components().collect()))
+}
+
+/// A selection that finds the cluster's bucket, even if that was created after the request.
+pub(crate) fn located(selection: &Selection, uri: &str, store: &StoreSection) -> Selection {
+    let buckets = selection.buckets.clone().or_else(|| folder_of(uri, store));
+    Selection { rule: selection.rule, buckets }
+}
+
 /// Adds the keys below a folder that begin with `prefix`. `start`: what all keys in this folder begin with.
 pub fn find_keys(
     folder: &Path,
@@ -200,6 +235,21 @@ pub fn remove_empty(folder: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_buckets_that_the_cluster_lacks_are_on_a_server() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let all = folder.path().join("buckets");
+        fs::create_dir_all(all.join("mine")).expect("created");
+        let uri = format!("file://{}", folder.path().display());
+        let store = StoreSection { uri, ..StoreSection::default() };
+        let path = |uri| local_path(uri, &store).expect("valid");
+        assert_eq!(path("s3://mine/a b/"), Some(all.join("mine/a b")));
+        assert_eq!(path("s3://cohort/new"), Some(all.join("cohort/new")));
+        assert_eq!(path("file:///data"), Some("/data".into()));
+        assert_eq!(path("s3://far/a//b"), None);
+        assert!(local_path("s3://mine/../../x", &store).is_err());
+    }
 
     #[test]
     fn a_bucket_is_a_folder_too() {

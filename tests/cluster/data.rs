@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::common::moto::{self, Moto};
 use crate::common::{Finished, ask, ask_json, cluster, run, scratch, submit, submit_local, up};
 use serde_json::{Value, json};
 
@@ -76,6 +77,31 @@ fn every_way_to_start_a_job_tells_what_is_in_its_data() {
     assert_told(&plain.last_json()["data"][0]);
     let shown = ask(&dir, &["job", "followed"]).expect_code(0).stdout;
     assert!(shown.contains(first), "{shown}");
+}
+
+#[test]
+fn an_address_in_a_bucket_of_the_cluster_is_read_there() {
+    let Some(server) = Moto::start() else { return };
+    server.make_bucket("far");
+    moto::put(&server.address, "/far/rows.csv", b"age,town\n30,Bern\n40,Rom\n50,Rom\n");
+    let folder = &*scratch();
+    let settings = format!(
+        "[store.s3]\nendpoint = \"http://{}\"\naccess_key_id = \"a\"\nsecret_access_key = \"b\"\n",
+        server.address
+    );
+    let (_up, dir) = crate::common::up_with_config(folder, &settings, 1);
+    let bucket = dir.join("store/buckets/mine");
+    std::fs::create_dir_all(&bucket).expect("created");
+    std::fs::write(bucket.join("rows.csv"), "age,town\n30,Bern\n40,Rom\n").expect("written");
+    for (uri, rows) in [("s3://mine/rows.csv", 2), ("s3://far/rows.csv", 3)] {
+        let checked = ask(&dir, &["data", "check", uri]).expect_code(0).stdout;
+        assert!(checked.starts_with(&format!("train: {rows} rows")), "{checked}");
+        let script = format!("test $(wc -l < $CLUSTER_DATA_ROWS) = {}", rows + 1);
+        ask(&dir, &["run", "--data", &format!("rows={uri}"), "--", "sh", "-c", &script])
+            .expect_code(0);
+    }
+    let missing = ask(&dir, &["data", "check", "s3://mine/none"]).expect_code(2).stderr;
+    assert!(missing.contains("buckets/mine/none` does not exist"), "{missing}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The local paths of a job's data channels. `file://` channels are used in place; `s3://` channels
-//! are downloaded once per host, and later only what has changed.
+//! The local paths of a job's data channels. Files, and buckets in the cluster's folder, are used in place;
+//! other `s3://` channels are downloaded once per host, and later only what has changed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,6 +9,7 @@ use api::config::StoreSection;
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::spec::buckets::Selection;
 use data::LocalChannels;
+use store::buckets::local_path;
 use store::{Bucket, Progress, StoreError, fetch_selection};
 
 use crate::error::TrainError;
@@ -70,17 +71,23 @@ fn fetch(
             false => TrainError::Job(text),
         }
     };
+    let uri = format!("s3://{bucket_and_key}");
+    if selection.is_none()
+        && let Some(path) = local_path(&uri, section).map_err(fail)?
+    {
+        return Ok(path);
+    }
     let download = || {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build();
         let runtime = runtime.map_err(|e| TrainError::Job(format!("channels.{channel}: {e}")))?;
         let mut report = progress_printer(channel, |line| eprintln!("{line}"));
-        let (uri, scratch) = (format!("s3://{bucket_and_key}"), scratch());
+        let scratch = scratch();
         let Some(selection) = selection else {
             let bucket = Bucket::open(&section.s3, bucket).map_err(fail)?;
             return runtime.block_on(bucket.download(key, &scratch, &mut report)).map_err(fail);
         };
-        let fetched = fetch_selection(&uri, selection, &section.s3, &scratch, &mut report);
+        let fetched = fetch_selection(&uri, selection, section, &scratch, &mut report);
         let (path, note) = runtime.block_on(fetched).map_err(fail)?;
         if let Some(note) = note {
             eprintln!("cluster: {note}");

@@ -125,7 +125,7 @@ impl Inquiry {
         parts.push(async { Part::Other(version) }.boxed());
         for (name, uri) in channels {
             let selection = selections.get(&name).cloned();
-            let digest = digest_channel(uri.clone(), selection, shared.store.s3.clone());
+            let digest = digest_channel(uri.clone(), selection, shared.store.clone());
             // A channel without a digest is recorded, too.
             let digest = gives_up.clone().run_until_cancelled_owned(digest);
             let data = digest.map(move |it| Dataset::of_channel(&name, &uri, it.and_then(known)));

@@ -15,7 +15,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::library;
 use super::submit::{pack_progress, read_job};
 use crate::args::{Check, Global, JobFile, Pack};
-use crate::context::load_config;
+use crate::context::{Access, load_config};
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -70,7 +70,9 @@ fn reading() -> ProgressBar {
 
 /// `cluster data check`.
 pub async fn check(global: &Global, args: &Check) -> Result<()> {
-    let store = load_config(global)?.store;
+    // A cluster is not needed. If there is one, addresses mean what they mean to its jobs.
+    let configured = load_config(global)?.store;
+    let store = Access::find(global).map_or(configured, |(_, store)| store);
     let reports = match args.channels.as_slice() {
         [job] if job.ends_with(".toml") => {
             let file = JobFile { path: job.into(), overrides: Vec::new() };

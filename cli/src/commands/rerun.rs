@@ -187,7 +187,7 @@ async fn check_data(spec: &Spec, access: &Access, section: &StoreSection) -> Vec
     let (deadline, mut sentences) = (Instant::now() + CHECK_PATIENCE, Vec::new());
     for (name, uri) in channels.iter().filter(|(name, _)| repeated.data.contains_key(*name)) {
         let digest =
-            store::digest_channel(uri.clone(), selections.get(name).cloned(), section.s3.clone());
+            store::digest_channel(uri.clone(), selections.get(name).cloned(), section.clone());
         // The hosts of another cluster may have other files at the same path.
         let found = match access.is_here() || uri.starts_with("s3://") {
             true => timeout_at(deadline, digest).await.ok().and_then(|found| found.ok()),

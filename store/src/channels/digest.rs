@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use api::config::S3Section;
+use api::config::StoreSection;
 use api::provenance::{DataDigest, DigestOf};
 use api::spec::buckets::Selection;
 use blake3::{Hash, Hasher};
 use tokio::task::yield_now;
 
 use crate::blocking::off_runtime;
+use crate::buckets::{local_path, located};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::select::{Selected, Source, in_place, select};
 use crate::error::StoreError;
@@ -44,9 +45,9 @@ static KNOWN: Mutex<BTreeMap<Stamp, Hash>> = Mutex::new(BTreeMap::new());
 pub async fn digest_channel(
     uri: String,
     selection: Option<Selection>,
-    s3: S3Section,
+    store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
-    digest_into(Files::default(), uri, selection, s3).await
+    digest_into(Files::default(), uri, selection, store).await
 }
 
 /// The same, but files are read however large they are. This process reads a file again only if it has changed.
@@ -56,31 +57,36 @@ pub async fn digest_channel(
 pub async fn digest_content(
     uri: String,
     selection: Option<Selection>,
-    s3: S3Section,
+    store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
-    digest_into(Files { reads_all: true, ..Files::default() }, uri, selection, s3).await
+    digest_into(Files { reads_all: true, ..Files::default() }, uri, selection, store).await
 }
 
 async fn digest_into(
     mut files: Files,
     uri: String,
     selection: Option<Selection>,
-    s3: S3Section,
+    store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
     off_runtime(move || async move {
-        let path = uri.strip_prefix("file://").map(PathBuf::from);
-        if let Some(path) = path.or_else(|| in_place(&uri, selection.as_ref()?)) {
+        let selection = selection.map(|it| located(&it, &uri, &store));
+        let path = match selection.as_ref().filter(|_| uri.starts_with("s3://")) {
+            Some(selection) => in_place(&uri, selection),
+            None => local_path(&uri, &store)?,
+        };
+        if let Some(path) = path {
             return of_path(files, &path).await.map_err(|error| StoreError::host(&path, &error));
         }
         let Some(selection) = selection else {
             let rest = uri.trim_start_matches("s3://");
             let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-            let (object, below) = Bucket::open(&s3, bucket)?.at(key).await?;
+            let (object, below) = Bucket::open(&store.s3, bucket)?.at(key).await?;
             let name = |it: &Object| it.key.strip_prefix(key).unwrap_or(&it.key).to_owned();
             let objects = object.iter().chain(&below);
             return Ok(of_objects(objects.map(|it| (name(it).trim_start_matches('/').into(), it))));
         };
-        let Selected { source, objects, .. } = select(&uri, &selection, &s3, usize::MAX).await?;
+        let Selected { source, objects, .. } =
+            select(&uri, &selection, &store.s3, usize::MAX).await?;
         let Source::Folder(bucket) = source else {
             return Ok(of_objects(objects.iter().map(|(name, object)| (name.clone(), object))));
         };
@@ -232,7 +238,7 @@ mod tests {
     fn digest(path: &Path) -> Result<DataDigest, StoreError> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let uri = format!("file://{}", path.display());
-        runtime.block_on(digest_channel(uri, None, S3Section::default()))
+        runtime.block_on(digest_channel(uri, None, StoreSection::default()))
     }
 
     #[test]

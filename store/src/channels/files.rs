@@ -13,7 +13,7 @@ use futures::{Stream, TryStreamExt};
 
 use super::bucket::Object;
 use super::select::{Source, object_of, select};
-use crate::buckets::{Buckets, OWN, find_keys, make_room, path_of, split};
+use crate::buckets::{find_keys, folder_of, make_room, path_of, split};
 use crate::error::{Place, StoreError};
 use crate::nonce::nonce;
 use crate::publish::{below, move_file};
@@ -40,7 +40,7 @@ impl Inputs {
         rule: Option<Rule>,
         section: &StoreSection,
     ) -> Result<(Self, Vec<(String, Object)>), StoreError> {
-        let buckets = bucket_folder(uri, section);
+        let buckets = folder_of(uri, section);
         let path = uri.strip_prefix("file://").map(Path::new);
         let (source, key, root) = match path {
             Some(path) => {
@@ -116,18 +116,6 @@ fn files_in(folder: &Path) -> Result<Vec<(String, Object)>, StoreError> {
     keys.into_iter().filter(|key| !is_hidden(key)).map(found).collect()
 }
 
-/// The folder with the cluster's buckets, if that of an address is among them.
-fn bucket_folder(uri: &str, section: &StoreSection) -> Option<PathBuf> {
-    let Buckets::Folder(all) = Buckets::of(section) else { return None };
-    let name = uri.strip_prefix("s3://")?.split('/').next()?;
-    // It must never be mistaken for a stranger's bucket in AWS. If it cannot be created, using it says why.
-    if name == OWN {
-        let _ = fs::create_dir_all(all.join(name));
-        return Some(all);
-    }
-    path_of(&all, &format!("s3://{name}")).map(|_| all)
-}
-
 /// A folder for results.
 #[derive(Debug)]
 pub enum Outputs {
@@ -147,7 +135,7 @@ impl Outputs {
     pub fn open(uri: &str, section: &StoreSection) -> Result<Self, StoreError> {
         let wrong =
             || StoreError::Address(format!("{uri}: expected a folder or `s3://bucket/key`"));
-        let (root, unfinished) = match (uri.strip_prefix("file://"), bucket_folder(uri, section)) {
+        let (root, unfinished) = match (uri.strip_prefix("file://"), folder_of(uri, section)) {
             (Some(path), _) => (PathBuf::from(path), PathBuf::from(path)),
             (None, Some(all)) => (path_of(&all, uri).ok_or_else(wrong)?, all.join(UNFINISHED)),
             (None, None) => {

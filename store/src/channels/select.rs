@@ -6,12 +6,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use api::config::S3Section;
+use api::config::{S3Section, StoreSection};
 use api::spec::buckets::{Rule, Selection};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use crate::buckets::{find_keys, has_files, is_path, path_of};
+use crate::buckets::{find_keys, has_files, is_path, located, path_of};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::copies::{Copies, keep_for_life};
 use crate::channels::download::{Copy, Progress, content_id, folder_name, version_name};
@@ -41,10 +41,11 @@ pub async fn check_selection(
 pub async fn fetch_selection(
     uri: &str,
     selection: &Selection,
-    s3: &S3Section,
+    store: &StoreSection,
     scratch: &Path,
     tell: &mut dyn FnMut(Progress),
 ) -> Result<(PathBuf, Option<String>), StoreError> {
+    let (selection, s3) = (&located(selection, uri, store), &store.s3);
     if let Some(path) = in_place(uri, selection) {
         return Ok((path, None));
     }

@@ -125,7 +125,6 @@ impl Program {
         }
         let mut note = None;
         if let Assignment::Train(train) = &mut *assignment {
-            command::find_buckets_of_job(&mut train.spec, &shared.store);
             note = machine::fit(train, &shared.resources);
         }
         let alone =

@@ -7,9 +7,9 @@ use api::config::StoreSection;
 use api::protocol::session::ServeAssignment;
 use api::resources::TaskResources;
 use api::spec::command::{CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
-use api::{JobSpec, Rank, TaskId};
+use api::{Rank, TaskId};
 use python::Library;
-use store::{Buckets, Identity, derive_secret, open_secret};
+use store::{Identity, derive_secret, open_secret};
 
 use super::machine::Machine;
 use super::ranks::{self, Launcher};
@@ -28,14 +28,13 @@ use crate::tasks::surroundings::Surroundings;
 /// `replica`: its assignment as a replica, if it serves a model.
 pub(super) fn program(
     task: &TaskId,
-    mut assignment: CommandAssignment,
+    assignment: CommandAssignment,
     replica: Option<&ServeAssignment>,
     shared: &Surroundings,
 ) -> Program {
     let folders = &shared.folders;
     let given = assignment.spec.model.as_ref().map(|given| given.fact.clone());
     let model = replica.map(|replica| &replica.model).or(given.as_ref());
-    find_own_bucket(&mut assignment.spec, &shared.store);
     let machine = machine(&assignment, replica, shared);
     let (cpus, notes) = (machine.cpus(&assignment.spec), machine.notes(&assignment.spec));
     let argv = ranks::argv(&assignment, &machine);
@@ -289,31 +288,4 @@ fn serving(spec: &CommandSpec, folder: Option<&Path>) -> Option<Serving> {
     let requirements =
         requirements.map(|path| folder.unwrap_or(Path::new(".")).join(".").join(path));
     Some(Serving { program, requirements })
-}
-
-/// If the store is a folder, a rank reads its buckets there, and never asks AWS for them.
-pub(super) fn find_buckets_of_job(spec: &mut JobSpec, store: &StoreSection) {
-    let Buckets::Folder(all) = Buckets::of(store) else { return };
-    for (name, channel) in &mut spec.channels {
-        let Some(path) = store::buckets::path_of(&all, &channel.uri) else { continue };
-        match spec.requested.as_mut().and_then(|it| it.selections.get_mut(name)) {
-            Some(selection) if selection.buckets.is_none() => selection.buckets = Some(all.clone()),
-            Some(_) => {}
-            None => channel.uri = format!("file://{}", path.display()),
-        }
-    }
-}
-
-/// If the store is a folder, data in the bucket `cohort`, such as captured requests, are files in it and not in AWS.
-/// Our own modules find all its buckets, as transforms do.
-fn find_own_bucket(spec: &mut CommandSpec, store: &StoreSection) {
-    let Buckets::Folder(all) = Buckets::of(store) else { return };
-    let is_module = spec.module().is_some();
-    for (_, uri) in spec.channels.iter_mut().filter(|it| !spec.selections.contains_key(it.0)) {
-        if let Some((bucket, key)) = store::buckets::split(uri)
-            && (bucket == "cohort" || is_module && store::buckets::path_of(&all, uri).is_some())
-        {
-            *uri = format!("file://{}", all.join(bucket).join(key).display());
-        }
-    }
 }
