@@ -89,7 +89,7 @@ pub(crate) fn start<'a>(
                 Box::new(crate::network::start(fact, exec, around).await?)
             }
             (Some(exec), None) => match &fact.many {
-                Some(prefix) => Box::new(Many::start(prefix, exec, around).await?),
+                Some(prefix) => Box::new(Many::start((prefix, fact), exec, around).await?),
                 None => Box::new(Program::start(exec, around).await?),
             },
             (None, _) => {

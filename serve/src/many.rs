@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::protocol::events::ModelFact;
 use api::shown;
 use axum::body::{Body, HttpBody};
 use axum::http::HeaderMap;
@@ -54,7 +55,7 @@ pub(crate) struct Many {
 impl Many {
     /// Starts the program that the models share. `exec`: what `cluster exec` reads.
     pub(crate) async fn start(
-        prefix: &str,
+        (prefix, fact): (&str, &ModelFact),
         exec: Value,
         around: &Around,
     ) -> Result<Self, ServeError> {
@@ -68,7 +69,8 @@ impl Many {
         let disk = around.serving.model_disk.map_or(free / DISK_PART, |size| size.0);
         let wait =
             Duration::from_secs(program::number(&exec, WAIT_VARIABLE).unwrap_or(WAIT_SECONDS));
-        let runner = Runner::start(exec, around).await?;
+        let environment = fact.program.as_ref().map(|it| it.environment.clone());
+        let runner = Runner::start(exec, environment.unwrap_or_default(), around).await?;
         let [base, limit, files] = [runner.base(), memory, disk].map(shown::bytes);
         if models::room(memory, runner.base()) == 0 {
             return Err(ServeError::Handler(format!(

@@ -1,5 +1,6 @@
 //! Loads a trained model: `model.safetensors` and `model.json` side by side.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use algorithms::{ModelDescriptor, Predictor};
@@ -82,6 +83,20 @@ impl ModelFiles {
         Ok(Self { descriptor: read_descriptor(descriptor)?, weights })
     }
 
+    /// Gives a learner the variables of its endpoint or transform, such as `DEEPAR_INFERENCE_CONFIG`.
+    pub(crate) fn with_environment(
+        mut self,
+        environment: &BTreeMap<String, String>,
+    ) -> Result<Self, ServeError> {
+        let ModelDescriptor { algorithm, parameters, .. } = &mut self.descriptor;
+        if let Some(parameters) = parameters.as_object_mut().filter(|_| !environment.is_empty())
+            && algorithms::algorithm(algorithm)?.schema().engine == api::schema::Engine::Learner
+        {
+            parameters.insert("environment".into(), serde_json::json!(environment));
+        }
+        Ok(self)
+    }
+
     /// Rebuilds the model, ready to answer, on a GPU or on the processor.
     pub fn load(self, gpu: Option<Gpu>) -> Result<LoadedModel, ServeError> {
         let algorithm = algorithms::algorithm(&self.descriptor.algorithm)?;
@@ -103,14 +118,8 @@ pub(crate) async fn load(
     gpu: Option<Gpu>,
 ) -> Result<LoadedModel, ServeError> {
     let store = Store::open(store, &store.uri)?;
-    let mut files = ModelFiles::fetch(&store, &fact.key).await?;
-    let ModelDescriptor { algorithm, parameters, .. } = &mut files.descriptor;
-    if let Some(parameters) = parameters.as_object_mut().filter(|_| !fact.environment.is_empty())
-        && algorithms::algorithm(algorithm)?.schema().engine == api::schema::Engine::Learner
-    {
-        parameters.insert("environment".into(), serde_json::json!(fact.environment));
-    }
-    let model = files.load(gpu)?;
+    let files = ModelFiles::fetch(&store, &fact.key).await?;
+    let model = files.with_environment(&fact.environment)?.load(gpu)?;
     if model.sha256 == fact.sha256 {
         return Ok(model);
     }

@@ -1,5 +1,6 @@
 //! One Python that starts a copy of itself for each model. `python/cohort/serving/many.py` describes the messages.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
@@ -29,6 +30,8 @@ const ORDER_BYTES: usize = 4_096;
 pub(super) struct Forks {
     orders: UnixStream,
     pub(super) id: u32,
+    /// The variables of the endpoint. Built-in models have no process that could inherit them.
+    pub(super) environment: BTreeMap<String, String>,
 }
 
 /// The process of a model. It ends when this is dropped.
@@ -41,7 +44,11 @@ pub(super) struct Process {
 
 impl Forks {
     /// Returns when it has imported the usual libraries.
-    pub(super) async fn start(exec: &Value, around: &Around) -> Result<Self, ServeError> {
+    pub(super) async fn start(
+        exec: &Value,
+        environment: BTreeMap<String, String>,
+        around: &Around,
+    ) -> Result<Self, ServeError> {
         // Each model has two sockets, and the usual limit is 1,024.
         if let Ok((_, most)) = getrlimit(Resource::RLIMIT_NOFILE) {
             let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
@@ -52,7 +59,7 @@ impl Forks {
         if handlers::send_modules(&mut orders).await.is_ok()
             && let Ok(id) = orders.read_u32_le().await
         {
-            return Ok(Self { orders, id });
+            return Ok(Self { orders, id, environment });
         }
         // Whoever waits for the process knows how it has ended.
         std::future::pending().await

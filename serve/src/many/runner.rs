@@ -1,6 +1,7 @@
 //! Loads, asks and unloads one of many models: in a Python process of its own, in a server that follows SageMaker's
 //! contract for `/models`, or in this process if it is built in.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -75,9 +76,13 @@ fn too_slow(found: &Found) -> Failure {
 }
 
 impl Runner {
-    pub(super) async fn start(exec: Value, around: &Around) -> Result<Self, ServeError> {
+    pub(super) async fn start(
+        exec: Value,
+        environment: BTreeMap<String, String>,
+        around: &Around,
+    ) -> Result<Self, ServeError> {
         if !program::is_server(&exec) {
-            return Forks::start(&exec, around).await.map(Self::Python);
+            return Forks::start(&exec, environment, around).await.map(Self::Python);
         }
         match Program::start(exec, around).await? {
             Program::Http(proxy) => {
@@ -106,11 +111,14 @@ impl Runner {
         let files = folder.join(FILES);
         match self {
             Self::Server(proxy, _) => load_in_server(proxy, found, disk, watcher).await,
-            Self::Python(_) if is_built_in(&files) => {
+            Self::Python(forks) if is_built_in(&files) => {
                 // The file is read whole, and numbers of 16 bits become twice as large.
                 let memory = disk.saturating_mul(2) + (1 << 20);
                 watcher(memory)?;
-                let model = spawn_blocking(move || ModelFiles::read(&files)?.load(None)).await;
+                let environment = forks.environment.clone();
+                let load =
+                    move || ModelFiles::read(&files)?.with_environment(&environment)?.load(None);
+                let model = spawn_blocking(load).await;
                 let model = model.map_err(|error| unloadable(found, error))?;
                 let metrics = around.metrics.clone();
                 let model = model.and_then(|model| BuiltIn::start(model, &around.section, metrics));
