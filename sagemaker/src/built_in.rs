@@ -11,7 +11,7 @@ use api::spec::Requested;
 use api::{JobSpec, Name};
 use serde_json::{Value, json};
 
-pub(crate) use self::image_classification::{defined, last_value};
+pub(crate) use self::image_classification::{NAME as IMAGE_CLASSIFICATION, defined, last_value};
 use crate::channels::{AUGMENTED, Channels};
 use crate::context::{Api, ApiOptions};
 use crate::error::ApiError;
@@ -19,21 +19,10 @@ use crate::training::{OWN, rules};
 use crate::values::{tags, text};
 use crate::{hosting, images, instances, jobs};
 
-/// The name of the algorithm, if an image is that of a built-in one.
-pub(crate) fn name(image: &str) -> Option<&str> {
-    let (registry, rest) = image.rsplit_once('/').unwrap_or(("", image));
-    let (name, tag) = rest.split_once(':')?;
-    // Users have images with such names, too.
-    let is_of_aws = (registry.contains(".dkr.ecr.") || registry.ends_with(".amazonaws.com"))
-        && !registry.contains('/')
-        && ["1", "latest"].contains(&tag);
-    (is_of_aws || name == image_classification::NAME).then_some(name)
-}
-
 /// The algorithm of ours that takes the place of an image.
 pub(crate) fn schema<'a>(options: &'a ApiOptions, image: &str) -> Option<&'a AlgorithmSchema> {
-    let name = name(image)?;
-    let engine = if name == image_classification::NAME { Engine::Network } else { Engine::Learner };
+    let name = images::built_in_name(image)?;
+    let engine = if name == IMAGE_CLASSIFICATION { Engine::Network } else { Engine::Learner };
     options.algorithms.iter().find(|schema| schema.name == name && schema.engine == engine)
 }
 
@@ -179,23 +168,4 @@ fn without_effect(schema: &AlgorithmSchema, request: &Value) -> Option<String> {
             .filter(|name| values::is_of_container(schema, name)),
     );
     crate::training::note_ignored(&names)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_images_of_aws_are_built_in_algorithms() {
-        for (image, expected) in [
-            ("382416733822.dkr.ecr.us-east-1.amazonaws.com/kmeans:1", Some("kmeans")),
-            ("390948362332.dkr.ecr.cn-north-1.amazonaws.com.cn/pca:latest", Some("pca")),
-            ("x/image-classification:2", Some("image-classification")),
-            ("111111111111.dkr.ecr.us-east-1.amazonaws.com/kmeans:mine", None),
-            ("111111111111.dkr.ecr.us-east-1.amazonaws.com/team/kmeans:1", None),
-            ("registry.example/kmeans:1", None),
-        ] {
-            assert_eq!(name(image), expected, "{image}");
-        }
-    }
 }

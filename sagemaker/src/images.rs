@@ -21,6 +21,7 @@ static TABLE: LazyLock<Table> =
 struct Table {
     oldest_transformers: String,
     built_in: Vec<String>,
+    accounts: Vec<String>,
     libraries: Vec<String>,
     toolkits: Vec<String>,
     common: Vec<String>,
@@ -79,18 +80,33 @@ pub(crate) struct Environment {
     pub(crate) note: Option<String>,
 }
 
+/// The name of the algorithm, if an image is that of a built-in one. Users have images with such names, too.
+pub(crate) fn built_in_name(image: &str) -> Option<&str> {
+    let (registry, rest) = image.rsplit_once('/').unwrap_or(("", image));
+    let (name, tag) = rest.split_once(':')?;
+    let is_built_in = match registry.split_once(".dkr") {
+        Some((account, host)) => {
+            TABLE.accounts.iter().any(|it| it == account)
+                && !host.contains('/')
+                && ["1", "latest"].contains(&tag)
+        }
+        // Earlier releases take this name in any registry.
+        None => name == built_in::IMAGE_CLASSIFICATION,
+    };
+    is_built_in.then_some(name)
+}
+
 /// Refuses the images of built-in algorithms that are not available.
 pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<(), ApiError> {
     let is_available =
         |image: &str| built_in::schema(options, image).is_some() || find(image).is_some();
-    let name = built_in::name(image).filter(|name| TABLE.built_in.iter().any(|it| it == name));
+    let name = built_in_name(image).filter(|name| TABLE.built_in.iter().any(|it| it == name));
     let Some(name) = name.filter(|_| !is_available(image)) else { return Ok(()) };
     let others = TABLE.built_in.iter().map(String::as_str);
     let others = Vec::from_iter(others.filter(|other| is_available(&image.replace(name, other))));
     Err(ApiError::validation(format!(
         "the built-in algorithm `{name}` is not available here: use {}, sagemaker-xgboost (such as version 1.7-1), \
-         or a script with scikit-learn, XGBoost, PyTorch, TensorFlow or Hugging Face. If the image is your own, give \
-         it another tag",
+         or a script with scikit-learn, XGBoost, PyTorch, TensorFlow or Hugging Face",
         others.join(", ")
     )))
 }
@@ -103,16 +119,13 @@ pub(crate) fn module(image: &str) -> Option<&'static str> {
 
 /// The algorithm in `python/cohort/algorithms` that an image can stand for.
 fn library_in(image: &str) -> Option<&'static Library> {
-    let (path, tag) = image.rsplit_once(':').unwrap_or((image, ""));
+    let (path, _) = image.rsplit_once(':').unwrap_or((image, ""));
     let (registry, name) = path.rsplit_once('/').unwrap_or(("", path));
     let library = Library::named(if name == "sagemaker-xgboost" { "xgboost" } else { name })?;
     let is_listed = |name: &str| TABLE.libraries.iter().any(|listed| listed == name);
-    // Users have their own images with such names.
-    let is_of_aws = [".amazonaws.com", ".amazonaws.com.cn"].iter().any(|it| registry.ends_with(it))
-        && ["1", "latest"].contains(&tag);
-    let is_known = name != library.schema.name || !library.chosen_by.is_empty();
     let is_ours = !registry.is_empty() && is_listed(path);
-    (is_known || is_ours || is_of_aws && is_listed(name)).then_some(library)
+    let is_built_in = built_in_name(image).is_some_and(is_listed);
+    (name != library.schema.name || is_ours || is_built_in).then_some(library)
 }
 
 /// The one that trains with an image and these hyperparameters, if there is no script.
@@ -210,6 +223,25 @@ pub(crate) fn command(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_images_of_aws_are_built_in_algorithms() {
+        for (image, expected) in [
+            ("382416733822.dkr.ecr.us-east-1.amazonaws.com/kmeans:1", Some("kmeans")),
+            ("390948362332.dkr.ecr.cn-north-1.amazonaws.com.cn/pca:latest", Some("pca")),
+            ("x/image-classification:2", Some("image-classification")),
+            ("382416733822.dkr.ecr.us-east-1.amazonaws.com/kmeans:mine", None),
+            ("382416733822.dkr.ecr.us-east-1.amazonaws.com/team/kmeans:1", None),
+            ("registry.example/kmeans:1", None),
+        ] {
+            assert_eq!(built_in_name(image), expected, "{image}");
+        }
+        for name in &TABLE.built_in {
+            let own = format!("123456789012.dkr.ecr.us-east-1.amazonaws.com/{name}:latest");
+            assert_eq!((built_in_name(&own), find(&own)), (None, None), "{own}");
+        }
+        assert!(find("811284229777.dkr.ecr.us-east-1.amazonaws.com/object-detection:1").is_some());
+    }
 
     #[test]
     fn an_image_of_aws_is_a_list_of_packages() {

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use super::{channels, invalid, positive, values};
 use crate::error::ApiError;
 
-pub(super) const NAME: &str = "image-classification";
+pub(crate) const NAME: &str = "image-classification";
 
 /// SageMaker's hyperparameters that the network has, too, with their names there.
 const RENAMED: [(&str, &str); 6] = [
