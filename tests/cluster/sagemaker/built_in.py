@@ -4,11 +4,12 @@ import io
 import json
 import tarfile
 
+import boto3
 import numpy
 from sagemaker import KMeans, image_uris
 from sagemaker.amazon.common import read_records
 from sagemaker.tuner import HyperparameterTuner, IntegerParameter
-from support import ROLE, channel, cluster, get, put, refused, sagemaker, same, start
+from support import ROLE, channel, cluster, end, get, put, refused, sagemaker, same, start
 
 CENTRES = numpy.array([[0, 0], [10, 0], [0, 10]], dtype="float32")
 ROWS = (
@@ -75,3 +76,23 @@ refused(
     "`k` is `two`, expected a whole number", start, "no", HyperParameters={"k": "two"}, **mistake
 )
 refused("must be unique", start, "three", HyperParameters={"k": "2"}, **mistake)
+
+# As in SageMaker's example of DeepAR, the file of the channel `test` has the name train.json.
+series = {"start": "2020-01-01 00:00:00", "target": [1, 2, 3] * 9}
+put("series/train.json", json.dumps(series))
+deepar = image_uris.retrieve("forecasting-deepar", "us-east-1")
+small = {"context_length": "3", "prediction_length": "2", "epochs": "1", "num_cells": "4"}
+both = [channel(name, "series/") for name in ("train", "test")]
+start("deep", image=deepar, InputDataConfig=both, HyperParameters={"time_freq": "H", **small})
+end("deep")
+variables = {"DEEPAR_INFERENCE_CONFIG": '{"num_samples": 7, "output_types": ["samples"]}'}
+many = {"Mode": "MultiModel", "ModelDataUrl": "s3://mine/out/", "Environment": variables}
+sagemaker.create_model(ModelName="many", PrimaryContainer={"Image": deepar, **many})
+cluster("deploy", "many")
+answer = boto3.client("sagemaker-runtime").invoke_endpoint(
+    EndpointName="many",
+    TargetModel="deep/output/model.tar.gz",
+    ContentType="application/json",
+    Body=json.dumps({"instances": [series]}),
+)
+same(len(json.load(answer["Body"])["predictions"][0]["samples"]), 7)
