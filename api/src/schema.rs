@@ -223,6 +223,8 @@ impl Kind {
     fn accept(&self, value: &Value) -> Option<Value> {
         match (self, value) {
             (Self::Bool, Value::Bool(_)) | (Self::Text, Value::Text(_)) => Some(value.clone()),
+            // Such as the number of a column.
+            (Self::Text, Value::Integer(v)) => Some(Value::Text(v.to_string())),
             (Self::Integer { min, max }, Value::Integer(v)) if (min..=max).contains(&v) => {
                 Some(value.clone())
             }
