@@ -4,6 +4,12 @@ mod encoding;
 
 pub use encoding::{Content, decode, is_control};
 
+/// Whether the comma of a number can only be a decimal comma. That of `1,234` may separate thousands.
+pub fn is_clear_comma(number: &str) -> bool {
+    let parts = number.trim_start_matches(['-', '+']).split_once(',');
+    parts.is_some_and(|(whole, decimals)| decimals.len() != 3 || whole.len() > 3 || whole == "0")
+}
+
 /// The separator of a table by its first line. A semicolon is preferred to a comma, which may be a
 /// decimal comma.
 pub fn separator_of(line: &[u8]) -> u8 {

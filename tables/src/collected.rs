@@ -72,6 +72,7 @@ pub(crate) struct Collected {
     pub(crate) seen: u64,
     pub(crate) nonzeros: u64,
     pub(crate) labels: u64,
+    pub(crate) has_decimal_commas: bool,
     pub(crate) declared: Option<usize>,
     pub(crate) needed: usize,
     /// The current file, what its places are, and the place at which the next piece begins.
@@ -98,6 +99,10 @@ impl Collected {
         }
         for (place, reason) in &piece.faults {
             self.findings.unusable_sample(reason, format!("{} {}", self.file, at(*place)));
+        }
+        for place in &piece.empty {
+            let place = format!("{} {}", self.file, at(*place));
+            self.findings.note_file("rows with only empty cells are skipped", &place);
         }
         for (slot, tally) in &piece.tallies {
             let total = self.tallies.entry(*slot).or_default();

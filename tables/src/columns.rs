@@ -1,6 +1,7 @@
 //! The columns of the training data, and where another file or a request has them.
 
-use std::collections::HashMap;
+use std::cell::LazyCell;
+use std::collections::{HashMap, HashSet};
 
 use data::{LABELS, excerpt, is_index};
 use serde::{Deserialize, Serialize};
@@ -72,10 +73,7 @@ impl Columns {
             (None, Some(names)) => {
                 label_among(names, target).or(label_size.filter(|size| *size > 0).map(|_| 0))
             }
-            // SageMaker's default is one label, also for algorithms that need none.
-            (None, None) => label_size
-                .map_or(is_needed || options.feature_dim == Some(width - 1), |size| size > 0)
-                .then_some(0),
+            (None, None) => label_size.map_or(is_needed, |size| size > 0).then_some(0),
         };
         let labels = label_size.filter(|_| label == Some(0)).unwrap_or(0);
         columns.list.iter_mut().take(labels).for_each(|column| column.kind = Kind::LeftOut);
@@ -127,15 +125,25 @@ impl Columns {
         roles.flatten().collect()
     }
 
-    /// The roles of columns with these names.
+    /// The roles of columns with these names. A name may have another case, if only one fits.
     pub(crate) fn by_name(&self, names: &[String], needs_label: bool) -> Result<Vec<Role>, String> {
         let is_used = |column: &Column| column.kind != Kind::LeftOut;
         let places =
             places(names, |name| self.list.iter().any(|it| it.name == name && is_used(it)))?;
         let mut roles = vec![Role::Skip; names.len()];
+        let others = LazyCell::new(|| {
+            let known: HashSet<&String> = self.list.iter().map(|column| &column.name).collect();
+            let mut others = HashMap::new();
+            for (at, name) in names.iter().enumerate().filter(|(_, name)| !known.contains(name)) {
+                others.entry(name.to_lowercase()).and_modify(|it| *it = None).or_insert(Some(at));
+            }
+            others
+        });
         for (column, role) in self.list.iter().zip(self.roles()).filter(|(it, _)| is_used(it)) {
-            match places.get(column.name.as_str()) {
-                Some(at) => roles[*at] = role,
+            let other = || *others.get(&column.name.to_lowercase())?;
+            let place = places.get(column.name.as_str()).copied().or_else(other);
+            match place.filter(|at| roles[*at] == Role::Skip) {
+                Some(at) => roles[at] = role,
                 None if role == Role::Label && !needs_label => {}
                 None => {
                     return Err(format!(
@@ -151,16 +159,18 @@ impl Columns {
 
     /// Whether these cells are a header with the names of training, or with most of them.
     pub(crate) fn is_header(&self, cells: &[String]) -> bool {
-        let mut sorted: Vec<&String> = cells.iter().collect();
-        sorted.sort_unstable();
+        if !self.has_names {
+            return false;
+        }
+        let cells: HashSet<String> = cells.iter().map(|cell| cell.to_lowercase()).collect();
+        let occurs = |column: &&Column| cells.contains(&column.name.to_lowercase());
         let used = self.list.iter().filter(|it| matches!(it.kind, Kind::Number | Kind::Category));
-        let (found, lacking): (Vec<_>, Vec<_>) =
-            used.partition(|column| sorted.binary_search(&&column.name).is_ok());
+        let (found, lacking): (Vec<_>, Vec<_>) = used.partition(occurs);
         // Names such as 0, 1, 2 may be the values of a row.
         let has_word = found.iter().any(|column| column.name.parse::<f64>().is_err())
             || (found.len() >= 2 && found.iter().all(|column| is_year(&column.name)));
-        let has_label = self.of_kind(Kind::Label).any(|it| cells.contains(&it.name));
-        self.has_names && found.len() >= lacking.len() && (has_word || has_label)
+        let has_label = self.of_kind(Kind::Label).any(|it| occurs(&it));
+        found.len() >= lacking.len() && (has_word || has_label)
     }
 }
 

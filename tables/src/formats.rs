@@ -103,6 +103,7 @@ pub(crate) fn read_parameters(content_type: &str, plan: &mut Plan<'_>) -> Result
             .map_err(|_| format!("`label_size` is `{}`, expected a whole number", excerpt(size)))
     });
     plan.label_size = size.transpose()?;
+    plan.is_named_csv = Format::of(content_type) == Some(Format::Csv);
     let attributes =
         parameter(content_type, "attributes").into_iter().flat_map(|all| all.split(','));
     plan.attributes = attributes.map(|name| name.trim().to_owned()).collect();
@@ -128,9 +129,7 @@ pub(crate) fn read(
     let Input { mut bytes, path, told } = input;
     let mut begin = Vec::new();
     bytes.by_ref().take(5).read_to_end(&mut begin).map_err(unreadable)?;
-    let binary = [(&b"PAR1\x15"[..], Format::Parquet), (&recordio::MAGIC, Format::RecordIo)];
-    let binary = binary.into_iter().find(|(magic, _)| begin.starts_with(magic)).map(|(_, it)| it);
-    let is_empty = begin.is_empty();
+    let (binary, is_empty) = (binary(&begin), begin.is_empty());
     let bytes = Cursor::new(begin).chain(bytes);
     (found.unit, found.place) = ("line", 1);
     match (binary, told) {
@@ -159,6 +158,12 @@ pub(crate) fn read(
         found.findings.note_file(&format!("converted from {encoding}"), &found.file);
     }
     Ok(())
+}
+
+/// The format of a file that begins so, unless it is text.
+pub(crate) fn binary(begin: &[u8]) -> Option<Format> {
+    let all = [(&b"PAR1\x15"[..], Format::Parquet), (&recordio::MAGIC, Format::RecordIo)];
+    all.into_iter().find(|(magic, _)| begin.starts_with(magic)).map(|(_, format)| format)
 }
 
 /// Whether a file that begins so is RecordIO or libsvm.

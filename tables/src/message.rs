@@ -1,6 +1,10 @@
 //! A request to a model, and what comes back.
 
-use data::excerpt;
+use std::borrow::Cow;
+use std::io::Read;
+
+use data::{Decoded, excerpt};
+use encoding_rs::{Encoding, UTF_8};
 
 use crate::formats::{Format, essence, parameter, request_types};
 
@@ -30,6 +34,26 @@ impl Request<'_> {
             }
             format => Ok(format),
         }
+    }
+
+    /// The body of text as UTF-8. A few letters do not tell their encoding, so `charset` comes first.
+    pub fn text(&self) -> Result<Cow<'_, [u8]>, Refusal> {
+        if str::from_utf8(self.body).is_ok() && !self.body.contains(&0) {
+            return Ok(self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.body).into());
+        }
+        let named = parameter(self.content_type, "charset").map(str::as_bytes);
+        if let Some(encoding) = named.and_then(Encoding::for_label).filter(|it| *it != UTF_8) {
+            return match encoding.decode(self.body) {
+                (text, _, false) => Ok(text.into_owned().into_bytes().into()),
+                _ => {
+                    Err(format!("the request is not {}: correct `charset`", encoding.name()).into())
+                }
+            };
+        }
+        let mut text = Vec::new();
+        let read = Decoded::new(Box::new(self.body)).read_to_end(&mut text);
+        read.map_err(|error| format!("the request cannot be read: {error}"))?;
+        Ok(text.into())
     }
 
     /// The offered format that the caller likes best. The first is the default.

@@ -20,6 +20,9 @@ use crate::table::{Dense, NO_FEATURE, Rows, Sparse, Table};
 const EXTENSIONS: &[&str] =
     &["csv", "tsv", "parquet", "pq", "jsonl", "ndjson", "libsvm", "svm", "pbr", "rec", "recordio"];
 
+const IMPLIED_LABEL: &str = "column 1 is not learned: `feature_dim` is one less than the number of columns, so it is a \
+    label, as in SageMaker. If it is a feature, correct `feature_dim`; if not, add `;label_size=1` to the content type";
+
 impl Table {
     /// Reads the training data.
     ///
@@ -42,6 +45,8 @@ impl Table {
                 numbers: columns.as_ref().map(|columns| columns.of_kind(Kind::Number).count()),
                 columns: columns.as_ref().map(Cow::Borrowed),
                 had_labels: false,
+                had_decimal_commas: false,
+                is_named_csv: false,
                 label_size: None,
                 attributes: Vec::new(),
             };
@@ -56,6 +61,11 @@ impl Table {
                 let preparation =
                     preparation.map_err(|message| channel.source().malformed(message))?;
                 describe_columns(&preparation, &mut found.findings);
+                if !preparation.columns.has_names
+                    && plan.implies_label(preparation.columns.list.len())
+                {
+                    found.findings.warn(IMPLIED_LABEL);
+                }
                 return Self::new(channel, found, preparation, true);
             }
             (purpose, columns) = (Purpose::Training, revised);
@@ -144,7 +154,10 @@ impl Preparation {
         let (mut plan, mut found) = (self.plan(Purpose::Request, &options), Collected::default());
         let told = request.format()?;
         formats::read_parameters(request.content_type, &mut plan)?;
-        let input = Input { bytes: Box::new(request.body), path: None, told };
+        let has_charset = formats::parameter(request.content_type, "charset").is_some()
+            && formats::binary(request.body).is_none();
+        let body = if has_charset { request.text()? } else { request.body.into() };
+        let input = Input { bytes: Box::new(&*body), path: None, told };
         formats::read(input, &mut plan, &mut found)
             .map_err(|message| format!("request: {message}"))?;
         if found.store.rows == 0 {

@@ -96,6 +96,8 @@ pub(crate) struct Parsed {
     /// The length that vectors declare, and the length that their keys need.
     pub(crate) declared: Option<usize>,
     pub(crate) needed: usize,
+    /// The places of rows that were skipped because all their cells are empty.
+    pub(crate) empty: Vec<u64>,
     /// Rows that cannot be used.
     pub(crate) faults: Vec<(u64, String)>,
     /// What makes the whole file unusable.

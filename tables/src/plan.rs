@@ -26,6 +26,10 @@ pub(crate) struct Plan<'a> {
     pub(crate) numbers: Option<usize>,
     /// Whether the training data had labels.
     pub(crate) had_labels: bool,
+    /// Whether their numbers had decimal commas.
+    pub(crate) had_decimal_commas: bool,
+    /// Whether the content type is that of CSV.
+    pub(crate) is_named_csv: bool,
     /// The parameters of the content type.
     pub(crate) label_size: Option<usize>,
     pub(crate) attributes: Vec<String>,
@@ -42,6 +46,18 @@ impl Plan<'_> {
 
     pub(crate) fn has_classes(&self) -> bool {
         self.needs_label() && self.target != Target::Number
+    }
+
+    /// Whether the first of so many columns without names is a label that nothing needs. SageMaker's `text/csv` has one
+    /// unless it says otherwise.
+    pub(crate) fn implies_label(&self, width: usize) -> bool {
+        let Options { label, feature_dim, ignored_columns, .. } = self.options;
+        self.is_named_csv
+            && self.target == Target::None
+            && self.label_size.is_none()
+            && label.as_ref().is_none_or(String::is_empty)
+            && ignored_columns.is_empty()
+            && feature_dim.is_some_and(|features| features + 1 == width)
     }
 
     pub(crate) fn count(&self, kind: Kind) -> usize {
@@ -87,8 +103,9 @@ impl Plan<'_> {
         width: usize,
     ) -> Result<Vec<Role>, String> {
         let Some(columns) = &self.columns else {
-            let columns =
-                Columns::choose(names, width, self.label_size, self.options, self.target)?;
+            let is_implied = names.is_none() && self.implies_label(width);
+            let label_size = self.label_size.or(is_implied.then_some(1));
+            let columns = Columns::choose(names, width, label_size, self.options, self.target)?;
             let roles = columns.roles();
             self.numbers = Some(columns.of_kind(Kind::Number).count());
             self.columns = Some(Cow::Owned(columns));

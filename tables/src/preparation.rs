@@ -20,6 +20,8 @@ pub struct Preparation {
     /// The hyperparameter `label`.
     pub(crate) label: Option<String>,
     pub(crate) had_labels: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) had_decimal_commas: bool,
     pub(crate) numbers: usize,
     /// For empty cells. Empty for very wide tables.
     pub(crate) means: Vec<f32>,
@@ -81,6 +83,8 @@ impl Preparation {
             columns: Some(Cow::Borrowed(&self.columns)),
             numbers: Some(self.numbers),
             had_labels: self.had_labels,
+            had_decimal_commas: self.had_decimal_commas,
+            is_named_csv: false,
             label_size: None,
             attributes: Vec::new(),
         }
@@ -144,7 +148,17 @@ impl Preparation {
         };
         let (target, label, had_labels) =
             (plan.target, plan.options.label.clone(), found.labels > 0);
-        let it = Self { target, columns, label, had_labels, numbers, means, categories, classes };
+        let it = Self {
+            target,
+            columns,
+            label,
+            had_labels,
+            had_decimal_commas: found.has_decimal_commas,
+            numbers,
+            means,
+            categories,
+            classes,
+        };
         it.check_features(plan.options.feature_dim).map(|()| it)
     }
 
@@ -161,6 +175,10 @@ impl Preparation {
             return Err(format!("has {features} features, expected at most {FEATURES_MAX}"));
         }
         match expected.filter(|expected| ![features, columns].contains(expected)) {
+            Some(expected) if expected + 1 == columns && !self.had_labels => Err(format!(
+                "has {columns} features, but `feature_dim` is {expected}: correct or remove it, or name \
+                 the column that is no feature in `label` or `ignored_columns`"
+            )),
             Some(expected) => Err(format!(
                 "has {columns} features{besides}, but `feature_dim` is {expected}: correct or remove it"
             )),

@@ -1,11 +1,14 @@
 //! A table that was read, and its rows as dense or sparse features.
 
+use std::cell::LazyCell;
+use std::collections::HashMap;
 use std::ops::Range;
 
 use api::data_report::ChannelReport;
 use data::DataError;
+use unicode_normalization::UnicodeNormalization;
 
-use crate::collected::Collected;
+use crate::collected::{Collected, TEXTS_MAX};
 use crate::packed::{Row, Values};
 use crate::preparation::Preparation;
 use crate::store::{self, Store};
@@ -103,6 +106,20 @@ pub(crate) struct Rows {
     has_gaps: bool,
 }
 
+/// The same for any case and any Unicode form of a text.
+fn plain(text: &str) -> String {
+    text.nfkc().flat_map(char::to_lowercase).collect()
+}
+
+/// The place of each category by its plain text, unless several have it. Long lists hold ids, and would slow requests.
+fn by_plain_text(known: &[String]) -> HashMap<String, Option<usize>> {
+    let mut places = HashMap::new();
+    for (at, text) in known.iter().enumerate().take_while(|_| known.len() <= TEXTS_MAX) {
+        places.entry(plain(text)).and_modify(|place| *place = None).or_insert(Some(at));
+    }
+    places
+}
+
 impl Rows {
     /// Takes the rows that were found. A dictionary of training that is full belongs to a column that is left out.
     pub(crate) fn new(found: &mut Collected, preparation: &Preparation, classes: Vec<u32>) -> Self {
@@ -113,8 +130,10 @@ impl Rows {
             else {
                 return Vec::new();
             };
+            let alike = LazyCell::new(|| by_plain_text(known));
             let feature = |text: &str| {
-                let at = known.binary_search_by(|it| it.as_str().cmp(text));
+                let at = known.binary_search_by(|it| it.as_str().cmp(text)).ok();
+                let at = at.or_else(|| *alike.get(&plain(text))?);
                 at.map_or(NO_FEATURE, |at| (first + at) as u32)
             };
             let features = dictionary.texts().into_iter().map(feature).collect();
@@ -213,12 +232,17 @@ impl Rows {
         pick: Pick<'_>,
         into: &mut Sparse,
     ) -> Result<(), String> {
-        (into.rows, into.features) = (pick.count(), preparation.features());
+        let rows = pick.count();
+        (into.rows, into.features) = (rows, preparation.features());
         let Sparse { starts, keys, values, labels, .. } = into;
         starts.clear();
         keys.clear();
         values.clear();
         labels.clear();
+        starts.reserve(rows + 1);
+        labels.reserve(rows);
+        keys.reserve(rows * (self.features.len() + 8));
+        values.reserve(rows * (self.features.len() + 8));
         starts.push(0);
         self.each(pick, |row| {
             row.numbers(|key, value| {

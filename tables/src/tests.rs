@@ -81,6 +81,55 @@ fn points_between_thousands_are_refused() {
 }
 
 #[test]
+fn requests_may_have_the_decimal_commas_of_training() {
+    let stored = |table: Result<Table, String>| -> Preparation {
+        let stored = serde_json::json!(table.expect("a table").preparation());
+        serde_json::from_value(stored).expect("as it was stored")
+    };
+    let labelled = stored(open("1;20,5\n2;21,5\n", Target::Number));
+    assert_says(
+        ask(&labelled, "text/csv", "20,5"),
+        "`20,5` may be one number with a decimal comma",
+    );
+    for (content_type, body) in
+        [("text/csv;label_size=0", "20,5"), ("", "20.5"), ("", "1;20,500"), ("", "1,20.5")]
+    {
+        assert_eq!(ask(&labelled, content_type, body), Ok(vec![20.5]), "{body}");
+    }
+    assert_says(ask(&labelled, "", "1;2.631"), "`2.631` seems to separate thousands");
+    let wide = stored(open("1,5;20,5\n", Target::None));
+    assert_eq!(ask(&wide, "text/csv", "20,5"), Ok(vec![20., 5.]));
+
+    let series = |feature_dim| {
+        let options = Options { feature_dim, ..Options::default() };
+        with("heat\n20,5\n21,25\n", None, |it| Table::open(it, &options, Target::None))
+    };
+    assert_says(series(None), "or two cells: set `feature_dim` to 1 or 2");
+    assert_eq!(series(Some(2)).map(|it| all(&it).values), Ok(vec![20., 5., 21., 25.]));
+    assert_eq!(series(Some(1)).map(|it| all(&it).values), Ok(vec![20.5, 21.25]));
+    for body in ["7\n20,125", "heat\n7\n20,125"] {
+        assert_eq!(ask(&stored(series(Some(1))), "", body), Ok(vec![7., 20.125]), "{body}");
+    }
+}
+
+#[test]
+fn a_single_column_keeps_its_missing_values_in_place() {
+    let single = open("heat\n\"\"\n5\n\"\"\nNA\n7\n\n\n", Target::None).expect("a table");
+    assert_eq!(all(&single).values, [6., 5., 6., 6., 7.]);
+    let ask = |body: &str| ask(single.preparation(), "text/csv", body);
+    assert_eq!(ask("\"\"\n1\n\"\"\n\n"), Ok(vec![6., 1., 6.]));
+    assert_says(ask("heat\n\n1\n"), "line 2: is blank");
+    // Also where a piece ends.
+    for before in (0..3).chain(505..520) {
+        let body = format!("{}\n2\n", "1\n".repeat(before));
+        assert_says(ask(&body), &format!("line {}: is blank", before + 1));
+    }
+    assert_says(open("5\n\n7\n", Target::None), "line 2: is blank");
+    let wide = open("5,1\n,\n7,2\n", Target::None).expect("a table").report().to_string();
+    assert!(wide.contains("only empty cells are skipped: table line 2"), "{wide}");
+}
+
+#[test]
 fn years_can_name_columns() {
     let table =
         open(format!("2024,2025\n{}", "9.5,-1\n".repeat(20)), Target::None).expect("a table");
@@ -116,7 +165,7 @@ fn a_label_is_no_feature_where_none_is_needed() {
         ("5,2,7\n", Some("text/csv;label_size=0"), None, 3),
         ("5,2,7\n", Some("text/csv; label_size=1"), None, 2),
         ("5,2,7\n", Some("text/csv;label_size=2"), None, 1),
-        ("5,2,7\n", Some("text/csv"), Some(2), 2),
+        ("5,2,7\n", Some("text/csv"), Some(3), 3),
         ("x,y,label\n5,2,7\n", None, None, 2),
     ] {
         let options = Options { feature_dim, ..Options::default() };
@@ -128,6 +177,16 @@ fn a_label_is_no_feature_where_none_is_needed() {
             "{content_type:?}"
         );
     }
+    let fewer = Options { feature_dim: Some(2), ..Options::default() };
+    let narrow = |kind| with("5,2,7\n", kind, |it| Table::open(it, &fewer, Target::None));
+    for kind in [None, Some("text/csv;label_size=0")] {
+        assert_says(narrow(kind), "has 3 features, but `feature_dim` is 2");
+    }
+    let (implied, stated) = (narrow(Some("text/csv")), narrow(Some("text/csv;label_size=1")));
+    let (implied, stated) = (implied.expect("as SageMaker"), stated.expect("a table"));
+    assert_eq!((all(&implied).values, stated.report().warnings.len()), (vec![2., 7.], 0));
+    assert!(implied.report().warnings[0].starts_with("column 1 is not learned"));
+
     let train = open("5,2\n", Target::None).expect("a table");
     for text in ["1,6,3\n", "a,b,label\n6,3,1\n", "c,a,b,__index_level_0__\n1,6,3,9\n"] {
         let test = with(text, None, |it| Table::open_like(it, train.preparation())).expect(text);
@@ -144,12 +203,29 @@ fn requests_are_prepared_as_the_training_data_were() {
         ("text/csv", "20,Köln,"),
         ("text/csv", "20,Köln,,no\n"),
         ("", "weight;town;age\r\nNA;Köln;20\r\n"),
+        ("text/csv", "Weight,TOWN,Age\n,Köln,20"),
+        ("text/csv", "People, by town\n\nweight;town;age\n;Köln;20"),
+        ("text/csv", "People,,\n,,\nweight,town,age\n,Köln,20"),
+        ("text/csv", "20,KO\u{308}LN,"),
+        ("text/csv", "sep=;\n20;Köln;"),
+        ("text/csv", "New people\n20,Köln,"),
+        ("application/json", r#"{"Town": "Köln", "AGE": 20, "Weight": null}"#),
         ("application/json", r#"{"town": "K\u00f6ln", "age": 20, "weight": null, "other": [1]}"#),
         ("application/json", "[\n{\"age\": 20, \"town\": \"Köln\", \"weight\": null}\n]"),
         ("application/json", r#"{"instances": [{"features": [20, "Köln", null]}]}"#),
     ] {
         assert_eq!(ask(&people, content_type, body), Ok(vec![20., 65.875, 0., 1.]), "{body}");
     }
+    let utf16: Vec<u8> = "20,Köln,".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (content_type, body) in [
+        ("text/csv", &b"20,K\xf6ln,"[..]),
+        ("text/csv", &utf16),
+        ("text/csv; charset=macintosh", b"20,K\x9aln,"),
+    ] {
+        assert_eq!(ask(&people, content_type, body), Ok(vec![20., 65.875, 0., 1.]), "{body:?}");
+    }
+    assert_says(ask(&people, "", "1,Bern,2\nage,town,weight\n1,Bern,2"), "line 2: column `age`");
+    assert_says(ask(&people, "", "Age,AGE,town,weight\n1,2,Bern,2"), "lacks the column `age`");
     assert_eq!(ask(&people, "text/csv", ",,\n\n1,Bern,2\n").map(|it| it.len()), Ok(8));
     assert_says(ask(&people, "", r#"{"age": 20, "town": "Bern"}"#), "lacks the column `weight`");
     assert_says(
@@ -175,9 +251,6 @@ fn requests_are_prepared_as_the_training_data_were() {
     }
     assert_says(ask(plain.preparation(), "", "[[1, 2]]"), "2 values, expected 3");
     assert_says(ask(plain.preparation(), "text/csv", "1,2,3,"), "ends with a separator");
-
-    let single = open("5\n7\n", Target::None).expect("a table");
-    assert_eq!(ask(single.preparation(), "text/csv", "\"\"\n1\n\n\"\""), Ok(vec![6., 1., 6.]));
 
     let mut damaged = stored;
     damaged["numbers"] = 1.into();

@@ -15,6 +15,9 @@ use crate::columns::Role;
 use crate::piece::{Parsed, Piece};
 use crate::plan::{Plan, Purpose};
 
+/// Skipping it would move all later values of a series, and all later answers.
+const BLANK: &str = "is blank, which may be a missing value in a table of one column: write `NA` there, or remove the line";
+
 pub(super) fn read(
     text: impl Read + Send,
     plan: &mut Plan<'_>,
@@ -37,7 +40,14 @@ pub(super) fn read(
     found.place = head.line;
     // The last lines may end inside a quoted cell.
     first.drain(..head.offset);
-    let whole = |text: &[u8]| whole_rows(text, head.separator);
+    let whole = |text: &[u8]| match whole_rows(text, head.separator) {
+        // Blank lines stay with the row after them, so only the last piece ends with any.
+        end if head.width == 1 => match text[..end].trim_ascii_end().len() {
+            0 => 0,
+            last => last + text[last..].iter().take_while(|byte| **byte != b'\n').count() + 1,
+        },
+        end => end,
+    };
     pieces.rest.splice(..0, first.split_off(whole(&first)));
     let plan = &*plan;
     pieces
@@ -64,9 +74,10 @@ fn parse(text: &[u8], head: &Head, roles: &[Role], plan: &Plan<'_>) -> Parsed {
     piece.point = head.point;
     piece.begin_cells();
     let (mut cells, mut ends) = (Cells::new(text, head.separator), Ends::new(text, head.separator));
-    // A row of empty cells in a request needs an answer. With one column, it is `""`.
-    let (filler, quote) =
-        if plan.purpose == Purpose::Request { (b' ', b' ') } else { (head.separator, b'"') };
+    // A row of empty cells in a request needs an answer. With one column, `""` is always a missing value.
+    let keeps_empty = plan.purpose == Purpose::Request || head.width == 1;
+    let (filler, quote) = if keeps_empty { (b' ', b' ') } else { (head.separator, b'"') };
+    let last = text.trim_ascii_end().len();
     let is_blank =
         |byte: u8| byte == filler || byte == quote || matches!(byte, b' ' | b'\r' | b'\t');
     let (run_start, run) = longest_run(roles);
@@ -76,6 +87,12 @@ fn parse(text: &[u8], head: &Head, roles: &[Role], plan: &Plan<'_>) -> Parsed {
         if text.get(start + blanks) == Some(&b'\n')
             && (filler == head.separator || !text[start..start + blanks].contains(&head.separator))
         {
+            if head.width == 1 && start < last {
+                piece.refuse_row(BLANK.into());
+                piece.end_row(line);
+            } else if text[start..start + blanks].contains(&head.separator) {
+                piece.parsed.empty.push(line);
+            }
             (start, line) = (start + blanks + 1, line + 1);
             ends.seek(start);
             continue;

@@ -17,12 +17,20 @@ const SHORT_BYTES: usize = 1 << 14;
 struct Line {
     number: u64,
     offset: usize,
+    /// The line and the byte after it.
+    end: (u64, usize),
     cells: Vec<String>,
 }
 
 impl Line {
     fn filled(&self) -> impl Iterator<Item = &String> {
         self.cells.iter().filter(|cell| !cell.is_empty())
+    }
+
+    /// Spreadsheets fill a title up with empty cells. The index of a data frame has no name.
+    fn is_wide(&self, width: usize) -> bool {
+        let filled = self.filled().count() + usize::from(self.cells[0].is_empty());
+        self.cells.len() == width && filled * 2 > width
     }
 }
 
@@ -49,9 +57,24 @@ struct Lines {
 }
 
 impl Lines {
-    fn new(text: &[u8], separator: u8, is_request: bool) -> Self {
+    /// Those from a line and byte on, with the separator that fits best.
+    fn best(text: &[u8], start: (u64, usize), is_request: bool) -> Self {
+        // Excel writes `sep=;` to name the separator.
+        let named = text.strip_prefix(b"sep=").and_then(<[u8]>::first).filter(|it| **it != b'\n');
+        let begin = &text[..text.len().min(1 << 16)];
+        let occurs =
+            |separator: &&u8| named.map_or(begin.contains(separator), |it| it == *separator);
+        let with = |separator: &u8| Self::new(text, start, *separator, is_request);
+        // Of equal ones the last wins. A comma may be a decimal comma.
+        let candidates = b" ,|;\t".iter().filter(occurs).map(with);
+        let best =
+            candidates.filter_map(|lines| Some((lines.fit()?, lines))).max_by_key(|(fit, _)| *fit);
+        best.map_or_else(|| with(&b','), |(_, lines)| lines)
+    }
+
+    fn new(text: &[u8], start: (u64, usize), separator: u8, is_request: bool) -> Self {
         let (mut cells, mut lines) = (Cells::new(text, separator), Vec::new());
-        let (mut number, mut offset, mut is_full) = (1, 0, false);
+        let ((mut number, mut offset), mut is_full) = (start, false);
         while offset < text.len() && !is_full {
             // A comment may have an open quote, and the rows report theirs.
             let (found, next) = cells.row(offset).unwrap_or_else(|| {
@@ -60,12 +83,13 @@ impl Lines {
                 let found = found.map(|cell| String::from_utf8_lossy(cell).trim().to_owned());
                 (found.collect(), offset + line.len() + 1)
             });
-            let line = Line { number, offset, cells: found };
-            let has_cells = line.cells.len() > 1 || text[offset] == b'"';
-            if line.filled().next().is_some() || (is_request && has_cells) {
+            let end = (number + 1 + std::mem::take(&mut cells.line_breaks), next);
+            let line = Line { number, offset, end, cells: found };
+            let is_row = if line.cells.len() > 1 { is_request } else { text[offset] == b'"' };
+            if is_row || line.filled().next().is_some() {
                 lines.push(line);
             }
-            (number, offset) = (number + 1 + std::mem::take(&mut cells.line_breaks), next);
+            (number, offset) = end;
             is_full = lines.len() >= if offset < SHORT_BYTES { LINES.1 } else { LINES.0 };
         }
         let mut widths: Vec<usize> = lines.iter().map(|line| line.cells.len()).collect();
@@ -98,8 +122,8 @@ pub(super) struct Head {
     names: Option<Vec<String>>,
     /// Whether the last cell of all first lines is empty.
     ends_empty: bool,
-    /// A number whose point probably separates thousands.
-    grouped: Option<String>,
+    /// Why the numbers can be read in two ways.
+    doubt: Option<String>,
     /// What is not used, and where it stands.
     passed: Vec<(&'static str, String)>,
     /// The line at which the table begins, and the line and byte at which its rows do.
@@ -112,17 +136,14 @@ impl Head {
     /// None if more lines are needed, or if a text that `is_whole` has none.
     pub(super) fn find(text: &[u8], is_whole: bool, plan: &Plan<'_>) -> Option<Self> {
         let is_request = plan.purpose == Purpose::Request;
-        // Excel writes `sep=;` to name the separator.
-        let named = text.strip_prefix(b"sep=").and_then(<[u8]>::first).filter(|it| **it != b'\n');
-        let begin = &text[..text.len().min(1 << 16)];
-        let occurs =
-            |separator: &&u8| named.map_or(begin.contains(separator), |it| it == *separator);
-        // Of equal ones the last wins. A comma may be a decimal comma.
-        let candidates =
-            b" ,|;\t".iter().filter(occurs).map(|it| Lines::new(text, *it, is_request));
-        let best =
-            candidates.filter_map(|lines| Some((lines.fit()?, lines))).max_by_key(|(fit, _)| *fit);
-        let best = best.map_or_else(|| Lines::new(text, b',', is_request), |(_, lines)| lines);
+        let (mut start, mut best) = ((1, 0), Lines::best(text, (1, 0), is_request));
+        if is_request && let Some(top) = below_titles(text, &best, plan) {
+            (start, best) = (top, Lines::best(text, top, true));
+        }
+        let is_one_column = is_one_column(&best, plan);
+        if is_one_column == Ok(true) {
+            best = Lines::new(text, start, b';', is_request);
+        }
         let Lines { separator, lines, width, is_full, end } = best;
         if lines.is_empty() || !(is_full || is_whole || text.len() > 4 << 20) {
             return None;
@@ -135,8 +156,13 @@ impl Head {
             false => titles_and_header(&lines, width, plan),
         };
         let top = lines.get(titles).map_or(end.0, |line| line.number);
-        let rows = &lines[titles + usize::from(names.is_some())..];
-        let (line, offset) = rows.first().map_or(end, |row| (row.number, row.offset));
+        let (above, rows) = lines.split_at(titles + usize::from(names.is_some()));
+        let (line, offset) = match rows.first() {
+            // A blank line before it may be a missing value, too.
+            Some(_) if is_request && width == 1 => above.last().map_or(start, |line| line.end),
+            Some(row) => (row.number, row.offset),
+            None => end,
+        };
         let place = |line: &Line| {
             let words = line.filled().map(String::as_str).take(8).collect::<Vec<_>>().join(" ");
             format!("line {} (`{}`)", line.number, excerpt(&words))
@@ -153,13 +179,19 @@ impl Head {
         }
         let ends_empty = rows.iter().all(|row| row.cells.last().is_some_and(String::is_empty));
         let width = names.as_ref().map_or(width, Vec::len);
+        let grouped = grouped(rows, plan).filter(|_| separator == b';').map(|cell| {
+            format!(
+                "the point in `{cell}` seems to separate thousands: write numbers as in 1234.5, and \
+                 separate the cells by commas"
+            )
+        });
         Some(Self {
             separator,
-            point: point(rows),
+            point: point(rows, plan.had_decimal_commas || is_one_column == Ok(true)),
             width,
             names,
             ends_empty,
-            grouped: grouped(rows).filter(|_| separator == b';' && !is_request),
+            doubt: is_one_column.err().or(grouped),
             passed,
             top,
             line,
@@ -169,11 +201,8 @@ impl Head {
 
     /// The role of each cell. A last cell that is always empty may have none.
     pub(super) fn roles(&self, plan: &mut Plan<'_>) -> Result<Vec<Role>, String> {
-        if let Some(cell) = &self.grouped {
-            return Err(format!(
-                "the point in `{cell}` seems to separate thousands: write numbers as in 1234.5, or \
-                 separate the cells by commas"
-            ));
+        if let Some(doubt) = &self.doubt {
+            return Err(doubt.clone());
         }
         let roles = plan.begin(self.names.as_deref(), self.width);
         if !self.ends_empty || self.names.is_some() || self.width == 1 {
@@ -195,8 +224,67 @@ impl Head {
             found.findings.note_file(what, &format!("{} {place}", found.file));
         }
         if self.point == b',' {
+            found.has_decimal_commas = true;
             found.findings.note_file("numbers have a decimal comma", &found.file);
         }
+    }
+}
+
+/// Where the table of a request begins, if it has titles. Each row needs an answer, so a line is a title only above the
+/// header, or if it cannot be a row.
+fn below_titles(text: &[u8], asked: &Lines, plan: &Plan<'_>) -> Option<(u64, usize)> {
+    let (columns, first) = (plan.columns.as_ref()?, asked.lines.first()?);
+    let has_text = |line: &Line| line.filled().any(|cell| is_text(cell));
+    let is_even = asked.lines.iter().all(|line| line.cells.len() == asked.width);
+    if !has_text(first) || (is_even && asked.width > 1 && first.is_wide(asked.width)) {
+        return None;
+    }
+    let Lines { lines, width, .. } = Lines::best(text, (1, 0), false);
+    let is_title = |line: &Line| has_text(line) && (width == 1 || !line.is_wide(width));
+    let is_alone = |line: &&Line| {
+        line.cells[0] == "sep=" || (line.cells.len() == 1 && has_text(line) && width > 2)
+    };
+    let titles = match lines.iter().take(LINES.0).position(|line| columns.is_header(&line.cells)) {
+        Some(header) => lines[..header].iter().all(is_title).then_some(header)?,
+        None => lines.iter().take_while(is_alone).count(),
+    };
+    lines.get(titles).filter(|_| titles > 0).map(|top| (top.number, top.offset))
+}
+
+/// Whether lines such as `20,5` are one number each, and not two cells. An error if both readings fit.
+fn is_one_column(lines: &Lines, plan: &Plan<'_>) -> Result<bool, String> {
+    let is_name = |line: &&Line| matches!(&line.cells[..], [cell] if is_text(cell));
+    let (names, rows) = lines.lines.split_at(lines.lines.iter().take_while(is_name).count());
+    let number = |line: &Line| {
+        let is_pair = line.cells.len() == 2 && line.filled().count() == 2;
+        let text = is_pair.then(|| line.cells.join(","))?;
+        matches!(Cell::of(text.as_bytes(), b','), Cell::Number(_)).then_some(text)
+    };
+    let fits = lines.separator == b','
+        && !plan.needs_label()
+        && rows.iter().all(|line| line.cells.len() == 1 || number(line).is_some());
+    let Some(number) = rows.iter().find_map(number).filter(|_| fits) else { return Ok(false) };
+    let is_named = names
+        .last()
+        .is_some_and(|line| !line.cells[0].starts_with('#') && !line.cells[0].starts_with("sep="));
+    let (one, two, advice) = match plan.is_training() {
+        true => {
+            let features = plan.options.feature_dim;
+            let one = is_named && features != Some(2) && plan.label_size.unwrap_or(0) == 0;
+            (one, features != Some(1), "set `feature_dim` to 1 or 2")
+        }
+        false => {
+            let fits = |width| plan.by_place(width, plan.label_size).is_ok();
+            let advice = "write a decimal point, or separate the cells by a semicolon";
+            (plan.had_decimal_commas && fits(1), !is_named && fits(2), advice)
+        }
+    };
+    match one && two {
+        true => Err(format!(
+            "`{}` may be one number with a decimal comma, or two cells: {advice}",
+            excerpt(&number)
+        )),
+        false => Ok(one),
     }
 }
 
@@ -206,11 +294,7 @@ fn titles_and_header(
     width: usize,
     plan: &Plan<'_>,
 ) -> (usize, Option<Vec<String>>) {
-    // Spreadsheets fill a title up with empty cells. The index of a data frame has no name.
-    let is_wide = |line: &Line| {
-        let filled = line.filled().count() + usize::from(line.cells[0].is_empty());
-        line.cells.len() == width && filled * 2 > width
-    };
+    let is_wide = |line: &Line| line.is_wide(width);
     let is_comment = |line: &Line| line.cells[0].starts_with('#') && is_text(&line.cells[0]);
     let is_worded =
         |line: &&Line| line.filled().filter(|it| is_number(it)).count() * 2 < width.max(2);
@@ -306,14 +390,20 @@ fn is_header(cells: &[String], below: &[Line], plan: &Plan<'_>) -> bool {
     }
 }
 
-/// A cell such as `2.631`, if all numbers with a point have this form, and a column mixes them with whole numbers.
-fn grouped(rows: &[Line]) -> Option<String> {
+/// A cell such as `2.631`, if all numbers with a point have this form, and a column mixes them with whole numbers or
+/// training had decimal commas.
+fn grouped(rows: &[Line], plan: &Plan<'_>) -> Option<String> {
     let is_group = |cell: &str| {
         let parts = cell.trim_start_matches('-').split_once('.');
         parts.is_some_and(|(high, low)| high.len() <= 3 && low.len() == 3 && high >= "1")
     };
     let has_point = |cell: &&String| cell.contains('.') && cell.parse::<f64>().is_ok();
     if !rows.iter().flat_map(|row| &row.cells).filter(has_point).all(|cell| is_group(cell)) {
+        return None;
+    }
+    if plan.had_decimal_commas {
+        return rows.iter().flat_map(|row| &row.cells).find(has_point).cloned();
+    } else if plan.purpose == Purpose::Request {
         return None;
     }
     (0..rows.first()?.cells.len()).find_map(|at| {
@@ -323,18 +413,14 @@ fn grouped(rows: &[Line]) -> Option<String> {
     })
 }
 
-/// The decimal mark. `1,234` tells nothing, because its comma may separate thousands.
-fn point(rows: &[Line]) -> u8 {
+/// The decimal mark. `1,234` tells nothing, unless a decimal comma `is_expected`.
+fn point(rows: &[Line], is_expected: bool) -> u8 {
     let cells = || rows.iter().flat_map(|row| &row.cells);
     let has = |cell: &str, mark: u8| {
         cell.contains(char::from(mark))
             && matches!(Cell::of(cell.as_bytes(), mark), Cell::Number(_))
     };
-    let is_clear = |cell: &str| {
-        let (whole, decimals) =
-            cell.trim_start_matches(['-', '+']).split_once(',').unwrap_or_default();
-        decimals.len() != 3 || whole.len() > 3 || whole == "0"
-    };
-    let has_commas = cells().any(|cell| has(cell, b',') && is_clear(cell));
+    let has_commas =
+        cells().any(|cell| has(cell, b',') && (is_expected || sniff::is_clear_comma(cell)));
     if has_commas && !cells().any(|cell| has(cell, b'.')) { b',' } else { b'.' }
 }
