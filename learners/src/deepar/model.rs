@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use tables::{Answer, Format, Refusal, Request};
 
 use super::forecast::Forecaster;
-use super::series::{Series, object, shown};
+use super::series::{Series, mistake, object, other_keys, shown};
 use super::window::Shape;
 use crate::error::LearnError;
 use crate::learner::{Model, Saved};
@@ -117,6 +117,9 @@ impl Forecasts {
     }
 
     fn series(&self, record: &Map<String, Value>) -> Result<Series, String> {
+        if let Some(mistake) = other_keys(record).find_map(|key| mistake(key, record)) {
+            return Err(mistake);
+        }
         let series = Series::parse(record, self.shape.ignored)?;
         self.shape.fits(&series)?;
         let (times, length, horizon) =
@@ -133,7 +136,6 @@ impl Forecasts {
 
     /// The series of a request, its configuration, and its form: JSON with `instances`, or one series on each line.
     fn read(&self, body: &[u8]) -> Result<(Vec<Series>, Configuration, Format), String> {
-        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
         let lines = (1..).zip(body.split(|byte| *byte == b'\n'));
         let lines = lines.filter(|(_, line)| !line.trim_ascii().is_empty());
         let whole = match object(body) {
@@ -160,6 +162,10 @@ impl Forecasts {
         let instances =
             whole.get("instances").and_then(Value::as_array).filter(|it| !it.is_empty());
         let instances = instances.ok_or("the request has no series, expected {\"instances\": [{\"start\": …, \"target\": […]}]}")?;
+        let keys = ["instances", "configuration"];
+        if let Some(key) = whole.keys().find(|key| !keys.contains(&key.as_str())) {
+            return Err(api::document::unknown("key of the request:", &data::excerpt(key), &keys));
+        }
         let series = (1..).zip(instances).map(|(number, instance)| {
             let record = instance.as_object().ok_or_else(|| "it is not a JSON object".to_owned());
             record
@@ -187,7 +193,7 @@ impl Model for Forecasts {
             )));
         }
         let (series, Configuration { num_samples, output_types, quantiles }, form) =
-            self.read(request.body)?;
+            self.read(&request.text()?)?;
         let format = request.accepted(&[form, Format::Json, Format::JsonLines])?;
         let (levels, wants) = (levels(&quantiles)?, |output| output_types.contains(&output));
         let values = series.len() * self.shape.horizon;

@@ -1,5 +1,6 @@
 //! The series of a channel. Their values need not fit into memory.
 
+use std::collections::BTreeSet;
 use std::io::{self, BufRead};
 use std::ops::Range;
 
@@ -8,8 +9,11 @@ use data::{Channel, Findings};
 use serde_json::{Map, Value};
 use tables::Spool;
 
-use super::series::{Ignored, Series, object};
+use super::series::{Ignored, Series, mistake, object, other_keys};
 use crate::error::LearnError;
+
+/// The report names so many fields that are not read.
+const OTHERS_MAX: usize = 32;
 
 pub(super) struct Panel {
     /// Each series without its rows, and where these begin in the spool.
@@ -31,10 +35,19 @@ impl Panel {
 
         let (mut all, mut spool, mut missing, mut written) =
             (Vec::new(), Spool::default(), 0, Ok(()));
+        let mut others = BTreeSet::new();
         for path in channel.files(&mut findings)? {
             let (file, name) = (source.at(&path), source.name_of(&path));
             findings.used_file();
             let mut add = |record: Result<Map<String, Value>, String>, place: String| {
+                if let Ok(record) = &record {
+                    for key in other_keys(record) {
+                        if others.len() < OTHERS_MAX && others.insert(key.clone()) {
+                            findings.note_file("fields that are not used", &data::excerpt(key));
+                            mistake(key, record).into_iter().for_each(|it| findings.warn(it));
+                        }
+                    }
+                }
                 let series = record.and_then(|record| Series::parse(&record, ignored));
                 let series = match series.and_then(|series| accept(&series).map(|()| series)) {
                     Ok(series) => series,

@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 const LARGEST: f64 = 1e30;
+const FIELDS: [&str; 4] = ["start", "target", "cat", "dynamic_feat"];
+const SETTINGS: [&str; 4] = ["configuration", "num_samples", "output_types", "quantiles"];
 
 /// A series, or a stretch of it.
 #[derive(Clone, Debug)]
@@ -84,6 +86,32 @@ impl Series {
     pub fn observed(&self) -> impl Iterator<Item = f32> {
         self.rows.iter().step_by(self.width).copied().filter(|value| !value.is_nan())
     }
+}
+
+/// The keys of a record that are not read.
+pub(super) fn other_keys(record: &Map<String, Value>) -> impl Iterator<Item = &String> {
+    record.keys().filter(|key| !FIELDS.contains(&key.as_str()))
+}
+
+/// What is wrong with such a key, if it was meant to have an effect. Others, such as `item_id`, are the user's own.
+pub(super) fn mistake(key: &str, record: &Map<String, Value>) -> Option<String> {
+    let stem = |key: &str| {
+        key.to_lowercase().replace(['_', '-', ' '], "").trim_end_matches('s').to_owned()
+    };
+    let found = stem(key);
+    let is_meant = |name: &&str| match *name {
+        "dynamic_feat" => found.starts_with("dyn") || found.starts_with("featdyn"),
+        "configuration" => found.starts_with("config"),
+        _ => found == stem(name),
+    };
+    let key = data::excerpt(key);
+    if SETTINGS.iter().any(is_meant) {
+        return Some(format!(
+            "`{key}` has no effect in a series: settings belong in `configuration`, beside `instances`"
+        ));
+    }
+    let meant = FIELDS.into_iter().find(is_meant).filter(|name| !record.contains_key(*name))?;
+    Some(format!("the field `{key}` is unknown; did you mean `{meant}`?"))
 }
 
 /// Reads a JSON object. Python writes a missing value as a bare `NaN`, which JSON does not have.

@@ -195,6 +195,17 @@ fn it_learns_seasons_and_features_and_answers_the_same_each_time() {
     let mut unknown = record.clone();
     unknown["cat"] = json!([2]);
     assert!(refusal(json!({"instances": [record, unknown]})).contains("instance 2: `cat` holds 2"));
+    let with = |key: &str| json!({"instances": [{"start": "2024-01-01", "target": [1], key: []}]});
+    assert!(refusal(with("dynamic_feats")).contains("did you mean `dynamic_feat`?"));
+    assert!(refusal(with("quantile")).contains("belong in `configuration`"));
+    assert!(
+        refusal(json!({"instances": [record], "quantile": []})).contains("request: `quantile`")
+    );
+    let mut named = request.clone();
+    named["instances"][0]["item_id"] = "shop 20".into();
+    let body: Vec<u8> = named.to_string().encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let same = model.answer(&Request { content_type: "", accept: "", body: &body }).unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&same.body).unwrap(), answer);
 
     trained.parameters["environment"] =
         json!({"DEEPAR_INFERENCE_CONFIG": configuration.to_string()});
