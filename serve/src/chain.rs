@@ -180,6 +180,7 @@ impl Container for Containers {
                 records_max: all.iter().filter_map(|one| one.records_max).min(),
                 payload: payloads.min_by_key(|bytes| (*bytes == 0, *bytes)),
                 reads_header: all.first().is_some_and(|one| one.reads_header),
+                reads_tables: all.iter().all(|one| one.reads_tables),
             }
         })
     }

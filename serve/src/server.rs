@@ -77,8 +77,8 @@ pub(crate) struct BuiltIn {
     answers_with_list: bool,
     /// The model reads whole bodies, one at a time.
     is_learned: bool,
-    /// It finds the columns of a table by their names.
-    reads_header: bool,
+    /// If it reads tables: whether it finds their columns by their names.
+    has_names: Option<bool>,
     body_max: u64,
 }
 
@@ -109,7 +109,7 @@ impl BuiltIn {
             types,
             answers_with_list,
             is_learned,
-            reads_header: has_names(&model.descriptor.parameters),
+            has_names: has_names(&model.descriptor.parameters),
             body_max: section.body_max.0,
         })
     }
@@ -133,15 +133,20 @@ impl BuiltIn {
         // A language model writes for a long time, and the tokens of a request are limited.
         let writes = !self.is_learned && self.types.iter().any(|kind| kind == "text/plain");
         let records_max = Some(if writes { PROMPTS_AT_ONCE } else { REQUESTS_MAX as u32 });
-        let reads_header = self.reads_header;
-        Preferences { concurrency: Some(8), records_max, reads_header, ..Preferences::default() }
+        Preferences {
+            concurrency: Some(8),
+            records_max,
+            reads_header: self.has_names == Some(true),
+            reads_tables: self.has_names.is_some(),
+            ..Preferences::default()
+        }
     }
 }
 
-/// Whether the parameters of a model hold the preparation of a table with a header.
-fn has_names(parameters: &Value) -> bool {
-    parameters["has_names"] == true
-        || parameters.as_object().is_some_and(|members| members.values().any(has_names))
+/// If the parameters of a model hold the preparation of a table: whether that had a header.
+fn has_names(parameters: &Value) -> Option<bool> {
+    let deeper = || parameters.as_object()?.values().find_map(has_names);
+    parameters["has_names"].as_bool().or_else(deeper)
 }
 
 impl Container for BuiltIn {

@@ -63,6 +63,8 @@ pub(crate) struct Preferences {
     pub(crate) payload: Option<u64>,
     /// Whether each request begins with the header of its file, if that has one.
     pub(crate) reads_header: bool,
+    /// Whether it is a built-in algorithm for tables, which can answer in CSV.
+    pub(crate) reads_tables: bool,
 }
 
 impl Preferences {
@@ -75,6 +77,7 @@ impl Preferences {
             records: strategy.starts_with("single").then_some(1),
             records_max: None,
             reads_header: false,
+            reads_tables: false,
             payload: number("MaxPayloadInMB").map(|it| PAYLOAD_BYTES_MAX.min(u64::from(it) << 20)),
         }
     }
@@ -164,7 +167,8 @@ impl Transform {
             // The reader must find the header, or only the first request of a file would have it.
             share.batch.is_verbatim = false;
         }
-        let asker = Arc::new(Asker { proxy: Proxy::lasting(port), batch, open, warning });
+        let (proxy, joins_csv) = (Proxy::lasting(port), batch.joins && preferences.reads_tables);
+        let asker = Arc::new(Asker { proxy, batch, joins_csv, open, warning });
         let interval = REPORT_INTERVAL * share.instances.div_ceil(4);
         let mut has_warned = false;
         // If the worker is gone, this process ends too.

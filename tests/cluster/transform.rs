@@ -97,6 +97,18 @@ fn each_record_is_answered_once_and_a_bad_one_is_named() {
     ask("resume again --follow").expect_code(0);
     assert_eq!(read("in/out/a.csv.out").expect("written"), "2\n");
     assert_eq!(read("in/out/more/b.csv.out").expect("written"), "3\n");
+
+    // A learner's answer is joined as cells, also to a table from a spreadsheet.
+    write("rows.csv", "x;y;kind\n0,5;1;a\n9,5;1;b\n");
+    let job = "name = 'near'\nalgorithm = 'kmeans'\nchannels.train.uri = 'rows.csv'";
+    write("near.toml", &format!("{job}\n[hyperparameters]\nk = 1\nlabel = 3"));
+    ask("submit near.toml --follow").expect_code(0);
+    write("new.csv", "New rows\n\nY;X\n1;6,5\n");
+    ask("transform near --data new.csv --output near.csv --join").expect_code(0);
+    assert_eq!(
+        read("near.csv").expect("written"),
+        "Y,X,prediction_0,prediction_1\n1,6.5,0.0,1.5\n"
+    );
     ask("delete big").expect_code(0);
     ask("logs big").expect_code(3);
 }

@@ -28,6 +28,8 @@ const ANSWER_BYTES_MAX: usize = 1 << 30;
 pub(super) struct Asker {
     pub(super) proxy: Proxy,
     pub(super) batch: Batch,
+    /// Whether the answers that join rows of CSV are asked for as CSV. Those in JSON would fill one cell.
+    pub(super) joins_csv: bool,
     /// The places of the records that the model has now.
     pub(super) open: Mutex<Vec<String>>,
     /// The first answer that does not fit its records, where that is no error.
@@ -125,9 +127,10 @@ impl Asker {
 
     async fn send(&self, group: &Group, body: Vec<u8>) -> Result<Answer, Fault> {
         let mut request = Request::post("/invocations");
+        let csv = (self.joins_csv && group.format.syntax == Syntax::Csv).then_some("text/csv");
         let types = [
-            (header::CONTENT_TYPE, &group.format.content_type),
-            (header::ACCEPT, &self.batch.accept),
+            (header::CONTENT_TYPE, group.format.content_type.as_deref()),
+            (header::ACCEPT, self.batch.accept.as_deref().or(csv)),
         ];
         for (name, value) in types {
             request = match value {

@@ -11,13 +11,13 @@ use flate2::read::MultiGzDecoder;
 use sniff::Content;
 
 use super::records::Records;
-use super::table;
+use super::table::{self, HEAD_ROWS};
 use crate::content::media_type;
 
 /// So much of a file tells its encoding and whether it has a header.
 const HEAD_BYTES: u64 = 64 << 10;
-const HEAD_ROWS: usize = 20;
 const BOM: &str = "\u{feff}";
+const BLANK: &str = "it is blank, which may be a missing value in a table of one column: write `\"\"` there, or remove the line";
 
 /// The endings of names, with the type of the content and its records.
 const TYPES: [(&[&str], &str, Split); 12] = [
@@ -167,6 +167,9 @@ pub(super) struct Input<'a> {
     is_text: bool,
     is_verbatim: bool,
     is_converted: bool,
+    has_decimal_commas: bool,
+    /// The number of lines above a table.
+    titles: u64,
     /// The number of cells in the rows of CSV.
     width: Option<usize>,
     /// Records that were read to find the header, the next one last.
@@ -220,20 +223,34 @@ impl<'a> Input<'a> {
             && matches!(format.split, Split::Line | Split::None)
             && (!is_verbatim || batch.has_filters());
         let (mut line_end, mut separator, mut is_converted) = (b'\n', b',', false);
+        let is_csv = is_text && format.syntax == Syntax::Csv && format.split == Split::Line;
+        let (mut titles, mut has_decimal_commas) = (0, false);
         if is_text && !is_verbatim {
             let (head, all) = peek(reader, HEAD_BYTES)?;
-            let encoding = encoding_of(&head)?;
+            let (encoding, is_cut) = (encoding_of(&head)?, head.len() as u64 == HEAD_BYTES);
             let head = encoding.decode_with_bom_removal(&head).0;
             let outside: String = head.split('"').step_by(2).collect();
             if !outside.contains('\n') && outside.trim_end().contains('\r') {
                 line_end = b'\r';
             }
-            (separator, is_converted) = (table::separator_of(&head), encoding != UTF_8);
+            is_converted = encoding != UTF_8;
+            if is_csv {
+                // A number that is cut off could seem to have a decimal comma.
+                let end = head.rfind(char::from(line_end)).filter(|_| is_cut);
+                let (above, rest) =
+                    table::split_titles(&head[..end.unwrap_or(head.len())], line_end);
+                separator = table::separator_of(rest);
+                has_decimal_commas = table::has_decimal_commas(rest, separator, line_end);
+                titles = above.matches(char::from(line_end)).count() as u64;
+                if titles > 0 {
+                    let place = format.place(1, titles);
+                    eprintln!("cluster: {place}: a title above the table is ignored");
+                }
+            }
             let mut decoder = DecodeReaderBytesBuilder::new();
             decoder.encoding(is_converted.then_some(encoding)).utf8_passthru(true).strip_bom(true);
             reader = Box::new(decoder.build(all));
         }
-        let is_csv = is_text && format.syntax == Syntax::Csv && format.split == Split::Line;
         let records = Records {
             reader: BufReader::with_capacity(HEAD_BYTES as usize, Counted(reader, Rc::default())),
             split: format.split,
@@ -245,7 +262,17 @@ impl<'a> Input<'a> {
             read: 0,
         };
         let (width, ahead) = Default::default();
-        Ok(Self { records, stored, is_text, is_verbatim, is_converted, width, ahead })
+        Ok(Self {
+            records,
+            stored,
+            is_text,
+            is_verbatim,
+            is_converted,
+            has_decimal_commas,
+            titles,
+            width,
+            ahead,
+        })
     }
 
     /// Reads the next record, and returns its line or number. Blank lines are no records, unless all is sent as it is.
@@ -254,18 +281,27 @@ impl<'a> Input<'a> {
             *record = next;
             return Ok(Some(place));
         }
+        let (is_first, mut blank) = (self.width.is_none(), None);
         loop {
             let has_more = self.records.next(record).map_err(|e| (self.records.place, e))?;
             let (place, is_alone) = (self.records.place, !self.records.has_frames);
             let is_record = match self.records.split {
                 _ if !has_more => return Ok(None),
+                _ if place <= self.titles => continue,
                 _ if self.is_text => self.tidy(record).map_err(|e| (place, io::Error::other(e)))?,
                 Split::Line => !is_alone || !record.trim_ascii().is_empty(),
                 _ => true,
             };
-            if is_record {
-                return Ok(Some(place));
+            if !is_record {
+                blank = blank.or(Some(place).filter(|_| !record.starts_with(b"sep=")));
+                continue;
             }
+            // Skipping it would move all later answers. Above a header or a text, it is no missing number.
+            let is_top = is_first && record.iter().any(u8::is_ascii_alphabetic);
+            return match blank.filter(|_| self.width == Some(1) && !is_top) {
+                Some(blank) => Err((blank, io::Error::other(BLANK))),
+                None => Ok(Some(place)),
+            };
         }
     }
 
@@ -297,7 +333,7 @@ impl<'a> Input<'a> {
             return Err(format!("found {found}, expected {expected} as in the first row"));
         }
         if separator != b',' {
-            *record = table::with_commas(text, separator)?.into_bytes();
+            *record = table::with_commas(text, separator, self.has_decimal_commas)?.into_bytes();
         }
         Ok(true)
     }
@@ -345,6 +381,8 @@ mod tests {
             outside("\r").replace("2\n", "2\r").into_bytes(),
             format!("sep=;\n{}", plain.replace(',', ";")).into_bytes(),
             plain.replace(',', "\t").into_bytes(),
+            format!("Sizes, by name\n\n{}", plain.replace(',', ";").replace('.', ",")).into_bytes(),
+            format!("Sizes,\n,\n{plain}").into_bytes(),
             format!("{BOM}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
             plain.encode_utf16().flat_map(u16::to_be_bytes).collect(),
             encoding_rs::WINDOWS_1252.encode(plain).0.into_owned(),
@@ -357,6 +395,23 @@ mod tests {
             );
         }
         assert_eq!(read(b"1,2\n\n3\n"), "3: found 1 column, expected 2 as in the first row");
-        assert_eq!(read(b"a;b\n1,5;2\n"), "2: found `1,5`, expected a number with a decimal point");
+        for (saved, expected) in [
+            ("1,5;2,125\n3;4\n", "|1.5,2.125|3,4"),
+            (
+                "a;b\n1,234;2\n",
+                "2: found `1,234`, expected a decimal point and no thousands separator",
+            ),
+            (
+                "a;b\n1,5;1.234,5\n",
+                "2: found `1.234,5`, expected a decimal comma and no thousands separator",
+            ),
+            ("Sizes\n1,2,3\n", "|1,2,3"),
+            ("anna,,\nbert,1,2\ncleo,3,4\n", "|anna,,|bert,1,2|cleo,3,4"),
+            ("heat\n20,5\n", "2: found 2 columns, expected 1 as in the first row"),
+            ("\nheat\n1\n\"\"\n2\n\n", "heat|1|\"\"|2"),
+            ("1\n\n2\n", &*format!("2: {BLANK}")),
+        ] {
+            assert_eq!(read(saved.as_bytes()), expected);
+        }
     }
 }

@@ -2,6 +2,8 @@
 
 use api::json_path::{JsonPath, Step};
 
+/// So many rows tell whether a table has a header, and at most so many lines are titles.
+pub(super) const HEAD_ROWS: usize = 20;
 /// What programs write for a missing number.
 const MISSING: [&str; 8] = ["na", "n/a", "<na>", "#n/a", "null", "none", "true", "false"];
 
@@ -83,16 +85,86 @@ pub(super) fn with_bare_numbers(row: &str) -> String {
 pub(super) fn separator_of(text: &str) -> u8 {
     let first = text.split(['\n', '\r']).find(|line| !line.trim().is_empty()).unwrap_or_default();
     let outside: String = first.split('"').step_by(2).collect();
-    sniff::separator_of(outside.trim_end().as_bytes())
+    // In `1,5;2,5` the commas are the majority.
+    let is_plain = |cell: &str| !cell.contains(',') || has_decimal_comma(cell.trim());
+    match sniff::separator_of(outside.trim_end().as_bytes()) {
+        b',' if outside.contains(';') && outside.split(';').all(is_plain) => b';',
+        separator => separator,
+    }
 }
 
-/// The same row with commas, which models expect.
-pub(super) fn with_commas(row: &str, separator: u8) -> Result<String, String> {
+fn has_decimal_comma(text: &str) -> bool {
+    text.contains(',') && text.replacen(',', ".", 1).parse::<f64>().is_ok()
+}
+
+fn is_number(cell: &str) -> bool {
+    unquoted(cell).parse::<f64>().is_ok()
+}
+
+fn is_name(cell: &str) -> bool {
+    let text = unquoted(cell).to_lowercase();
+    text.contains(char::is_alphabetic) && !is_number(cell) && !MISSING.contains(&text.as_str())
+}
+
+/// Whether the numbers of a table clearly have decimal commas, and none has a point.
+pub(super) fn has_decimal_commas(text: &str, separator: u8, line_end: u8) -> bool {
+    let all =
+        || parts(text, separator, line_end).flat_map(|row| cells(row, separator)).map(unquoted);
+    separator != b','
+        && all().any(|cell| has_decimal_comma(&cell) && sniff::is_clear_comma(&cell))
+        && !all().any(|cell| cell.contains('.') && is_number(&cell))
+}
+
+/// The titles above a table, and the rest. Each record needs an answer, so a line is a title only above a header, or if it
+/// is a single text above rows with numbers.
+pub(super) fn split_titles(text: &str, line_end: u8) -> (&str, &str) {
+    let plain = |cell: &str| quoted(&unquoted(cell).replace(',', "."));
+    let is_table = |(above, rest): &(&str, &str)| {
+        let separator = separator_of(rest);
+        let lines = |text| parts(text, separator, line_end).map(|row| row.trim_end_matches('\r'));
+        let is_filled = |row: &&str| !row.trim().is_empty();
+        let rows = lines(rest).filter(is_filled).take(HEAD_ROWS);
+        let rows: Vec<_> = rows
+            .map(|row| cells(row, separator).map(plain).collect::<Vec<_>>().join(","))
+            .collect();
+        let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
+        let Some((first, next)) = rows.split_first() else { return false };
+        let (columns, has_header) = (width(first, b','), is_header(first, next) == Some(true));
+        let is_title = |row: &str| match width(row, separator) {
+            own if has_header => {
+                let filled = cells(row, separator).filter(is_filled).count();
+                (filled == 0 || cells(row, separator).any(is_name))
+                    && (own != columns || filled * 2 <= columns)
+            }
+            own => {
+                let is_single = own == 1 && width(row, separator_of(row)) == 1 && is_name(row);
+                is_single && columns > 2 && cells(first, b',').any(is_number)
+            }
+        };
+        let mut titles = lines(above).filter(is_filled).peekable();
+        titles.peek().is_some()
+            && titles.all(is_title)
+            && (cells(first, b',').filter(is_filled).count() + usize::from(first.starts_with(',')))
+                * 2
+                > columns.max(2)
+            && next.first().is_none_or(|row| width(row, b',') == columns)
+    };
+    let ends = text.match_indices(char::from(line_end)).take(HEAD_ROWS);
+    let mut splits = ends.map(|(at, _)| text.split_at(at + 1));
+    splits.find(is_table).filter(|_| !text.starts_with("sep=")).unwrap_or(("", text))
+}
+
+/// The same row with commas and decimal points, which models expect.
+pub(super) fn with_commas(row: &str, separator: u8, has_commas: bool) -> Result<String, String> {
     let convert = |cell: &str| {
         let text = unquoted(cell);
-        let is_decimal = text.contains(',') && text.replace([',', '.'], "").parse::<f64>().is_ok();
-        match is_decimal {
-            true => Err(format!("found `{text}`, expected a number with a decimal point")),
+        let is_grouped = text.contains(',') && text.replace([',', '.'], "").parse::<f64>().is_ok();
+        match is_grouped || has_commas && text.contains('.') && is_number(cell) {
+            true if has_commas && has_decimal_comma(&text) => Ok(text.replace(',', ".")),
+            true => {
+                let mark = if has_commas { "comma" } else { "point" };
+                Err(format!("found `{text}`, expected a decimal {mark} and no thousands separator"))
+            }
             false => Ok(if cell.starts_with('"') { cell.to_owned() } else { quoted(cell) }),
         }
     };
@@ -101,11 +173,6 @@ pub(super) fn with_commas(row: &str, separator: u8) -> Result<String, String> {
 
 /// Whether the first row has names where the next ones have numbers. `None`: it could be both.
 pub(super) fn is_header(first: &str, next: &[&str]) -> Option<bool> {
-    let is_number = |cell: &str| unquoted(cell).parse::<f64>().is_ok();
-    let is_name = |cell: &str| {
-        let text = unquoted(cell).to_lowercase();
-        text.contains(char::is_alphabetic) && !is_number(cell) && !MISSING.contains(&text.as_str())
-    };
     let (names, next): (Vec<&str>, Vec<Vec<&str>>) =
         (cells(first, b',').collect(), next.iter().map(|row| cells(row, b',').collect()).collect());
     let has_numbers = |at: usize| {
