@@ -40,7 +40,7 @@ def classify(name: str, epochs: int, rate: float, data: Path, clock: pair.Clock)
     return float(precision * tested / len((data / name / "test.txt").read_bytes().splitlines()))
 
 
-def embed(subwords: bool, data: Path, clock: pair.Clock) -> float:
+def embed(mode: str, subwords: bool, data: Path, clock: pair.Clock) -> float:
     import fasttext
     import numpy
     from scipy.stats import spearmanr
@@ -50,7 +50,11 @@ def embed(subwords: bool, data: Path, clock: pair.Clock) -> float:
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 1 << 17)
     clock.start()
     model = fasttext.train_unsupervised(
-        str(data / "wordnet/train.txt"), maxn=6 * subwords, thread=pair.THREADS, verbose=0
+        str(data / "wordnet/train.txt"),
+        model=mode,
+        maxn=6 * subwords,
+        thread=pair.THREADS,
+        verbose=0,
     )
     clock.stop()
     lines = (data / "wordnet/test.txt").read_text().lower().splitlines()
@@ -66,15 +70,18 @@ def classifier(name: str, epochs: int, rate: float) -> pair.Case:
     return pair.Case(name, JOB.format(name=name), peers, "validation:accuracy", True, 1.2)
 
 
-def vectors(name: str, subwords: bool) -> pair.Case:
-    job = JOB.format(name="wordnet") + f"subwords = {str(subwords).lower()}"
-    return pair.Case(name, job, {"fastText": partial(embed, subwords)}, "train:mean_rho", True, 1.0)
+def vectors(name: str, mode: str, subwords: bool) -> pair.Case:
+    job = JOB.format(name="wordnet") + f'mode = "{mode}"\nsubwords = {str(subwords).lower()}'
+    peers = {"fastText": partial(embed, mode, subwords)}
+    return pair.Case(name, job, peers, "train:mean_rho", True, 1.0)
 
 
 if __name__ == "__main__":
     pair.main(
         classifier("debian-sections", 5, 1.0),
         classifier("reviews", 5, 1.0),
-        vectors("skipgram", False),
-        vectors("subwords", True),
+        vectors("skipgram", "skipgram", False),
+        vectors("subwords", "skipgram", True),
+        vectors("cbow", "cbow", False),
+        vectors("cbow-subwords", "cbow", True),
     )

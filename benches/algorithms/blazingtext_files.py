@@ -38,20 +38,18 @@ def run(cluster: str, folder: Path, settings: str, texts: list[str]) -> Any:
     return json.loads(command("predict", model, "--input", "ask.json"))
 
 
-def check_labels(cluster: str, folder: Path, settings: str, texts: list[str]) -> None:
-    answers = run(cluster, folder, settings, texts)
-    model = fasttext.load_model(str(folder / "files/model.bin"))
+def check_labels(files: Path, texts: list[str], answers: Any) -> None:
+    model = fasttext.load_model(str(files / "model.bin"))
     for text, answer in zip(texts, answers, strict=True):
         theirs = dict(zip(*model.predict(text, k=-1), strict=True))
         # fastText adds 0.00001 to each probability.
         assert_allclose(answer["prob"], [theirs[it] - 1e-5 for it in answer["label"]], atol=1e-5)
 
 
-def check_vectors(cluster: str, folder: Path, settings: str, words: list[str]) -> None:
-    answers = run(cluster, folder, settings, words)
-    binary = str(folder / "files/vectors.bin")
+def check_vectors(files: Path, words: list[str], answers: Any) -> None:
+    binary = str(files / "vectors.bin")
     model, other = fasttext.load_model(binary), load_facebook_model(binary).wv
-    listed = KeyedVectors.load_word2vec_format(folder / "files/vectors.txt")
+    listed = KeyedVectors.load_word2vec_format(files / "vectors.txt")
     for word, answer in zip(words, answers, strict=True):
         found = [model[word]] + [it[word] for it in (other, listed) if word in it]
         assert len(found) == 3 or word not in model.words
@@ -59,14 +57,19 @@ def check_vectors(cluster: str, folder: Path, settings: str, words: list[str]) -
             assert_allclose(answer["vector"], vector, atol=1e-5)
 
 
+def sample(data: Path) -> tuple[str, list[str], list[str]]:
+    """A text to train on, other sentences, and their words."""
+    lines = (data / "debian-sections/train.txt").read_text("utf-8").splitlines()[:3300]
+    texts = [line.split(" ", 1)[1] for line in lines[3000:]] + [" ".join(UNUSUAL), ""]
+    return "\n".join(lines[:3000]), texts, sorted({word for it in texts for word in it.split()})
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=lambda path: str(Path(path).resolve()))
     parser.add_argument("--data", type=Path, default=pair.DATA)
     args = parser.parse_args()
-    lines = (args.data / "debian-sections/train.txt").read_text("utf-8").splitlines()[:3300]
-    texts = [line.split(" ", 1)[1] for line in lines[3000:]] + [" ".join(UNUSUAL), ""]
-    words = sorted({word for text in texts for word in text.split()})
+    train, texts, words = sample(args.data)
     cases = [
         (check_labels, "", texts),
         (check_labels, "subwords = true\nword_ngrams = 3\nmin_count = 2", texts),
@@ -74,9 +77,10 @@ def main() -> None:
         (check_vectors, 'mode = "skipgram"\nsubwords = true', words),
     ]
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "train.txt").write_text("\n".join(lines[:3000]), "utf-8")
+        Path(folder, "train.txt").write_text(train, "utf-8")
         for number, (check, settings, asked) in enumerate(cases):
-            check(args.cluster, Path(folder, str(number)), settings, asked)
+            own = Path(folder, str(number))
+            check(own / "files", asked, run(args.cluster, own, settings, asked))
             print(f"{len(asked)} equal answers with the settings {settings!r}")
 
 

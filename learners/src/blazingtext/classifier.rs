@@ -23,6 +23,8 @@ const LABELS_MAX: usize = 100_000;
 const BATCH_MAX: u64 = 512;
 /// Features learn this much faster than labels, because a sentence divides each by their number.
 const FEATURE_RATE: f32 = 100.0;
+/// Most that large batches speed up the labels.
+const PACE_MAX: u64 = 30;
 /// Sentences on which `train:accuracy` is measured.
 const TRAIN_SAMPLE: u64 = 5000;
 /// The validation after an epoch reads about this many bytes of vectors or does as many multiplications, at most.
@@ -203,6 +205,10 @@ impl Classifier {
     fn update(&self, weights: &mut [f32], lists: &[Vec<f32>], rate: f32) {
         let (stride, width) = (self.stride, self.width);
         let (input, output) = weights.split_at_mut(self.rows.len() * stride);
+        // Fast labels find what they have in common, so rare features need to learn less by heart. Small batches are
+        // too noisy for that. The numbers were found by trial, on parts of training sets.
+        let pace = (self.batch / 4).clamp(1, PACE_MAX) as f32;
+        let (feature_rate, prior) = (rate * FEATURE_RATE / libm::cbrtf(pace), 0.01 * pace * pace);
         let mut change = vec![0.0; stride];
         vectorized!(for (label, row) in output.chunks_exact_mut(stride).enumerate() {
             change.fill(0.0);
@@ -210,7 +216,7 @@ impl Classifier {
                 ops::add_scaled(&mut change, 1.0, &list[1 + label * width..][..width]);
             }
             change[stride - 1] = dot(&change, &change);
-            adagrad(row, &change, rate, 1.0);
+            adagrad(row, &change, rate * pace, 1.0);
         });
         let sentences = lists.iter().flat_map(|list| {
             let mut rest = &list[1 + self.classes() * width..];
@@ -224,7 +230,7 @@ impl Classifier {
             (input, stride),
             sentences.flatten(),
             #[inline(always)]
-            |_, row, change| adagrad(row, change, rate * FEATURE_RATE, 0.01),
+            |_, row, change| adagrad(row, change, feature_rate, prior),
         );
     }
 

@@ -340,9 +340,12 @@ impl Learner for Vectors {
     fn begin(&self, state: &mut [f32]) -> Result<(), LearnError> {
         let (rows, width) =
             (state[self.input.clone()].par_chunks_mut(self.stride), self.settings.vector_dim);
+        // The mean of a context is shorter than its vectors. From fastText's start, `cbow` is slow to learn anything.
+        let is_cbow = self.parameters.mode == Mode::Cbow;
+        let divisor = if is_cbow { 2.0 * (width as f32).sqrt() } else { width as f32 };
         rows.enumerate().for_each(|(at, row)| {
             let mut random = Random::new(self.seed, "input", &[at as u64]);
-            row[..width].fill_with(|| (2.0 * random.unit() as f32 - 1.0) / width as f32);
+            row[..width].fill_with(|| (2.0 * random.unit() as f32 - 1.0) / divisor);
         });
         Ok(())
     }
