@@ -4,6 +4,7 @@ import json
 import os
 import random
 import sys
+import time
 from pathlib import Path
 
 from support import cluster, same
@@ -47,6 +48,15 @@ same([answer["predicted_label"] for answer in answers], ["yes", "no", "no"])
 cluster("deploy", "buys")
 same(cluster("predict", "buys", "--input", "ask.csv")[-1], {"predictions": answers})
 cluster("stop", "buys", "--kind", "endpoint")
+
+sets = ("name=long", "resources.ranks=2", "hyperparameters.num_round=1000000")
+cluster("submit", "job.toml", *(f"--set={it}" for it in sets))
+while "validation-error" not in str(cluster("logs", "long")):
+    time.sleep(0.2)
+cluster("stop", "long")
+while (status := cluster("get", "command", "long")[0]["status"])["phase"] == "stopping":
+    time.sleep(0.2)
+same((status["phase"], status["model_version"]), ("stopped", 1))
 
 cluster("rerun", "buys", "--set", "eta=2", fails_with="expected a number from 0 to 1")
 Path("pipeline.toml").write_text("""

@@ -453,7 +453,7 @@ impl FolderUse {
     }
 
     /// The process has ended. If it was the last one to use the folders, returns when everything that they left is in the
-    /// store: what they have saved, and the model if all have succeeded.
+    /// store: what they have saved, and the model if all have succeeded or a library was stopped.
     pub(crate) async fn leave(
         self,
         cause: &ExitCause,
@@ -479,14 +479,19 @@ impl FolderUse {
         // Remains for a process that starts later.
         lock(&run.ends).has_failed = ends.has_failed;
         let view = views.values().flatten().next().cloned();
+        let is_stopped = matches!(
+            cause,
+            ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. }
+        );
+        let has_model = !ends.has_failed || is_stopped && run.layout.owner == Owner::Library;
         let saved = match &mut *files {
-            Some(files) => self.save(files, view, &ends, requirements).await,
+            Some(files) => self.save(files, view, &ends, has_model, requirements).await,
             None => Ok(None),
         };
         if let Err(error) = &saved {
             run.notes.add(format!("the last files are not saved: {error}"));
         }
-        let is_done = files.is_some() && saved.is_ok() && !ends.has_failed;
+        let is_done = files.is_some() && saved.is_ok() && has_model;
         let (layout, host) = (run.layout.clone(), folders.of_host(task));
         let changes =
             views.keys().map(|rank| folders.changes(&TaskId { rank: *rank, ..task.clone() }));
@@ -497,7 +502,9 @@ impl FolderUse {
             changes.iter().try_for_each(|folder| delete_changes(folder))?;
             match layout.owner {
                 Owner::Host => Ok(()),
-                Owner::Instance if is_done => layout.hand_over(&host).and_then(|()| layout.clear()),
+                Owner::Instance | Owner::Library if is_done => {
+                    layout.hand_over(&host).and_then(|()| layout.clear())
+                }
                 _ => layout.clear(),
             }
         });
@@ -512,6 +519,7 @@ impl FolderUse {
         files: &mut SavedFiles,
         view: Option<Arc<View>>,
         ends: &Ends,
+        has_model: bool,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
         let mut patience = Patience::new("save the files of a command", LAST_ATTEMPTS);
@@ -524,7 +532,7 @@ impl FolderUse {
                 format!("`{}` is not saved: write it to {OPT_ML}/output/data", path.display());
             self.run.notes.add(text);
         }
-        let Some(model) = self.run.layout.of_model().filter(|_| !ends.has_failed) else {
+        let Some(model) = self.run.layout.of_model().filter(|_| has_model) else {
             return Ok(None);
         };
         let mut patience = Patience::new("save a model", LAST_ATTEMPTS);

@@ -139,7 +139,7 @@ impl Leader {
                 self.leave_queue_if_idle(draft, workload)
             }
             Phase::Queued => self.clear(draft, now, workload),
-            Phase::Stopping => self.advance_stop(draft, now, workload),
+            Phase::Stopping => self.advance_stop(draft, records, now, workload),
             Phase::Starting | Phase::Running => self.advance_gang(draft, records, now, workload),
             Phase::Stopped | Phase::Succeeded | Phase::Failed => {}
         }
@@ -262,7 +262,13 @@ impl Leader {
         }
     }
 
-    fn advance_stop(&mut self, draft: &mut Draft, now: Millis, workload: &Workload) {
+    fn advance_stop(
+        &mut self,
+        draft: &mut Draft,
+        records: &Records,
+        now: Millis,
+        workload: &Workload,
+    ) {
         let mut presence = self.presence(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
         // A task that ended while no coordinator was leading had been asked to.
@@ -277,11 +283,19 @@ impl Leader {
             }
             _ => None,
         };
+        // The algorithm of a library leaves its model at a stop, and one of its processes may still write it.
+        let is_library = matches!(&workload.spec, Spec::Command(it)
+            if it.module().is_some_and(|name| name.starts_with("algorithms.")));
         if !presence.is_empty() {
             let since = *gang.ending_since.get_or_insert(now);
-            gang.must_be_killed |= failure.is_some() || now.since(since) >= STOP_WAIT_MS;
+            gang.must_be_killed |=
+                failure.is_some() && !is_library || now.since(since) >= STOP_WAIT_MS;
             return self.repeat_stop(draft, workload);
         }
+        let model = workload.status.model.clone();
+        let model = model.filter(|_| is_library && workload.status.fails_with.is_none());
+        let version = model.and_then(|model| self.register(draft, records, workload, model));
+        let failure = failure.filter(|_| version.is_none());
         let at =
             workload.job().map(|job| format!(" {}", saved_at(&job.status))).unwrap_or_default();
         let how = failure.as_ref().map(|failure| format!("; {}", workload.describe(failure)));
@@ -293,6 +307,7 @@ impl Leader {
                 None => (Phase::Stopped, format!("stopped{at}{how}")),
             };
             leave_gang(status, phase, reason, now);
+            status.model_version = version.or(status.model_version);
             failure.iter().for_each(|failure| status.add_failure(failure));
             status.first_cause = failure.or(status.first_cause.take());
         });

@@ -35,6 +35,8 @@ pub(crate) enum Owner {
     Host,
     /// One process of `cluster run --sagemaker`.
     Instance,
+    /// The same for the algorithm of a library. If SIGTERM ends it, it leaves a whole model or none.
+    Library,
     /// One instance of a job of SageMaker's API. Its results go to S3, and its model is no version in the registry.
     JobInstance,
 }
@@ -82,7 +84,9 @@ impl Layout {
             None => parts.push(Part::new(SAVED_OUTPUT, OUTPUT_DATA)),
         }
         if spec.request.is_none() {
-            return Self { root, parts, owner: Owner::Instance };
+            let owner =
+                python::Library::of_command(spec).map_or(Owner::Instance, |_| Owner::Library);
+            return Self { root, parts, owner };
         }
         // A job that is stopped has a model, too.
         parts.push(Part::new(SAVED_MODEL, MODEL));
