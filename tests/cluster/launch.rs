@@ -185,7 +185,9 @@ fn a_cluster_is_installed_over_ssh() {
         common::wait_for_workers(&folder.join(".cohort/ssh/cluster.toml"), hosts.len());
     };
     launch(&hosts[..1]);
-    // More hosts join the same cluster.
+    // More hosts join the same cluster. They get a script as their program, which is much quicker to compress.
+    let program = format!("exec {} \"$@\"", env!("CARGO_BIN_EXE_cluster"));
+    write_program(&folder.join("here/cluster"), &program);
     launch(&hosts);
     let config = folder.join(".cohort/ssh/cluster.toml");
     let args = ["run", "--ranks", "3", "--", "sh", "-c", "echo $WORLD_SIZE"];

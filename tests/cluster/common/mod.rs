@@ -335,12 +335,14 @@ pub fn tasks_below(parent: Pid) -> Vec<(Task, Pid)> {
 pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + GUARD;
     loop {
+        let asked = Instant::now();
         if let Some(found) = condition() {
             return found;
         }
         assert!(Instant::now() < deadline, "{what}: not within {GUARD:?}");
-        // This leaves CPU time for the processes.
-        std::thread::sleep(Duration::from_millis(5));
+        // A condition that runs the program would otherwise take a whole processor from what it waits for.
+        let pause = asked.elapsed() * 2;
+        std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(100)));
     }
 }
 
