@@ -200,6 +200,10 @@ class Report(xgboost.callback.TrainingCallback):
             self.saved = time.monotonic()
         if is_stopped:
             save(result, folder / "model" / self.name)
+            if not self.job and not JOB.is_requested and rank == 0:
+                print("stopped before all folds were trained: there is no model", flush=True)
+                for path in list(JOB.model.iterdir()):
+                    path.unlink()
             gather("saved")
             # The job is not complete: if its host was taken away, it continues on another one.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

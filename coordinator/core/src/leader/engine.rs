@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use api::ids::{Generation, Name, Rank, TaskId};
-use api::protocol::events::JobEvent;
+use api::protocol::events::{JobEvent, ModelFact};
 use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder};
 use api::records::{self, JobStatus, Phase, Placement};
 use api::resources::GrantedResources;
@@ -286,16 +286,23 @@ impl Leader {
         // The algorithm of a library leaves its model at a stop, and one of its processes may still write it.
         let is_library = matches!(&workload.spec, Spec::Command(it)
             if it.module().is_some_and(|name| name.starts_with("algorithms.")));
+        let has_obeyed = is_library
+            && failure.as_ref().is_some_and(|it| {
+                matches!(
+                    it.cause,
+                    ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. }
+                )
+            });
+        let failure = failure.filter(|_| !has_obeyed);
         if !presence.is_empty() {
             let since = *gang.ending_since.get_or_insert(now);
-            gang.must_be_killed |=
-                failure.is_some() && !is_library || now.since(since) >= STOP_WAIT_MS;
+            gang.must_be_killed |= failure.is_some() || now.since(since) >= STOP_WAIT_MS;
             return self.repeat_stop(draft, workload);
         }
         let model = workload.status.model.clone();
         let model = model.filter(|_| is_library && workload.status.fails_with.is_none());
-        let version = model.and_then(|model| self.register(draft, records, workload, model));
-        let failure = failure.filter(|_| version.is_none());
+        let model = model.map(|it| ModelFact { metrics: workload.status.metrics.clone(), ..it });
+        let version = model.clone().and_then(|it| self.register(draft, records, workload, it));
         let at =
             workload.job().map(|job| format!(" {}", saved_at(&job.status))).unwrap_or_default();
         let how = failure.as_ref().map(|failure| format!("; {}", workload.describe(failure)));
@@ -307,7 +314,9 @@ impl Leader {
                 None => (Phase::Stopped, format!("stopped{at}{how}")),
             };
             leave_gang(status, phase, reason, now);
-            status.model_version = version.or(status.model_version);
+            if is_library {
+                (status.model, status.model_version) = (version.and(model), version);
+            }
             failure.iter().for_each(|failure| status.add_failure(failure));
             status.first_cause = failure.or(status.first_cause.take());
         });

@@ -122,8 +122,9 @@ def train(job: Job) -> None:
     parameters, rows = parameters_of(job, len(problem.classes), metrics), problem.train
     has_patience = problem.validation and settings["boosting"] != "dart"
     patience = max(0, settings["early_stopping_rounds"]) if has_patience else 0
-    progress = Progress(job, peers, parameters["metric"][0], patience)
+    # Before the instances meet in `Progress`, so that all obey a later stop in the same way.
     job.defer_stop()
+    progress = Progress(job, peers, parameters["metric"][0], patience)
     if job.count > 1:
         learner = parameters["tree_learner"].replace("serial", "data")
         if learner == "feature" and problem.is_sharded:
