@@ -134,7 +134,9 @@ impl Store {
         let wrong = |problem| StoreError::Unsafe { place: self.place().clone(), problem };
         let bodies: Vec<Bytes> =
             (0..CONTENDERS).map(|i| Bytes::from(format!("{key} contender {i}"))).collect();
-        let writes = bodies.iter().map(|body| self.put_if_absent(key, body.clone()));
+        // The late writer below tests that the disk can sync.
+        let racing = self.unsynced();
+        let writes = bodies.iter().map(|body| racing.put_if_absent(key, body.clone()));
         let outcomes: Result<Vec<bool>, StoreError> = join_all(writes).await.into_iter().collect();
         let outcomes = outcomes.map_err(|error| match error {
             // Servers without conditional writes reject them in various ways.

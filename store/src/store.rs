@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use api::config::StoreSection;
 use bytes::Bytes;
 use futures::TryStreamExt;
+use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
     Attribute, Attributes, Error, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt,
@@ -111,6 +112,14 @@ impl Store {
     ) -> Self {
         let (key_id, key_checked, attributes) = Default::default();
         Self { inner, prefix, place, patience, key_id, key_checked, attributes }
+    }
+
+    /// The same store, for objects that need not survive a crash: a folder does not wait for the disk.
+    pub(crate) fn unsynced(&self) -> Self {
+        match self.folder().map(LocalFileSystem::new_with_prefix) {
+            Some(Ok(inner)) => Self { inner: Arc::new(inner), ..self.clone() },
+            _ => self.clone(),
+        }
     }
 
     /// The same bucket of S3, whose new objects get this content type.

@@ -30,6 +30,8 @@ use crate::rpc::token::{TokenCheck, refused};
 
 /// Longest time until the first message of a worker.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
+/// How long a worker waits for the term of the only coordinator to begin.
+const TERM_WAIT: Duration = Duration::from_secs(2);
 /// The leader does not see log lines, and heartbeats can wait behind many of them. So lines count as a heartbeat, this often.
 const LINES_HEARTBEAT: Duration = Duration::from_millis(100);
 
@@ -55,7 +57,12 @@ impl WorkerSession for SessionService {
         &self,
         request: Request<Streaming<WorkerFrame>>,
     ) -> Result<Response<Frames>, Status> {
-        let leadership = self.leaderships.borrow().clone();
+        let mut leaderships = self.leaderships.clone();
+        // The only coordinator is about to lead. A refusal would make the worker pause.
+        if self.peers.members.len() == 1 {
+            let _ = tokio::time::timeout(TERM_WAIT, leaderships.wait_for(Option::is_some)).await;
+        }
+        let leadership = leaderships.borrow().clone();
         let Some(leadership) = leadership else {
             return Err(not_leading(self.peers.leader_address()));
         };
