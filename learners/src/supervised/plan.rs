@@ -10,6 +10,11 @@ use crate::random::Shuffle;
 const ROUND_UPDATES: u64 = 40;
 /// The values that one step of the scan reads.
 const SCAN_VALUES: f64 = 4e6;
+/// A large table is in a file, where reading one row costs as much as reading many. So its rows are shuffled in runs of
+/// neighbours, as long as the table and a batch have this many runs.
+const TABLE_RUNS_MIN: u64 = 1 << 16;
+const BATCH_RUNS_MIN: u64 = 64;
+const RUN_MAX: u64 = 16;
 
 /// Up to a number of random rows of a table.
 #[derive(Clone, Debug)]
@@ -17,17 +22,32 @@ pub(crate) struct Sample {
     pub rows: u64,
     /// Absent if the sample is the whole table.
     order: Option<Shuffle>,
+    /// The rows in each item of the order.
+    run: u64,
 }
 
 impl Sample {
     pub fn new(rows: u64, most: u64) -> Self {
-        Self { rows: rows.min(most), order: (most < rows).then(|| Shuffle::new(0, 0, rows)) }
+        let order = (most < rows).then(|| Shuffle::new(0, 0, rows));
+        Self { rows: rows.min(most), order, run: 1 }
+    }
+
+    /// All rows, in the order of an epoch.
+    fn epoch(seed: u64, epoch: u64, [rows, batch]: [u64; 2]) -> Self {
+        let run = (rows / TABLE_RUNS_MIN).min(batch / BATCH_RUNS_MIN).clamp(1, RUN_MAX);
+        Self { rows, order: Some(Shuffle::new(seed, epoch, rows / run)), run }
     }
 
     /// The rows at some positions of the sample.
     pub fn at(&self, positions: Range<u64>) -> Vec<u64> {
         match &self.order {
-            Some(order) => order.items(positions),
+            Some(order) if self.run == 1 => order.items(positions),
+            Some(order) => {
+                let (run, runs) = (self.run, self.rows / self.run);
+                // The rows after the last whole run stay at the end.
+                let moved = |at| if at < runs { order.at(at) } else { at };
+                positions.map(|at| moved(at / run) * run + at % run).collect()
+            }
             None => positions.collect(),
         }
     }
@@ -132,10 +152,19 @@ impl Plan {
             left: (1.0 - updates as f64 / (self.rounds * round_updates) as f64) as f32,
             epoch: (updates + 1) as f64 / self.batches as f64,
             positions: edge(batch)..edge(batch + 1),
-            order: Sample {
-                rows: self.rows,
-                order: Some(Shuffle::new(self.seed, epoch, self.rows)),
-            },
+            order: Sample::epoch(self.seed, epoch, [self.rows, self.rows / self.batches]),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_epoch_in_runs_has_every_row_once() {
+        let (rows, order) = (200_003, super::Sample::epoch(1, 2, [200_003, 1000]));
+        let mut found = [order.at(0..1000), order.at(1000..rows)].concat();
+        assert_eq!((order.run, found.is_sorted()), (3, false));
+        found.sort_unstable();
+        assert!(found.into_iter().eq(0..rows));
     }
 }
