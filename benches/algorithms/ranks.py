@@ -1,7 +1,8 @@
 """Trains each learner's example on 1, 2 and 3 ranks and with a kill, and compares the weights.
 
-Usage: benches/algorithms/ranks.py CLUSTER JOB.toml... [--set KEY=VALUE]...
-`examples/algorithms/fetch.py` writes the data of the examples. Exits with 1 if weights differ.
+Usage: benches/algorithms/ranks.py CLUSTER [JOB.toml]... [--set KEY=VALUE]...
+`examples/algorithms/fetch.py` writes the data of the examples. Exits with 1 if weights differ, or if
+a job had ended before the kill.
 """
 
 import argparse
@@ -11,8 +12,22 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples/algorithms"
+# The examples of the learners, with the hyperparameters that make a run take a few seconds.
+LEARNERS: dict[str, list[str]] = {
+    "linear-learner": [],
+    "factorization-machines": ["epochs=10"],
+    "kmeans": [],
+    "pca": [],
+    "knn": ["sample_size=10000"],
+    "randomcutforest": [],
+    "blazingtext": [],
+    "forecasting-deepar": ["epochs=3", "num_eval_samples=10"],
+}
 
 
 def ranks_below(parent: int) -> list[int]:
@@ -44,18 +59,23 @@ def train(program: str, job: str, sets: list[str], kills: bool = False) -> dict[
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster")
-    parser.add_argument("jobs", nargs="+")
+    parser.add_argument("jobs", nargs="*", default=[f"{EXAMPLES / it}.toml" for it in LEARNERS])
     parser.add_argument("--set", action="append", default=[])
     args = parser.parse_args()
-    are_same = []
+    is_met = True
     for job in args.jobs:
-        sets = [[*args.set, f"resources.ranks={ranks}"] for ranks in (1, 2, 3)]
+        name, started = Path(job).stem, time.monotonic()
+        shorter = [f"hyperparameters.{it}" for it in LEARNERS.get(name, [])]
+        sets = [[*shorter, *args.set, f"resources.ranks={ranks}"] for ranks in (1, 2, 3)]
         results = [train(args.cluster, job, it) for it in sets]
         results.append(train(args.cluster, job, sets[1], kills=True))
-        are_same.append(len({it["sha256"] for it in results}) == 1)
-        verdict = "the same bits" if are_same[-1] else "DIFFERENT bits"
-        print(f"{Path(job).stem}: {verdict}; restarts: {results[-1]['restarts']}", flush=True)
-    sys.exit(not all(are_same))
+        are_same = len({it["sha256"] for it in results}) == 1
+        restarts = results[-1]["restarts"]
+        is_met &= are_same and restarts > 0
+        verdict = "the same bits" if are_same else "DIFFERENT bits"
+        seconds = time.monotonic() - started
+        print(f"{name}: {verdict}; restarts: {restarts}; {seconds:.0f} s", flush=True)
+    sys.exit(not is_met)
 
 
 if __name__ == "__main__":

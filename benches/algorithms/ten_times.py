@@ -2,10 +2,11 @@
 
     python benches/algorithms/ten_times.py CLUSTER [--data FOLDER] [--rounds N] [--only ALGORITHM]
 
-Data: `examples/algorithms/fetch.py adult fashion-mnist movielens shuttle`. Each algorithm trains on
-a table and on one with ten times its rows, in turns, with the same hyperparameters. Fashion-MNIST is
-cut to a tenth; the other tables are repeated. Time is that of `cluster submit --local`, and memory is
-the peak resident size of its largest process. The exit status is 1 if a target is missed.
+Data: `examples/algorithms/fetch.py adult fashion-mnist movielens shuttle debian-sections flights`.
+Each algorithm trains on the first rows of a file, and on ten times as many. The rows are repeated if
+the file has too few. Epochs are fixed, because `auto` gives a larger table fewer of them. Time is that
+of `cluster submit --local`, and memory is the peak resident size of its largest process. A round takes
+one to three minutes. The exit status is 1 if a target is missed.
 """
 
 import argparse
@@ -16,39 +17,61 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pair
 
 FASHION = "fashion-mnist/train.csv"
-# The algorithm, its table, and its hyperparameters.
+LINEAR = "epochs = 10\nearly_stopping_patience = 10\npredictor_type = "
+# The algorithm, its file, the smaller number of rows, and its hyperparameters.
 CASES = [
-    ("linear-learner", "adult/train.csv", 'predictor_type = "binary_classifier"\nlabel = "income"'),
-    ("linear-learner", FASHION, 'predictor_type = "multiclass_classifier"\nnum_classes = 10'),
+    (
+        "linear-learner",
+        "adult/train.csv",
+        200_000,
+        LINEAR + '"binary_classifier"\nlabel = "income"',
+    ),
+    ("linear-learner", FASHION, 6000, LINEAR + '"multiclass_classifier"\nnum_classes = 10'),
     (
         "factorization-machines",
         "movielens/train.csv",
-        'predictor_type = "regressor"\nlabel = "rating"\ncategorical_columns = "user,movie"',
+        400_000,
+        'predictor_type = "regressor"\nlabel = "rating"\ncategorical_columns = "user,movie"\nepochs = 3',
     ),
-    ("kmeans", FASHION, "k = 100"),
-    ("pca", FASHION, "num_components = 50"),
-    ("knn", FASHION, 'predictor_type = "classifier"\nk = 5\nsample_size = 5000'),
-    ("randomcutforest", "shuttle/all.csv", ""),
+    ("kmeans", FASHION, 6000, "k = 100"),
+    ("pca", FASHION, 6000, "num_components = 50"),
+    ("knn", FASHION, 6000, 'predictor_type = "classifier"\nk = 5\nsample_size = 5000'),
+    ("randomcutforest", "shuttle/all.csv", 500_000, ""),
+    # With a higher `min_count`, repeated sentences would have a larger vocabulary.
+    ("blazingtext", "debian-sections/train.txt", 100_000, "epochs = 2\nmin_count = 1"),
+    # A row is a series. An epoch has one window for each.
+    (
+        "forecasting-deepar",
+        "flights/train.json",
+        1000,
+        'time_freq = "H"\nprediction_length = 24\nmini_batch_size = 32\nepochs = 3',
+    ),
 ]
 
 
-def write_tables(table: Path, folder: Path) -> list[Path]:
-    """The small and the large table. This process stays small: a child's peak begins at its size."""
-    small, large = folder / "small.csv", folder / "large.csv"
-    if table.match(FASHION):
-        with table.open("rb") as rows, small.open("wb") as file:
-            file.writelines(itertools.islice(rows, 6001))
-        return [small, table]
-    with large.open("wb") as file:
-        for copy in range(10):
-            with table.open("rb") as rows:
-                file.writelines(itertools.islice(rows, min(copy, 1), None))
-    return [table, large]
+def repeated(table: Path) -> Iterator[bytes]:
+    """The lines of a file without its header, again and again."""
+    while True:
+        with table.open("rb") as lines:
+            yield from itertools.islice(lines, int(table.suffix == ".csv"), None)
+
+
+def write_rows(table: Path, rows: int, folder: Path) -> Path:
+    """This process must stay small, because the peak of a child begins at its size."""
+    path = folder / f"{rows}{table.suffix}"
+    with table.open("rb") as lines, path.open("wb") as file:
+        if table.suffix == ".csv":
+            file.write(lines.readline())
+        file.writelines(itertools.islice(repeated(table), rows))
+        # Otherwise a sync of the job could wait for this file.
+        os.fsync(file.fileno())
+    return path
 
 
 def measure(cluster: str, algorithm: str, table: Path, settings: str) -> tuple[float, float]:
@@ -72,22 +95,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", help="the program to measure")
     parser.add_argument("--data", type=Path, default=pair.DATA)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--only", choices=sorted({case[0] for case in CASES}))
     args = parser.parse_args()
-    print("| algorithm | data | seconds | ratio | MB | ratio | targets |")
-    print("|---|---|---|---|---|---|---|")
+    print("| algorithm | data | rows | seconds | ratio | MB | ratio | targets |")
+    print("|---|---|---|---|---|---|---|---|")
     is_met = True
-    for algorithm, name, settings in CASES:
+    for algorithm, name, rows, settings in CASES:
         if args.only not in (None, algorithm):
             continue
         with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
-            tables = write_tables(args.data.resolve() / name, Path(folder))
+            tables = [write_rows(args.data / name, it, Path(folder)) for it in (rows, 10 * rows)]
             rounds = [
                 [measure(args.cluster, algorithm, table, settings) for table in tables]
                 for _ in range(args.rounds)
             ]
-        cells, missed = [algorithm, Path(name).parent.name], []
+        cells, missed = [algorithm, Path(name).parent.name, f"{rows:,} → {10 * rows:,}"], []
         for at, (what, limit) in enumerate((("time", 11), ("memory", 1.5))):
             small, large = (statistics.median(run[size][at] for run in rounds) for size in (0, 1))
             ratios = [run[1][at] / run[0][at] for run in rounds]
