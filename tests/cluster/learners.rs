@@ -135,3 +135,23 @@ fn a_learner_keeps_its_bits_when_a_rank_is_killed() {
     let ended = running.finish().expect_code(0);
     assert_eq!((weights_digest(&ended), &ended.last_json()["restarts"]), (expected, &1.into()));
 }
+
+#[test]
+fn a_local_job_with_bad_data_is_refused_alike_at_any_size_and_leaves_its_name_free() {
+    let folder = &*scratch();
+    write_data(folder);
+    let job = job(folder, CASES[0]);
+    let local =
+        || crate::common::run(&mut crate::common::submit_local(&job, &folder.join("c"), &[]));
+    // The smaller file is checked before the job, the larger one by its rank.
+    let [small, large] = [100, 100_000].map(|rows| {
+        let text = format!("label,x\n{}", "yes,0.25\n".repeat(rows));
+        std::fs::write(folder.join("rows.csv"), text).expect("written");
+        let refused = local();
+        (refused.code, refused.last_json())
+    });
+    assert!(small.1.to_string().contains("expects 2 classes"), "{small:?}");
+    assert_eq!(small, large);
+    write_data(folder);
+    local().expect_code(0);
+}
