@@ -84,16 +84,12 @@ pub(crate) struct Environment {
 pub(crate) fn built_in_name(image: &str) -> Option<&str> {
     let (registry, rest) = image.rsplit_once('/').unwrap_or(("", image));
     let (name, tag) = rest.split_once(':')?;
-    let is_built_in = match registry.split_once(".dkr") {
-        Some((account, host)) => {
-            TABLE.accounts.iter().any(|it| it == account)
-                && !host.contains('/')
-                && ["1", "latest"].contains(&tag)
-        }
-        // Earlier releases take this name in any registry.
-        None => name == built_in::IMAGE_CLASSIFICATION,
-    };
-    is_built_in.then_some(name)
+    let is_of_aws = registry.split_once(".dkr").is_some_and(|(account, host)| {
+        TABLE.accounts.iter().any(|it| it == account) && !host.contains('/')
+    });
+    // Earlier releases take this name in any registry.
+    let is_anywhere = name == built_in::IMAGE_CLASSIFICATION;
+    (is_anywhere || is_of_aws && ["1", "latest"].contains(&tag)).then_some(name)
 }
 
 /// Refuses the images of built-in algorithms that are not available.
@@ -229,14 +225,14 @@ mod tests {
         for (image, expected) in [
             ("382416733822.dkr.ecr.us-east-1.amazonaws.com/kmeans:1", Some("kmeans")),
             ("390948362332.dkr.ecr.cn-north-1.amazonaws.com.cn/pca:latest", Some("pca")),
-            ("x/image-classification:2", Some("image-classification")),
+            ("1.dkr.ecr.x/image-classification:2", Some("image-classification")),
             ("382416733822.dkr.ecr.us-east-1.amazonaws.com/kmeans:mine", None),
             ("382416733822.dkr.ecr.us-east-1.amazonaws.com/team/kmeans:1", None),
             ("registry.example/kmeans:1", None),
         ] {
             assert_eq!(built_in_name(image), expected, "{image}");
         }
-        for name in &TABLE.built_in {
+        for name in TABLE.built_in.iter().filter(|it| *it != built_in::IMAGE_CLASSIFICATION) {
             let own = format!("123456789012.dkr.ecr.us-east-1.amazonaws.com/{name}:latest");
             assert_eq!((built_in_name(&own), find(&own)), (None, None), "{own}");
         }

@@ -125,6 +125,7 @@ fn a_single_column_keeps_its_missing_values_in_place() {
         assert_says(ask(&body), &format!("line {}: is blank", before + 1));
     }
     assert_says(open("5\n\n7\n", Target::None), "line 2: is blank");
+    assert_says(open("heat\n\n5\n7\n", Target::None), "line 2: is blank");
     let wide = open("5,1\n,\n7,2\n", Target::None).expect("a table").report().to_string();
     assert!(wide.contains("only empty cells are skipped: table line 2"), "{wide}");
 }

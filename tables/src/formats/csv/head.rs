@@ -159,7 +159,9 @@ impl Head {
         let (above, rows) = lines.split_at(titles + usize::from(names.is_some()));
         let (line, offset) = match rows.first() {
             // A blank line before it may be a missing value, too.
-            Some(_) if is_request && width == 1 => above.last().map_or(start, |line| line.end),
+            Some(_) if (is_request || names.is_some()) && width == 1 => {
+                above.last().map_or(start, |line| line.end)
+            }
             Some(row) => (row.number, row.offset),
             None => end,
         };
