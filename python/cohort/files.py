@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 HEAD_BYTES = 1 << 20
+MOST_COLUMNS = 2000
 # How programs write a missing number.
 MISSING = ("na", "n/a", "#n/a", "nan", "null", "none", "<na>", "?", "-", "\\n")
 
@@ -35,6 +36,26 @@ def listed(values: Sequence[object], limit: int = 8) -> str:
 
 def counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def files_in(source: Path) -> list[Path]:
+    if not source.exists():
+        raise Refusal(f"{shown(source, 200)} does not exist: expected a file or a folder of data")
+    found = [source]
+    if source.is_dir():
+        found = [
+            path
+            for path in sorted(source.rglob("*"))
+            if not any(
+                part.startswith((".", "__MACOSX")) for part in path.relative_to(source).parts
+            )
+        ]
+    return [it for it in found if it.is_file() and it.stat().st_size]
+
+
+def check_width(width: int) -> None:
+    if width > MOST_COLUMNS:
+        raise Refusal(f"the data have more than {MOST_COLUMNS:,} columns: select fewer")
 
 
 @contextmanager
@@ -69,7 +90,9 @@ def is_number(text: str) -> bool:
     return True
 
 
-def layout(text: str, name: str, header: bool | None) -> tuple[str, int, int, list[list[str]]]:
+def layout(
+    text: str, name: str, header: bool | None, delimiters: str = ",;\t|"
+) -> tuple[str, int, int, list[list[str]]]:
     """A table's delimiter and width, the rows above it, and the first rows of the text."""
     if text[:1000].count("\0") > 3:
         raise Refusal(f"{shown(name)} is binary: expected CSV, JSON Lines or Parquet")
@@ -82,8 +105,8 @@ def layout(text: str, name: str, header: bool | None) -> tuple[str, int, int, li
         # On a tie, the commas are decimal commas.
         return (width > 1, agreeing, delimiter != ","), delimiter, width, rows
 
-    _, delimiter, width, rows = max(map(split, ",;\t|"), key=lambda it: it[0])
-    delimiter = delimiter if width > 1 else ","
+    _, delimiter, width, rows = max(map(split, delimiters), key=lambda it: it[0])
+    delimiter = delimiter if width > 1 else delimiters[0]
 
     def is_title(row: list[str]) -> bool:
         filled = [it for it in row if it.strip()]

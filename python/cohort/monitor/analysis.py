@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, counted, listed, shown
+from ..files import Refusal, counted, files_in, listed, shown
 from . import capture, datasets, payloads
 from .api import Api
 from .datasets import Format
@@ -109,7 +109,7 @@ def read(job: Job, config: Json, baseline: Json) -> Data:
     source = job.source()
     if not source.exists() and "dataset_uri" in config:
         source = local(job, config["dataset_uri"])
-    files = datasets.files_in(source)
+    files = files_in(source)
     form = datasets.format_of(job, files)
     # A monitor's configuration still has the dataset_type of its baseline.
     if form.kind == "capture":
@@ -204,7 +204,7 @@ def joined(
     job: Job, table: Table, uri: str, headers: Sequence[str] | None, key: str | None
 ) -> tuple[Table, Table]:
     """The table with the columns of another file, and those columns."""
-    files = datasets.files_in(local(job, uri))
+    files = files_in(local(job, uri))
     form = Format(datasets.detect(files), False if headers else None)
     other = with_headers(datasets.read(job, files, form, headers or ()), headers)
     added = other.without([key])

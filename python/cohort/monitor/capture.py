@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from ..files import Refusal, shown
+from ..files import Refusal, files_in, shown
 from . import datasets, payloads
 from .job import Job
 from .payloads import Row
@@ -99,7 +99,7 @@ def read_labels(job: Job, source: Path) -> dict[str, Any]:
     """By id, the document with the labels of a request. The last one in the last file counts."""
     labels: dict[str, Any] = {}
     job.counts.update({"repeated labels": 0, "corrected labels": 0})
-    for key, document in label_records(job, datasets.files_in(source)):
+    for key, document in label_records(job, files_in(source)):
         if key in labels:
             job.counts["repeated labels" if labels[key] == document else "corrected labels"] += 1
         labels[key] = document

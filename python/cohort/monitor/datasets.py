@@ -11,13 +11,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, counted, head, is_number, layout, opened, shown
+from ..files import Refusal, check_width, counted, head, is_number, layout, opened, shown
 from . import payloads
 from .job import Job
 from .payloads import Row
 from .tables import Cell, Table, literal, paths, text_columns
-
-MOST_COLUMNS = 2000
 
 
 @dataclass(frozen=True)
@@ -26,21 +24,6 @@ class Format:
     kind: str
     header: bool | None = None
     outputs_first: bool = True
-
-
-def files_in(source: Path) -> list[Path]:
-    if not source.exists():
-        raise Refusal(f"{shown(source, 200)} does not exist: expected a file or a folder of data")
-    found = [source]
-    if source.is_dir():
-        found = [
-            path
-            for path in sorted(source.rglob("*"))
-            if not any(
-                part.startswith((".", "__MACOSX")) for part in path.relative_to(source).parts
-            )
-        ]
-    return [it for it in found if it.is_file() and it.stat().st_size]
 
 
 def format_of(job: Job, files: Sequence[Path]) -> Format:
@@ -71,11 +54,6 @@ def detect(files: Sequence[Path]) -> str:
 
 def positions(width: int) -> list[str]:
     return [f"_c{index}" for index in range(width)]
-
-
-def check_width(width: int) -> None:
-    if width > MOST_COLUMNS:
-        raise Refusal(f"the data have more than {MOST_COLUMNS:,} columns: select fewer")
 
 
 def read(job: Job, files: Sequence[Path], form: Format, known: Collection[str] = ()) -> Table:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, head, listed, opened, shown
+from ..files import Refusal, files_in, head, listed, opened, shown
 from . import capture, datasets, payloads
 from .job import Job
 from .payloads import Row
@@ -52,7 +52,7 @@ class Layout:
 
 
 def read(job: Job, source: Path, layout: Layout) -> Table:
-    files = datasets.files_in(source)
+    files = files_in(source)
     form = datasets.format_of(job, files)
     layout.outputs_first = layout.outputs_first and form.outputs_first
     handler = job.run_script("record_preprocessor_script", "preprocess_handler")

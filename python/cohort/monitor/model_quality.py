@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ..files import Refusal, listed, shown
+from ..files import Refusal, files_in, listed, shown
 from . import capture, charts, constraints, datasets, drift, metrics, payloads, predictor, report
 from .data_quality import reading
 from .drift import Estimate
@@ -109,7 +109,7 @@ def true_label(record: Any, attribute: str | None) -> Cell:
 
 def read(job: Job, source: Path) -> Table:
     """The columns `truth`, `guess` and `score`."""
-    db, files = job.database, datasets.files_in(source)
+    db, files = job.database, files_in(source)
     form, truth = datasets.format_of(job, files), job.get("ground_truth_attribute")
     guess, score = job.get("inference_attribute"), job.get("probability_attribute")
     where = Attributes(guess, score)

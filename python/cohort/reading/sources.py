@@ -1,0 +1,180 @@
+"""Finds out what a source is, and gives its columns their names and types."""
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import duckdb
+
+from ..files import Refusal, check_width, files_in, listed, opened, shown
+from ..monitor.tables import literal, paths
+from .database import TYPES, Column, Database, Frame, explained, is_wide_integer, typed, unique
+from .databases import read_postgres, read_sqlite
+from .forms import Guess, doubt_about, settle
+from .texts import Texts, beginning, read_csv, read_json
+
+NO_DATA = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
+TOTAL = re.compile(r"(grand )?totals?:?|sum|summe|gesamt", re.IGNORECASE)
+OTHER_FORMATS = {
+    b"PK\x03\x04": "a workbook or a zip archive",
+    b"\xd0\xcf\x11\xe0": "a workbook",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd",
+}
+
+
+def read(
+    db: Database,
+    source: Path | str,
+    options: Mapping[str, Any] | None = None,
+    limit: int | None = None,
+) -> Frame:
+    """`source`: a file, a folder, or the address of PostgreSQL. `limit`: only the first rows."""
+    options = options or {}
+    try:
+        if isinstance(source, str):
+            return of_texts(db, read_postgres(db, source, options, limit), options, limit)
+        files = [it for it in files_in(source) if it == source or not NO_DATA.fullmatch(it.name)]
+        if not files:
+            raise Refusal(f"{shown(source.name)} is empty")
+        kinds = {kind_of(it, options): it for it in (files if limit is None else files[:20])}
+        if len(kinds) > 1 or ("sqlite" in kinds and len(files) > 1):
+            found = listed([it.name for it in (files if len(kinds) == 1 else kinds.values())])
+            raise Refusal(f"{found} are not parts of one table: name one file")
+        if "sqlite" in kinds:
+            return of_texts(db, read_sqlite(db, files[0], options, limit), options, limit)
+        if options.get("table") or options.get("query"):
+            raise Refusal(f"{shown(source.name)} is no database: remove `table` and `query`")
+        if "parquet" in kinds:
+            return read_parquet(db, files, options, limit)
+        reader = read_json if "json" in kinds else read_csv
+        return of_texts(db, reader(db, files, options, limit), options, limit)
+    except (duckdb.Error, OSError) as error:
+        raise Refusal(f"cannot read the table: {explained(error)}") from None
+    finally:
+        for copy in db.folder.glob("*.txt"):
+            copy.unlink()
+
+
+def kind_of(file: Path, options: Mapping[str, Any]) -> str:
+    with opened(file) as stream:
+        start = stream.read(16)
+    if other := OTHER_FORMATS.get(start[:4]):
+        raise Refusal(f"{shown(file.name)} is {other}: save the table as CSV or Parquet")
+    if start.startswith((b"PAR1", b"SQLite format 3")):
+        return "parquet" if start.startswith(b"PAR1") else "sqlite"
+    is_json = re.match(r'\s*(\{\s*["}]|\[\s*[\[{\]])', beginning(file, options)[0])
+    return "json" if is_json else "csv"
+
+
+def read_parquet(
+    db: Database, files: Sequence[Path], options: Mapping[str, Any], limit: int | None
+) -> Frame:
+    scan = f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false"
+    described = db.types_of(f"FROM {scan})")
+    wanted, columns, known = options.get("types") or {}, [], {}
+    for index, (name, own) in enumerate(described):
+        sql, kind = typed(f"c{index}", own)
+        if not is_wide_integer(own) and wanted.get(name, kind) == kind:
+            known[name] = kind
+        else:
+            sql = f"CAST({sql} AS VARCHAR)"
+        if kind == "text":
+            sql = without_missing(sql, options)
+        columns.append(f"{sql} AS c{index}")
+    names = [name for name, _ in described]
+    aliases = ", ".join(f"c{index}" for index in range(len(names)))
+    # Reading one file again is faster than keeping it.
+    is_direct = len(files) == 1 and limit is None and "file_row_number" not in map(str.lower, names)
+    if is_direct:
+        db.files.append(files[0])
+        numbered = f"{scan}, file_row_number = true) t({aliases}, place)"
+        relation = f"(SELECT {', '.join(columns)}, place FROM {numbered})"
+        (rows,) = db.one(f"SELECT count(*) FROM {scan})")
+    else:
+        most = "" if limit is None else f" LIMIT {limit}"
+        relation, rows = db.keep(f"SELECT {', '.join(columns)} FROM {scan}) t({aliases}){most}")
+    texts = Texts(relation, names, types=known)
+    guesses = guesses_for(db, texts, options, known)
+    columns = [converted(it) for it in guesses]
+    return finish(db, texts, guesses, f"(SELECT {', '.join(columns)}, place FROM {relation})", rows)
+
+
+def without_missing(sql: str, options: Mapping[str, Any]) -> str:
+    for text in options.get("missing") or ():
+        sql = f"nullif({sql}, {literal(text)})"
+    return sql
+
+
+def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int | None) -> Frame:
+    check_width(len(texts.names))
+    if not texts.names:
+        raise Refusal("the table has no columns")
+    cells = (f"nullif(trim(c{index}), '')" for index in range(len(texts.names)))
+    columns = (f"{without_missing(it, options)} AS c{index}" for index, it in enumerate(cells))
+    most = "" if limit is None else f" LIMIT {limit}"
+    texts.sql = f"(SELECT {', '.join(columns)} FROM {texts.sql}{most})"
+    try:
+        guesses = guesses_for(db, texts, {**options, "delimiter": texts.delimiter}, {})
+        relation, rows = db.keep(f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}")
+    except duckdb.Error:
+        texts.diagnose()
+        raise
+    if limit is None and not guesses[0].forms:
+        for (last,) in db.all(f"SELECT c0 FROM {relation} WHERE place = {rows - 1}"):
+            if TOTAL.fullmatch(last or ""):
+                texts.notes.append(
+                    f"the last row begins with {shown(last)}; remove it if it is a sum"
+                )
+    return finish(db, texts, guesses, relation, rows)
+
+
+def guesses_for(
+    db: Database, texts: Texts, options: Mapping[str, Any], known: Mapping[str, str]
+) -> list[Guess]:
+    """`known`: the columns that have their types already."""
+    check_width(len(texts.names))
+    wanted = options.get("types") or {}
+    for name, kind in wanted.items():
+        if kind not in TYPES:
+            raise Refusal(f"`types` has {shown(kind)}: expected one of {', '.join(TYPES)}")
+        if name not in texts.names and not options.get("lenient_types"):
+            raise Refusal(f"`types` names {shown(name)}, but the columns are {listed(texts.names)}")
+    if twice := [it for it, count in Counter(texts.names).items() if it and count > 1]:
+        raise Refusal(f"two columns are named {shown(twice[0])}: rename one")
+    types = texts.types | wanted
+    guesses = [Guess(name, f"c{at}", types.get(name)) for at, name in enumerate(texts.names)]
+    unknown = [it for it in guesses if it.name not in known and it.wanted != "text"]
+    settle(db, texts.sql, unknown, options)
+    return guesses
+
+
+def converted(guess: Guess) -> str:
+    return f"{guess.forms[0].convert(guess.sql)} AS {guess.sql}" if guess.forms else guess.sql
+
+
+def finish(db: Database, texts: Texts, guesses: Sequence[Guess], relation: str, rows: int) -> Frame:
+    columns, notes = dict[str, Column](), texts.notes
+    for index, guess in enumerate(guesses):
+        if not guess.name or guess.name == "__index_level_0__":
+            # Each line may end with a delimiter, and pandas saves the numbers of the rows.
+            is_empty = not db.one(f"SELECT count({guess.sql}) FROM {relation}")[0]
+            if is_empty or guess.name:
+                continue
+        name = unique(guess.name or f"_c{index}", columns)
+        if name != guess.name:
+            was = shown(guess.name) if guess.name else f"{index + 1}, which has no name,"
+            notes.append(f"column {was} is named {shown(name)}")
+        if guess.forms:
+            columns[name] = Column(guess.sql, guess.forms[0].type, form=guess.forms[0].name)
+            continue
+        doubt = doubt_about(db, relation, guess)
+        if doubt and guess.wanted:
+            raise Refusal(f"column {shown(name)}: {doubt}")
+        if doubt:
+            notes.append(f"column {shown(name)} is text: {doubt}")
+        columns[name] = Column(guess.sql, guess.wanted or "text", doubt)
+    if not columns:
+        raise Refusal("the table has no columns")
+    return Frame(relation, columns, rows, notes)
