@@ -143,6 +143,9 @@ class Preparation:
             raise Refusal(f"found {shown(json.dumps(record))}, expected a list of values")
         return [record[at] for at in self.places(len(record))]
 
+    def with_point(self, cell: Any) -> Any:
+        return with_point(cell)
+
     def of_csv(self, text: str) -> list[Any]:
         def split(text: str, delimiter: str) -> list[list[str]]:
             lines = io.StringIO(text, newline="")
@@ -167,7 +170,7 @@ class Preparation:
             rows = [[row[at] for at in places] for row in rows]
         elif len(widths := sorted(set(map(len, rows)))) > 1:
             raise Refusal(f"the rows have from {widths[0]} to {widths[-1]} columns")
-        return rows if delimiter == "," else [list(map(with_point, row)) for row in rows]
+        return rows if delimiter == "," else [list(map(self.with_point, row)) for row in rows]
 
     def records(self, body: bytes, content_type: str) -> Any:
         kind = formats.media_type(content_type)

@@ -25,7 +25,7 @@ def quoted(name: str) -> str:
 
 def explained(error: Exception) -> str:
     """An error of a database as one line, without the query, which the user has not written."""
-    text = re.split(r"\n+LINE \d+:|\n\n|\n\s*Candidate functions", str(error))[0]
+    text = re.split(r"\n+LINE \d+:|\n\n|\n\s*(?:Candidate functions|CONTEXT:)", str(error))[0]
     return " ".join(re.sub(r"^[A-Za-z ]+ Error: ", "", text).split())[:500]
 
 

@@ -47,7 +47,8 @@ class Form:
 
 OPPOSITE = {".": ",", ",": ".", "day": "month", "month": "day"}
 # Zeros in front, a sign as of a telephone number, and more digits than a double has, mean an id.
-WHOLE = r"(-?(0|[1-9]\d{0,14})|\+(0|[1-9]\d{0,5}))"
+DIGITS = r"(0|[1-9]\d{0,14})"
+WHOLE = rf"(-?{DIGITS}|\+(0|[1-9]\d{{0,5}}))"
 EXPONENT = r"[eE][-+]?\d{1,3}"
 DAY, TIME = r"\d{4}[-/]\d\d?[-/]\d\d?", r"[ T]\d\d?:\d\d(:\d\d(\.\d+)?)?"
 CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p")
@@ -55,8 +56,8 @@ CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p"
 
 def number_forms() -> list[Form]:
     def real(point: str) -> str:
-        fraction = rf"(0|[1-9]\d*)?[{point}]\d+({EXPONENT})?|(0|[1-9]\d*)[{point}]?{EXPONENT}"
-        return rf"{WHOLE}|[-+]?({fraction}|[1-9]\d*[{point}])"
+        fraction = rf"{DIGITS}?[{point}]\d+({EXPONENT})?|{DIGITS}[{point}]?{EXPONENT}"
+        return rf"{WHOLE}|[-+]?({fraction}|{DIGITS}[{point}])"
 
     as_integer = "TRY_CAST({} AS BIGINT)"
     as_number = "CASE WHEN isfinite(TRY_CAST({0} AS DOUBLE)) THEN TRY_CAST({0} AS DOUBLE) END"
@@ -79,6 +80,7 @@ def number_forms() -> list[Form]:
     digits = rf"[-+]?(\d+\.?\d*|\.\d+)({EXPONENT})?"
     return [
         *found,
+        Form("long integer", "integer", r"-?(0|[1-9]\d*)(\.0+)?", whole, "."),
         Form("any integer", "integer", r"[-+]?\d+(\.0*)?", whole, ".", True),
         Form("any number", "number", digits, as_number.format("§"), ".", True),
     ]
@@ -179,29 +181,32 @@ class Guess:
         is_usual = best and 2 * sum(map(best.fits, first)) >= len(first)
         self.usual = next(iter(self.forms), best if is_usual or self.wanted else None)
 
+    def is_open(self) -> bool:
+        """Whether it would remain unclear even if all values had its best form."""
+        return bool(self.forms) and (not self.sample or len(self.contenders()) > 1)
+
     def contenders(self) -> list[Form]:
         """The best form, and one that would read the same texts in another way."""
         style = OPPOSITE.get(self.forms[0].style) if self.forms else None
         # Groups of digits with spaces mean the same in both styles.
-        is_open = (
-            style not in (".", ",")
-            or not self.sample
-            or re.search("[.,]", str.join("", self.sample))
+        can_differ = (
+            style not in (".", ",") or not self.sample or re.search("[.,]", "".join(self.sample))
         )
-        return self.forms[:1] + [it for it in self.forms if it.style == style and is_open][:1]
+        return self.forms[:1] + [it for it in self.forms if it.style == style and can_differ][:1]
 
 
-def settle(
+def begin(
     db: Database, relation: str, guesses: Sequence[Guess], options: Mapping[str, Any]
 ) -> None:
-    """Leaves in `forms` first the one that all values of a column have, or none if it is text."""
-    if not guesses:
-        return
-    rows = db.all(
-        f"SELECT {', '.join(it.sql for it in guesses)} FROM {relation} LIMIT {SAMPLE_ROWS}"
-    )
+    """Finds the forms that the first rows allow."""
+    columns = ", ".join(it.sql for it in guesses)
+    rows = db.all(f"SELECT {columns} FROM {relation} LIMIT {SAMPLE_ROWS}") if guesses else []
     for index, guess in enumerate(guesses):
         guess.begin(forms_of(options), [row[index] for row in rows])
+
+
+def settle(db: Database, relation: str, guesses: Sequence[Guess], delimiter: str = ",") -> None:
+    """Leaves in `forms` first the one that all values of a column have, or none if it is text."""
     unsettled = [it for it in guesses if it.forms]
     while unsettled:
         tests = [(guess, form) for guess in unsettled for form in guess.contenders()]
@@ -224,10 +229,10 @@ def settle(
             if any((guess, form) not in tests for form in guess.contenders()):
                 again[guess.name] = guess
         unsettled = list(again.values())
-    choose(guesses, options.get("delimiter"))
+    choose(guesses, delimiter)
 
 
-def choose(guesses: Sequence[Guess], delimiter: str | None) -> None:
+def choose(guesses: Sequence[Guess], delimiter: str) -> None:
     """Where two forms fit, the other columns decide. Nothing is guessed without them."""
     styles = {it.forms[0].style for it in guesses if len(it.contenders()) == 1}
     for guess in guesses:

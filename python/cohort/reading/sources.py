@@ -1,8 +1,10 @@
 """Finds out what a source is, and gives its columns their names and types."""
 
+import math
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,7 @@ from ..files import Refusal, check_width, files_in, listed, opened, shown
 from ..monitor.tables import literal, paths
 from .database import TYPES, Column, Database, Frame, explained, is_wide_integer, typed, unique
 from .databases import read_postgres, read_sqlite
-from .forms import Guess, doubt_about, settle
+from .forms import Guess, begin, doubt_about, present, settle
 from .texts import Texts, beginning, read_csv, read_json
 
 NO_DATA = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
@@ -65,7 +67,8 @@ def kind_of(file: Path, options: Mapping[str, Any]) -> str:
     if start.startswith((b"PAR1", b"SQLite format 3")):
         return "parquet" if start.startswith(b"PAR1") else "sqlite"
     is_json = re.match(r'\s*(\{\s*["}]|\[\s*[\[{\]])', beginning(file, options)[0])
-    return "json" if is_json else "csv"
+    is_named = file.name.removesuffix(".gz").endswith((".json", ".jsonl"))
+    return "json" if is_json or is_named else "csv"
 
 
 def read_parquet(
@@ -97,8 +100,15 @@ def read_parquet(
         relation, rows = db.keep(f"SELECT {', '.join(columns)} FROM {scan}) t({aliases}){most}")
     texts = Texts(relation, names, types=known)
     guesses = guesses_for(db, texts, options, known)
+    settle(db, relation, guesses)
     columns = [converted(it) for it in guesses]
     return finish(db, texts, guesses, f"(SELECT {', '.join(columns)}, place FROM {relation})", rows)
+
+
+def trimmed(sql: str) -> str:
+    # Twice as fast as trimming all.
+    has_space = f"starts_with({sql}, ' ') OR ends_with({sql}, ' ') OR {sql} = ''"
+    return f"CASE WHEN {has_space} THEN nullif(trim({sql}), '') ELSE {sql} END"
 
 
 def without_missing(sql: str, options: Mapping[str, Any]) -> str:
@@ -111,23 +121,32 @@ def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int 
     check_width(len(texts.names))
     if not texts.names:
         raise Refusal("the table has no columns")
-    cells = (f"nullif(trim(c{index}), '')" for index in range(len(texts.names)))
+    cells = (trimmed(f"c{index}") for index in range(len(texts.names)))
     columns = (f"{without_missing(it, options)} AS c{index}" for index, it in enumerate(cells))
     most = "" if limit is None else f" LIMIT {limit}"
     texts.sql = f"(SELECT {', '.join(columns)} FROM {texts.sql}{most})"
     try:
-        guesses = guesses_for(db, texts, {**options, "delimiter": texts.delimiter}, {})
-        relation, rows = db.keep(f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}")
+        guesses = guesses_for(db, texts, options, {})
+        relation, rows = keep_converted(db, texts, guesses)
     except duckdb.Error:
         texts.diagnose()
         raise
-    if limit is None and not guesses[0].forms:
-        for (last,) in db.all(f"SELECT c0 FROM {relation} WHERE place = {rows - 1}"):
-            if TOTAL.fullmatch(last or ""):
-                texts.notes.append(
-                    f"the last row begins with {shown(last)}; remove it if it is a sum"
-                )
+    if rows != limit and ends_with_sum(db, relation, rows, guesses):
+        texts.notes.append("skipped the last row, which has the sums of the others")
+        return of_texts(db, texts, options, rows - 1)
     return finish(db, texts, guesses, relation, rows)
+
+
+def ends_with_sum(db: Database, relation: str, rows: int, guesses: Sequence[Guess]) -> bool:
+    last = db.all(f"FROM {relation} WHERE place = {rows - 1}") if rows > 2 else []
+    if not any(isinstance(it, str) and TOTAL.fullmatch(it) for row in last for it in row):
+        return False
+    for guess, value in zip(guesses, last[0], strict=False):
+        if value and type(value) in (int, float):
+            (total,) = db.one(f"SELECT sum({guess.sql}) FROM {relation}")
+            if math.isclose(total, 2 * value, rel_tol=1e-3):
+                return True
+    return False
 
 
 def guesses_for(
@@ -146,12 +165,26 @@ def guesses_for(
     types = texts.types | wanted
     guesses = [Guess(name, f"c{at}", types.get(name)) for at, name in enumerate(texts.names)]
     unknown = [it for it in guesses if it.name not in known and it.wanted != "text"]
-    settle(db, texts.sql, unknown, options)
+    begin(db, texts.sql, unknown, options)
     return guesses
 
 
 def converted(guess: Guess) -> str:
     return f"{guess.forms[0].convert(guess.sql)} AS {guess.sql}" if guess.forms else guess.sql
+
+
+def keep_converted(db: Database, texts: Texts, guesses: Sequence[Guess]) -> tuple[str, int]:
+    """Usually the first rows are right about the others, and one pass is enough."""
+
+    def checked(it: Guess) -> str:
+        other = f"CASE WHEN {present(it.sql)} THEN error('another form') END"
+        return f"coalesce({it.forms[0].parse(it.sql)}, {other}) AS {it.sql}" if it.forms else it.sql
+
+    if not any(it.is_open() for it in guesses):
+        with suppress(duckdb.InvalidInputException):
+            return db.keep(f"SELECT {', '.join(map(checked, guesses))} FROM {texts.sql}")
+    settle(db, texts.sql, guesses, texts.delimiter)
+    return db.keep(f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}")
 
 
 def finish(db: Database, texts: Texts, guesses: Sequence[Guess], relation: str, rows: int) -> Frame:

@@ -6,7 +6,7 @@ import io
 import itertools
 import json
 import re
-import shutil
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,6 +21,7 @@ from ..monitor.tables import literal, paths, text_columns
 from .database import Database
 
 LINE_BYTES_MAX = 2 << 20
+BLANK = re.compile(r"^[ \t]+$", re.MULTILINE)
 
 
 @dataclass
@@ -107,8 +108,8 @@ def shape_of(text: str, name: str, options: Mapping[str, Any], notes: list[str])
     if skip is None:
         start = first_row(rows, start) if header is not False else start
         if titles := [row for row in rows[:start] if "".join(row).strip()]:
-            first = next(it for it in titles[0] if it.strip())
-            notes.append(f"skipped {counted(len(titles), 'row')} above the table: {shown(first)}")
+            title = next(it for it in titles[0] if it.strip())
+            notes.append(f"skipped {counted(len(titles), 'row')} above the table: {shown(title)}")
     else:
         start = 0
     first = [it.strip() for it in rows[start]]
@@ -141,17 +142,31 @@ def check_rows(file: Path, copy: Path, shape: Shape) -> None:
 
 
 def copy_rows(shape: Shape, limit: int | None, source: IO[str], target: IO[str]) -> None:
-    def copied() -> Iterator[str]:
+    """Copies the rows of data. Lines of spaces become empty, because DuckDB refuses them."""
+    lines = list[str]()
+
+    def noted() -> Iterator[str]:
         for line in source:
-            target.write(line)
+            lines.append(line)
             yield line
 
-    list(itertools.islice(csv.reader(source, delimiter=shape.delimiter), shape.skipped))
-    if limit is None:
-        shutil.copyfileobj(source, target, 1 << 20)
-    else:
-        rows = (row for row in csv.reader(copied(), delimiter=shape.delimiter) if any(row))
-        list(itertools.islice(rows, limit))
+    rows = csv.reader(noted(), delimiter=shape.delimiter)
+    list(itertools.islice(rows, shape.skipped))
+    while limit is None and (block := source.read(1 << 20) + source.readline()):
+        if any(end in block + "\n" for end in (" \n", "\t\n")) and BLANK.search(block):
+            # Only a reader knows whether such a line is inside of quotes.
+            source.seek(0)
+            target.seek(0)
+            target.truncate()
+            return copy_rows(shape, sys.maxsize, source, target)
+        target.write(block)
+    lines.clear()
+    for row in rows:
+        is_blank = not "".join(row).strip()
+        target.write("\n" if is_blank else "".join(lines))
+        lines.clear()
+        if limit and not is_blank and not (limit := limit - 1):
+            return
 
 
 def read_csv(

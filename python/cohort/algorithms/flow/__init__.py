@@ -1,0 +1,3 @@
+"""The model of a flow. `flows/model.py` saves it, so it has no schema."""
+
+FILE = "flow.json"

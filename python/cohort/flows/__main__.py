@@ -1,0 +1,106 @@
+"""Runs the flow in COHORT_FLOW on the channels of a command."""
+
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from ..files import Refusal, counted, listed
+from ..reading import Database, Frame, literal
+from . import model
+from .engine import SOURCE, Steps, blamed, read_source, sources, start
+from .profile import profile
+from .settings import Keys, description, resolve
+from .table import PARTS, Table
+
+# For DuckDB. The whole process then stays below 500 MB.
+MEMORY_MIB = 256
+
+
+def say(text: str, notes: list[str]) -> None:
+    print(text, *(f"  note: {it}" for it in notes), sep="\n", flush=True)
+
+
+def size(table: Table | Frame) -> str:
+    return f"{counted(table.rows, 'row')}, {counted(len(table.columns), 'column')}"
+
+
+def write(table: Table, flow: Keys, folder: Path) -> dict[str, int]:
+    ending, found = flow.get("format") or "csv", {}
+    options = (
+        f"FORMAT csv, HEADER {flow.get('header') is not False}"
+        if ending == "csv"
+        else "FORMAT parquet"
+    )
+    for name in table.parts or ["data"]:
+        rows = f"(FROM {table.sql} WHERE part = {PARTS.index(name) if table.parts else 0})"
+        file = literal(str(folder / f"{name}.{ending}"))
+        (found[name],) = table.db.one(
+            f"COPY ({Frame(rows, table.ordered(), 0).named()}) TO {file} ({options})"
+        )
+        if not found[name]:
+            raise Refusal(f"no row is left for `{name}`")
+        print(f"wrote {name}.{ending}: {counted(found[name], 'row')}")
+    return found
+
+
+def run(
+    flow: Keys, paths: Mapping[str, Path], output: Path, fitted: Path, memory: int = MEMORY_MIB
+) -> Keys:
+    """Writes the tables to `output`, and the model to `fitted`. Returns the report."""
+    # Beside the output, because /tmp can be in memory.
+    with (
+        tempfile.TemporaryDirectory(dir=output.parent) as scratch,
+        Database(Path(scratch), memory) as db,
+    ):
+        frames, notes = {}, []
+        for name, keys in sources(flow).items():
+            frames[name] = read_source(db, name, keys, paths.get(name))
+            say(f"{name}: {size(frames[name])}", frames[name].notes)
+            notes += [f"{name}: {it}" for it in frames[name].notes]
+        db.lock([output, fitted])
+        table, steps = start(db, flow, frames), flow.get("steps") or []
+        for number, own in Steps(table, steps):
+            say(f"step {number} ({steps[number - 1]['type']}): {size(table)}", own)
+            notes += [f"step {number}: {it}" for it in own]
+        with blamed(len(steps), "the result"):
+            if table.target:
+                table.column(table.target)
+            report = {"rows": write(table, flow, output), "notes": notes, **profile(table)}
+            for warning in report["warnings"]:
+                print(f"warning: {warning['message']}")
+            if table.unserved or list(table.columns) == [table.target]:
+                print(
+                    f"this flow cannot be put in front of a model: {table.unserved or 'it has only the target'}"
+                )
+            else:
+                options = resolve(description()["source"], {**flow[SOURCE], "uri": SOURCE}, [])
+                print(
+                    f"a request needs the columns {listed(model.save(table, options, fitted), 30)}"
+                )
+    (output / "report.json").write_text(json.dumps(report))
+    return report
+
+
+def main() -> None:
+    variables = os.environ
+    flow = json.loads(variables["COHORT_FLOW"])
+    channels = {name: variables.get(f"CLUSTER_DATA_{name.upper()}") for name in sources(flow)}
+    paths = {name: Path(it) for name, it in channels.items() if it}
+    output, fitted = Path(variables["CLUSTER_OUTPUT_DIR"]), Path(variables["CLUSTER_MODEL_DIR"])
+    memory = int(variables.get("COHORT_MEMORY", 0)) >> 21 or MEMORY_MIB
+    try:
+        report = run(flow, paths, output, fitted, memory)
+    except Refusal as refusal:
+        sys.exit(str(refusal))
+    if path := variables.get("CLUSTER_METRICS_FILE"):
+        metrics = {f"{name}_rows": count for name, count in report["rows"].items()}
+        metrics["leaks"] = sum(it["kind"] == "leak" for it in report["warnings"])
+        with open(path, "a") as file:
+            file.write(json.dumps({"step": 0, **metrics}) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,291 @@
+"""The steps that change columns. Requests go through them, too."""
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from ..files import MOST_COLUMNS, Refusal, counted, listed, shown
+from ..reading import Frame, literal
+from ..reading.forms import STANDARD, Guess, begin, forms_of, present, settle, strictly
+from .settings import Keys
+from .statistics import code, frequent, moments, nothing_in, quantiles
+from .table import NUMBERS, Made, Table, adopted, real
+
+ONE_HOT_MAX, CATEGORIES_MAX, BINS_MAX = 1000, 100_000, 100
+DATE_PARTS = {"day_of_year": "dayofyear({})", "weekday": "isodow({}) - 1"}
+OF_OTHER_ROWS = ("STAR", "SUBQUERY", "WINDOW", "POSITIONAL_REFERENCE")
+# Their values differ from one reading to the next.
+UNSTEADY = re.compile(r"random|gen_random_uuid|uuid(v\d)?|nextval|setseed")
+WORD = r"[\p{L}\p{N}]+"
+
+
+def drop(table: Table, keys: Keys) -> None:
+    gone = table.chosen(keys)
+    table.show({name: it for name, it in table.columns.items() if name not in gone})
+
+
+def select(table: Table, keys: Keys) -> None:
+    table.show(table.chosen(keys))
+
+
+def rename(table: Table, keys: Keys) -> None:
+    old, new = keys["column"], keys["to"]
+    table.column(old)
+    if new.lower() != old.lower():
+        table.check_free(new)
+    table.show({new if name == old else name: it for name, it in table.columns.items()})
+
+
+def convert(table: Table, keys: Keys) -> None:
+    kind, made, checks = keys["to"], dict[str, list[Made]](), {}
+    for name, column in table.chosen(keys).items():
+        text = f"CAST({column.sql} AS VARCHAR)"
+        if kind in (column.type, "text") or (column.type, kind) in (
+            ("timestamp", "date"),
+            ("boolean", "integer"),
+            ("boolean", "number"),
+        ):
+            made[name] = [(name, column.sql, kind)]
+            continue
+        guess = Guess(name, f"trim({text})" if column.type == "text" else text, kind)
+        begin(table.db, table.sql, [guess], keys if column.type == "text" else {"decimal": "."})
+        settle(table.db, table.sql, [guess])
+        if guess.doubt:
+            raise Refusal(f"column {shown(name)}: {guess.doubt}")
+        best = guess.forms[:1] or [it for it in [guess.usual] if it]
+        forms = best + [it for it in forms_of(keys) if it.name in STANDARD and it.type == kind]
+        made[name] = [
+            (name, strictly(guess.sql, name, kind, forms, keys["invalid"] == "refuse"), kind)
+        ]
+        checks[name] = f"count(*) FILTER ({present(guess.sql)}) - count({made[name][0][1]})"
+    for name, check in checks.items():
+        if lost := table.db.one(f"SELECT {check} FROM {table.sql}")[0]:
+            table.notes.append(f"{counted(lost, 'value')} of {shown(name)} did not fit")
+    table.change(made)
+
+
+def nodes(tree: Any) -> Iterator[Keys]:
+    if isinstance(tree, dict):
+        yield tree
+    for inner in (
+        tree.values() if isinstance(tree, dict) else tree if isinstance(tree, list) else ()
+    ):
+        yield from nodes(inner)
+
+
+def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
+    """A user's expression with our names of the columns, its type, and its origins."""
+    db = table.db
+    tree = json.loads(db.one("SELECT json_serialize_sql(?)", f"SELECT {text}\n")[0])
+    if tree["error"]:
+        raise Refusal(f"{shown(text)} is no expression: {tree['error_message'].splitlines()[0]}")
+    named, origins = {name.lower(): it for name, it in table.columns.items()}, set[str]()
+    for node in nodes(tree["statements"]):
+        if node.get("class") in OF_OTHER_ROWS or UNSTEADY.fullmatch(node.get("function_name", "")):
+            raise Refusal(f"{shown(text)} must depend only on its own row: use the step `sql`")
+        for name in node.get("column_names", ())[:1]:
+            if column := named.get(name.lower()):
+                node["column_names"][0] = column.sql
+                origins |= column.origins
+    # With the user's names, for the messages. WHERE refuses aggregates.
+    rows = Frame(table.sql, table.columns, 0).named()
+    probe = f"SELECT ({text}\n) FROM ({rows}) WHERE ({text}\n) IS NULL"
+    if len(tree["statements"]) != 1 or len(types := db.types_of(probe)) != 1:
+        raise Refusal(f"{shown(text)} is no expression")
+    (query,) = db.one("SELECT json_deserialize_sql(?)", json.dumps(tree))
+    return f"({query.removeprefix('SELECT ')})", types[0][1], frozenset(origins)
+
+
+def formula(table: Table, keys: Keys) -> None:
+    name, added = keys["name"], list[str]()
+    if name not in table.columns:
+        table.check_free(name)
+    sql, own, origins = expression(table, keys["expression"])
+    made = table.compute([(name, *adopted(sql, own))], origins, added)
+    table.extend(added)
+    table.show(table.columns | made)
+    # So that an error names this step.
+    table.db.one(f"SELECT count({made[name].sql}) FROM {table.sql}")
+
+
+def fill(table: Table, keys: Keys) -> None:
+    method, made = keys["method"], dict[str, list[Made]]()
+    columns = table.chosen(keys, NUMBERS if method in ("mean", "median") else ())
+    if method == "remove rows":
+        table.keep_rows(" AND ".join(f"{it.sql} IS NOT NULL" for it in columns.values()) or "true")
+        return
+    means = moments(table, columns) if method == "mean" else {}
+    for name, column in columns.items():
+        kind = column.type
+        if method == "value":
+            value = table.constant(name, keys["value"])
+            is_whole = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", keys["value"])
+            kind = "number" if kind == "integer" and not is_whole else kind
+        elif method == "most frequent":
+            found = frequent(table.db, table.training(), column.sql, 1)
+            if not found:
+                raise nothing_in(name)
+            value = literal(found[0][0])
+        else:
+            value = real(means[name].mean if means else quantiles(table, name, [0.5])[0])
+            kind = "number"
+        made[name] = [(name, f"coalesce({column.sql}, {value})", kind)]
+        if keys["indicator"]:
+            made[name].append((f"{name}_missing", f"{column.sql} IS NULL", "integer"))
+    table.change(made)
+
+
+def encode(table: Table, keys: Keys) -> None:
+    method, made = keys["method"], dict[str, list[Made]]()
+    most = ONE_HOT_MAX if method == "one-hot" else CATEGORIES_MAX
+    if not 1 <= keys.get("top", 1) <= most:
+        raise Refusal(f"`top` is {keys['top']}, expected 1 to {most:,}")
+    for name, column in table.chosen(keys, () if "columns" in keys else ("text",)).items():
+        rows = table.training()
+        counts = dict(frequent(table.db, rows, column.sql, keys.get("top", most + 1)))
+        if not counts:
+            raise nothing_in(name)
+        if len(counts) > most:
+            raise Refusal(
+                f"column {shown(name)} has more than {most:,} categories: set `top`, or drop it"
+            )
+        values = keys.get("order") or list(counts)
+        if others := sorted(counts.keys() - values):
+            raise Refusal(f"column {shown(name)} has {listed(others)}: add them to `order`")
+        if method == "one-hot":
+            text = f"CAST({column.sql} AS VARCHAR)"
+            made[name] = [
+                (f"{name}_{it}", f"{text} IS NOT DISTINCT FROM {literal(it)}", "integer")
+                for it in values
+            ]
+        elif method == "ordinal":
+            made[name] = [(name, code(column.sql, values), "integer")]
+        else:
+            (total,) = table.db.one(f"SELECT count({column.sql}) FROM {rows}")
+            count = f"coalesce({list(counts.values())}[{code(column.sql, values)} + 1], 0)"
+            made[name] = [
+                (name, f"CASE WHEN {column.sql} IS NOT NULL THEN {count} / {total} END", "number")
+            ]
+    table.change(made)
+
+
+def scale(table: Table, keys: Keys) -> None:
+    method, columns, made = keys["method"], table.chosen(keys, NUMBERS), dict[str, list[Made]]()
+    known = moments(table, columns) if method != "robust" else {}
+    for name, column in columns.items():
+        if method == "robust":
+            low, centre, high = quantiles(table, name, [0.25, 0.5, 0.75])
+            width = high - low
+        elif method == "standard":
+            centre, width = known[name].mean, known[name].deviation
+        else:
+            centre, width = known[name].least, known[name].most - known[name].least
+        made[name] = [(name, f"({column.sql} - {real(centre)}) / {real(width or 1.0)}", "number")]
+    table.change(made)
+
+
+def bin(table: Table, keys: Keys) -> None:
+    method, columns, made = keys["method"], table.chosen(keys, NUMBERS), dict[str, list[Made]]()
+    count = keys["bins"] if "bins" in keys else len(keys["edges"]) + 1
+    if not 2 <= count <= BINS_MAX:
+        raise Refusal(f"found {counted(count, 'interval')}, expected 2 to {BINS_MAX}")
+    known = moments(table, columns) if method == "width" else {}
+    for name, column in columns.items():
+        if method == "width":
+            step = (known[name].most - known[name].least) / count
+            edges = [known[name].least + index * step for index in range(1, count)]
+        else:
+            edges = keys.get("edges") or quantiles(
+                table, name, [it / count for it in range(1, count)]
+            )
+        edges = sorted(set(edges))
+        if len(edges) + 1 < count:
+            table.notes.append(
+                f"{shown(name)} has many equal values, and so {len(edges) + 1} intervals"
+            )
+        made[name] = [
+            (name, " + ".join(f"({column.sql} > {real(it)})::INTEGER" for it in edges), "integer")
+        ]
+    table.change(made)
+
+
+def dates(table: Table, keys: Keys) -> None:
+    parts = {part: DATE_PARTS.get(part, part + "({})") for part in keys["parts"]}
+    made = {
+        name: [(f"{name}_{part}", sql.format(column.sql), "integer") for part, sql in parts.items()]
+        for name, column in table.chosen(keys, ("date", "timestamp")).items()
+    }
+    table.change(made, keys["keep"])
+
+
+def text(table: Table, keys: Keys) -> None:
+    method, made = keys["method"], dict[str, list[Made]]()
+    pattern = literal(keys.get("pattern", ""))
+    table.db.one(f"SELECT regexp_matches('', {pattern})")
+    for name, column in table.chosen(keys, ("text",)).items():
+        words = f"regexp_extract_all(lower({column.sql}), {literal(WORD)})"
+        if method == "word counts":
+            if not 1 <= keys["top"] <= MOST_COLUMNS:
+                raise Refusal(f"`top` is {keys['top']}, expected 1 to {MOST_COLUMNS:,}")
+            rows = f"(SELECT unnest({words}) AS word FROM {table.training()})"
+            found = [word for word, _ in frequent(table.db, rows, "word", keys["top"])]
+            listing = f"w{next(table.numbers)}"
+            table.extend([f"coalesce({words}, []) AS {listing}"])
+            made[name] = [
+                (
+                    f"{name}_{it}",
+                    f"len(list_filter({listing}, lambda w: w = {literal(it)}))",
+                    "integer",
+                )
+                for it in found
+            ]
+        elif method in ("length", "words"):
+            counted_ = column.sql if method == "length" else words
+            made[name] = [(f"{name}_{method}", f"len({counted_})", "integer")]
+        else:
+            has_group = re.search(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", ""))
+            sql = {
+                "replace": f"regexp_replace({column.sql}, {pattern}, {literal(keys.get('with', ''))}, 'g')",
+                "extract": f"regexp_extract({column.sql}, {pattern}, {int(bool(has_group))})",
+            }.get(method, f"{method}({column.sql})")
+            made[name] = [(name, f"nullif({sql}, '')", "text")]
+    table.change(made, method in ("length", "words"))
+
+
+def outliers(table: Table, keys: Keys) -> None:
+    method, columns = keys["method"], table.chosen(keys, NUMBERS)
+    if (
+        min(keys.get("deviations", 1), keys.get("ranges", 1)) <= 0
+        or not 0 < keys.get("share", 0.1) < 0.5
+    ):
+        raise Refusal("the limits need a positive distance, or a `share` between 0 and 0.5")
+    known = moments(table, columns) if method == "deviation" else {}
+    made, inside = dict[str, list[Made]](), []
+    for name, column in columns.items():
+        if method == "deviation":
+            low = high = known[name].mean
+            margin = keys["deviations"] * known[name].deviation
+        else:
+            share = keys.get("share", 0.25)
+            low, high = quantiles(table, name, [share, 1 - share])
+            margin = keys.get("ranges", 0) * (high - low)
+        if low - margin == high + margin:
+            table.notes.append(
+                f"both limits of {shown(name)} are {low:g}, so all other values are outliers"
+            )
+        sql, least, most = column.sql, real(low - margin), real(high + margin)
+        inside.append(f"coalesce({sql} BETWEEN {least} AND {most}, true)")
+        clipped = (
+            f"CASE WHEN {sql} < {least} THEN {least} WHEN {sql} > {most} THEN {most} ELSE {sql} END"
+        )
+        is_clipped = keys["action"] == "clip"
+        made[name] = [
+            (name, clipped, "number")
+            if is_clipped
+            else (name, f"CASE WHEN {inside[-1]} THEN {sql} END", column.type)
+        ]
+    if keys["action"] == "remove rows":
+        table.keep_rows(f"part > 0 OR ({' AND '.join(inside)})")
+    else:
+        table.change(made)

@@ -1,0 +1,83 @@
+"""The step that adds the columns of another table."""
+
+from dataclasses import replace
+
+from ..files import Refusal, counted, shown
+from ..reading import Column, Frame
+from ..reading.database import unique
+from .settings import Keys, unknown
+from .table import NUMBERS, Table
+
+# Such a table becomes constants. A join would have to store and sort all rows.
+SMALL_ROWS = 20_000
+
+
+def key_columns(table: Table, other: Frame, keys: Keys) -> list[tuple[Column, Column]]:
+    name, theirs, pairs = keys["table"], keys.get("table_on") or keys["on"], []
+    if len(theirs) != len(keys["on"]):
+        raise Refusal("`on` and `table_on` need equally many columns")
+    for own, their in zip(keys["on"], theirs, strict=True):
+        if their not in other.columns:
+            raise unknown(f"column in `{name}` named", their, other.columns)
+        left, right = table.column(own), other.columns[their]
+        if left.type != right.type and not {left.type, right.type} <= set(NUMBERS):
+            raise Refusal(
+                f"{shown(own)} has the type {left.type}, but {shown(their)} of `{name}` "
+                f"{right.type}: give them the same one with `types`"
+            )
+        pairs.append((left, right))
+    return pairs
+
+
+def look_up(table: Table, rows: str, key: str, added: list[str], is_inner: bool) -> None:
+    """Joins rows whose `k0` is unique."""
+    db, known = table.db, f"keys{next(table.numbers)}"
+    db.all(f"CREATE TYPE {known} AS ENUM (SELECT k0::VARCHAR FROM {rows})")
+    index = f"enum_code(TRY_CAST({key}::VARCHAR AS {known}))::INTEGER + 1"
+    order = f"enum_code(k0::VARCHAR::{known})"
+    for column in added:
+        db.all(f"SET VARIABLE {column} = (SELECT list({column} ORDER BY {order}) FROM {rows})")
+    values = "".join(f", getvariable('{it}')[{known}] AS {it}" for it in added)
+    table.sql = f"(SELECT *{values} FROM (SELECT *, {index} AS {known} FROM {table.sql}))"
+    if is_inner:
+        table.keep_rows(f"{known} IS NOT NULL")
+
+
+def join(table: Table, keys: Keys) -> None:
+    db, name = table.db, keys["table"]
+    if name not in table.others:
+        raise Refusal(f"there is no table {shown(name)}: add it to [tables]")
+    other = table.others[name]
+    pairs = key_columns(table, other, keys)
+    origins = frozenset[str]().union(*(left.origins for left, _ in pairs))
+    columns, added = dict(table.columns), dict[str, str]()
+    for their, column in other.columns.items():
+        if their not in (keys.get("table_on") or keys["on"]):
+            own = unique(their if unique(their, columns) == their else f"{name}_{their}", columns)
+            columns[own] = replace(column, sql=f"d{next(table.numbers)}", origins=origins)
+            added[columns[own].sql] = column.sql
+    theirs = {f"k{at}": right.sql for at, (_, right) in enumerate(pairs)}
+    selected = ", ".join(f"{old} AS {new}" for new, old in (theirs | added).items())
+    is_there = " AND ".join(f"{it} IS NOT NULL" for it in theirs.values())
+    rows = f"(SELECT {selected}, place AS their_place FROM {other.sql} WHERE {is_there})"
+    on = " AND ".join(f"{left.sql} = k{at}" for at, (left, _) in enumerate(pairs))
+    by, lookup = ", ".join(theirs), f"lookup{len(table.lookups)}"
+
+    repeated = f"SELECT concat_ws(', ', {by}) FROM {rows} GROUP BY {by} HAVING count(*) > 1"
+    (twice,) = db.one(f"SELECT min(key) FROM ({repeated}) t(key)")
+    if twice is not None:
+        table.unserved = table.unserved or f"`{name}` has several rows for {shown(twice)}"
+        table.notes.append(f"`{name}` has several rows for {shown(twice)}, so rows are repeated")
+    (lonely,) = db.one(f"SELECT count(*) FROM {table.sql} ANTI JOIN {rows} ON {on}")
+    if lonely:
+        table.notes.append(f"no match in `{name}` for {counted(lonely, 'row')}")
+
+    table.lookups[lookup], joined = rows, f"{table.served} LEFT JOIN {lookup} ON {on}"
+    table.served = f"(SELECT * EXCLUDE ({by}, their_place) FROM {joined})"
+    table.show(columns)
+    (left, right), is_small = pairs[0], other.rows <= SMALL_ROWS and lonely < table.rows
+    if is_small and twice is None and len(pairs) == 1 and left.type == right.type != "number":
+        look_up(table, rows, left.sql, list(added), keys["how"] == "inner")
+    else:
+        order = "place" if twice is None else "place, their_place"
+        table.store(f"{table.sql} {keys['how']} JOIN {rows} ON {on} ORDER BY {order}")

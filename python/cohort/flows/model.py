@@ -1,0 +1,52 @@
+"""Saves what a flow has fitted, as one query for the rows of a request."""
+
+import json
+from importlib import resources
+from pathlib import Path
+
+from ..algorithms import MARKER
+from ..algorithms.flow import FILE
+from ..reading import literal
+from ..reading.forms import FORMS, STANDARD, forms_of, strictly
+from ..reading.sources import trimmed, without_missing
+from .settings import Keys
+from .table import Table
+
+
+def save(table: Table, options: Keys, folder: Path) -> list[str]:
+    """`options`: those of the source. Returns the columns that a request needs."""
+    outputs = {name: it for name, it in table.columns.items() if name != table.target}
+    origins = frozenset[str]().union(*(it.origins for it in outputs.values()))
+    names, cells = list(table.source.columns), []
+    needed = [name for name in names if name in origins] or names
+    for name, column in table.source.columns.items():
+        text = f"cells[{needed.index(name) + 1}]" if name in needed else "NULL::VARCHAR"
+        text = without_missing(trimmed(text), options)
+        forms = [it for it in forms_of(options) if it.name == column.form]
+        forms += [it for it in FORMS if it.name in STANDARD and it.type == column.type]
+        is_text = column.type == "text"
+        cells.append(
+            f"{text if is_text else strictly(text, name, column.type, forms)} AS {column.sql}"
+        )
+    rows = """SELECT unnest(list) AS cells, generate_subscripts(list, 1) - 1 AS place
+        FROM (SELECT from_json($1, '[["VARCHAR"]]') AS list)"""
+    answers = ", ".join(f"{it.sql}::VARCHAR" for it in outputs.values())
+    for name, sql in table.lookups.items():
+        table.db.all(f"COPY (FROM {sql}) TO {literal(str(folder / name) + '.parquet')}")
+    fitted = {
+        "names": names,
+        "target": table.target,
+        "needed": {name: table.source.columns[name].type for name in needed},
+        "outputs": {name: it.type for name, it in outputs.items()},
+        "lookups": list(table.lookups),
+        "query": f"WITH request AS (SELECT {', '.join(cells)}, place FROM ({rows})) "
+        f"SELECT [{answers}] FROM {table.served} ORDER BY place",
+    }
+    (folder / FILE).write_text(json.dumps(fitted))
+    (folder / MARKER).write_text(json.dumps({"cohort_module": "flow"}))
+    assert __package__, "it is a module of a package"
+    packages = (
+        resources.files(__package__).joinpath("requirements.txt").read_text().splitlines(True)
+    )
+    (folder / "requirements.txt").write_text("".join(it for it in packages if "psycopg" not in it))
+    return needed

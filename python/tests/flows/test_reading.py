@@ -1,0 +1,138 @@
+import gzip
+import json
+import sqlite3
+from datetime import date, datetime
+
+import pytest
+
+from cohort.files import Refusal
+from cohort.reading import Database, read
+
+CLEAN = "id,zip,price,day,town\n9007199254740993,01067,1234.5,2024-12-31,Köln\n2,80331,,2024-02-01,Ulm\n"
+ROWS = [
+    (9007199254740993, "01067", 1234.5, date(2024, 12, 31), "Köln"),
+    (2, "80331", None, date(2024, 2, 1), "Ulm"),
+]
+GERMAN = "id;zip;price;day;town\r\n9007199254740993;01067;1.234,5;31.12.2024;Köln\r\n2;80331;NA;1.2.2024;Ulm\r\n"
+SAVED = {
+    "clean": CLEAN.encode(),
+    "gzip": gzip.compress(CLEAN.encode()),
+    "german excel": ("Prices;;;;\r\nSaved:;today;;;\r\n;;;;\r\n" + GERMAN + ";;;;\r\n").encode(
+        "cp1252"
+    ),
+    "lines of spaces": (CLEAN.replace("\n", "\n  \n") + " ").encode("utf-16"),
+    "a row of sums": (CLEAN + "Total,,1234.5,,\n").encode(),
+    "ids with a point": CLEAN.replace("993,", "993.0,").encode(),
+    "sep line": ("sep=;\n" + GERMAN).encode("utf-8-sig"),
+    "utf-16 with tabs": CLEAN.replace(",", "\t").encode("utf-16"),
+    "american": CLEAN.replace("1234.5", '"1,234.50"')
+    .replace("2024-12-31", "12/31/2024")
+    .replace("2024-02-01", "2/1/2024")
+    .encode(),
+    "spaces and a last comma": CLEAN.replace(",", " , ").replace("\n", ",\r").encode(),
+    "json lines": "".join(
+        json.dumps(dict(zip(["id", "zip", "price", "day", "town"], it, strict=True)), default=str)
+        + "\n"
+        for it in ROWS
+    ).encode(),
+}
+
+
+@pytest.fixture
+def load(tmp_path):
+    def loaded(content, limit=None, **options):
+        file = tmp_path / "it's [1].csv"
+        if content is not None:
+            file.write_bytes(content.encode() if isinstance(content, str) else content)
+        frame = read(db, file, options, limit)
+        return frame, db.all(frame.named())
+
+    (tmp_path / "scratch").mkdir()
+    with Database(tmp_path / "scratch") as db:
+        yield loaded
+
+
+@pytest.mark.parametrize("name", SAVED)
+def test_a_table_is_the_same_however_it_was_saved(load, name):
+    frame, rows = load(SAVED[name])
+    assert (list(frame.columns), rows) == (["id", "zip", "price", "day", "town"], ROWS)
+    assert load(SAVED[name], limit=1)[1] == ROWS[:1]
+
+
+@pytest.mark.parametrize(
+    ("cells", "options", "expected", "note"),
+    [
+        (["01/02/2024", "03/04/2024"], {}, "01/02/2024", "two ways"),
+        (["01/02/2024", "13/04/2024"], {}, date(2024, 2, 1), ""),
+        (["01/02/2024"], {"date_format": "%m/%d/%Y"}, date(2024, 1, 2), ""),
+        (['"1,234"', "5"], {}, "1,234", "two ways"),
+        (['"1,234"', '"0,5"'], {}, 1.234, ""),
+        (['"1,234"', "5"], {"decimal": "."}, 1234, ""),
+        (["1.234"], {}, 1.234, ""),
+        (["12345678901234567890123"], {}, "12345678901234567890123", "would change"),
+        (["+4915112345678", "1"], {}, "+4915112345678", "would change"),
+        (["007"], {"types": {"a": "integer"}}, 7, ""),
+        (["1"] * 600 + ["2.5"], {}, 1.0, ""),
+        (["1"] * 600 + ["two"], {}, "1", "row 601 has `two`"),
+        ([""] * 600 + ["2024-02-30"], {}, None, "row 601"),
+        (["$5"], {}, "$5", "neither"),
+        (["NaN", "1.5"], {}, None, ""),
+        (["NA", "DE"], {}, "NA", ""),
+        (["-99", "1"], {"missing": ["-99"]}, None, ""),
+        (
+            ["2024-01-01T01:00:00+02:00", "2024-01-01"],
+            {},
+            datetime.fromisoformat("2023-12-31T23:00"),
+            "",
+        ),
+        (["1/13/2024 1:05 PM"], {}, datetime.fromisoformat("2024-01-13T13:05"), ""),
+    ],
+)
+def test_types_come_from_all_rows_and_nothing_is_guessed(load, cells, options, expected, note):
+    frame, rows = load("a,b\n" + "".join(f"{it},x\n" for it in cells), **options)
+    assert repr(rows[0][0]) == repr(expected)
+    assert note in "".join(frame.notes) and bool(note) == bool(frame.notes)
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "expected"),
+    [
+        ("a,b\n1,2\n3\n4,5\n", {}, "line 3: it has 1 cell, expected 2"),
+        ('a,b\n1,2\n1,2\n3,"4\n5,6\n', {}, "line 4"),
+        ("a,a\n1,2\n", {}, "two columns named `a`"),
+        (
+            "a,b\n1,2\nx,3\n",
+            {"types": {"a": "number"}},
+            "column `a`: row 2 has `x`, expected a number",
+        ),
+        ("a,b\n1,2\n", {"types": {"c": "text"}}, "`types` names `c`"),
+        ("a,b\n1,2\n", {"table": "c"}, "is no database"),
+        (b"PK\x03\x04", {}, "a workbook"),
+        ('{"a": 1}\n{"a": \n', {}, "line 2"),
+        ("", {}, "is empty"),
+    ],
+)
+def test_a_refusal_names_its_cause(load, content, options, expected):
+    with pytest.raises(Refusal, match=expected):
+        load(content, **options)
+
+
+def test_sqlite_is_only_read(load, tmp_path):
+    with sqlite3.connect(tmp_path / "it's [1].csv") as source:
+        source.execute('CREATE TABLE "a""b" (id, zip, price, day, town)')
+        source.executemany(
+            'INSERT INTO "a""b" VALUES (?, ?, ?, ?, ?)',
+            [(*it[:3], str(it[3]), it[4]) for it in ROWS],
+        )
+    assert load(None)[1] == load(None, table='a"b')[1] == ROWS
+    assert load(None, query='SELECT max(price) AS most FROM "a""b";')[1] == [(1234.5,)]
+    with pytest.raises(Refusal, match="readonly"):
+        load(None, query='DELETE FROM "a""b"')
+
+
+def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
+    query = "SELECT 0.1::FLOAT f, 'nan'::DOUBLE n, 18446744073709551615::UBIGINT u, '12' t, [i] l FROM range(2) r(i)"
+    with Database(tmp_path) as db:
+        db.all(f"COPY ({query}) TO '{tmp_path}/it''s [1].csv' (FORMAT parquet)")
+    assert load(None)[1] == [(0.1, None, "18446744073709551615", "12", f"[{i}]") for i in (0, 1)]
+    assert load(None, 1, types={"t": "integer"})[1][0][3] == 12
