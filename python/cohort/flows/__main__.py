@@ -50,9 +50,9 @@ def run(
     flow: Keys, paths: Mapping[str, Path], output: Path, fitted: Path, memory: int = MEMORY_MIB
 ) -> Keys:
     """Writes the tables to `output`, and the model to `fitted`. Returns the report."""
-    # Beside the output, because /tmp can be in memory.
+    # /tmp can be in memory, and what is beside the output is saved in the store.
     with (
-        tempfile.TemporaryDirectory(dir=output.parent) as scratch,
+        tempfile.TemporaryDirectory(dir=fitted.parent) as scratch,
         Database(Path(scratch), memory) as db,
     ):
         frames, notes = {}, []

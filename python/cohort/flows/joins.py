@@ -4,12 +4,14 @@ from dataclasses import replace
 
 from ..files import Refusal, counted, shown
 from ..reading import Column, Frame
-from ..reading.database import unique
+from ..reading.database import TYPES, unique
 from .settings import Keys, unknown
 from .table import NUMBERS, Table
 
 # Such a table becomes constants. A join would have to store and sort all rows.
 SMALL_ROWS = 20_000
+# A model keeps a copy of the table.
+SERVED_ROWS = 2_000_000
 
 
 def key_columns(table: Table, other: Frame, keys: Keys) -> list[tuple[Column, Column]]:
@@ -43,6 +45,24 @@ def look_up(table: Table, rows: str, key: str, added: list[str], is_inner: bool)
         table.keep_rows(f"{known} IS NOT NULL")
 
 
+def serve(table: Table, rows: str, pairs: list[tuple[Column, Column]], added: list[Column]) -> None:
+    """Requests call a function instead: DuckDB would plan a query with a table anew each time."""
+
+    def key(sides: list[str]) -> str:
+        kinds = (TYPES[left.type] if left.type == right.type else "DOUBLE" for left, right in pairs)
+        parts = (f"{sql}::{kind}::VARCHAR" for sql, kind in zip(sides, kinds, strict=True))
+        return f"to_json(['{len(table.lookups)}', {', '.join(parts)}])::VARCHAR"
+
+    if not added:
+        return
+    own, theirs = key([it.sql for it, _ in pairs]), key([f"k{at}" for at in range(len(pairs))])
+    values, found = ", ".join(f"{it.sql}::VARCHAR" for it in added), f"found{next(table.numbers)}"
+    table.lookups.append(f"SELECT {theirs}, to_json([{values}]) FROM {rows} ORDER BY 1")
+    typed = (f"{found}[{at + 1}]::{TYPES[it.type]} AS {it.sql}" for at, it in enumerate(added))
+    inner = f"SELECT *, from_json(look_up({own}), '[\"VARCHAR\"]') AS {found} FROM {table.served}"
+    table.served = f"(SELECT *, {', '.join(typed)} FROM ({inner}))"
+
+
 def join(table: Table, keys: Keys) -> None:
     db, name = table.db, keys["table"]
     if name not in table.others:
@@ -61,7 +81,7 @@ def join(table: Table, keys: Keys) -> None:
     is_there = " AND ".join(f"{it} IS NOT NULL" for it in theirs.values())
     rows = f"(SELECT {selected}, place AS their_place FROM {other.sql} WHERE {is_there})"
     on = " AND ".join(f"{left.sql} = k{at}" for at, (left, _) in enumerate(pairs))
-    by, lookup = ", ".join(theirs), f"lookup{len(table.lookups)}"
+    by = ", ".join(theirs)
 
     repeated = f"SELECT concat_ws(', ', {by}) FROM {rows} GROUP BY {by} HAVING count(*) > 1"
     (twice,) = db.one(f"SELECT min(key) FROM ({repeated}) t(key)")
@@ -72,8 +92,9 @@ def join(table: Table, keys: Keys) -> None:
     if lonely:
         table.notes.append(f"no match in `{name}` for {counted(lonely, 'row')}")
 
-    table.lookups[lookup], joined = rows, f"{table.served} LEFT JOIN {lookup} ON {on}"
-    table.served = f"(SELECT * EXCLUDE ({by}, their_place) FROM {joined})"
+    if other.rows > SERVED_ROWS:
+        table.unserved = table.unserved or f"`{name}` has more than {SERVED_ROWS:,} rows"
+    serve(table, rows, pairs, [it for it in columns.values() if it.sql in added])
     table.show(columns)
     (left, right), is_small = pairs[0], other.rows <= SMALL_ROWS and lonely < table.rows
     if is_small and twice is None and len(pairs) == 1 and left.type == right.type != "number":

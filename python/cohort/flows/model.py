@@ -1,12 +1,13 @@
 """Saves what a flow has fitted, as one query for the rows of a request."""
 
 import json
+import sqlite3
+from contextlib import closing
 from importlib import resources
 from pathlib import Path
 
 from ..algorithms import MARKER
-from ..algorithms.flow import FILE
-from ..reading import literal
+from ..algorithms.flow import FILE, JOINED
 from ..reading.forms import FORMS, STANDARD, forms_of, strictly
 from ..reading.sources import trimmed, without_missing
 from .settings import Keys
@@ -29,16 +30,19 @@ def save(table: Table, options: Keys, folder: Path) -> list[str]:
             f"{text if is_text else strictly(text, name, column.type, forms)} AS {column.sql}"
         )
     rows = """SELECT unnest(list) AS cells, generate_subscripts(list, 1) - 1 AS place
-        FROM (SELECT from_json($1, '[["VARCHAR"]]') AS list)"""
+        FROM (SELECT from_json(request_rows(), '[["VARCHAR"]]') AS list)"""
     answers = ", ".join(f"{it.sql}::VARCHAR" for it in outputs.values())
-    for name, sql in table.lookups.items():
-        table.db.all(f"COPY (FROM {sql}) TO {literal(str(folder / name) + '.parquet')}")
+    with closing(sqlite3.connect(folder / JOINED)) as joined, joined:
+        joined.execute("CREATE TABLE joined (key TEXT PRIMARY KEY, cells TEXT) WITHOUT ROWID")
+        for query in table.lookups:
+            cursor = table.db.connection.execute(query)
+            while batch := cursor.fetchmany(10_000):
+                joined.executemany("INSERT INTO joined VALUES (?, ?)", batch)
     fitted = {
         "names": names,
         "target": table.target,
         "needed": {name: table.source.columns[name].type for name in needed},
         "outputs": {name: it.type for name, it in outputs.items()},
-        "lookups": list(table.lookups),
         "query": f"WITH request AS (SELECT {', '.join(cells)}, place FROM ({rows})) "
         f"SELECT [{answers}] FROM {table.served} ORDER BY place",
     }

@@ -40,8 +40,8 @@ class Table:
         # What follows FROM. Besides the columns, it has `place` and `part`.
         self.sql = f"(SELECT *, 0 AS part FROM {source.sql})"
         self.rows = source.rows
-        # The same columns for the rows of a request, and the tables that this query needs.
-        self.served, self.lookups = "request", dict[str, str]()
+        # The same columns for the rows of a request, and queries for what its `look_up` finds.
+        self.served, self.lookups = "request", list[str]()
         # Why a request cannot be prepared like this.
         self.unserved = ""
         # Empty before the split.

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import sqlite3
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from ...serving import formats
 from ...serving.defaults import Defaults
 from ...serving.formats import CSV, JSON, JSON_LINES, Answer, Refused
 from ..preparation import Preparation
-from . import FILE
+from . import FILE, JOINED
 
 READERS: dict[str, Any] = {"integer": int, "number": float, "boolean": "true".__eq__}
 
@@ -60,10 +61,18 @@ class Served(Defaults):
         )
         off = dict.fromkeys(("autoinstall_known_extensions", "autoload_known_extensions"), False)
         connection = duckdb.connect(config={**off, "threads": 1})
-        connection.execute("SET TimeZone = 'UTC'")
-        for name in flow["lookups"]:
-            connection.execute(f"CREATE TABLE {name} AS FROM '{name}.parquet'")
-        connection.execute("SET enable_external_access = false")
+        connection.execute("SET TimeZone = 'UTC'; SET enable_external_access = false")
+        joined = sqlite3.connect(f"{(folder / JOINED).absolute().as_uri()}?immutable=1", uri=True)
+
+        def look_up(key: str) -> str:
+            found = joined.execute("SELECT cells FROM joined WHERE key = ?", [key]).fetchone()
+            return str(found[0]) if found else "[]"
+
+        # With parameters or tables, DuckDB would plan the query for each request.
+        self.rows = "[]"
+        connection.create_function("request_rows", lambda: self.rows, [], "TEXT", side_effects=True)
+        connection.create_function("look_up", look_up, ["TEXT"], "TEXT")
+        connection.execute(f"PREPARE answer AS {flow['query']}")
         return connection
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
@@ -89,8 +98,9 @@ class Served(Defaults):
         return json.dumps(rows)
 
     def predict(self, data: Any, model: Any) -> Any:
+        self.rows = data
         try:
-            return [row for (row,) in model.execute(self.flow["query"], [data]).fetchall()]
+            return [row for (row,) in model.execute("EXECUTE answer").fetchall()]
         except (duckdb.InvalidInputException, duckdb.DataError) as error:
             raise Refused(400, explained(error)) from None
 
