@@ -15,6 +15,8 @@ const ASSETS: &[(&str, &str)] = assets![
     "charts.js",
     "console.css",
     "console.js",
+    "flow.css",
+    "flow.js",
     "graph.css",
     "icon.svg",
     "log.js",

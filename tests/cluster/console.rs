@@ -35,12 +35,69 @@ fn the_page_of_a_run_has_its_whole_log_its_failure_and_its_files() {
     run(test.arg(&dir).arg(folder)).expect_code(0);
 }
 
+#[test]
+fn a_flow_is_built_and_run_without_code() {
+    let Some(python) = python("COHORT_TEST_BROWSER") else { return };
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let _up = up(&dir, &[]);
+    let mut test = Command::new(python);
+    test.arg(repository("tests/cluster/console/flow_editor.py"));
+    run(test.arg(common::cluster().get_program()).arg(&dir).arg(folder)).expect_code(0);
+}
+
+#[test]
+fn a_notebook_that_fails_names_its_cell_and_keeps_its_result_in_a_sandbox() {
+    // It installs packages, as the tests with a browser do.
+    let Some(_) = python("COHORT_TEST_BROWSER") else { return };
+    let folder = &*scratch();
+    let (dir, source) = (folder.join("cluster"), folder.join("source"));
+    let _up = up(&dir, &[]);
+    let cell = |source: &str, tags: &[&str]| {
+        serde_json::json!({
+            "cell_type": "code", "source": source, "metadata": { "tags": tags }, "outputs": [], "execution_count": null,
+        })
+    };
+    let cells = [
+        cell("code = 'a'\nrate = 0.5", &["parameters"]),
+        cell("import six\nprint(repr(code), rate, six.__version__)", &[]),
+        cell("1 / 0", &[]),
+    ];
+    let notebook =
+        serde_json::json!({ "cells": cells, "metadata": {}, "nbformat": 4, "nbformat_minor": 4 });
+    std::fs::create_dir(&source).expect("created");
+    for (name, text) in [
+        ("report.ipynb", &*notebook.to_string()),
+        ("requirements.txt", "six==1.16.0"),
+        ("script.ipynb", "#!/bin/sh\necho a program"),
+    ] {
+        std::fs::write(source.join(name), text).expect("written");
+    }
+    let ask = |line: &str| {
+        let words: Vec<&str> = line.split(' ').collect();
+        run(common::command(&dir, &words).current_dir(&source))
+    };
+    let failed =
+        ask("run --name nb --requirements requirements.txt report.ipynb --code 007 rate=2");
+    let failed = failed.expect_code(1);
+    assert_eq!(failed.stdout.trim(), "'007' 2.0 1.16.0");
+    let reason = status(&dir, "nb")["reason"].to_string();
+    assert!(reason.contains("cell 3 (`1 / 0`) failed: ZeroDivisionError"), "{reason}");
+    let result = page(&dir, "/notebook-runs/nb");
+    assert!(result.contains("content-security-policy: sandbox;"), "{result}");
+    assert!(result.contains(" 2.0 1.16.0") && result.contains("ZeroDivisionError"), "{result}");
+
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(source.join("script.ipynb"), executable).expect("set");
+    assert_eq!(ask("run ./script.ipynb").expect_code(0).stdout.trim(), "a program");
+}
+
 /// The whole answer to a request with exactly these headers.
 fn send(address: &str, request: &str, headers: &[&str]) -> String {
     send_body(address, request, headers, "")
 }
 
-fn send_body(address: &str, request: &str, headers: &[&str], body: &str) -> String {
+pub fn send_body(address: &str, request: &str, headers: &[&str], body: &str) -> String {
     let mut socket = TcpStream::connect(address).expect("it listens");
     let (headers, length) = (headers.join("\r\n"), body.len());
     write!(
