@@ -293,9 +293,18 @@ pub(crate) async fn report(visit: Visit, Path(id): Path<String>) -> Result<Respo
     let missing = || Problem::missing(format!("the analysis `{id:.80}` has no report"));
     let (path, command) =
         status.findings.and_then(|it| it.report).zip(status.command).ok_or_else(missing)?;
+    saved_page(&visit, &command, &path).await?.ok_or_else(missing)
+}
+
+/// A page among the files that a command has saved, in a sandbox.
+pub(crate) async fn saved_page(
+    visit: &Visit,
+    command: &api::Name,
+    path: &str,
+) -> Result<Option<Response>> {
     let store = &visit.options.store;
-    let saved = Tree::of_saved(store, &command).await?;
-    let (_, file) = saved.files().find(|(known, _)| **known == path).ok_or_else(missing)?;
+    let saved = Tree::of_saved(store, command).await?;
+    let Some((_, file)) = saved.files().find(|(known, _)| *known == path) else { return Ok(None) };
     let page = store.get_bounded(&file.key, REPORT_BYTES_MAX).await?;
-    Ok(([(header::CONTENT_SECURITY_POLICY, REPORT_POLICY)], Html(page)).into_response())
+    Ok(Some(([(header::CONTENT_SECURITY_POLICY, REPORT_POLICY)], Html(page)).into_response()))
 }

@@ -50,6 +50,7 @@ async fn render(visit: &Visit, id: &str, tab: &str) -> Result<Page> {
         @if let Some(model) = model_of(&run) {
             a.button.primary href={ "/records/" (KIND_MODEL) "/" (segment(&model)) "/deploy" } { "Deploy" }
         }
+        (crate::notebook_run::button(&run))
         (actions::buttons(run.kind, id, run.phase))
     };
     match (tab, &run.workload) {

@@ -11,6 +11,7 @@ mod model;
 mod module;
 mod mpi;
 mod namespace;
+mod notebook;
 mod opt_ml;
 mod python;
 mod replica;
@@ -42,6 +43,7 @@ pub(crate) use module::Module;
 pub(crate) use mpi::Mpi;
 pub use mpi::is_mpi;
 pub use mpi::start_on_host;
+pub(crate) use notebook::Notebook;
 pub(crate) use opt_ml::{OPT_ML, OptMl};
 pub use python::requirements;
 pub(crate) use python::{Added, PythonEnvironment, keep_requirements};
@@ -89,6 +91,9 @@ pub struct ExecPlan {
     /// For the packages that are added to those of its model.
     #[serde(default)]
     pub(crate) added: Option<Added>,
+    /// Takes the place of these two if the program turns out to be a notebook.
+    #[serde(default)]
+    pub(crate) notebook: Option<Notebook>,
     pub(crate) opt_ml: Option<OptMl>,
     /// The model that it serves. It runs in the folder with the model's files.
     pub(crate) model: Option<StoredModel>,
@@ -249,9 +254,17 @@ impl ExecPlan {
             secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET));
         let opt_ml =
             self.opt_ml.as_ref().map(|opt_ml| opt_ml.write(&argv, channels)).transpose()?;
-        let module = self.module.as_ref().map(Module::unpack).transpose()?;
+        let is_notebook = || argv.first().is_some_and(|path| notebook::is_notebook(path));
+        let (own_module, added) = match self.notebook.as_ref().filter(|_| is_notebook()) {
+            Some(notebook) => {
+                argv.splice(..0, notebook.start());
+                (Some(&notebook.module), Some(&notebook.added))
+            }
+            None => (self.module.as_ref(), self.added.as_ref()),
+        };
+        let module = own_module.map(Module::unpack).transpose()?;
         // With a model, the packages of a module are added to those of the model.
-        let of_module = module.as_ref().filter(|_| self.added.is_none());
+        let of_module = module.as_ref().filter(|_| added.is_none());
         let python = self.python.as_ref().or(of_module.and_then(|it| it.python.as_ref()));
         let python = python.map(|python| python.locate(channels)).transpose()?;
         let (mut own_folder, mut image) = (None, None);
@@ -268,15 +281,15 @@ impl ExecPlan {
         if let Some(python) = python.as_ref().filter(|_| self.container.is_none()) {
             environment.extend(python.prepare(&git, former.as_ref())?);
         }
-        if let Some(added) = self.added.as_ref().filter(|_| self.container.is_none()) {
-            let found = match &self.module {
+        if let Some(added) = added.filter(|_| self.container.is_none()) {
+            let found = match own_module {
                 Some(module) => added.provide(module::requirements(&module.name), &environment)?,
                 None => added.provide_runtime(channels.get(MODEL), &environment),
             };
             found.inspect(|folder| module::search_first(folder, &mut environment));
         }
         if let Some(module) = &module {
-            if self.added.is_none() {
+            if added.is_none() {
                 // The user's modules must not take the place of pinned ones.
                 environment.insert(module::PATH.into(), Default::default());
                 // Otherwise each run would compile NumPy and SciPy again.

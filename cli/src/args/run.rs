@@ -94,7 +94,7 @@ pub struct Run {
     #[arg(long)]
     pub local: bool,
     /// The program and its arguments. With --image, they can be left out. They can name the folders of the command, such as
-    /// '$CLUSTER_MODEL_DIR'.
+    /// '$CLUSTER_MODEL_DIR'. The program can be a Jupyter notebook, followed by its parameters: report.ipynb --rate 0.1.
     #[arg(required_unless_present = "image", trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

@@ -4,24 +4,27 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
+use api::protocol::app::SECRET_VARIABLE;
 use api::protocol::session::ServeAssignment;
 use api::resources::TaskResources;
 use api::spec::command::{CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
 use api::{Rank, TaskId};
 use python::Library;
-use store::{Identity, derive_secret, open_secret};
+use python::flow::MODULE as FLOW;
+use store::{Identity, app_secret, derive_secret, open_secret};
 
 use super::machine::Machine;
 use super::ranks::{self, Launcher};
 use super::{Control, Program, Serving, mlflow, shell};
 use crate::exec::{
-    Added, Container, ExecPlan, Image, Module, Mpi, OPT_ML, OptMl, PythonEnvironment, Start,
-    StoredModel, is_mpi,
+    Added, Container, ExecPlan, Image, Module, Mpi, Notebook, OPT_ML, OptMl, PythonEnvironment,
+    Start, StoredModel, is_mpi,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
 use crate::output::metrics::{EventFolders, Patterns, Sources};
 use crate::provenance::Inquiry;
+use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders};
 use crate::tasks::surroundings::Surroundings;
 
@@ -64,6 +67,10 @@ pub(super) fn program(
     // Python holds lines back if its output is no terminal.
     environment.insert("PYTHONUNBUFFERED".into(), "1".into());
     environment.extend(spec.environment.clone());
+    let app = spec.app.then(|| App(folders.changes(task).join("app")));
+    if let Some(app) = &app {
+        app.describe(&spec.name, &identity.user, &mut environment);
+    }
     let folder = match spec.source {
         Some(_) => Some(folders.source(&task.workload)),
         None => spec.folder.clone().filter(|folder| folder.is_dir()),
@@ -82,11 +89,16 @@ pub(super) fn program(
     let repeats = spec.origin.repeats.as_ref().filter(|_| spec.python.is_some());
     let former_packages = repeats.and_then(|repeats| repeats.packages.clone());
     let serving = serving(&spec, folder.as_deref());
-    let module = spec.module().map(|name| Module {
+    let module_of = |name: &str| Module {
         name: name.to_owned(),
         copies: folders.cache("modules"),
         environments: folders.cache("environments"),
-    });
+    };
+    let added =
+        || Added { cache: folders.cache("added"), environments: folders.cache("environments") };
+    let module = spec.module().map(module_of);
+    let notebook =
+        spec.notebook().map(|_| Notebook { module: module_of(Notebook::MODULE), added: added() });
     let missing = spec.folder.filter(|_| folder.is_none());
     let missing = missing.map(|folder| {
         format!(
@@ -129,10 +141,7 @@ pub(super) fn program(
         sha256: model.sha256.clone(),
         is_built_in: model.program.is_none(),
     });
-    let added = (model.is_some()).then(|| Added {
-        cache: folders.cache("added"),
-        environments: folders.cache("environments"),
-    });
+    let added = model.is_some().then(added);
     let store = match spec.channels.is_empty() && model.is_none() && former_packages.is_none() {
         true => StoreSection::default(),
         false => shared.store.clone(),
@@ -141,7 +150,9 @@ pub(super) fn program(
         let value = open_secret(&shared.token, &name, &sealed).ok_or(name.clone())?;
         Ok((name, value.reveal().to_owned()))
     };
-    let secrets = spec.secrets.into_iter().map(open).collect();
+    let of_app = spec.app.then(|| app_secret(&shared.token, &task.workload, generation));
+    let of_app = of_app.map(|secret| Ok((SECRET_VARIABLE.to_owned(), secret.reveal().to_owned())));
+    let secrets = spec.secrets.into_iter().map(open).chain(of_app).collect();
     let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
         is_read_only,
         start,
@@ -165,6 +176,7 @@ pub(super) fn program(
         python,
         module,
         added,
+        notebook,
         opt_ml,
         model,
         container,
@@ -188,6 +200,7 @@ pub(super) fn program(
         note,
         failure,
         serving,
+        app,
         environment,
         // The processes of two launchers would select the same GPU.
         gpus: Some(gpus)
@@ -274,10 +287,11 @@ fn serving(spec: &CommandSpec, folder: Option<&Path>) -> Option<Serving> {
         requirements: Path::new(ENVIRONMENT).join(name),
         is_fresh: false,
     });
-    // An algorithm writes its own list.
+    // An algorithm and a flow write their own list.
+    let has_own = Library::of_command(spec).is_some() || spec.module() == Some(FLOW);
     let own = PythonSpec { requirements: "requirements.txt".into(), is_fresh: false };
     let program = CommandSpec {
-        python: python.or(Library::of_command(spec).map(|_| own)),
+        python: python.or(has_own.then_some(own)),
         sagemaker: true,
         resources: TaskResources { gpus: spec.resources.gpus, ..TaskResources::default() },
         environment: spec.environment.clone(),

@@ -1,0 +1,119 @@
+"""Reads the parameters of a notebook from a command line. Each gets the type of its default."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Iterator
+
+from ..files import Refusal, listed, shown
+
+TYPES: dict[str, type] = {it.__name__: it for it in (str, int, float, bool, list, tuple, dict)}
+
+
+def assignments(cell: str, words: list[str]) -> str:
+    """The code that sets the parameters. `cell`: the code with their defaults."""
+    types, lines = declared(cell), ["# Parameters"]
+    for given, text in pairs(words):
+        name = given.replace("-", "_")
+        if name not in types:
+            known = f"it has {listed(list(types), 20)}" if types else "its cell sets none"
+            raise Refusal(
+                f"it has no parameter {shown(given)}; {known}. "
+                "Options of `cluster run` go before the notebook"
+            )
+        if text is None and types[name] is not bool:
+            raise Refusal(f"the parameter `{name}` needs a value")
+        lines.append(f"{name} = {code(name, 'true' if text is None else text, types[name])}")
+    return "\n".join(lines)
+
+
+def pairs(words: list[str]) -> Iterator[tuple[str, str | None]]:
+    """`--name value`, `--name=value`, `name=value`, or `--name` alone."""
+    rest = list(words)
+    while rest:
+        word = rest.pop(0)
+        name, sign, text = word.removeprefix("--").partition("=")
+        if sign:
+            yield name, text
+        elif word.startswith("--"):
+            yield name, rest.pop(0) if rest and not rest[0].startswith("--") else None
+        else:
+            raise Refusal(f"found {shown(word)}, expected a parameter as `--NAME VALUE`")
+
+
+def declared(cell: str) -> dict[str, type | None]:
+    """The variables that a cell sets, with their types where these can be seen."""
+    try:
+        statements = ast.parse(cell).body
+    except SyntaxError:
+        try:
+            # Such as `%matplotlib inline`.
+            statements = ast.parse(re.sub(r"(?m)^(\w+ *= *)?[%!].*", r"\1None", cell)).body
+        except SyntaxError as error:
+            raise Refusal(f"the cell with the parameters is no Python: {error}") from None
+    types: dict[str, type | None] = {}
+
+    def note(target: ast.expr, value: ast.expr | None) -> None:
+        if isinstance(target, ast.Name):
+            types[target.id] = type_of(value)
+        elif isinstance(target, ast.Tuple):
+            values = value.elts if isinstance(value, ast.Tuple) else []
+            for at, part in enumerate(target.elts):
+                note(part, values[at] if len(values) == len(target.elts) else None)
+
+    for statement in statements:
+        if isinstance(statement, ast.Assign):
+            for target in statement.targets:
+                note(target, statement.value)
+        elif isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
+            names = re.findall(r"\w+", ast.unparse(statement.annotation).lower())
+            written = next((TYPES[name] for name in names if name in TYPES), None)
+            types[statement.target.id] = written or type_of(statement.value)
+    return types
+
+
+def type_of(value: ast.expr | None) -> type | None:
+    if isinstance(value, ast.JoinedStr):
+        return str
+    try:
+        return TYPES.get(type(ast.literal_eval(value)).__name__) if value else None
+    except (ValueError, TypeError):
+        return None
+
+
+def code(name: str, text: str, wanted: type | None) -> str:
+    """A value as Python. It is always a literal, so a text never runs."""
+    if wanted is str:
+        return repr(text)
+    if wanted is bool and text.lower() in ("true", "false"):
+        return text.capitalize()
+    if wanted is float and text.lower() in ("inf", "-inf", "nan"):
+        return f"float({text!r})"
+    value = literal(text)
+    if wanted is float and type(value) is int:
+        value = float(value)
+    elif wanted is tuple and isinstance(value, list):
+        value = tuple(value)
+    # People write `rate = 1` for a number that need not be whole.
+    fits = type(value) is wanted or (wanted is int and type(value) is float)
+    if wanted is None or value is None or fits:
+        return repr(value)
+    examples = {bool: "true or false", list: "a list such as [1, 2]", dict: "a JSON object"}
+    expected = examples.get(list if wanted is tuple else wanted, "a number")
+    raise Refusal(f"the parameter `{name}` is {shown(text)}, expected {expected}")
+
+
+def literal(text: str) -> object:
+    """What a text means as JSON or as Python. Otherwise it stays a text."""
+    for read in (json.loads, ast.literal_eval):
+        try:
+            value = read(text)
+            # `1,5` is no tuple, `1_0` no number, and `inf` cannot be written.
+            is_plain = text.lstrip()[:1] in "[({\"'" or not re.search("[,_xXoObBjJ]", text)
+            if (is_plain or value is None) and ast.literal_eval(repr(value)) == value:
+                return value
+        except (ValueError, SyntaxError, TypeError, RecursionError):
+            pass
+    return text

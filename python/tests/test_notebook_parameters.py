@@ -1,0 +1,59 @@
+import pytest
+
+from cohort.files import Refusal
+from cohort.notebook.parameters import assignments
+
+CELL = """
+%matplotlib inline
+zip_code = "10115"
+rate, epochs = 0.1, 3
+fast = False
+layers = [64]
+shape = (1, 2)
+day: str | None = None
+anything = None
+"""
+
+
+@pytest.mark.parametrize(
+    ("words", "name", "expected"),
+    [
+        (["--zip-code", "007"], "zip_code", "007"),
+        (["zip_code=1e3"], "zip_code", "1e3"),
+        (["--zip_code='\"\n+print()#\\ü"], "zip_code", "'\"\n+print()#\\ü"),
+        (["--zip_code", ""], "zip_code", ""),
+        (["--rate", "-1"], "rate", -1.0),
+        (["--rate", "inf"], "rate", float("inf")),
+        (["--epochs", "12345678901234567891"], "epochs", 12345678901234567891),
+        (["--fast", "--epochs", "1"], "fast", True),
+        (["--fast", "FALSE"], "fast", False),
+        (["--layers", '[1, "a", true]'], "layers", [1, "a", True]),
+        (["--shape", "[3, 4]"], "shape", (3, 4)),
+        (["--day", "20240102"], "day", "20240102"),
+        (["--anything", "2024-01-02"], "anything", "2024-01-02"),
+        (["--anything", "2.5"], "anything", 2.5),
+        (["--anything", "1,5"], "anything", "1,5"),
+        (["--anything", "print()"], "anything", "print()"),
+    ],
+)
+def test_a_parameter_keeps_the_type_of_its_default(words, name, expected):
+    variables = {}
+    exec(assignments(CELL, words), variables)  # noqa: S102
+    assert (variables[name], type(variables[name])) == (expected, type(expected))
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--gpus", "1"], "no parameter `gpus`; it has `zip_code`, `rate`"),
+        (["--rate", "0,1"], "`rate` is `0,1`, expected a number"),
+        (["--epochs", "true"], "expected a number"),
+        (["--fast", "no"], "expected true or false"),
+        (["--layers", "64"], "expected a list"),
+        (["--rate"], "needs a value"),
+        (["-p", "rate", "1"], "expected a parameter as `--NAME VALUE`"),
+    ],
+)
+def test_what_does_not_fit_is_refused(words, message):
+    with pytest.raises(Refusal, match=message):
+        assignments(CELL, words)
