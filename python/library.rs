@@ -192,6 +192,7 @@ impl Library {
             ranks: resources.ranks,
             limits: limits.into_iter().filter_map(|(limit, span)| Some((limit, span?))).collect(),
             channels: job.channel_uris(),
+            selections: job.selections(),
             sagemaker: true,
             hyperparameters: Some(texts.filter(is_set).collect()),
             rules: job.rules.clone(),

@@ -26,7 +26,7 @@ use crate::retired::Retired;
 use crate::rules::{Marks, Rules, Watch};
 use crate::schema::{SchemaError, Value};
 use crate::spec::Requested;
-use crate::spec::buckets::{Output, Selection};
+use crate::spec::buckets::{self, Output, Selection};
 use crate::units::{ByteSize, Span};
 
 /// Default of `batch.lanes`.
@@ -457,7 +457,17 @@ impl JobSpec {
 
     /// The channels whose addresses select objects by another rule.
     pub fn selections(&self) -> BTreeMap<String, Selection> {
-        self.requested.as_ref().map(|it| it.selections.clone()).unwrap_or_default()
+        if let Some(requested) = &self.requested {
+            return requested.selections.clone();
+        }
+        let names_files = |channel: &Channel| {
+            let names = buckets::attributes(channel.content_type.as_deref().unwrap_or_default());
+            channel.uri.ends_with(".manifest")
+                || names.iter().any(|name| name.ends_with(buckets::REFERENCE_SUFFIX))
+        };
+        let augmented = Selection { rule: buckets::Rule::Augmented, buckets: None };
+        let manifests = self.channels.iter().filter(|(_, channel)| names_files(channel));
+        manifests.map(|(name, _)| (name.clone(), augmented.clone())).collect()
     }
 
     /// Where its model is published.

@@ -1,7 +1,8 @@
 """Trains and serves the algorithms for images with SageMaker's SDK, on drawn squares.
 
 Run it with version 2 of the SDK, after `eval "$(cluster env)"` for a cluster with two slots. It needs
-the Hugging Face hub, and fails unless the endpoints answer well.
+the Hugging Face hub, and fails unless the endpoints answer well. With `--manifests`, the labels are in
+augmented manifests.
 """
 
 import json
@@ -18,6 +19,7 @@ import boto3
 from sagemaker import Session, image_uris
 from sagemaker.estimator import Estimator
 from sagemaker.inputs import TrainingInput
+from sagemaker.s3 import S3Uploader
 
 TYPE, IMAGE, SIDE, SQUARE = "ml.m5.large", "application/x-image", 64, 24
 COUNTS = {"train": 32, "validation": 8}
@@ -36,6 +38,28 @@ def draw(kind: int) -> tuple[bytes, int, int]:
     return head + pixels, left, top
 
 
+def as_manifest(files: dict[str, bytes], channel: str, folder: str) -> TrainingInput:
+    """The labels of a channel as Ground Truth writes them, with the settings that SageMaker demands."""
+    labels: list[tuple[str, Any]] = []
+    for key, body in files.items():
+        if key.startswith(f"{channel}_lst/"):
+            labels += [(it.split()[2], int(it.split()[1])) for it in body.decode().splitlines()]
+        elif key.startswith(f"{channel}_annotation/"):
+            labels.append((json.loads(body)["file"], json.loads(body)))
+    lines = [{"source-ref": f"{folder}/{channel}/{file}", "square": it} for file, it in labels]
+    lines.append({"source-ref": "none", "square-metadata": {"failure-reason": "expired"}})
+    uri = f"{folder}/{channel}.manifest"
+    S3Uploader.upload_string_as_file_body("\n".join(map(json.dumps, lines)), uri)
+    return TrainingInput(
+        uri,
+        content_type="application/x-recordio",
+        record_wrapping="RecordIO",
+        s3_data_type="AugmentedManifestFile",
+        input_mode="Pipe",
+        attribute_names=["source-ref", "square"],
+    )
+
+
 @contextmanager
 def served(algorithm: str, count: int, files: dict[str, bytes], **settings: Any) -> Iterator[Any]:
     """Trains on `count` instances. The folders of `files` are the channels."""
@@ -51,6 +75,8 @@ def served(algorithm: str, count: int, files: dict[str, bytes], **settings: Any)
         channel: TrainingInput(f"s3://{bucket}/{name}/{channel}/", content_type=IMAGE)
         for channel in {key.split("/")[0] for key in files}
     }
+    if "--manifests" in sys.argv:
+        channels = {it: as_manifest(files, it, f"s3://{bucket}/{name}") for it in COUNTS}
     estimator.fit(channels, job_name=name, logs="None")
     metrics = session.describe_training_job(name)["FinalMetricDataList"]
     print(algorithm, {one["MetricName"]: one["Value"] for one in metrics})

@@ -8,6 +8,7 @@ pub(crate) mod geometry;
 pub(crate) mod idx;
 pub(crate) mod labels;
 mod lists;
+mod manifests;
 pub(crate) mod picture;
 pub(crate) mod pictures;
 pub(crate) mod pixels;
@@ -34,6 +35,7 @@ use crate::images::augment::AugmentOptions;
 use crate::images::geometry::{ImageGeometry, Shape};
 use crate::images::pixels::PixelBuffer;
 use crate::images::store::ImageStore;
+use crate::manifest::Manifest;
 use ops::StepKey;
 
 /// Content types that [`open_images`] reads; `image/*` is a folder with a folder of pictures per class.
@@ -62,8 +64,8 @@ pub struct ImageDataset {
 }
 
 /// Opens a channel of labelled images: idx files, tables (CSV and similar files, JSON lines,
-/// Parquet) or a folder with a folder of pictures per class. Without a content type, file names
-/// tell the format.
+/// Parquet), a folder with a folder of pictures per class, or an augmented manifest with its files.
+/// Without a content type, file names tell the format.
 ///
 /// `expect` is the geometry of the training channel: the images must have its shape (pictures are
 /// scaled to it) and its labels, and are normalised by its mean and deviation.
@@ -90,17 +92,19 @@ pub fn open_listed_images(
 ) -> Result<ImageDataset, DataError> {
     let source = channel.source();
     let mut findings = Findings::new(&source);
-    let (kind, files) = match lists {
-        Some(_) => (Kind::Pictures, Vec::new()),
-        None => files(&source, channel.content_type, &mut findings)?,
+    let manifest = Manifest::open(channel)?;
+    let (kind, files) = match lists.is_some() || manifest.path().is_some() {
+        true => (Kind::Pictures, Vec::new()),
+        false => files(&source, channel.content_type, &mut findings)?,
     };
     let store = match kind {
         Kind::Tables => tables::read(&source, files, expect, options.size, &mut findings)?,
         Kind::Idx => idx::read(&source, files, expect, &mut findings)?,
         Kind::Pictures => {
-            let pictures = match lists {
-                Some(lists) => lists::read(&source, &lists.source())?,
-                None => pictures::of_folders(&source, files, &mut findings)?,
+            let pictures = match (manifest.path(), lists) {
+                (Some(path), _) => manifests::read(&source, &manifest, &path, &mut findings)?,
+                (None, Some(lists)) => lists::read(&source, &lists.source())?,
+                (None, None) => pictures::of_folders(&source, files, &mut findings)?,
             };
             pictures::read(&source, pictures, expect, options.size, &mut findings)?
         }

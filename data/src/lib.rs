@@ -13,6 +13,7 @@ mod examples;
 mod files;
 mod findings;
 mod images;
+mod manifest;
 mod rows;
 #[cfg(test)]
 mod testing;
@@ -33,6 +34,7 @@ pub use images::labels::excerpt;
 pub use images::{
     IMAGE_CONTENT_TYPES, ImageDataset, ImageOptions, open_images, open_listed_images,
 };
+pub use manifest::{Manifest, ManifestLine};
 pub use rows::columns::{LABELS, canonical_label, is_index};
 pub use rows::parquet::{number as parquet_number, text as parquet_text};
 pub use rows::parquet_file::{Cells, Column as ParquetColumn, ParquetFile};

@@ -12,7 +12,7 @@ use api::{JobSpec, Name};
 use serde_json::{Value, json};
 
 pub(crate) use self::image_classification::{NAME as IMAGE_CLASSIFICATION, defined, last_value};
-use crate::channels::{AUGMENTED, Channels};
+use crate::channels::Channels;
 use crate::context::{Api, ApiOptions};
 use crate::error::ApiError;
 use crate::training::{OWN, rules};
@@ -34,7 +34,7 @@ pub(crate) fn of_request<'a>(api: &'a Api, request: &Value) -> Option<&'a Algori
     schema(&api.options, image).filter(|_| !is_command)
 }
 
-fn has_program(request: &Value) -> bool {
+pub(crate) fn has_program(request: &Value) -> bool {
     request["HyperParameters"][format!("{OWN}program")].is_string()
         || !jobs::argv(&request["AlgorithmSpecification"]).is_empty()
 }
@@ -141,11 +141,9 @@ fn refuse_missing(schema: &AlgorithmSchema, request: &Value) -> Result<(), ApiEr
         )));
     }
     let any = |is: &dyn Fn(&Value) -> bool| channels(request).any(|it| is(&it["DataSource"]));
-    let is_augmented = any(&|source| source["S3DataSource"]["S3DataType"] == AUGMENTED);
     hosting::refuse(&[
         ("InstanceGroups", request["ResourceConfig"]["InstanceGroups"][0].is_object()),
         ("FileSystemDataSource", any(&|source| source["FileSystemDataSource"].is_object())),
-        ("An AugmentedManifestFile of images", is_augmented && schema.engine == Engine::Network),
     ])
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::JobSpec;
-use api::spec::buckets::{Rule, Selection};
+use api::spec::buckets::{REFERENCE_SUFFIX, Rule, Selection};
 use serde_json::Value;
 use store::{check_selection, off_runtime};
 
@@ -13,7 +13,33 @@ use crate::error::ApiError;
 use crate::values::text;
 
 /// The `S3DataType` of a file whose lines are the records.
-pub(crate) const AUGMENTED: &str = "AugmentedManifestFile";
+const AUGMENTED: &str = "AugmentedManifestFile";
+
+/// The content type of a channel that is an augmented manifest. Its lines are the records, whatever they would be wrapped in on
+/// their way.
+pub(crate) fn manifest_type(channel: &Value) -> Option<String> {
+    let source = &channel["DataSource"]["S3DataSource"];
+    (source["S3DataType"] == AUGMENTED).then(|| match attributes(source).join(",").as_str() {
+        "" => "application/jsonlines".to_owned(),
+        names => format!("application/jsonlines;attributes={names}"),
+    })
+}
+
+/// Refuses an augmented manifest whose attributes are not an image and its label.
+pub(crate) fn check_image_attributes(channel: &Value) -> Result<(), ApiError> {
+    match attributes(&channel["DataSource"]["S3DataSource"])[..] {
+        [image, _] if image.ends_with(REFERENCE_SUFFIX) => Ok(()),
+        ref names => Err(ApiError::validation(format!(
+            "the AttributeNames of the channel {} are {names:?}, expected those of the image and of its label, such as \
+             [\"source-ref\", \"animal\"]",
+            text(channel, "ChannelName")
+        ))),
+    }
+}
+
+fn attributes(source: &Value) -> Vec<&str> {
+    source["AttributeNames"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
+}
 
 /// The channels of a job or command.
 #[derive(Default)]
@@ -40,6 +66,9 @@ impl Channels {
         );
         let rule = match text(source, "S3DataType") {
             "ManifestFile" => Rule::Manifest,
+            AUGMENTED if attributes(source).iter().any(|it| it.ends_with(REFERENCE_SUFFIX)) => {
+                Rule::Augmented
+            }
             AUGMENTED => Rule::Object,
             _ => Rule::Prefix,
         };

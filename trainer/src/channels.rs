@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use api::config::StoreSection;
 use api::protocol::environment::SCRATCH_VARIABLE;
-use api::spec::buckets::Selection;
+use api::spec::buckets::{Rule, Selection};
 use data::LocalChannels;
 use store::buckets::local_path;
-use store::{Bucket, Progress, StoreError, fetch_selection};
+use store::{Bucket, Progress, StoreError, fetch_selection, gather};
+use tokio::runtime::Runtime;
 
 use crate::error::TrainError;
 
@@ -20,15 +21,7 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 /// lines in an hour.
 const LINE_SHARE: u32 = 20;
 
-/// Every channel's local path, fetched where needed.
-pub fn localize(
-    uris: &BTreeMap<String, String>,
-    section: &StoreSection,
-) -> Result<LocalChannels, TrainError> {
-    localize_selected(uris, &BTreeMap::new(), section)
-}
-
-/// The same if some of the addresses select objects by other rules.
+/// Every channel's local path, fetched where needed. Some of the addresses may select objects by other rules.
 pub fn localize_selected(
     uris: &BTreeMap<String, String>,
     selections: &BTreeMap<String, Selection>,
@@ -36,9 +29,11 @@ pub fn localize_selected(
 ) -> Result<LocalChannels, TrainError> {
     let mut local = LocalChannels::new();
     for (name, uri) in uris {
-        let path = match uri.split_once("://") {
+        let is_augmented = selections.get(name).is_some_and(|it| it.rule == Rule::Augmented);
+        let selection = selections.get(name).filter(|_| !is_augmented);
+        let mut path = match uri.split_once("://") {
             Some(("file", path)) => PathBuf::from(path),
-            Some(("s3", rest)) => fetch(name, rest, selections.get(name), section)?,
+            Some(("s3", rest)) => fetch(name, rest, selection, section)?,
             _ => return Err(TrainError::Job(format!("channels.{name}.uri = `{uri}`"))),
         };
         if !path.exists() {
@@ -46,6 +41,12 @@ pub fn localize_selected(
                 "channels.{name}: `{}` does not exist on this host",
                 path.display()
             )));
+        }
+        if is_augmented {
+            let gathered = download(name, |runtime, tell| {
+                runtime.block_on(gather(uri, &path, section, &scratch(), tell))
+            });
+            path = gathered.map_err(|error| failure(name, uri, &error))?;
         }
         local.insert(name.clone(), path);
     }
@@ -59,44 +60,56 @@ fn fetch(
     section: &StoreSection,
 ) -> Result<PathBuf, TrainError> {
     let (bucket, key) = bucket_and_key.split_once('/').unwrap_or((bucket_and_key, ""));
-    let fail = |error: StoreError| {
-        let text = match &error {
-            StoreError::NotFound { place, .. } => {
-                format!("channels.{channel}: nothing is at `s3://{bucket_and_key}` ({place})")
-            }
-            _ => format!("channels.{channel}: {error}"),
-        };
-        match error.is_retryable() || matches!(error, StoreError::Changed { .. }) {
-            true => TrainError::Fetch(text),
-            false => TrainError::Job(text),
-        }
-    };
     let uri = format!("s3://{bucket_and_key}");
+    let fail = |error: StoreError| failure(channel, &uri, &error);
     if selection.is_none()
         && let Some(path) = local_path(&uri, section).map_err(fail)?
     {
         return Ok(path);
     }
-    let download = || {
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(2).enable_all().build();
-        let runtime = runtime.map_err(|e| TrainError::Job(format!("channels.{channel}: {e}")))?;
-        let mut report = progress_printer(channel, |line| eprintln!("{line}"));
+    let downloaded = download(channel, |runtime, tell| {
         let scratch = scratch();
         let Some(selection) = selection else {
-            let bucket = Bucket::open(&section.s3, bucket).map_err(fail)?;
-            return runtime.block_on(bucket.download(key, &scratch, &mut report)).map_err(fail);
+            let bucket = Bucket::open(&section.s3, bucket)?;
+            return runtime.block_on(bucket.download(key, &scratch, tell));
         };
-        let fetched = fetch_selection(&uri, selection, section, &scratch, &mut report);
-        let (path, note) = runtime.block_on(fetched).map_err(fail)?;
+        let (path, note) =
+            runtime.block_on(fetch_selection(&uri, selection, section, &scratch, tell))?;
         if let Some(note) = note {
             eprintln!("cluster: {note}");
         }
         Ok(path)
+    });
+    downloaded.map_err(fail)
+}
+
+fn failure(channel: &str, uri: &str, error: &StoreError) -> TrainError {
+    let text = match error {
+        StoreError::NotFound { place, .. } => {
+            format!("channels.{channel}: nothing is at `{uri}` ({place})")
+        }
+        _ => format!("channels.{channel}: {error}"),
+    };
+    match error.is_retryable() || matches!(error, StoreError::Changed { .. }) {
+        true => TrainError::Fetch(text),
+        false => TrainError::Job(text),
+    }
+}
+
+/// Runs a download, and prints its progress.
+fn download(
+    channel: &str,
+    work: impl FnOnce(&Runtime, &mut dyn FnMut(Progress)) -> Result<PathBuf, StoreError> + Send,
+) -> Result<PathBuf, StoreError> {
+    let run = || {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(2).enable_all().build();
+        let runtime = runtime.map_err(|error| StoreError::Settings(error.to_string()))?;
+        work(&runtime, &mut progress_printer(channel, |line| eprintln!("{line}")))
     };
     // In a thread of its own, because `cluster data check` calls this inside a runtime, where no
     // second one can run.
-    let downloaded = std::thread::scope(|scope| scope.spawn(download).join());
+    let downloaded = std::thread::scope(|scope| scope.spawn(run).join());
     downloaded.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 

@@ -21,7 +21,7 @@ mod state;
 mod testing;
 mod train;
 
-pub use channels::{localize, localize_selected};
+pub use channels::localize_selected;
 pub use data_plane::{DataPlaneError, tcp_options};
 pub use device::ON_PROCESSOR;
 pub use error::TrainError;

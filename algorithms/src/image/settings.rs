@@ -58,8 +58,8 @@ pub(super) fn schema() -> AlgorithmSchema {
     hyperparameters.extend(optimizer_hyperparameters());
     let mut channels = channels(
         &IMAGE_CONTENT_TYPES,
-        "Labelled images: a folder of pictures per class, tables of pixels or pictures, or IDX \
-         files.",
+        "Labelled images: a folder of pictures per class, tables of pixels or pictures, IDX \
+         files, or an augmented manifest.",
     );
     let lists = "Lines with a number, the number of a class and the path of a picture in that channel, separated by tabs.";
     channels.extend(LISTS.map(|name| api::schema::channel(name, &["text/plain"], lists)));

@@ -1,5 +1,6 @@
 //! Which objects a command reads from buckets, and which of its results are published there.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,41 @@ pub enum Rule {
     Manifest,
     /// Only the one with this key.
     Object,
+    /// The augmented manifest at the address, with the files that it names: see [`Gathered`]. It also applies to `file://`. A
+    /// folder, and a manifest that names no file, are read as without a rule.
+    Augmented,
+}
+
+/// An attribute of an augmented manifest whose name ends with this is the address of a file.
+pub const REFERENCE_SUFFIX: &str = "-ref";
+
+/// The attributes of a manifest that a content type names: `application/jsonlines;attributes=source-ref,label`.
+pub fn attributes(content_type: &str) -> Vec<&str> {
+    let named = content_type.split(';').find_map(|it| it.trim().strip_prefix("attributes="));
+    named.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect()
+}
+
+/// The index of a folder with an augmented manifest and its files. `python/cohort/gathered.py` reads it, too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gathered {
+    /// The name of the manifest in the folder.
+    pub manifest: String,
+    /// By their addresses as the manifest writes them.
+    pub files: BTreeMap<String, GatheredFile>,
+}
+
+impl Gathered {
+    /// Its name in the folder.
+    pub const FILE: &str = ".gathered.json";
+}
+
+/// A file that a manifest names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatheredFile {
+    /// Its absolute address.
+    pub uri: String,
+    /// Its path in the folder; absent: there is no such file.
+    pub path: Option<String>,
 }
 
 /// A folder that a command saves, and where it is published.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::JobSpec;
 use api::data_report::ChannelReport;
+use api::spec::buckets::Gathered;
 use data::{
     Channel, DataError, LocalChannels, PackOptions, crate_sources, pack as make_pack,
     read_crate_names,
@@ -22,7 +23,8 @@ use crate::output;
 /// Reads and checks the data of a job, as its ranks will do. Returns `None` if some data are not on
 /// this host, if they have more than `limit` bytes, or if a library reads them.
 pub fn read(spec: &JobSpec, limit: Option<u64>) -> Result<Option<Vec<ChannelReport>>> {
-    if library::of(spec).is_some() {
+    // The files of a manifest can be anywhere.
+    if library::of(spec).is_some() || !spec.selections().is_empty() {
         return Ok(None);
     }
     let mut local = LocalChannels::new();
@@ -73,6 +75,9 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
     // A cluster is not needed. If there is one, addresses mean what they mean to its jobs.
     let configured = load_config(global)?.store;
     let store = Access::find(global).map_or(configured, |(_, store)| store);
+    let localize = |spec: &JobSpec| {
+        trainer::localize_selected(&spec.channel_uris(), &spec.selections(), &store)
+    };
     let reports = match args.channels.as_slice() {
         [job] if job.ends_with(".toml") => {
             let file = JobFile { path: job.into(), overrides: Vec::new() };
@@ -84,7 +89,7 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
                 );
             }
             spec.allow_skipped |= args.allow_skipped;
-            open(&spec, &trainer::localize(&spec.channel_uris(), &store)?)?
+            open(&spec, &localize(&spec)?)?
         }
         channels => {
             let mut found = Vec::new();
@@ -95,8 +100,7 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
                     _ => (if at == 0 { "train" } else { "validation" }, text.as_str()),
                 };
                 let spec = JobSpec::of_channel(name, uri)?;
-                let local = trainer::localize(&spec.channel_uris(), &store)?;
-                found.extend(local);
+                found.extend(localize(&spec)?);
             }
             let channels: Vec<Channel<'_>> = found
                 .iter()
@@ -122,7 +126,14 @@ fn check_files(channels: &[Channel<'_>], are_rows: bool) -> Result<Vec<ChannelRe
     if are_rows || channels.iter().all(tables::holds_records) {
         return Ok(tables::check(channels)?);
     }
+    let lacks_images = |(channel, report): (&Channel<'_>, &ChannelReport)| {
+        channel.path.join(Gathered::FILE).is_file() && report.tokens.is_some()
+    };
     match data::check(channels) {
+        Ok(reports) if channels.iter().zip(&reports).any(lacks_images) => {
+            Err(CliError::usage("the manifest names no image that exists")
+                .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"))
+        }
         Err(error) if data::holds_other_rows(&error) => Ok(tables::check(channels)?),
         Err(error @ DataError::Malformed { .. }) => {
             Err(CliError::from(error).with_hint("if the data are rows of features, add --rows"))

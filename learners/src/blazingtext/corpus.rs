@@ -6,7 +6,7 @@ use std::io::{self, BufRead, Read};
 use std::ops::Range;
 
 use bytemuck::Pod;
-use data::{Channel, Findings};
+use data::{Channel, Findings, Manifest};
 use serde_json::Value;
 use tables::Spool;
 
@@ -38,9 +38,12 @@ pub(super) fn read(
     mut each: impl FnMut(Piece<'_>) -> Result<Verdict, LearnError>,
 ) -> Result<(), LearnError> {
     let (source, kind) = (channel.source(), channel.content_type.unwrap_or_default());
-    let names = kind.split_once("attributes=").map_or("source,label", |(_, names)| names);
-    let names = names.split_once(',').unwrap_or((names, "label"));
-    for path in channel.files(findings)? {
+    let manifest = Manifest::open(channel)?;
+    let paths = match manifest.path() {
+        Some(path) => vec![path],
+        None => channel.files(findings)?,
+    };
+    for path in paths {
         let (file, name) = (source.at(&path), source.name_of(&path));
         if file.is_parquet() {
             return Err(file.malformed("is Parquet, expected a sentence on each line").into());
@@ -70,7 +73,7 @@ pub(super) fn read(
                 let is_record =
                     || serde_json::from_str(&text).is_ok_and(|it: Value| it.is_object());
                 let text = match *is_manifest.get_or_insert_with(is_record) {
-                    true => of_manifest(&text, names).map(Cow::from),
+                    true => of_manifest(&text, &manifest).map(Cow::from),
                     false => Ok(text),
                 };
                 let verdict = match text {
@@ -92,30 +95,27 @@ pub(super) fn read(
     Ok(())
 }
 
-/// A record of an augmented manifest as a line of text. `names` are those of its text and its labels.
-fn of_manifest(line: &str, names: (&str, &str)) -> Result<String, String> {
-    let record: Value =
-        serde_json::from_str(line).map_err(|error| format!("is not JSON: {error}"))?;
-    let Some(text) = record[names.0].as_str() else {
-        return Err(format!("has no text under the key `{}`", names.0));
+/// A record of an augmented manifest as a line of text.
+fn of_manifest(line: &str, manifest: &Manifest<'_>) -> Result<String, String> {
+    let record = Manifest::parse(line)?;
+    let labels: &[Value] = match manifest.label(&record)? {
+        None => &[],
+        Some(Value::Array(labels)) => labels.as_slice(),
+        Some(label) => std::slice::from_ref(label),
     };
-    let labels = match &record[names.1] {
-        Value::Null => &[],
-        Value::Array(labels) => labels.as_slice(),
-        label => std::slice::from_ref(label),
-    };
+    let text = manifest.text(&record)?;
     let mut line = String::new();
     for label in labels {
         let name = match label {
             Value::String(name) => tokens(name).collect::<Vec<_>>().join("_"),
             Value::Number(_) | Value::Bool(_) => label.to_string(),
-            _ => return Err(format!("`{}` must be a number, a text or a list of them", names.1)),
+            _ => return Err("the label must be a number, a text or a list of them".into()),
         };
         if !name.is_empty() {
             line.extend([LABEL, name.strip_prefix(LABEL).unwrap_or(&name), " "]);
         }
     }
-    line.extend(tokens(text).filter(|word| !word.starts_with(LABEL)).flat_map(|word| [word, " "]));
+    line.extend(tokens(&text).filter(|word| !word.starts_with(LABEL)).flat_map(|word| [word, " "]));
     Ok(line)
 }
 

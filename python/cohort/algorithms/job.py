@@ -162,7 +162,7 @@ class Job:
 
     def find_channels(self) -> dict[str, Channel]:
         described, data = self.config("inputdataconfig"), self.base / "input/data"
-        # Those of a job file.
+        # Those of a job file, and of augmented manifests.
         types = json.loads(os.environ.get("COHORT_CONTENT_TYPES", "{}"))
         found = {}
         for name in described or sorted(os.listdir(data)):
@@ -170,7 +170,7 @@ class Job:
             if own.get("TrainingInputMode") == "Pipe":
                 sys.exit(f"channel {name}: Pipe mode is not available here; use File or FastFile")
             is_sharded = own.get("S3DistributionType") == "ShardedByS3Key"
-            kind = own.get("ContentType", types.get(name, ""))
+            kind = types.get(name, own.get("ContentType", ""))
             found[name] = Channel(name, data / name, kind, is_sharded)
         return found
 

@@ -10,6 +10,7 @@ use regex::Regex;
 use serde_json::Value as Json;
 
 use super::{channels, invalid, positive, values};
+use crate::channels::{check_image_attributes, manifest_type};
 use crate::error::ApiError;
 
 pub(crate) const NAME: &str = "image-classification";
@@ -123,21 +124,34 @@ fn longest_side(shape: &str) -> Result<i64, ApiError> {
 }
 
 fn arrange_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>, ApiError> {
+    let mut manifests = Vec::new();
+    for channel in channels(request).filter(|it| manifest_type(it).is_some()) {
+        check_image_attributes(channel)?;
+        manifests.push(crate::values::text(channel, "ChannelName"));
+    }
     let is_packed = |it: &Json| {
         it["ChannelName"] == "train" && crate::values::text(it, "ContentType").contains("recordio")
     };
-    if channels(request).any(is_packed) || !spec.channels.contains_key("train_lst") {
+    let is_listed = !channels(request).any(is_packed) && spec.channels.contains_key("train_lst");
+    if !is_listed && !manifests.contains(&"train") {
         return Err(invalid(
             "the channel train_lst is missing, or the content type of train is RecordIO: expected images with the content type \
-             application/x-image in the channel train and a .lst file in the channel train_lst, and the same for validation",
+             application/x-image in the channel train and a .lst file in the channel train_lst, and the same for validation; or an \
+             AugmentedManifestFile",
         ));
     }
-    spec.channels.values_mut().for_each(|channel| channel.content_type = None);
+    for (name, channel) in &mut spec.channels {
+        channel.content_type.take_if(|_| !manifests.contains(&name.as_str()));
+    }
     let validates =
         ["validation", "validation_lst"].iter().all(|it| spec.channels.contains_key(*it));
     let is_read = |name: &str| match name {
         // The schema refuses `model`: to leave it out would silently start from random weights.
-        "train" | "train_lst" | "model" => true,
+        "train" | "model" => true,
+        "train_lst" => !manifests.contains(&"train"),
+        "validation" | "validation_lst" if manifests.contains(&"validation") => {
+            name == "validation"
+        }
         "validation" | "validation_lst" => validates,
         _ => false,
     };

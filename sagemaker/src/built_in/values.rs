@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::schema::{AlgorithmSchema, Kind, Value};
 use serde_json::Value as Json;
 
-use crate::channels::AUGMENTED;
+use crate::channels::manifest_type;
 use crate::training::OWN;
 use crate::tuning::OBJECTIVE_PARAMETER;
 use crate::values::text;
@@ -63,14 +63,8 @@ fn typed(kind: &Kind, text: &str) -> Value {
 
 /// The content type of a channel. `None`: the files tell it.
 pub(super) fn content_type(schema: &AlgorithmSchema, channel: &Json) -> Option<String> {
-    let source = &channel["DataSource"]["S3DataSource"];
-    if source["S3DataType"] == AUGMENTED {
-        // Its lines are the records, whatever they would be wrapped in on their way.
-        let names = source["AttributeNames"].as_array().into_iter().flatten();
-        return Some(match Vec::from_iter(names.filter_map(Json::as_str)).join(",").as_str() {
-            "" => "application/jsonlines".to_owned(),
-            names => format!("application/jsonlines;attributes={names}"),
-        });
+    if let Some(kind) = manifest_type(channel) {
+        return Some(kind);
     }
     let given = text(channel, "ContentType");
     let (essence, parameters) = given.split_at(given.find(';').unwrap_or(given.len()));

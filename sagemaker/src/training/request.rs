@@ -14,12 +14,12 @@ use serde_json::Value;
 use store::{Tree, save_source};
 
 use super::rules;
-use crate::channels::Channels;
+use crate::channels::{Channels, check_image_attributes, manifest_type};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::jobs;
 use crate::values::text;
-use crate::{hosting, images, jumpstart, packages};
+use crate::{built_in, hosting, images, jumpstart, packages};
 use script::OWN;
 
 /// The command that does what a request asks for.
@@ -87,10 +87,18 @@ pub(crate) async fn command(
     let kinds = [(":classification", "classifier"), (":regression", "regressor")];
     let kind = kinds.iter().find(|it| image.starts_with("built-in/") && image.ends_with(it.0));
     environment.extend(kind.map(|it| ("COHORT_PREDICTOR_TYPE".to_owned(), it.1.to_owned())));
-    let mut channels = Channels::default();
+    let (mut channels, mut manifests) = (Channels::default(), BTreeMap::new());
     for channel in request["InputDataConfig"].as_array().into_iter().flatten() {
         let (name, source) = (text(channel, "ChannelName"), &channel["DataSource"]["S3DataSource"]);
+        if let Some(kind) = manifest_type(channel) {
+            check_image_attributes(channel)?;
+            manifests.insert(name, kind);
+        }
         channels.add(api, name, source).await?;
+    }
+    if !manifests.is_empty() {
+        let types = serde_json::json!(manifests).to_string();
+        environment.insert("COHORT_CONTENT_TYPES".to_owned(), types);
     }
     let command = images::command(image, runtime.as_ref(), id, argv);
     let notes = command
@@ -141,11 +149,13 @@ async fn store(api: &Api, folder: &Path) -> Result<SourceId, ApiError> {
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
 }
 
-/// The channels that are named pipes.
+/// The channels that are named pipes. An augmented manifest arrives as files, although SageMaker demands Pipe mode for it.
 fn pipes(request: &Value) -> BTreeSet<String> {
     let mode = text(&request["AlgorithmSpecification"], "TrainingInputMode");
     let channels = request["InputDataConfig"].as_array().into_iter().flatten();
-    let is_pipe = |channel: &&Value| channel["InputMode"].as_str().unwrap_or(mode) == "Pipe";
+    let is_pipe = |channel: &&Value| {
+        channel["InputMode"].as_str().unwrap_or(mode) == "Pipe" && manifest_type(channel).is_none()
+    };
     channels.filter(is_pipe).map(|channel| text(channel, "ChannelName").to_owned()).collect()
 }
 
@@ -185,6 +195,12 @@ fn refuse_missing(request: &Value) -> Result<(), ApiError> {
         text(&request["HyperParameters"], &format!("{OWN}{name}_enabled"))
             .eq_ignore_ascii_case("true")
     };
+    let image = text(&request["AlgorithmSpecification"], "TrainingImage");
+    let library = images::library(image, &request["HyperParameters"]);
+    let mut types =
+        library.iter().flat_map(|it| &it.schema.channels).flat_map(|it| &it.content_types);
+    let reads_manifests = types.any(|it| it == "image/*") && !built_in::has_program(request);
+    let is_manifest = |it: &Value| manifest_type(it).is_some();
     let missing = [
         (
             "a job without TrainingImage",
@@ -210,10 +226,13 @@ fn refuse_missing(request: &Value) -> Result<(), ApiError> {
                 .as_str()
                 .is_some_and(|path| path.trim_end_matches('/') != "/opt/ml/checkpoints"),
         ),
-        ("RecordWrapperType RecordIO", any(&|channel| channel["RecordWrapperType"] == "RecordIO")),
+        (
+            "RecordWrapperType RecordIO",
+            any(&|it| it["RecordWrapperType"] == "RecordIO" && !is_manifest(it)),
+        ),
         // The order of the manifest would be lost.
         ("ManifestFile in Pipe mode", any(&|it| is_pipe(it) && has_type(it, "ManifestFile"))),
-        ("AugmentedManifestFile", any(&|it| has_type(it, "AugmentedManifestFile"))),
+        ("AugmentedManifestFile", any(&is_manifest) && !reads_manifests),
         (
             "FileSystemDataSource",
             any(&|channel| channel["DataSource"]["FileSystemDataSource"].is_object()),

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use api::config::StoreSection;
 use api::provenance::{DataDigest, DigestOf};
-use api::spec::buckets::Selection;
+use api::spec::buckets::{Rule, Selection};
 use blake3::{Hash, Hasher};
 use tokio::task::yield_now;
 
@@ -69,6 +69,8 @@ async fn digest_into(
     store: StoreSection,
 ) -> Result<DataDigest, StoreError> {
     off_runtime(move || async move {
+        // The digest of an augmented manifest covers its labels and addresses, but not its files.
+        let selection = selection.filter(|it| it.rule != Rule::Augmented);
         let selection = selection.map(|it| located(&it, &uri, &store));
         let path = match selection.as_ref().filter(|_| uri.starts_with("s3://")) {
             Some(selection) => in_place(&uri, selection),

@@ -22,7 +22,7 @@ use crate::error::StoreError;
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 /// So many objects are looked up before a command is accepted. Its processes look up all of them.
 const CHECKED_MAX: usize = 1_000;
-const LOOK_UPS_AT_ONCE: usize = 32;
+pub(super) const LOOK_UPS_AT_ONCE: usize = 32;
 
 /// Refuses an address that selects nothing, and a wrong manifest. It blocks.
 pub async fn check_selection(
@@ -79,7 +79,7 @@ pub(super) fn in_place(uri: &str, selection: &Selection) -> Option<PathBuf> {
 }
 
 /// Puts objects of a folder among the copies of this host, as hard links if that is possible.
-fn link(
+pub(super) fn link(
     bucket: &Path,
     key: &str,
     copies: &[Copy<'_>],
@@ -94,11 +94,10 @@ fn link(
         None => {
             held.remove_old(&|_| false)?;
             let disk = |path: &Path| path.metadata().ok().map(|found| found.dev());
-            let is_copied = disk(bucket) != disk(scratch);
+            let own = disk(scratch);
+            let is_copied = |copy: &&Copy<'_>| disk(&bucket.join(&copy.object.key)) != own;
             // Links need no room, but those of other sources may hold objects that were deleted.
-            held.make_room(
-                copies.iter().filter(|_| is_copied).map(|it| it.object.bytes).chain([1]),
-            )?;
+            held.make_room(copies.iter().filter(is_copied).map(|it| it.object.bytes).chain([1]))?;
             let file = |copy: &Copy<'_>| Some(bucket.join(&copy.object.key));
             held.build(&name, copies.iter().map(|copy| (copy.place.as_path(), file(copy))))?
         }
@@ -128,7 +127,7 @@ pub(super) async fn select(
     let (source, key) = open(uri)?;
     let selected = match selection.rule {
         Rule::Prefix => by_prefix(uri, source, key, enough).await?,
-        Rule::Object => {
+        Rule::Object | Rule::Augmented => {
             let place = PathBuf::from(&key[parent(&key).len()..]);
             let objects = source.find(&key).await?.map(|object| (place, object));
             Selected { source, key, objects: objects.into_iter().collect(), note: None }

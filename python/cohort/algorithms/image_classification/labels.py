@@ -5,7 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from ..images.sources import BadData, Files, Key, Source, class_number, parameter, parse_json
+from ..images.sources import (
+    BadData,
+    Files,
+    Key,
+    Source,
+    class_number,
+    name_classes,
+    parameter,
+    parse_json,
+)
 
 
 @dataclass(frozen=True)
@@ -45,9 +54,9 @@ def read(files: Files, is_multiple: bool, names: dict[int, str]) -> list[Example
         # Ground Truth lists numbers, and names them.
         named = about.get("class-map")
         if isinstance(named, dict):
-            names.update({class_number(key, place): str(name) for key, name in named.items()})
+            name_classes(names, named, place)
         elif "class-name" in about:
-            names[class_number(label, place)] = str(about["class-name"])
+            name_classes(names, {str(label): about["class-name"]}, place)
         labels = label if isinstance(label, list) else [label]
         found.append(example(place, source, labels, lists_numbers or bool(named)))
     return found or of_folders(files)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...gathered import Gathered
 from ..job import Channel
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".tif", ".tiff", ".webp")
 MANIFESTS = (".manifest", ".jsonl", ".jsonlines")
+METADATA = "-metadata"
 MAGIC = struct.pack("<I", 0xCED7230A)
 # The number of labels, the only label if that is 0, and two ids.
 HEADER = struct.Struct("<IfQQ")
@@ -74,7 +77,8 @@ class Files:
 
     def __init__(self, channels: Mapping[str, Channel], name: str, beside: str) -> None:
         self.name, self.channel = name, channels[name]
-        own = self.channel.files()
+        self.gathered = Gathered.find(self.channel.folder)
+        own = [self.gathered.manifest] if self.gathered else self.channel.files()
         others = channels[f"{name}_{beside}"].files() if f"{name}_{beside}" in channels else []
         # Notes come from the other channel if there is one.
         self.notes = others or own
@@ -96,6 +100,11 @@ class Files:
 
     def find(self, written: str, place: str) -> Source:
         """The image that a note names. Notes often have the paths of another machine or of S3."""
+        if self.gathered and written in self.gathered.files:
+            uri, file = self.gathered.uri(written), self.gathered.path(written)
+            if file is None:
+                raise BadData(f"{place}: there is no file {uri[:300]}")
+            return Source(uri, file)
         parts = written.strip().replace("\\", "/").split("/")
         for start in range(len(parts)):
             if path := self.paths.get("/".join(parts[start:])):
@@ -129,24 +138,66 @@ class Files:
             yield place, self.find(cells[-1], place), labels
 
     def manifests(self) -> Iterator[tuple[str, Source, Any, dict[str, Any]]]:
-        """The places, images, labels and metadata of labels in augmented manifests."""
-        named = parameter(self.channel.content_type, "attributes").split(",")
-        for place, line in lines(self.ending(*MANIFESTS)):
-            entry = parse_json(line, place)
+        """The places, images, labels and metadata of labels in augmented manifests.
+
+        The log names the lines that have no label.
+        """
+        named = [it.strip() for it in parameter(self.channel.content_type, "attributes").split(",")]
+        paths = self.notes if self.gathered else self.ending(*MANIFESTS)
+        entries = [(place, parse_json(line, place)) for place, line in lines(paths)]
+        # In a labeling job's output, the other attributes of an unlabelled line are not labels.
+        is_described = any(isinstance(it, dict) and label_names(it) for _, it in entries)
+        left_out = []
+        for place, entry in entries:
             keys = list(entry) if isinstance(entry, dict) else []
             images = [key for key in keys if key in ("source-ref", "image-ref")]
-            labels = [key for key in keys if key not in images and not key.endswith("-metadata")]
-            labels = [key for key in labels if f"{key}-metadata" in keys] or labels
+            labels = [key for key in keys if key not in images and not key.endswith(METADATA)]
+            labels = label_names(entry) if is_described and keys else labels
             if len(named) == 2:
-                images, labels = ([key for key in keys if key == one] for one in named)
-            if len(images) != 1 or len(labels) != 1:
+                images, labels = [key for key in keys if key == named[0]], named[1:]
+            if len(images) != 1 or len(labels) > 1:
                 raise BadData(
                     f"{place}: found the attributes {keys[:10]}, expected source-ref and one label; "
                     "name them in the content type: application/jsonlines;attributes=IMAGE,LABEL"
                 )
-            about = entry.get(f"{labels[0]}-metadata")
-            source = self.find(str(entry[images[0]]), place)
-            yield place, source, entry[labels[0]], about if isinstance(about, dict) else {}
+            about = entry.get(labels[0] + METADATA) if labels else None
+            if reason := failure(about):
+                left_out.append(f"{place}: its labeling has failed ({reason[:80]})")
+            elif not labels or entry.get(labels[0]) is None:
+                label = " ".join(["label", *map(repr, labels)])
+                left_out.append(f"{place} has no {label}, only the attributes {keys[:10]}")
+            else:
+                source = self.find(str(entry[images[0]]), place)
+                yield place, source, entry[labels[0]], about if isinstance(about, dict) else {}
+        if left_out and len(left_out) == len(entries):
+            raise BadData(f"channel {self.name}: no line has a label: {left_out[0]}")
+        if left_out:
+            print(
+                f"channel {self.name}: {len(left_out)} of {len(entries)} lines are left out, "
+                f"the first: {left_out[0]}",
+                flush=True,
+            )
+
+
+def label_names(entry: dict[str, Any]) -> list[str]:
+    """The attributes that a labeling job has written, or has failed to write."""
+    described = {key[: -len(METADATA)]: it for key, it in entry.items() if key.endswith(METADATA)}
+    return [name for name, about in described.items() if name in entry or failure(about)]
+
+
+def failure(about: Any) -> str:
+    return str(about.get("failure-reason") or "") if isinstance(about, dict) else ""
+
+
+def name_classes(names: dict[int, str], more: Mapping[Any, Any], place: str) -> None:
+    """Adds to `names`. Two labeling jobs can give the same number to different classes."""
+    for key, name in more.items():
+        number = class_number(key, place)
+        if names.setdefault(number, str(name)) != str(name):
+            raise BadData(
+                f"{place}: the class {number} is {name!r:.40} here, but {names[number]!r:.40} in an "
+                "earlier line or channel; label all data with the same list of classes"
+            )
 
 
 def is_recordio(path: Path) -> bool:
@@ -170,7 +221,7 @@ def read_text(path: Path) -> str:
 
 def lines(paths: Iterable[Path]) -> Iterator[tuple[str, str]]:
     for path in paths:
-        for number, line in enumerate(read_text(path).splitlines(), 1):
+        for number, line in enumerate(re.split(r"\r\n?|\n", read_text(path)), 1):
             if line.strip():
                 yield f"{path.name}, line {number}", line
 

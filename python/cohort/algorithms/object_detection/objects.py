@@ -10,7 +10,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
-from ..images.sources import BadData, Files, Key, Source, class_number, parse_json, read_text
+from ..images.sources import (
+    BadData,
+    Files,
+    Key,
+    Source,
+    class_number,
+    name_classes,
+    parse_json,
+    read_text,
+)
 
 Corners = tuple[float, float, float, float]
 # A box may reach over the edge by this share of the image. More means that the units are wrong.
@@ -153,7 +162,7 @@ def read(files: Files, names: dict[int, str]) -> list[Example]:
     for place, source, entry, about in files.manifests():
         with expecting(place, "a label with image_size and annotations"):
             found.append(of_sagemaker(place, source, entry))
-            names.update({int(key): str(name) for key, name in about.get("class-map", {}).items()})
+            name_classes(names, about.get("class-map", {}), place)
     for path in [] if found else files.ending(".json"):
         entry = parse_json(read_text(path), path.name)
         if isinstance(entry, dict) and "images" in entry:
