@@ -13,6 +13,7 @@ use coordinator_core::kinds;
 use coordinator_core::kinds::endpoint::{Edit, Endpoint};
 use coordinator_core::kinds::model::{self, Approval};
 use coordinator_core::kinds::monitor::Monitor;
+use coordinator_core::kinds::notebook::Notebook;
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
@@ -36,13 +37,14 @@ pub(crate) fn buttons(kind: &str, id: &str, phase: Phase) -> Markup {
             [KIND_JOB, KIND_COMMAND].contains(&kind)
                 && matches!(phase, Phase::Stopped | Phase::Failed),
         ),
+        ("start", "Start", kind == Notebook::NAME && !is_going),
         ("stop", "Stop", is_active && is_going && phase != Phase::Stopping && !is_model),
         ("delete", "Delete", !(is_default || is_going && (is_workload || kind == KIND_ENDPOINT))),
     ];
     html! {
         (crate::lineage::button(kind, id))
         @for (action, name, _) in offered.into_iter().filter(|(.., is_offered)| *is_offered) {
-            a.button.primary[["deploy", "resume"].contains(&action)]
+            a.button.primary[["deploy", "resume", "start"].contains(&action)]
                 href={ "/records/" (segment(kind)) "/" (segment(id)) "/" (action) } { (name) }
         }
     }
@@ -81,6 +83,11 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
         ("stop", KIND_ENDPOINT | KIND_REPLICAS) => {
             ("Stop", "It answers no more requests. Its models and logs are kept.")
         }
+        ("start", Notebook::NAME) => ("Start", "JupyterLab starts with the files as they were."),
+        ("stop", Notebook::NAME) => {
+            ("Stop", "Its files are kept. Its kernels end, and lose their variables.")
+        }
+        ("delete", Notebook::NAME) => ("Delete", "All files in its folder are deleted for good."),
         ("stop", _) => ("Stop", "Everything that it has started is stopped, too."),
         ("resume", KIND_JOB | KIND_COMMAND) => ("Resume", "It continues from its last checkpoint."),
         ("deploy", KIND_MODEL) => (
@@ -103,6 +110,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
             "Delete",
             "Its checkpoints, logs, metrics and artifacts are deleted for good. Its models are kept.",
         ),
+        ("delete", "flow") => ("Delete", "Its runs and their tables are kept."),
         ("delete", KIND_EXPERIMENT) => ("Delete", "It is only deleted if it has no runs."),
         ("delete", KIND_MODEL) => {
             ("Delete", "Its files are deleted for good, unless another version shares them.")
@@ -137,7 +145,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
         }
     };
     let target = exactly(kind, id);
-    let mut command = vec![action, &target];
+    let mut command = vec![if action == "start" { kind } else { action }, &target];
     command.splice(..0, (action == "run").then_some(kind));
     command.extend(["--kind", kind].into_iter().filter(|_| ["stop", "delete"].contains(&action)));
     let name = crate::records::title(entry);
@@ -180,6 +188,13 @@ pub(crate) async fn carry_out(
                     Ok::<_, ClientError>(())
                 };
                 client.update::<Monitor, _>(&id, ask).await.map(|_| path_of(&kind, &id))?
+            }
+            "start" => {
+                let start = |it: &mut RecordOf<Notebook>| {
+                    it.spec.starts = it.spec.starts.wrapping_add(1);
+                    Ok::<_, ClientError>(())
+                };
+                client.update::<Notebook, _>(&id, start).await.map(|_| path_of(&kind, &id))?
             }
             "resume" => client.resume(name, None).await.map(|_| path_of(&kind, &id))?,
             "delete" => client.delete(&kind, &name).await.map(|_| list_of(&kind))?,

@@ -8,18 +8,24 @@
 mod actions;
 mod alarm;
 mod ansi;
+mod apps;
 mod artifacts;
 mod assets;
 mod charts;
 mod compare;
 mod endpoint;
+mod flow;
+mod features;
 mod graph;
 mod guard;
+mod labeling;
 mod lineage;
 mod list;
 mod logs;
 mod model;
 mod monitor;
+mod notebook;
+mod notebook_run;
 mod optimization;
 mod overview;
 mod page;
@@ -43,6 +49,7 @@ use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 
+pub use self::apps::{Apps, apps_router};
 pub use self::session::{LINK_MINUTES, forwarding_page, sign_in_path};
 pub use self::visit::ConsoleOptions;
 
@@ -59,6 +66,7 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/logs/{id}/download", get(logs::download))
         .route("/files/{kind}/{id}", get(artifacts::download))
         .route("/pictures/{kind}/{id}/{number}", get(pictures::image))
+        .route("/feature-search", get(features::show))
         .route("/compare", get(compare::show))
         .route("/lineage", get(lineage::show))
         .route("/curves", get(charts::curves))
@@ -67,14 +75,20 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/records/{kind}/{id}", get(records::show))
         .route("/records/{kind}/{id}/{action}", get(actions::ask).post(actions::carry_out))
         .route("/reports/{id}", get(monitor::report))
+        .route("/notebook-runs/{id}", get(notebook_run::show))
+        .route("/flows", get(flow::ask_new).post(flow::create))
+        .route("/flows/{name}", get(flow::show).post(flow::change))
+        .route("/flows/{name}/file", get(flow::download))
         .route("/pipeline-runs/{id}", post(pipeline::change))
         .route("/alarms/{name}", get(alarm::chart))
         .route("/traffic/{endpoint}", get(endpoint::traffic))
         .route("/try/{endpoint}", post(endpoint::try_request))
+        .route("/apps/{name}", get(apps::hand_over))
         .route("/sign-out", post(session::sign_out))
         // The routes above need a session.
         .route_layer(from_fn_with_state(Arc::clone(&options), session::require))
         .route("/sign-in", get(session::sign_in).with_state(Arc::clone(&options)))
+        .route("/open/{name}", get(apps::follow_link).with_state(Arc::clone(&options)))
         .route("/assets/{name}", get(assets::serve))
         .route_layer(from_fn_with_state(options, guard::check))
 }

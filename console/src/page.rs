@@ -9,8 +9,9 @@ use store::StoreError;
 use crate::assets;
 
 /// The links at the top.
-const SECTIONS: [(&str, &str); 10] = [
+const SECTIONS: [(&str, &str); 11] = [
     ("/", "Overview"),
+    ("/records/notebook", "Notebooks"),
     ("/runs", "Runs"),
     ("/records/experiment", "Experiments"),
     ("/records/tuning", "Tuning"),

@@ -35,7 +35,10 @@ async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
         "recommendation" => crate::recommendation::pictures(entry, page),
         "monitor" => crate::monitor::monitor(visit, entry, page).await,
         "analysis" => crate::monitor::analysis(entry, page),
+        "feature-group" => crate::features::pictures(visit, entry, page).await,
+        "notebook" => crate::notebook::pictures(visit, entry, page).await,
         "transform" => crate::transform::pictures(visit, entry, page).await,
+        "labeling" => crate::labeling::pictures(visit, entry, page).await,
         "optimization" => crate::optimization::pictures(visit, entry, page).await,
         _ => Ok(()),
     }
@@ -75,6 +78,10 @@ fn beginning(kind: &str) -> (&'static str, &'static str) {
             "In a batch transform, a model answers all records of some files.",
             "cluster transform MODEL --data rows.csv --output scores.csv",
         ),
+        "labeling" => (
+            "In a labeling job, people label texts, images or videos. A model can take over the easy ones.",
+            "cluster label photos --task image-classes --classes cat,dog --output labels",
+        ),
         "optimization" => (
             "An optimisation makes a faster version of a model, if its answers stay the same.",
             "cluster optimize MODEL --data rows.csv",
@@ -99,6 +106,18 @@ fn beginning(kind: &str) -> (&'static str, &'static str) {
             "An alarm watches a metric. It can roll an update back, start a pipeline or call a webhook.",
             "cluster alarm create slow --endpoint NAME --metric ModelLatency --statistic p99 --above 50ms",
         ),
+        "notebook" => (
+            "A notebook is JupyterLab on a worker. Its files are kept when it stops.",
+            "cluster notebook\ncluster notebook NAME --gpus 1",
+        ),
+        "flow" => (
+            "A flow prepares a table for training. Build one here without code, or run a file with:",
+            "cluster flow run flow.toml",
+        ),
+        "feature-group" => (
+            "A feature group keeps the newest values of each record for endpoints, and their history for training.",
+            "cluster features create customers --id customer --time updated --from customers.csv",
+        ),
         "event" => ("Events are here while they wait for their trigger.", "cluster trigger list"),
         _ => (
             "They appear here when a command, SageMaker's API or MLflow's creates them.",
@@ -109,6 +128,7 @@ fn beginning(kind: &str) -> (&'static str, &'static str) {
 
 /// "Endpoint configs".
 fn plural(kind: &str) -> String {
+    let kind = if kind == "labeling" { "labeling job" } else { kind };
     capital(&format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" }))
 }
 
@@ -157,6 +177,9 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
     let page =
         Page { is_live: found.is_ok(), ..Page::new(plural(&kind), body) }.placed(&path, command);
     let actions = html! { @if kind == KIND_MODEL { a.button href="/records/model-group" { "Groups" } a.button href="/records/optimization" { "Optimizations" } } };
+    let actions =
+        html! { (actions) @if kind == "flow" { a.button.primary href="/flows" { "New flow" } } };
+    let actions = html! { (actions) @if kind == "feature-group" { a.button href="/feature-search" { "Search features" } } };
     Ok(Page { actions, status: found.err().map_or(page.status, |problem| problem.status), ..page })
 }
 
@@ -238,6 +261,9 @@ pub(crate) async fn show(
     if RUN_KINDS.contains(&kind.as_str()) {
         return Ok(Redirect::to(&path_of(&kind, &id)).into_response());
     }
+    if kind == "flow" {
+        return Ok(Redirect::to(&crate::flow::path(&id)).into_response());
+    }
     let entry = actions::find(&visit, &kind, &id).await?;
     let (Record { id, tags, parent, .. }, row) = (&entry.envelope, &entry.row);
     let mut page =
@@ -275,6 +301,7 @@ async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
     // Its own table has them.
     if ["monitor", "analysis", "tuning", "transform", "optimization", "schedule", KIND_PIPELINE_RUN]
         .contains(&entry.kind.as_str())
+        || entry.kind == "notebook"
     {
         return Ok(html! {});
     }

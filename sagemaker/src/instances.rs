@@ -37,6 +37,8 @@ pub(crate) fn for_check<'a>(added: &Types, request: &'a Value) -> Cow<'a, Value>
     let jobs = ["/ResourceConfig", "/ProcessingResources/ClusterConfig", "/TransformResources"]
         .map(str::to_owned);
     let parts = (0..variants).map(|number| format!("/ProductionVariants/{number}")).chain(jobs);
+    // That of a notebook is at the top.
+    let parts = parts.chain([String::new()]);
     let definitions = request["TrainingJobDefinitions"].as_array().map_or(0, Vec::len);
     let trials = (0..definitions).map(|number| format!("s/{number}")).chain([String::new()]);
     let parts =

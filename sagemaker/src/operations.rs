@@ -15,6 +15,7 @@ enum Owner {
     Processing,
     Transform,
     Compilation,
+    Labeling,
     Tuning,
     Endpoints,
     Tags,
@@ -23,9 +24,11 @@ enum Owner {
     Registry,
     Experiments,
     Lineage,
+    Features,
     Search,
     Pipelines,
     Monitors,
+    Notebooks,
     Recommendations,
 }
 
@@ -36,6 +39,7 @@ fn owner(operation: &str) -> Option<Owner> {
         (&tuning::OPERATIONS, Owner::Tuning),
         (&transform::OPERATIONS, Owner::Transform),
         (&crate::compilation::OPERATIONS, Owner::Compilation),
+        (&crate::labeling::OPERATIONS, Owner::Labeling),
         (&endpoints::OPERATIONS, Owner::Endpoints),
         (&tags::OPERATIONS, Owner::Tags),
         (&models::OPERATIONS, Owner::Models),
@@ -43,9 +47,11 @@ fn owner(operation: &str) -> Option<Owner> {
         (&registry::OPERATIONS, Owner::Registry),
         (&experiments::OPERATIONS, Owner::Experiments),
         (&lineage::OPERATIONS, Owner::Lineage),
+        (&crate::features::OPERATIONS, Owner::Features),
         (&search::OPERATIONS, Owner::Search),
         (&pipelines::OPERATIONS, Owner::Pipelines),
         (&crate::monitors::OPERATIONS, Owner::Monitors),
+        (&crate::notebooks::OPERATIONS, Owner::Notebooks),
         (&crate::recommendations::OPERATIONS, Owner::Recommendations),
     ];
     let listed = lists.into_iter().find(|(list, _)| list.contains(&operation));
@@ -76,6 +82,7 @@ pub(crate) async fn answer(
         Some(Owner::Compilation) => {
             crate::compilation::answer(api, caller, operation, request).await
         }
+        Some(Owner::Labeling) => crate::labeling::answer(api, caller, operation, request).await,
         Some(Owner::Transform) => transform::answer(api, caller, operation, request).await,
         Some(Owner::Endpoints) => endpoints::answer(api, caller, operation, request).await,
         Some(Owner::Tags) => tags::answer(api, caller, operation, request).await,
@@ -84,11 +91,13 @@ pub(crate) async fn answer(
         Some(Owner::Configs) => configs::answer(api, caller, operation, request).await,
         Some(Owner::Experiments) => experiments::answer(api, caller, operation, request).await,
         Some(Owner::Lineage) => lineage::answer(api, caller, operation, request).await,
+        Some(Owner::Features) => crate::features::answer(api, caller, operation, request).await,
         Some(Owner::Search) => search::answer(api, caller, request).await,
         Some(Owner::Recommendations) => {
             crate::recommendations::answer(api, caller, operation, request).await
         }
         Some(Owner::Monitors) => crate::monitors::answer(api, caller, operation, request).await,
+        Some(Owner::Notebooks) => crate::notebooks::answer(api, caller, operation, request).await,
         Some(Owner::Pipelines) => pipelines::answer(api, caller, operation, request).await,
         None => {
             let is_known = model::is_operation(operation);

@@ -89,6 +89,10 @@ async fn find<'a>(
             let job = crate::compilation::find(api, name).await?;
             return Ok(("optimization", job.id, job.tags));
         }
+        crate::labeling::ARN => {
+            let job = crate::labeling::find(api, name).await?;
+            return Ok(("labeling", job.id, job.tags));
+        }
         transform::ARN => {
             let job = transform::find(api, name).await?;
             return Ok((KIND_TRANSFORM, job.id, job.tags));
@@ -96,6 +100,18 @@ async fn find<'a>(
         crate::recommendations::ARN => {
             let job = crate::recommendations::find(api, name).await?;
             return Ok(("recommendation", job.id, job.tags));
+        }
+        crate::notebooks::ARN => {
+            let notebook = crate::notebooks::find(api, name).await?;
+            return Ok(("notebook", notebook.id, notebook.tags));
+        }
+        crate::notebooks::LIFECYCLE_ARN => {
+            let config = crate::notebooks::find_lifecycle(api, caller, name).await?;
+            return Ok(("lifecycle-config", config.id, config.tags));
+        }
+        crate::features::ARN => {
+            let group = crate::features::find(api, name).await?;
+            return Ok((kind, group.id, group.tags));
         }
         "endpoint-config" => {
             let config = configs::find(api, caller, name).await?;

@@ -23,7 +23,7 @@ told("list_training_jobs", MaxResults="many")
 told("list_training_jobs", secret="wrong")
 told("create_endpoint_config", EndpointConfigName="m", ProductionVariants=[])
 told("describe_endpoint", EndpointName="missing")
-told("create_labeling_job", LabelingJobName="l")
+told("create_human_task_ui", HumanTaskUiName="l")
 "#;
 
 /// Jobs and requests that reach for what is not theirs.
@@ -202,6 +202,11 @@ fn an_endpoint_scales_with_its_load_and_within_its_limits() {
 }
 
 #[test]
+fn features_are_written_queried_joined_and_looked_up_by_an_endpoint() {
+    check_with("COHORT_TEST_SAGEMAKER", "features");
+}
+
+#[test]
 fn requests_are_captured_and_instances_are_recommended() {
     check("recommender");
 }
@@ -242,6 +247,11 @@ fn a_pipeline_of_sagemaker_branches_waits_deploys_and_uses_its_cache() {
 }
 
 #[test]
+fn a_labeling_job_checks_its_data_and_keeps_the_labels_that_are_there() {
+    check("labeling");
+}
+
+#[test]
 fn optimised_and_compiled_models_answer_as_their_originals() {
     check("optimize");
 }
@@ -252,8 +262,18 @@ fn a_built_in_algorithm_trains_serves_transforms_and_is_tuned_with_its_estimator
 }
 
 #[test]
+fn training_reads_augmented_manifests_and_names_the_lines_that_it_cannot_use() {
+    check("manifests");
+}
+
+#[test]
 fn xgboost_measures_accuracy_and_continues_from_a_model() {
     check("boosting");
+}
+
+#[test]
+fn a_notebook_runs_its_scripts_and_keeps_its_files() {
+    check("notebooks");
 }
 
 #[test]
@@ -285,7 +305,7 @@ fn boto3_trains_and_its_mistakes_are_those_of_the_service() {
         &["InvalidSignatureException", "does not match"],
         &["ValidationException", "have length greater than or equal to 1"],
         &["ValidationException", "Could not find endpoint \"arn:aws:sagemaker:us-east-1"],
-        &["UnknownOperationException", "`CreateLabelingJob` is not available"],
+        &["UnknownOperationException", "`CreateHumanTaskUi` is not available"],
     ];
     assert_eq!(told.len(), expected.len(), "{told:#?}");
     for (line, parts) in told.iter().zip(expected) {

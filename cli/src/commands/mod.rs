@@ -18,11 +18,14 @@ mod endpoints;
 mod env;
 mod example;
 mod export;
+mod features;
 mod flight;
+mod flow;
 mod get;
 mod import;
 mod jobs;
 mod join;
+mod label;
 mod launch;
 mod library;
 mod lineage;
@@ -33,6 +36,7 @@ mod metrics;
 mod models;
 mod monitor;
 mod named;
+mod notebook;
 #[cfg(test)]
 mod offered;
 mod optimize;
@@ -91,12 +95,17 @@ pub enum Command {
     Down,
     /// Open the console in a browser, signed in.
     Console(console::Console),
+    /// Open JupyterLab on a worker. Its files are kept when it stops.
+    Notebook(notebook::Notebook),
     /// Submit a job; with --local, run it on this machine without a cluster.
     Submit(args::Submit),
     /// Estimate the memory and time of a job on some GPUs, and recommend how to divide it among them.
     Plan(args::Plan),
     /// Run any command on the cluster, print its output and return its exit code.
     Run(args::Run),
+    /// Prepare a table with the steps of a flow.toml: clean, join, encode, scale and split it.
+    #[command(subcommand)]
+    Flow(flow::FlowCommand),
     /// Search for the best hyperparameters of a job or of any command.
     Tune(Box<tune::Tune>),
     /// Run steps that depend on each other, from a pipeline.toml.
@@ -191,6 +200,8 @@ pub enum Command {
     Predict(args::Predict),
     /// Let a model answer all records of some files, and write its answers.
     Transform(Box<transform::Transform>),
+    /// Let people label texts, images or videos in Label Studio, with the help of a model if you like.
+    Label(Box<label::Label>),
     /// Make a faster version of a model with ONNX Runtime, if its answers to your data stay the same.
     Optimize(Box<optimize::Optimize>),
     /// Find the cheapest way to deploy a model for a load, with load tests.
@@ -204,6 +215,9 @@ pub enum Command {
     Export(args::Export),
     /// Copy the files of a run to this machine: a command's checkpoints and other output, and MLflow's artifacts.
     Download(args::Download),
+    /// Keep features for training and serving: load tables, look records up, run SQL and make training sets.
+    #[command(subcommand)]
+    Features(features::FeaturesCommand),
     /// Check or pack training data.
     #[command(subcommand)]
     Data(DataCommand),
@@ -271,10 +285,12 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Up(args) => up::up(global, &args).await,
         Command::Down => down::down(global).await,
         Command::Console(args) => console::open(global, &args).await,
+        Command::Notebook(args) => notebook::notebook(global, &args).await,
         Command::Submit(args) => submit::submit(global, &args).await,
         Command::Plan(args) => plan::show(global, &args).await,
         Command::Resume(args) => submit::resume(global, &args).await,
         Command::Run(args) => run::run(global, &args).await,
+        Command::Flow(command) => flow::execute(global, command).await,
         Command::Trigger(command) => trigger::execute(global, command).await,
         Command::Pipeline(command) => pipeline::execute(global, command).await,
         Command::Schedule(command) => schedule::execute(global, command).await,
@@ -318,9 +334,11 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Predict(args) => models::predict(global, &args).await,
         Command::Recommend(args) => recommend::recommend(global, &args).await,
         Command::Transform(args) => transform::transform(global, &args).await,
+        Command::Label(args) => label::label(global, &args).await,
         Command::Optimize(args) => optimize::optimize(global, &args).await,
         Command::Monitor(command) => monitor::execute(global, command).await,
         Command::Clarify(args) => monitor::analysis::clarify(global, &args).await,
+        Command::Features(command) => features::execute(global, command).await,
         Command::Export(args) => export::export(global, &args).await,
         Command::Download(args) => export::download(global, &args).await,
         Command::Data(DataCommand::Check(args)) => data::check(global, &args).await,

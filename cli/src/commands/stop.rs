@@ -19,9 +19,11 @@ use crate::error::Result;
 use crate::output;
 
 /// What a name can mean without `--kind`.
-const DEFAULT: [&str; 9] = [
+const DEFAULT: [&str; 11] = [
     KIND_JOB,
+    "notebook",
     KIND_TRANSFORM,
+    "labeling",
     "optimization",
     KIND_ENDPOINT,
     KIND_REPLICAS,
@@ -36,7 +38,7 @@ const DEFAULT: [&str; 9] = [
 pub struct Stop {
     /// Its name or id.
     name: String,
-    /// What to stop [default: the job, transform, endpoint, command, search or run of a pipeline with that name that has
+    /// What to stop [default: the job, notebook, transform, endpoint, command, search or run of a pipeline with that name that has
     /// not ended].
     #[arg(long, value_parser = named::kind_parser())]
     kind: Option<String>,

@@ -31,6 +31,9 @@ pub fn ended(records: &Records, version: u64) -> Vec<(RecordKey, Versioned)> {
             Some(kind) => {
                 let record = serde_json::from_slice::<Record<IgnoredAny, IgnoredAny>>(&found.json);
                 let has_ended = record.as_ref().is_ok_and(|it| it.desired != Desired::Deleted)
+                    && !record
+                        .as_ref()
+                        .is_ok_and(|it| kinds::notebook::has_files(it.parent.as_ref()))
                     && (kind.is_archived_when_idle()
                         || kind.row(&found.json).is_ok_and(|row| row.ended_ms.is_some()));
                 if !(has_ended && is_old) && Spec::KINDS.contains(&kind.name()) {

@@ -14,7 +14,9 @@ use crate::common::{
 };
 
 /// Objects whose keys are data, such as the names of metrics.
-const MAPS: [&str; 9] = [
+const MAPS: [&str; 11] = [
+    "values",
+    "matched",
     "parameters",
     "metrics",
     "rates",
@@ -247,6 +249,29 @@ impl Fields<'_> {
         self.start("delete", "faster").finish().expect_code(0);
     }
 
+    /// No worker has room for it, so nothing is installed.
+    fn with_a_notebook(&mut self) {
+        self.run("notebook", "lab --gpus 64 --detach");
+        self.start("delete", "lab --kind notebook").finish().expect_code(0);
+    }
+
+    /// It fails before it installs the editor.
+    fn with_a_labeling_job(&mut self) {
+        let task = "--task text-spans --classes a --output labels";
+        self.run("label", &format!("missing.txt {task} --name spans --detach"));
+        self.run("label", "--link spans --person ann");
+        self.start("follow", "spans").finish();
+        self.start("delete", "spans").finish().expect_code(0);
+    }
+
+    /// Its data are missing, so no Python starts.
+    fn with_a_flow(&mut self) {
+        let flow = "[source]\nuri = 's3://cohort/absent.csv'";
+        fs::write(self.folder.join("absent.toml"), flow).expect("written");
+        self.run("flow run", "absent.toml --detach");
+        self.run("flow steps", "");
+    }
+
     fn with_several_containers(&mut self) {
         self.run("combine", "digits second=digits --direct --name both");
     }
@@ -277,6 +302,22 @@ impl Fields<'_> {
         self.run("monitor report", "both");
         self.run("clarify", &format!("--data {data} --label y --facet x --detach"));
         self.start("stop", "watched --endpoint").finish().expect_code(0);
+    }
+
+    fn with_features(&mut self) {
+        fs::write(self.folder.join("people.csv"), "id,at,age\n1,100,30\n").expect("written");
+        let features = "--feature id:integer --feature at:float --feature age:integer";
+        self.run("features create", &format!("people --id id --time at {features}"));
+        self.run("features change", "people --describe age=years");
+        self.run("features list", "");
+        self.run("features show", "people");
+        self.run("features search", "years");
+        self.run("features load", "people people.csv");
+        self.run("features get", "people 1");
+        self.run("features sql", "FROM(people)");
+        self.run("features join", "people.csv --features people --time at --output joined.csv");
+        self.run("features remove", "people 1");
+        self.run("features delete", "people");
     }
 
     fn with_a_registry(&mut self) {
@@ -423,9 +464,13 @@ fn no_field_disappears_and_their_page_is_current() {
     fields.with_a_shadow_and_an_alarm();
     fields.with_a_transform();
     fields.with_an_optimization();
+    fields.with_a_labeling_job();
     fields.with_several_containers();
+    fields.with_a_notebook();
     fields.with_a_queue();
     fields.with_monitors();
+    fields.with_features();
+    fields.with_a_flow();
     fields.with_a_command();
     fields.with_a_search();
     fields.with_a_pipeline();

@@ -94,7 +94,9 @@ for operation in AVAILABLE:
             error = "ResourceNotFound", "'missing' does not exist"
         if re.search("Recommendations|Pipeline|Tuning|Context", operation):
             error = "ResourceNotFound", "missing"
-        if "Compilation" in operation:
+        if "NotebookInstance" in operation:
+            error = INVALID, "does not exist" if "Lifecycle" in operation else "RecordNotFound"
+        if re.search("Compilation|Labeling|Feature", operation):
             error = "ResourceNotFound", "missing"
         if re.search("Monitoring|JobDefinition", operation):
             error = "ResourceNotFound", "'missing' not found"

@@ -110,6 +110,8 @@ pub(crate) struct FolderUse {
     task: TaskId,
     key: Key,
     run: Arc<HostRun>,
+    /// Whether the last save waits for as long as the store is down. Nobody can compute a notebook's files again.
+    pub(crate) is_patient: bool,
     /// Waits for the view of the process.
     _viewing: Option<AbortOnDropHandle<()>>,
 }
@@ -248,7 +250,8 @@ impl RunFolders {
                 }
             }))
         });
-        FolderUse { folders: Arc::clone(self), task: task.clone(), key, run, _viewing }
+        let (folders, task) = (Arc::clone(self), task.clone());
+        FolderUse { folders, task, key, run, is_patient: false, _viewing }
     }
 
     fn run(&self, task: &TaskId) -> Option<Arc<HostRun>> {
@@ -522,7 +525,8 @@ impl FolderUse {
         has_model: bool,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
-        let mut patience = Patience::new("save the files of a command", LAST_ATTEMPTS);
+        let attempts = if self.is_patient { u32::MAX } else { LAST_ATTEMPTS };
+        let mut patience = Patience::new("save the files of a command", attempts);
         while let Err(error) = files.save(view.clone(), Some(ends)).await {
             patience.wait(error).await?;
         }

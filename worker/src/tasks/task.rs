@@ -67,6 +67,8 @@ const ROOM_POLL: Duration = Duration::from_secs(1);
 const MESSAGE_CHARS_MAX: usize = 1_024;
 /// Credentials that are removed from the environment, because ranks get them through the socket.
 const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+/// The same for an app, in which `cluster` must not find the worker's own settings.
+const NOT_FOR_APPS: [&str; 3] = [SECRET_VARIABLES[0], SECRET_VARIABLES[1], "COHORT_CONFIG"];
 
 /// A task to be run.
 pub(crate) struct Task {
@@ -173,11 +175,12 @@ impl Task {
         let mut killed = std::pin::pin!(killed);
         let serving = self.program.serving.take();
         let requirements = serving.as_ref().and_then(|serving| serving.requirements.clone());
-        let folders = shared.folders.enter(
+        let mut folders = shared.folders.enter(
             &id,
             self.program.control.is_socket(),
             self.program.layout.as_ref(),
         );
+        folders.is_patient = self.program.app.is_some();
         let Program { source, checkpoints, .. } = &self.program;
         let prepared = tokio::select! {
             prepared = folders.prepare(source.as_ref(), checkpoints.as_ref()) => prepared.map(|()| None),
@@ -238,7 +241,12 @@ impl Task {
     ) -> io::Result<ExitCause> {
         let (id, shared) = (self.id.clone(), self.shared.clone());
         let started_ms = api::now_ms();
-        let started = shared.spawner.spawn(self.launch(limits.clone())).await?;
+        let launch = self.launch(limits.clone());
+        let _port = match self.program.app.take() {
+            Some(app) => Some(app.open(id.clone(), shared.clone()).await?),
+            None => None,
+        };
+        let started = shared.spawner.spawn(launch).await?;
         let Started { pid, record, guard, control, stdout, stderr, mut ended } = started;
 
         self.record(record).await?;
@@ -483,7 +491,7 @@ impl Task {
             arguments: arguments.clone(),
             folder: folder.clone(),
             environment,
-            without: &SECRET_VARIABLES,
+            without: if self.program.app.is_some() { &NOT_FOR_APPS } else { &SECRET_VARIABLES },
             is_controlled: control.is_socket(),
             input: input.clone(),
             limits,

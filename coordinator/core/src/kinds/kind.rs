@@ -135,6 +135,8 @@ pub enum Action {
     Apply(Apply),
     /// The same for a record that is no child, such as an endpoint: it outlives this one, and users can change it.
     ApplyUnowned(Apply),
+    /// Starts a command again that has ended, with this specification. It finds what it has saved.
+    Resume(RecordKey, Spec),
     /// Stops a child.
     Stop(RecordKey),
     /// Stops a child, or deletes it if it has ended.

@@ -10,12 +10,16 @@ pub mod demand;
 pub mod endpoint;
 pub mod endpoint_config;
 pub mod experiment;
+pub mod feature_group;
+pub mod flow;
 pub(crate) mod kind;
+pub mod labeling;
 pub mod links;
 pub mod logged_model;
 pub mod model;
 pub mod model_group;
 pub mod monitor;
+pub mod notebook;
 pub mod optimization;
 pub mod options;
 pub mod pipeline;
@@ -60,12 +64,17 @@ pub const KINDS: &[&dyn AnyKind] = &[
     &endpoint_config::EndpointConfig,
     &endpoint::Endpoint,
     &transform::Transform,
+    &labeling::Labeling,
     &analysis::Analysis,
     &monitor::Monitor,
     &monitor::MonitorDefinition,
     &optimization::Optimization,
     &recommendation::Recommendation,
     &alarm::Alarm,
+    &feature_group::FeatureGroup,
+    &flow::Flow,
+    &notebook::Notebook,
+    &notebook::Lifecycle,
 ];
 
 /// The kind with this name.

@@ -25,6 +25,7 @@ use crate::decision::{Effect, Millis, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{self, Files, ModelSpec, State};
 use crate::kinds::model_group::ModelGroup;
+use crate::kinds::notebook::{self, Notebook};
 use crate::kinds::recommendation::Recommendation;
 use crate::kinds::transform;
 use crate::kinds::{Envelope, Kind};
@@ -135,6 +136,13 @@ impl Leader {
             return Err(Refusal::Conflict(format!(
                 "{kind} `{name}` already exists: choose another name"
             )));
+        }
+        if kind == KIND_COMMAND
+            && !notebook::has_files(origin.parent.as_ref())
+            && records.get_live(Notebook::NAME, name.as_str()).is_some()
+        {
+            let text = format!("notebook `{name}` already exists: choose another name");
+            return Err(Refusal::Conflict(text));
         }
         let live = self.live_of(records, kind, name);
         records.sound()?;
@@ -278,6 +286,12 @@ impl Leader {
         let job = self.find(records, KIND_JOB, name).or_else(command)?;
         let kind = job.spec.kind();
         let refuse = |text: String| Err(Refusal::Conflict(text));
+        if notebook::has_files(job.parent.as_ref()) {
+            return refuse(format!(
+                "`{0}` is a notebook: `cluster notebook {0}` starts it",
+                job.name
+            ));
+        }
         match job.phase() {
             Phase::Stopped | Phase::Failed => {}
             Phase::Succeeded if spec.is_some() => {}
@@ -312,8 +326,21 @@ impl Leader {
                 "`{name}` belongs to {kind} `{id}`, which is stopped and would stop it again: resume that first"
             ));
         }
+        self.queue_again(draft, records, &job, spec)
+    }
+
+    /// Queues a workload that has ended, perhaps with another specification.
+    pub(super) fn queue_again(
+        &mut self,
+        draft: &mut Draft,
+        records: &Records,
+        job: &Workload,
+        spec: Option<Spec>,
+    ) -> Reply {
+        let (kind, name) = (job.spec.kind(), &job.name);
+        let refuse = |text: String| Err(Refusal::Conflict(text));
         self.check_room(records, "")?;
-        let mut record = self.accounted(&job);
+        let mut record = self.accounted(job);
         if let Some(mut spec) = spec {
             check(records, &mut spec)?;
             if (spec.kind(), spec.name()) != (kind, &job.name) {
@@ -384,6 +411,12 @@ impl Leader {
             return self.end(draft, records, key, Desired::Deleted);
         }
         let workload = self.find(records, kind, name)?;
+        if notebook::has_files(workload.parent.as_ref()) {
+            return Err(Refusal::Conflict(format!(
+                "`{0}` is a notebook: `cluster delete {0} --kind notebook` deletes it with all its files",
+                workload.name
+            )));
+        }
         if !workload.phase().is_terminal() {
             let text = format!(
                 "{} `{name}` is {}: stop it first",

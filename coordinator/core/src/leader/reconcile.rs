@@ -337,7 +337,7 @@ impl Leader {
         let mut bytes = 0;
         for action in actions.iter().cloned() {
             let added = match action {
-                Action::Submit(mut spec) => {
+                Action::Submit(mut spec) | Action::Resume(_, mut spec) => {
                     self.check_submit(records, origin, &mut spec)?;
                     spec.take_experiment()
                         .map(|it| self.check_experiment(records, &it))
@@ -379,6 +379,10 @@ impl Leader {
             Action::Submit(spec) => self.submit(draft, records, origin, spec),
             Action::Apply(apply) => self.apply(draft, records, origin, apply),
             Action::ApplyUnowned(apply) => self.apply(draft, records, &origin.unowned(), apply),
+            Action::Resume(child, spec) => {
+                let ended = self.find(records, &child.kind, &format!("@{}", child.id))?;
+                self.queue_again(draft, records, &ended, Some(spec))
+            }
             Action::Stop(child) => self.end(draft, records, child, Desired::Stopped),
             Action::Delete(child) => self.end(draft, records, child, Desired::Deleted),
         }

@@ -1,0 +1,168 @@
+//! `cluster notebook`: creates or starts a notebook, and opens its JupyterLab.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use api::protocol::command::Expected;
+use api::records::Phase;
+use api::units::{ByteSize, Span};
+use api::{ExitClass, Name};
+use clap::Args;
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::notebook::{Notebook as Kind, NotebookSpec};
+use coordinator_core::kinds::{Kind as _, RecordOf};
+use serde_json::json;
+
+use super::console::browse;
+use super::run::{encrypt, secret, variable};
+use crate::args::Global;
+use crate::context::Access;
+use crate::error::{CliError, Result};
+use crate::{follow, http, output};
+
+/// Who types one of these does not want a new notebook of that name.
+const VERBS: [&str; 8] = ["create", "delete", "list", "ls", "open", "show", "start", "stop"];
+
+/// Arguments of `cluster notebook`. A notebook keeps its settings until they are changed.
+#[derive(Debug, Args)]
+pub struct Notebook {
+    /// The notebook, which is created if necessary [default: USER-notebook].
+    name: Option<Name>,
+    /// Processor cores [default: no limit].
+    #[arg(long)]
+    cpus: Option<f64>,
+    /// Memory, such as 8GiB [default: no limit].
+    #[arg(long)]
+    memory: Option<ByteSize>,
+    /// GPUs [default: 0].
+    #[arg(long)]
+    gpus: Option<u32>,
+    /// Stop it after this time without activity; 0s never stops it [default: 1h].
+    #[arg(long, value_name = "TIME")]
+    idle: Option<Span>,
+    /// A script that runs in its folder at every start, before JupyterLab.
+    #[arg(long, value_name = "FILE")]
+    start_script: Option<PathBuf>,
+    /// Set an environment variable. KEY alone takes its value from this shell.
+    #[arg(long, short, value_name = "KEY=VALUE")]
+    env: Vec<String>,
+    /// Pass a secret on in an environment variable: NAME takes its value from this shell, NAME=FILE from a file.
+    #[arg(long, value_name = "NAME")]
+    secret: Vec<String>,
+    /// Forget the settings of earlier starts. Its files are kept.
+    #[arg(long)]
+    defaults: bool,
+    /// Only print the link that opens it, for a browser on another machine.
+    #[arg(long)]
+    print: bool,
+    /// Print the link at once, without waiting for JupyterLab.
+    #[arg(long, short)]
+    detach: bool,
+}
+
+impl Notebook {
+    fn name(&self, user: &str) -> Result<Name> {
+        match &self.name {
+            Some(name) if VERBS.contains(&name.as_str()) => {
+                Err(CliError::usage(format!("found `{name}`, expected the name of a notebook")).with_hint(
+                    "`cluster get notebook` lists notebooks, `cluster stop NAME` stops one, and `cluster delete NAME \
+                     --kind notebook` deletes one",
+                ))
+            }
+            Some(name) => Ok(name.clone()),
+            None => {
+                let user = user.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+                Ok(format!("{user}-notebook").parse::<Name>().or_else(|_| Kind::NAME.parse())?)
+            }
+        }
+    }
+
+    /// The specification with which it starts again.
+    fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
+        let starts = former.starts.wrapping_add(1);
+        let kept = if self.defaults { NotebookSpec::default() } else { former };
+        let mut spec = NotebookSpec { starts, idle: self.idle.or(kept.idle), ..kept };
+        spec.resources.cpus = self.cpus.or(spec.resources.cpus);
+        spec.resources.memory = self.memory.or(spec.resources.memory);
+        spec.resources.gpus = self.gpus.unwrap_or(spec.resources.gpus);
+        if let Some(file) = &self.start_script {
+            spec.start_script = Some(api::document::read_text(file)?);
+        }
+        let variables: Vec<_> = self.env.iter().map(|it| variable(it)).collect::<Result<_>>()?;
+        spec.environment.extend(variables);
+        let secrets: Vec<_> = self.secret.iter().map(|it| secret(it)).collect::<Result<_>>()?;
+        spec.secrets.extend(encrypt(access, &secrets)?);
+        Ok(spec)
+    }
+}
+
+/// `cluster notebook`.
+pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
+    let user = std::env::var("USER").unwrap_or_default();
+    let name = args.name(&user)?;
+    let (access, _) = Access::find(global)?;
+    let client = access.connect().await?;
+    let url = http::url(&access, &client).await?.ok_or_else(|| {
+        CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
+    })?;
+    let (former, expected) = match client.record::<Kind>(name.as_str()).await {
+        Ok(found) => (found.spec, Expected::Revision(found.revision)),
+        Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Expected::Absent),
+        Err(error) => return Err(error.into()),
+    };
+    let spec = args.changed(former, &access)?;
+    let mut record = client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), expected).await?;
+    if record.revision == 1 && !global.json {
+        eprintln!("created notebook `{name}`");
+    }
+    if !args.detach {
+        record = wait(global, &client, name.as_str()).await?;
+    }
+    let phase = record.status.phase;
+    if phase.is_terminal() {
+        let class =
+            if phase == Phase::Failed { ExitClass::JobFailed } else { ExitClass::JobStopped };
+        let text = format!("notebook `{name}` {}", follow::sentence(phase, &record.status.reason));
+        let error = CliError::new(class, text);
+        return Err(match record.status.command {
+            Some(_) => error.with_hint(format!(
+                "its files are kept; `cluster logs {name}` shows its output, and `cluster notebook {name} --defaults` \
+                 starts it without scripts"
+            )),
+            None => error,
+        });
+    }
+    let minutes = console::LINK_MINUTES;
+    let until_ms = api::now_ms() + minutes * 60_000;
+    let link =
+        format!("{url}{}", store::app_link(&access.token()?, name.as_str(), &user, until_ms));
+    let is_opened = !(args.print || args.detach || global.json)
+        && browse(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
+    let how = if is_opened { "if no browser shows it, open" } else { "open" };
+    let text =
+        format!("notebook `{name}` is {phase}; {how} this link within {minutes} minutes:\n{link}");
+    let url = format!("{url}/apps/{name}");
+    output::result(
+        global,
+        &json!({ "name": name, "state": phase, "url": url, "link": link }),
+        &text,
+    );
+    Ok(())
+}
+
+/// Waits until JupyterLab answers, or the start has failed.
+async fn wait(global: &Global, client: &ClusterClient, name: &str) -> Result<RecordOf<Kind>> {
+    let mut said = String::new();
+    let is_settled = |found: &RecordOf<Kind>| {
+        let phase = found.status.phase;
+        let is_settled = phase == Phase::Running || phase.is_terminal();
+        let text = output::cell(&follow::sentence(phase, &found.status.reason));
+        if !is_settled && !global.json && text != said {
+            eprintln!("{text}");
+            said = text;
+        }
+        is_settled
+    };
+    let deleted = || CliError::new(ExitClass::NotFound, format!("notebook `{name}` was deleted"));
+    client.wait_until(Kind::NAME, name, is_settled).await?.ok_or_else(deleted)
+}

@@ -1,0 +1,303 @@
+//! Notebooks: JupyterLab (`python/cohort/notebook`) as an app.
+//!
+//! A notebook has one command for its whole life, because the user's files are that command's checkpoint folder. Each
+//! start resumes it. Invariant: the command is deleted only with its notebook, and no other command takes its name.
+
+use std::collections::BTreeMap;
+
+use api::ids::Name;
+use api::protocol::session::ExitCause;
+use api::records::{Desired, JobStatus, Phase, Reference, Workload};
+use api::resources::{Instance, TaskResources};
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::units::Span;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::kind::{Action, Kind, Plan, RecordOf, Row};
+use super::view::View;
+use crate::decision::Refusal;
+use crate::text::clip;
+use crate::transaction::RecordKey;
+
+/// The time without activity after which a notebook stops, unless it names another.
+const IDLE: Span = Span::seconds(3600);
+/// A script is a variable of the command, and Linux allows 128 KiB for one.
+const SCRIPT_BYTES_MAX: usize = 64 << 10;
+
+/// JupyterLab with a folder that is kept.
+#[derive(Debug)]
+pub struct Notebook;
+
+/// How a notebook runs.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NotebookSpec {
+    /// Another number starts it, unless it runs. A change of the other fields alone does not.
+    pub starts: u64,
+    /// What it needs.
+    pub resources: TaskResources,
+    /// The machine that it would like.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Instance>,
+    /// It stops after this time without activity; absent: one hour; 0: never.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle: Option<Span>,
+    /// The [`Lifecycle`] whose scripts run before JupyterLab.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lifecycle: Option<Name>,
+    /// A script that runs after these, at every start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_script: Option<String>,
+    /// Variables for its scripts, kernels and terminals.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub environment: BTreeMap<String, String>,
+    /// The same with encrypted values.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, String>,
+    /// Something to say in front of its log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+    /// The request `CreateNotebookInstance` that has created it, with later changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<Value>,
+}
+
+/// What has become of a notebook.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NotebookStatus {
+    /// Its state. It is running while JupyterLab answers, and never succeeds.
+    pub phase: Phase,
+    /// Why.
+    pub reason: String,
+    /// The last [`NotebookSpec::starts`] that was dealt with.
+    pub starts: Option<u64>,
+    /// The id of its command.
+    pub command: Option<Name>,
+    /// Where that runs.
+    pub worker: Option<Name>,
+    /// When its state or its specification last changed.
+    pub changed_ms: u64,
+}
+
+/// Whether a command with this parent has the files of a notebook. It then stays in Raft, and does not expire.
+pub(crate) fn has_files(parent: Option<&Reference>) -> bool {
+    parent.is_some_and(|parent| parent.kind == Notebook::NAME)
+}
+
+impl NotebookSpec {
+    /// The time without activity after which it stops.
+    pub fn idle(&self) -> Option<Span> {
+        Some(self.idle.unwrap_or(IDLE)).filter(|time| !time.0.is_zero())
+    }
+
+    fn scripts(&self, view: &View<'_>) -> Result<LifecycleSpec, String> {
+        let Some(name) = &self.lifecycle else { return Ok(LifecycleSpec::default()) };
+        let found = view.get::<RecordOf<Lifecycle>>(Lifecycle::NAME, name.as_str());
+        found
+            .map(|found| found.spec)
+            .ok_or_else(|| format!("its lifecycle configuration `{name}` does not exist"))
+    }
+
+    fn command(&self, name: &Name, view: &View<'_>) -> Result<CommandSpec, String> {
+        let LifecycleSpec { on_create, on_start, .. } = self.scripts(view)?;
+        let scripts = [
+            ("COHORT_ON_CREATE", on_create),
+            ("COHORT_ON_START", on_start),
+            ("COHORT_START_SCRIPT", self.start_script.clone()),
+        ];
+        let scripts = scripts.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text?)));
+        let idle = self.idle().map(|time| format!("--idle-seconds={}", time.0.as_secs_f64()));
+        Ok(CommandSpec {
+            app: true,
+            resources: self.resources.clone(),
+            instance: self.instance.clone(),
+            environment: self.environment.clone().into_iter().chain(scripts).collect(),
+            secrets: self.secrets.clone(),
+            note: self.note.clone(),
+            ..CommandSpec::of_module(name.clone(), "notebook", idle)
+        })
+    }
+}
+
+fn check_script(script: &str) -> Result<(), String> {
+    if script.len() > SCRIPT_BYTES_MAX {
+        let bytes = script.len();
+        return Err(format!("a script has {bytes} bytes, expected at most {SCRIPT_BYTES_MAX}"));
+    }
+    if script.contains('\0') {
+        return Err("a script contains zero bytes: save it as UTF-8".into());
+    }
+    Ok(())
+}
+
+impl Kind for Notebook {
+    const NAME: &'static str = "notebook";
+    const COLUMNS: &'static [&'static str] =
+        &["worker", "cpus", "memory", "gpus", "instance", "lifecycle"];
+    type Spec = NotebookSpec;
+    type Status = NotebookStatus;
+
+    fn admit(
+        record: &mut RecordOf<Self>,
+        former: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        let (name, spec) = (&record.name, &record.spec);
+        let invalid = |problem: String| Refusal::Invalid(format!("notebook `{name}`: {problem}"));
+        spec.resources.validate().map_err(|error| invalid(error.to_string()))?;
+        spec.start_script.as_deref().map_or(Ok(()), check_script).map_err(invalid)?;
+        if former.is_none_or(|former| former.spec.lifecycle != spec.lifecycle) {
+            spec.scripts(view).map_err(invalid)?;
+        }
+        if let Some(former) = former
+            && matches!(former.status.phase, Phase::Queued | Phase::Starting | Phase::Running)
+            && former.spec != (NotebookSpec { starts: former.spec.starts, ..spec.clone() })
+        {
+            return Err(Refusal::Conflict(format!(
+                "notebook `{name}` is {} with other settings: `cluster stop {name}` first, which keeps its files",
+                former.status.phase
+            )));
+        }
+        record.status.changed_ms = view.now.0;
+        Ok(())
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let (spec, status) = (&record.spec, &record.status);
+        let columns = [
+            ("worker", json!(status.worker)),
+            ("cpus", json!(spec.resources.cpus)),
+            ("memory", json!(spec.resources.memory)),
+            ("gpus", json!(Some(spec.resources.gpus).filter(|gpus| *gpus > 0))),
+            ("instance", json!(spec.instance.as_ref().map(|instance| &instance.name))),
+            ("lifecycle", json!(spec.lifecycle)),
+        ];
+        let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
+        Row {
+            phase: status.phase,
+            reason: status.reason.clone(),
+            created_ms: record.created_ms,
+            ended_ms: status.phase.is_terminal().then_some(status.changed_ms),
+            columns: columns.map(|(name, value)| (name.to_owned(), value)).collect(),
+        }
+    }
+
+    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+        let (spec, status, mut plan) = (&record.spec, &mut record.status, Plan::default());
+        let command = view.children::<Workload<CommandSpec>>(KIND_COMMAND).pop();
+        let of = command.as_ref().map(|command| &command.status);
+        let is_wanted = record.desired == Desired::Running;
+        let is_asked = is_wanted && status.starts != Some(spec.starts);
+        let is_over = of.is_none_or(|of| of.phase.is_terminal());
+        let must_wait = is_asked && of.is_some_and(|of| of.phase == Phase::Stopping);
+        let (phase, reason) = match of {
+            _ if must_wait => (Phase::Queued, "waiting until it has stopped".to_owned()),
+            _ if is_asked && is_over => {
+                match view.refusal.clone().map_or_else(|| spec.command(&record.name, view), Err) {
+                    Ok(new) => {
+                        plan.actions.push(match &command {
+                            Some(command) => {
+                                let key = RecordKey::new(KIND_COMMAND, command.id.as_str());
+                                Action::Resume(key, new.into())
+                            }
+                            None => Action::Submit(new.into()),
+                        });
+                        (Phase::Queued, "submitted".to_owned())
+                    }
+                    Err(why) => (Phase::Failed, why),
+                }
+            }
+            // After a start that was refused, its command still has the end before.
+            Some(of) if !(is_over && status.phase.is_terminal()) => state(spec, of, is_wanted),
+            _ => (status.phase, status.reason.clone()),
+        };
+        if !must_wait {
+            status.starts = Some(spec.starts);
+        }
+        if phase != status.phase {
+            status.changed_ms = view.now.0;
+        }
+        (status.phase, status.reason) = (phase, clip(&reason));
+        let place = of.filter(|of| of.phase.is_active()).and_then(|of| of.gang.first());
+        status.worker = place.map(|place| place.worker.clone());
+        status.command = command.map(|command| command.id);
+        plan
+    }
+}
+
+/// The state of a notebook whose command has this status.
+fn state(spec: &NotebookSpec, of: &JobStatus, is_wanted: bool) -> (Phase, String) {
+    // Such as a start script that has failed, or files that could not be saved.
+    let error = of.first_cause.as_ref().and_then(|failure| match &failure.cause {
+        ExitCause::Code { message, .. }
+            if failure.generation == of.generation && of.reason.contains(message.as_str()) =>
+        {
+            Some(message.clone()).filter(|message| !message.is_empty())
+        }
+        _ => None,
+    });
+    match (of.phase, error) {
+        (Phase::Stopped | Phase::Failed, Some(error)) => (Phase::Failed, error),
+        (Phase::Stopped | Phase::Failed, None) => (of.phase, of.reason.clone()),
+        (Phase::Succeeded, _) => match spec.idle() {
+            Some(time) => (Phase::Stopped, format!("stopped after {time} without activity")),
+            None => (Phase::Stopped, "stopped from within JupyterLab".to_owned()),
+        },
+        (phase, _) if phase == Phase::Stopping || !is_wanted => {
+            (Phase::Stopping, "saving its files".to_owned())
+        }
+        (Phase::Queued, _) => (Phase::Queued, of.reason.clone()),
+        _ if of.app.is_some() => (Phase::Running, "JupyterLab is ready".to_owned()),
+        _ => (Phase::Starting, "preparing its files and packages".to_owned()),
+    }
+}
+
+/// A lifecycle configuration: scripts that notebooks share. A notebook reads them at each start.
+#[derive(Debug)]
+pub struct Lifecycle;
+
+/// Its scripts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LifecycleSpec {
+    /// Its name in SageMaker's API, which can have capitals.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
+    /// Runs at the starts of a new notebook, until it has succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_create: Option<String>,
+    /// Runs at every start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_start: Option<String>,
+}
+
+/// What is known about a lifecycle configuration.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LifecycleStatus {
+    /// When it was last changed.
+    pub changed_ms: u64,
+}
+
+impl Kind for Lifecycle {
+    const NAME: &'static str = "lifecycle-config";
+    const IS_ACTIVE: bool = false;
+    type Spec = LifecycleSpec;
+    type Status = LifecycleStatus;
+
+    fn admit(
+        record: &mut RecordOf<Self>,
+        _: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        record.status.changed_ms = view.now.0;
+        let mut scripts = record.spec.on_create.iter().chain(&record.spec.on_start);
+        scripts.try_for_each(|script| check_script(script)).map_err(Refusal::Invalid)
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        Row::of_description(record.created_ms)
+    }
+}

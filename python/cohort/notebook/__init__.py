@@ -1,0 +1,1 @@
+"""JupyterLab as the program of a notebook (`coordinator/core/src/kinds/notebook.rs`)."""
