@@ -1,5 +1,6 @@
 //! The files of the Python package in `cohort/`. The program brings them to wherever they run.
 
+pub mod flow;
 mod library;
 
 pub use library::{Library, SEED_VARIABLE, libraries};

@@ -1,6 +1,7 @@
 //! End-to-end tests of the binary. They are one test program, because linking takes long.
 
 mod afterwards;
+mod apps;
 mod archive;
 mod bench_collective;
 mod bench_faults;
@@ -22,7 +23,9 @@ mod documents;
 mod endpoints;
 mod example;
 mod export;
+mod feature_store;
 mod flight;
+mod flows;
 mod full_disk;
 mod gpu;
 mod hang;

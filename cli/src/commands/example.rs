@@ -65,6 +65,19 @@ const EXAMPLES: &[Example] = &[
         ],
     },
     Example {
+        name: "flow",
+        description: "prepare a table, train on it, and serve the model with the flow in front; needs Python",
+        files: files!("flow" => "": ["flow.toml", "job.toml"], "churn" => "": ["customers.csv.gz", "customer.csv"]),
+        next: &[
+            UP,
+            "cluster flow run flow.toml --output tables",
+            "cluster submit job.toml --follow",
+            "cluster combine customers leaving --name churn-raw",
+            "cluster deploy churn-raw",
+            "cluster predict churn-raw --input customer.csv",
+        ],
+    },
+    Example {
         name: "fashion-mnist",
         description: "classify images of clothing; needs the Debian package dataset-fashion-mnist",
         files: files!("fashion-mnist" => "": ["README.md", "job.toml"]),

@@ -216,6 +216,11 @@ impl Started {
         Ok(Self { name: spec.name.clone(), id, is_alone: spec.ranks.max() == 1, known: 0 })
     }
 
+    /// The id of its record.
+    pub(super) fn id(&self) -> &str {
+        self.id.trim_start_matches('@')
+    }
+
     /// A command that was started again. `found`: what it was before. `None`: it is no command.
     pub(super) fn again(found: &Workload<Spec>) -> Option<Self> {
         let Spec::Command(spec) = &found.spec else { return None };

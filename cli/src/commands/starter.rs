@@ -59,6 +59,9 @@ pub async fn of_file(global: &Global, args: &Submit, parameters: &[String]) -> R
             "--param: `{text}` is no pipeline; --set changes a value of it"
         )));
     }
+    if let Some(flow) = super::flow::of_file(args) {
+        return super::flow::child(&flow);
+    }
     if let Some(search) = tune::of_file(args)? {
         return tune::child(global, &search).await;
     }

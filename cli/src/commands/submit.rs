@@ -127,6 +127,9 @@ pub fn pack_progress() -> impl FnMut(u64, u64) {
 
 /// `cluster submit`.
 pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
+    if let Some(flow) = super::flow::of_file(args) {
+        return super::flow::start(global, &flow).await;
+    }
     if super::pipeline::is_file(&args.job.path) {
         return super::pipeline::submit(global, args).await;
     }
@@ -205,6 +208,11 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
     let client = access.connect().await?;
     if args.attach {
         return attach(global, &client, name).await;
+    }
+    if let Some(job) =
+        super::label::find(&client, name).await?.filter(|_| args.overrides.is_empty())
+    {
+        return super::label::resume(global, &client, job, args.follow).await;
     }
     match transform::find(&client, name).await?.filter(|_| args.overrides.is_empty()) {
         Some(found) if args.follow => {

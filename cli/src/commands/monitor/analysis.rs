@@ -162,7 +162,7 @@ pub fn step(origin: &str, kind: &str, mut table: toml::Table) -> Result<Child> {
 }
 
 /// Refuses a path that does not exist, before a Python environment is made for it.
-pub(super) fn check_exists(uri: &str) -> Result<()> {
+pub fn check_exists(uri: &str) -> Result<()> {
     let path = Some(uri.trim_start_matches("file://")).filter(|path| !path.contains("://"));
     path.map_or(Ok(()), |path| {
         Path::new(path).metadata().map(drop).or_usage(format!("cannot read `{path}`"))

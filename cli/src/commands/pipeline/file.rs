@@ -22,8 +22,9 @@ use crate::context::{Access, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
 
 /// The keys that say what a step does. It has one of them.
-const ACTIONS: [&str; 14] = [
+const ACTIONS: [&str; 15] = [
     "run",
+    "flow",
     "job",
     "tune",
     "transform",
@@ -122,7 +123,9 @@ pub(super) struct Checked {
 /// Whether a file has steps.
 pub fn is_file(path: &Path) -> bool {
     let text = document::read_text(path).unwrap_or_default();
-    text.contains("steps") && text.parse::<toml::Table>().is_ok_and(|it| it.contains_key("steps"))
+    // A flow has steps, too.
+    let has_steps = |it: toml::Table| it.contains_key("steps") && !it.contains_key("source");
+    text.contains("steps") && text.parse().is_ok_and(has_steps)
 }
 
 /// Reads and checks a file. Its paths start in its folder.
@@ -287,7 +290,7 @@ async fn step(
             let table = match (kind, given) {
                 (_, toml::Value::Table(table)) => table,
                 ("run", command) => toml::Table::from_iter([("command".to_owned(), command)]),
-                ("job", file) => toml::Table::from_iter([("file".to_owned(), file)]),
+                ("job" | "flow", file) => toml::Table::from_iter([("file".to_owned(), file)]),
                 _ => return Err(CliError::usage(format!("`{kind}` must be a table"))),
             };
             let example = |expression: &Value| number_for(expression, each.as_ref(), parameters);
@@ -303,7 +306,7 @@ async fn step(
         (None, unless) => unless.map(|step| Branch { step, outcome: false }),
     };
     let files: BTreeMap<String, String> = take(&mut keys, "files")?.unwrap_or_default();
-    if !files.is_empty() && !matches!(kind, "compare" | "clarify" | "run" | "transform") {
+    if !files.is_empty() && !matches!(kind, "compare" | "clarify" | "run" | "flow" | "transform") {
         return Err(CliError::usage("only a step with an output folder can have `files`"));
     }
     let address =

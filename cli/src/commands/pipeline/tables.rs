@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::placeholders::Marks;
 use crate::args::{Global, Run};
 use crate::commands::{
-    data, endpoints, library, monitor, registry, run, submit, table, transform, tune,
+    data, endpoints, flow, library, monitor, registry, run, submit, table, transform, tune,
 };
 use crate::error::{CliError, Context, Result};
 
@@ -200,8 +200,10 @@ fn place(
 /// The record of a table without placeholders. It needs no cluster, unless a job starts from a model.
 async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Child, Vec<Unsent>)> {
     const ORIGIN: &str = "its table";
-    if matches!(kind, "compare" | "clarify" | "run" | "job" | "tune" | "transform" | "optimize")
-        && keys.insert("name".into(), UNNAMED.into()).is_some()
+    if matches!(
+        kind,
+        "compare" | "clarify" | "run" | "flow" | "job" | "tune" | "transform" | "optimize"
+    ) && keys.insert("name".into(), UNNAMED.into()).is_some()
     {
         return Err(CliError::usage(
             "remove `name`: each run names the record after itself and the step",
@@ -214,6 +216,18 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             if command.argv.is_empty() && command.image.is_none() {
                 return Err(CliError::usage("expected a `command`"));
             }
+            let unsent = Unsent { pointer: String::new(), args, secrets };
+            return Ok((Child::Workload(command.into()), vec![unsent]));
+        }
+        "flow" => {
+            let flow::Checked { command, secrets, reads_server } = flow::step(ORIGIN, keys)?;
+            let mut args = run::of_table(
+                ORIGIN,
+                toml::Table::from_iter([("command".to_owned(), toml::Value::from(kind))]),
+            )?;
+            // It needs no folder. Only a server needs secrets, and the cache cannot see its rows.
+            args.command.truncate(reads_server.into());
+            args.shared_folder = reads_server;
             let unsent = Unsent { pointer: String::new(), args, secrets };
             return Ok((Child::Workload(command.into()), vec![unsent]));
         }

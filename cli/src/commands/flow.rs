@@ -1,0 +1,305 @@
+//! `cluster flow`: prepares a table with the steps of a file.
+
+use std::path::{Path, PathBuf};
+
+use api::records::Workload;
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::units::ByteSize;
+use api::{Name, Secret, document};
+use clap::{Args, Subcommand};
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::publish::is_unpublished;
+use python::flow::{Field, Flow, SOURCE, description, is_server};
+use serde_json::{Value, json};
+
+use super::monitor::analysis::check_exists;
+use super::run::{self, Started};
+use super::transform::address;
+use super::{submit, table};
+use crate::args::{Global, Submit};
+use crate::context::{Access, load_config};
+use crate::embedded::{Embedded, EmbeddedOptions};
+use crate::error::{CliError, Context, Result};
+use crate::signals::Signals;
+use crate::{follow, output};
+
+/// `cluster flow`.
+#[derive(Debug, Subcommand)]
+pub enum FlowCommand {
+    /// Run a flow. It writes its tables, and saves what it has fitted as a model.
+    Run(Box<FlowRun>),
+    /// List the types of steps, or describe one.
+    Steps {
+        /// A type of steps, or `source` for the keys of a table.
+        name: Option<String>,
+    },
+}
+
+/// `cluster flow run`.
+#[derive(Debug, Default, Args)]
+pub struct FlowRun {
+    /// The flow. Its paths start in its folder.
+    #[arg(value_name = "FLOW.toml")]
+    file: PathBuf,
+    /// The name of the run and of its model [default: that of the flow].
+    #[arg(long)]
+    name: Option<Name>,
+    /// A folder that gets the tables, as a path or as s3://bucket/key [default: none; `cluster download` fetches them].
+    #[arg(long, value_name = "URI")]
+    output: Option<String>,
+    /// Read a table from another address. The main table is named `source`.
+    #[arg(long, value_name = "TABLE=URI")]
+    data: Vec<String>,
+    /// Change a value of the file, such as `--set seed=2`. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// The password of a database: NAME takes its value from this shell, NAME=FILE from a file.
+    #[arg(long, value_name = "NAME")]
+    secret: Vec<String>,
+    /// Its memory, such as 2GiB; with more, large tables are faster [default: about 500MB].
+    #[arg(long)]
+    memory: Option<ByteSize>,
+    /// The experiment to which the run belongs. It is created with its first run.
+    #[arg(long, value_name = "NAME")]
+    experiment: Option<String>,
+    /// Print its name and return at once.
+    #[arg(long, short, conflicts_with = "local")]
+    detach: bool,
+    /// Run it on this machine without a cluster.
+    #[arg(long)]
+    local: bool,
+}
+
+/// A flow as a command, whose secrets are not encrypted yet.
+pub struct Checked {
+    /// The command.
+    pub command: CommandSpec,
+    /// Its secrets by their names.
+    pub secrets: Vec<(String, Secret)>,
+    /// Whether it reads a database server, whose content no cache can see.
+    pub reads_server: bool,
+}
+
+/// Runs a command of `cluster flow`.
+pub async fn execute(global: &Global, command: FlowCommand) -> Result<()> {
+    match command {
+        FlowCommand::Run(args) => start(global, &args).await,
+        FlowCommand::Steps { name } => steps(global, name.as_deref()),
+    }
+}
+
+/// The options for a file that is submitted, if it is a flow.
+pub fn of_file(args: &Submit) -> Option<FlowRun> {
+    let table: toml::Table = document::read_text(&args.job.path).ok()?.parse().ok()?;
+    table.get(SOURCE).is_some_and(toml::Value::is_table).then(|| FlowRun {
+        file: args.job.path.clone(),
+        set: args.job.overrides.clone(),
+        experiment: args.experiment.clone(),
+        detach: !args.follow && !args.local,
+        local: args.local,
+        ..FlowRun::default()
+    })
+}
+
+/// What a schedule or a trigger starts.
+pub fn child(args: &FlowRun) -> Result<Child> {
+    let in_a_pipeline =
+        |error: CliError| error.with_hint("a flow can also be a step of a pipeline, with `secret`");
+    Ok(Child::Workload(args.check().map_err(in_a_pipeline)?.command.into()))
+}
+
+/// The table `flow` of a pipeline's step.
+pub fn step(origin: &str, mut keys: toml::Table) -> Result<Checked> {
+    let Some(toml::Value::String(file)) = keys.remove("file") else {
+        return Err(CliError::usage("expected file = \"flow.toml\""));
+    };
+    if keys.contains_key("output") {
+        return Err(CliError::usage("remove `output`: a step has an output folder of its own"));
+    }
+    table::options::<FlowRun>(origin, "flow run", &keys, vec![file])?.check()
+}
+
+impl FlowRun {
+    fn read(&self) -> Result<Flow> {
+        let (text, origin) = (document::read_text(&self.file)?, self.file.display().to_string());
+        let mut flow: Flow = document::parse(&text, &origin)?;
+        if !self.set.is_empty() {
+            let mut table = document::parse(&text, &origin)?;
+            api::job::apply(&mut table, &self.set)?;
+            flow = document::from_table(table, &format!("{origin} with --set"))?;
+        }
+        // First, so that no other message can show a password.
+        flow.check().map_err(|why| CliError::usage(format!("`{origin}`: {why}")))?;
+        Ok(flow)
+    }
+
+    /// The flow with absolute addresses.
+    fn locate(&self, mut flow: Flow) -> Result<Flow> {
+        let folder = self.file.parent().unwrap_or(Path::new(""));
+        let in_file = flow.channels().into_iter().map(|(name, uri)| match uri.contains("://") {
+            true => (name, uri),
+            false => (name, folder.join(uri).to_string_lossy().into_owned()),
+        });
+        let mut uris = Vec::from_iter(in_file);
+        for text in &self.data {
+            let wrong = || CliError::usage("--data: expected TABLE=URI, such as source=table.csv");
+            let (name, uri) = text.split_once('=').ok_or_else(wrong)?;
+            uris.push((name.to_owned(), uri.to_owned()));
+        }
+        let names = Vec::from_iter(flow.sources().map(|(name, _)| name.to_owned()));
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        for (name, uri) in uris {
+            let keys =
+                if name == SOURCE { Some(&mut flow.source) } else { flow.tables.get_mut(&name) };
+            let keys =
+                keys.ok_or_else(|| CliError::usage(document::unknown("table", &name, &names)))?;
+            let is_file = ["file://", "s3://"].iter().any(|scheme| uri.starts_with(scheme));
+            if uri.contains("://") && !is_file && !is_server(&uri) {
+                return Err(CliError::usage(format!(
+                    "table `{name}`: expected a path, s3://bucket/key or postgresql://user@host/database"
+                )));
+            }
+            let uri = if is_server(&uri) { uri } else { address(&name, &uri)? };
+            keys.insert("uri".into(), uri.into());
+        }
+        Ok(flow)
+    }
+
+    fn name(&self, flow: &Flow) -> Result<Name> {
+        if let Some(name) = self.name.as_ref().or(flow.name.as_ref()) {
+            return Ok(name.clone());
+        }
+        let stem = self.file.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
+        stem.replace(['_', ' ', '.'], "-").parse().or_usage("add a `name` to the flow")
+    }
+
+    fn check(&self) -> Result<Checked> {
+        let flow = self.locate(self.read()?)?;
+        let output = self.output.as_deref().map(|uri| address("output", uri)).transpose()?;
+        let mut command =
+            flow.command(self.name(&flow)?, output.as_deref()).map_err(CliError::usage)?;
+        command.experiment.clone_from(&self.experiment);
+        command.resources.memory = self.memory;
+        command
+            .environment
+            .extend(self.memory.map(|it| ("COHORT_MEMORY".to_owned(), it.0.to_string())));
+        let secrets =
+            self.secret.iter().map(|text| run::secret(text)).collect::<Result<Vec<_>>>()?;
+        let is_missing = |name: &String| secrets.iter().all(|(given, _)| given != name);
+        if let Some(name) = flow.secrets().into_iter().find(is_missing) {
+            let name = output::cell(&name);
+            return Err(CliError::usage(format!("the flow needs the secret `{name}`")).with_hint(
+                format!("`cluster flow run --secret {name}` takes it from this shell"),
+            ));
+        }
+        let reads_server = command.channels.len() < flow.sources().count();
+        Ok(Checked { command, secrets, reads_server })
+    }
+}
+
+/// `cluster flow run`.
+pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
+    let (Checked { command, secrets, .. }, mut signals) = (args.check()?, Signals::new()?);
+    let sealed = |access: &Access| {
+        Ok::<_, CliError>(CommandSpec {
+            secrets: run::encrypt(access, &secrets)?,
+            ..command.clone()
+        })
+    };
+    let name = command.name.as_str();
+    if args.local {
+        command.channels.values().try_for_each(|uri| check_exists(uri))?;
+        let dir = global.dir.clone().unwrap_or_else(|| submit::free_run_folder(name));
+        let options = EmbeddedOptions::local(global, dir.clone(), load_config(global)?, 1);
+        let work = async |access: Access, client: ClusterClient, signals: &mut Signals| {
+            finish(global, &client, &sealed(&access)?, signals).await
+        };
+        let (id, model) = Embedded::run(options, &mut signals, work).await?;
+        tell(global, &command, (id.as_str(), model), &format!(" --dir {}", dir.display()));
+        return Ok(());
+    }
+    let access = Access::find(global)?.0;
+    if access.is_here() {
+        command.channels.values().try_for_each(|uri| check_exists(uri))?;
+    }
+    let client = access.connect().await?;
+    if args.detach {
+        let id = client.submit(&sealed(&access)?).await?.id;
+        let text = format!("started flow `{name}`; `cluster logs {name} -f` shows its progress");
+        output::result(global, &json!({ "flow": name, "id": id, "state": "queued" }), &text);
+        return Ok(());
+    }
+    let (id, model) = finish(global, &client, &sealed(&access)?, &mut signals).await?;
+    tell(global, &command, (id.as_str(), model), "");
+    Ok(())
+}
+
+/// Prints the output of the command until its files are published. Returns its id, and its model if it has one.
+async fn finish(
+    global: &Global,
+    client: &ClusterClient,
+    command: &CommandSpec,
+    signals: &mut Signals,
+) -> Result<(String, Option<String>)> {
+    let started = Started::submit(client, command).await?;
+    let followed = run::follow(global, client, &started, signals, false).await?;
+    let (id, name) = (started.id(), command.name.as_str());
+    follow::outcome(name, &followed.unwrap_or_else(|error| output::end_unread(&error)))?;
+    let is_over = |it: &Workload<CommandSpec>| !is_unpublished(&it.spec.outputs, &it.status);
+    let ended = client.wait_until(KIND_COMMAND, id, is_over).await?;
+    let status = ended.ok_or_else(|| ClientError::NotFound(format!("`{id}` was deleted")))?.status;
+    follow::outcome(name, &status)?;
+    let version = status.model_version.unwrap_or(1);
+    Ok((id.to_owned(), status.model.map(|_| format!("{name}:{version}"))))
+}
+
+/// `dir`: the option with which other commands find a local run.
+fn tell(global: &Global, command: &CommandSpec, (id, model): (&str, Option<String>), dir: &str) {
+    let (name, uri) = (&command.name, command.outputs.first().map(|it| it.uri.as_str()));
+    let mut text = match uri {
+        Some(uri) => format!("the tables are in {}", uri.trim_start_matches("file://")),
+        None => format!("`cluster download {name}{dir}` fetches the tables"),
+    };
+    if let Some(model) = model.as_ref().filter(|_| dir.is_empty()) {
+        text += &format!(
+            "\n`cluster combine {model} MODEL --name NAME` puts the flow in front of a model"
+        );
+    }
+    let document =
+        json!({ "flow": name, "id": id, "state": "succeeded", "output": uri, "model": model });
+    output::result(global, &document, &text);
+}
+
+fn steps(global: &Global, name: Option<&str>) -> Result<()> {
+    let all = &description().steps;
+    let Some(name) = name else {
+        let header = ["type", "what it does"];
+        output::list(global, all, &header, |it| vec![it.name.clone(), it.description.clone()], "");
+        return Ok(());
+    };
+    let fields = match all.iter().find(|step| step.name == name) {
+        Some(step) => &step.fields,
+        None if name == SOURCE => &description().source,
+        None => {
+            let names = Vec::from_iter(all.iter().map(|it| it.name.as_str()));
+            return Err(CliError::usage(document::unknown("type", name, &names)));
+        }
+    };
+    let row = |field: &Field| {
+        let value =
+            if field.options.is_empty() { field.kind.clone() } else { field.options.join(", ") };
+        let usual = if field.required { "required" } else { "" };
+        let default = field.default.as_ref().map_or_else(|| usual.to_owned(), Value::to_string);
+        let when =
+            field.when.iter().map(|(key, of)| format!(" If `{key}` is {}.", of.join(" or ")));
+        vec![
+            field.name.clone(),
+            value,
+            default,
+            field.description.clone() + &String::from_iter(when),
+        ]
+    };
+    output::list(global, fields, &["key", "value", "default", "meaning"], row, "");
+    Ok(())
+}

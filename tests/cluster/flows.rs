@@ -1,0 +1,60 @@
+//! Flows, from a raw table to the answer of an endpoint. `python/tests/flows` has their steps.
+
+use std::fs;
+
+use crate::common::{command, run, scratch, up};
+
+const PIPELINE: &str = r#"
+[steps.prepare]
+flow = { file = "flow.toml", data = { source = "customers.csv.gz" } }
+[steps.count.run]
+command = "sh -c 'test $(wc -l <$CLUSTER_DATA_TEST) = 571'"
+data = { test = "{steps.prepare.output}/test.csv" }
+"#;
+
+#[test]
+fn a_flow_prepares_the_training_data_and_the_requests() {
+    let folder = &*scratch();
+    let (dir, example) = (folder.join("cluster"), folder.join("flow"));
+    run(command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
+    let ask = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        run(command(&dir, &words).current_dir(&example))
+    };
+    for (change, expected) in [
+        ("source.uri=postgresql://me:hunter2@127.0.0.1/shop", "cannot contain a password"),
+        ("source.secret=PGPASSWORD", "--secret PGPASSWORD"),
+        ("source.delimeter=;", "did you mean `delimiter`"),
+        ("source.uri=data.csv --output .", "would write into its table `source`"),
+    ] {
+        let refused = ask(&format!("flow run flow.toml --set {change}")).expect_code(2).stderr;
+        assert!(refused.contains(expected) && !refused.contains("hunter2"), "{refused}");
+    }
+    if std::env::var("COHORT_TEST_PYTHON").is_err() {
+        return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
+    }
+    let _up = up(&dir, &[]);
+    let ran = ask("flow run flow.toml --output tables --json").expect_code(0).last_json();
+    assert_eq!(ran["model"], "customers:1");
+    ask("submit job.toml --follow").expect_code(0);
+    ask("combine customers leaving --name both").expect_code(0);
+    ask("deploy both").expect_code(0);
+
+    // The first customer, as the source has it and as the flow has written it.
+    let tables = ["train", "test"].map(|it| example.join(format!("tables/{it}.csv")));
+    let tables = tables.map(|path| fs::read_to_string(path).expect("a table"));
+    let answer = |model: &str, file: &str| {
+        let answer = ask(&format!("predict {model} --input {file} --json")).expect_code(0);
+        answer.last_json()["predictions"][0]["score"].as_f64().expect("a score")
+    };
+    let prepared = tables.iter().map(|text| {
+        let row = text.lines().nth(1).and_then(|row| row.split_once(',')).expect("a row");
+        fs::write(example.join("prepared.csv"), row.1).expect("written");
+        answer("leaving", "prepared.csv")
+    });
+    let (prepared, raw) = (Vec::from_iter(prepared), answer("both", "customer.csv"));
+    assert!(prepared.iter().any(|it| (it - raw).abs() < 1e-6), "{raw}, {prepared:?}");
+
+    fs::write(example.join("pipeline.toml"), PIPELINE).expect("written");
+    ask("pipeline run pipeline.toml").expect_code(0);
+}
