@@ -21,8 +21,15 @@ use crate::error::{CliError, Result};
 use crate::output;
 
 /// What a name can mean without `--kind`. Deleting a job twice must not delete its model or its schedule.
-const DEFAULT: [&str; 6] =
-    [KIND_JOB, KIND_TRANSFORM, "optimization", KIND_COMMAND, KIND_ENDPOINT, KIND_REPLICAS];
+const DEFAULT: [&str; 7] = [
+    KIND_JOB,
+    KIND_TRANSFORM,
+    "labeling",
+    "optimization",
+    KIND_COMMAND,
+    KIND_ENDPOINT,
+    KIND_REPLICAS,
+];
 /// How long to wait until the children of a record have stopped.
 const CHILDREN_WAIT: Duration = Duration::from_secs(60);
 

@@ -228,6 +228,9 @@ pub async fn watch(global: &Global, name: &str) -> Result<()> {
     if super::transform::find(&client, name).await?.is_some() {
         return super::transform::watch(global, &client, name).await;
     }
+    if super::label::find(&client, name).await?.is_some() {
+        return super::label::watch(global, &client, name).await;
+    }
     if super::optimize::is_meant(&client, name).await {
         return super::optimize::watch(global, &client, name).await;
     }

@@ -1,0 +1,98 @@
+"""Labeling jobs that need no editor. `benches/labeling.py` labels in Label Studio."""
+
+import json
+import time
+
+from support import ROLE, cluster, get, put, refused, sagemaker, same
+
+FUNCTION = "arn:aws:lambda:us-east-1:432418664414:function:"
+TEAM = "arn:aws:sagemaker:us-east-1:000000000000:workteam/private-crowd/ours"
+
+
+def start(name, function="PRE-ImageMultiClass", classes="classes.json", **more):
+    return sagemaker.create_labeling_job(
+        LabelingJobName=name,
+        LabelAttributeName="pet",
+        InputConfig={
+            "DataSource": {"S3DataSource": {"ManifestS3Uri": f"s3://mine/{name}.manifest"}}
+        },
+        OutputConfig={"S3OutputPath": "s3://mine/out"},
+        RoleArn=ROLE,
+        LabelCategoryConfigS3Uri=f"s3://mine/{classes}",
+        HumanTaskConfig={
+            "WorkteamArn": TEAM,
+            "UiConfig": {"UiTemplateS3Uri": "s3://mine/template.liquid"},
+            "PreHumanTaskLambdaArn": FUNCTION + function,
+            "TaskTitle": "Pets",
+            "TaskDescription": "Choose one",
+            "NumberOfHumanWorkersPerDataObject": 3,
+            "TaskTimeLimitInSeconds": 60,
+        },
+        **more,
+    )["LabelingJobArn"]
+
+
+def end(name):
+    while True:
+        found = sagemaker.describe_labeling_job(LabelingJobName=name)
+        if found["LabelingJobStatus"] in ("Completed", "Failed"):
+            return found
+        time.sleep(0.1)
+
+
+def line(key, label, by_person):
+    about = {"class-name": ["cat", "dog"][label], "human-annotated": by_person, "confidence": 0.9}
+    about |= {"type": "groundtruth/image-classification", "creation-date": "2026-01-02T03:04:05"}
+    return {"source-ref": f"s3://mine/{key}", "id": "007", "pet": label, "pet-metadata": about}
+
+
+lines = [line("a.png", 0, "yes"), line("b c.png", 1, "no"), line("gone.png", 0, "yes")]
+for key, labels in ("classes.json", ["cat", "dog"]), ("twice.json", ["cat", "cat"]):
+    put(key, json.dumps({"labels": [{"label": it} for it in labels]}).encode("utf-8-sig"))
+for key in "a.png", "b c.png":
+    put(key, b"no editor shows it")
+put("Done.manifest", "\r\n".join(map(json.dumps, lines[:2])).encode("utf-8-sig"))
+put("gone.manifest", "\n".join(map(json.dumps, lines)).encode())
+
+refused("other tasks have no editor", start, "Done", "PRE-3DPointCloudObjectDetection")
+refused("names no object", start, "Done", classes="missing.json")
+refused("the class `cat` twice", start, "Done", classes="twice.json")
+arn = start("Done", Tags=[{"Key": "team", "Value": "pets"}])
+refused("ResourceInUse", start, "Done")
+start("gone")
+
+done = end("done")
+counters = {"TotalLabeled": 2, "HumanLabeled": 1, "MachineLabeled": 1}
+same(done.get("FailureReason"), None)
+same(done["LabelCounters"], counters | {"FailedNonRetryableError": 0, "Unlabeled": 0})
+output = "out/Done/manifests/output/output.manifest"
+same(done["LabelingJobOutput"], {"OutputDatasetS3Uri": f"s3://mine/{output}"})
+same([json.loads(text) for text in get(output).splitlines()], lines[:2])
+same(sagemaker.list_tags(ResourceArn=arn)["Tags"], [{"Key": "team", "Value": "pets"}])
+reason = end("gone")["FailureReason"]
+assert "s3://mine/gone.png" in reason, reason
+failed = sagemaker.list_labeling_jobs(StatusEquals="Failed")["LabelingJobSummaryList"]
+same([(it["LabelingJobName"], it["WorkteamArn"]) for it in failed], [("gone", TEAM)])
+
+# A job continues when its data are mended, and a job of the command line is one of the API.
+put("gone.png", b"here")
+same(
+    cluster("resume", "gone", "--follow")[-1]["status"]["reason"],
+    "labelled 3 of 3 items, 1 of them by a model",
+)
+words = [
+    "label",
+    f"s3://mine/{output}",
+    "--task",
+    "image-classes",
+    "--attribute",
+    "pet",
+    "--output",
+    "s3://mine/again",
+]
+cluster(*words, "--classes", "cat", fails_with="the number of classes is 1, expected 2 to")
+cluster(*words, "--classes", "cat,dog", "--name", "again")
+same(end("again")["LabelCounters"], done["LabelCounters"])
+sagemaker.stop_labeling_job(LabelingJobName="again")
+cluster("delete", "again")
+refused("ResourceNotFound", sagemaker.describe_labeling_job, LabelingJobName="again")
