@@ -3,6 +3,7 @@
 
 mod demand;
 mod endpoints;
+mod lookup;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -14,6 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
 use self::endpoints::Endpoints;
+use crate::features::Access;
 use crate::queues::Queues;
 use crate::raft_node::RaftHandle;
 use crate::rpc::forward::Forwarder;
@@ -29,6 +31,7 @@ pub(crate) type HttpAddress = Arc<OnceLock<SocketAddr>>;
 pub(crate) struct HttpFront {
     pub(crate) address: HttpAddress,
     pub(crate) metrics: gateway::Collector,
+    pub(crate) features: Access,
     raft: watch::Sender<RaftHandle>,
     demands: gateway::Demands,
     _shutdown: DropGuard,
@@ -39,11 +42,12 @@ impl HttpFront {
     pub(crate) fn open(mut options: GatewayOptions, raft: RaftHandle, queues: &Queues) -> Self {
         let (address, shutdown) = (HttpAddress::default(), CancellationToken::new());
         let (raft, newest) = watch::channel(raft);
-        options.fronts.queues = queues.routes(newest.clone());
-        let endpoints = Arc::new(Endpoints::new(newest));
+        let features = Access::new();
+        options.fronts.queues = queues.routes(newest.clone()).merge(features.routes());
+        let endpoints = Arc::new(Endpoints::new(newest, features.clone()));
         let (metrics, demands) = (options.metrics.clone(), endpoints.demands.clone());
         tokio::spawn(serve_http(options, endpoints, Arc::clone(&address), shutdown.clone()));
-        Self { address, metrics, raft, demands, _shutdown: shutdown.drop_guard() }
+        Self { address, metrics, features, raft, demands, _shutdown: shutdown.drop_guard() }
     }
 
     /// Tells the leader of the requests for variants that scale, until `shutdown`.

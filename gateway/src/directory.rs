@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use api::Name;
+use axum::response::Response;
 use futures::future::BoxFuture;
 
 use crate::demand::Demands;
@@ -25,6 +26,11 @@ pub trait Directory: Send + Sync {
         None
     }
 
+    /// What changes the body of a request before this variant gets it.
+    fn completion(&self, _name: &str, _choice: Choice<'_>) -> Option<Completion> {
+        None
+    }
+
     /// Ends when an answer may differ from one that is given after this call.
     fn changed(&self) -> BoxFuture<'static, ()> {
         Box::pin(tokio::time::sleep(Duration::from_millis(50)))
@@ -35,6 +41,10 @@ pub trait Directory: Send + Sync {
         Demands::default()
     }
 }
+
+/// Takes a body that is not compressed, and gives the one for the model, or a refusal.
+pub type Completion =
+    Box<dyn FnOnce(Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Response>> + Send>;
 
 /// Which variant of an endpoint gets a request.
 #[derive(Clone, Copy, Debug)]

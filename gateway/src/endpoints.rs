@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, Request, State};
-use axum::http::{Method, StatusCode};
+use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde_json::json;
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::body::{HeldBody, Intake};
 use crate::demand::{Demands, Ticket};
 use crate::directory::{Choice, Directory, Lookup};
-use crate::forward::{Caller, Failure, Question};
+use crate::forward::{Caller, Failure, Question, target};
 use crate::load::Loads;
 use crate::meter::Meter;
 use crate::refusal::{refuse, retry_later};
@@ -163,11 +163,24 @@ async fn invoke(
         endpoints.meter.answered(&mut answer, begun.elapsed(), meant);
         answer
     };
-    let (head, body) = request.into_parts();
-    let HeldBody { bytes, share } = match endpoints.intake.read_packed(&head.headers, body).await {
-        Ok(held) => held,
-        Err(unread) => return noted(unread.into_response(), Choice::Weighted(point)),
+    let (mut head, body) = request.into_parts();
+    let choice = target(&head.headers).map_or(Choice::Weighted(point), Choice::Named);
+    let completion = endpoints.directory.completion(&name, choice);
+    let held = match completion {
+        Some(_) => endpoints.intake.read(&head.headers, body).await,
+        None => endpoints.intake.read_packed(&head.headers, body).await,
     };
+    let HeldBody { mut bytes, share } = match held {
+        Ok(held) => held,
+        Err(unread) => return noted(unread.into_response(), choice),
+    };
+    if let Some(complete) = completion {
+        bytes = match complete(bytes).await {
+            Ok(bytes) => bytes,
+            Err(refusal) => return noted(refusal, choice),
+        };
+        head.headers.remove(header::CONTENT_ENCODING);
+    }
     let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let is_chat = head.uri.path().ends_with("/completions");
     let path = if is_chat { "/v1/chat/completions" } else { "/invocations" };

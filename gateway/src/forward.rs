@@ -77,8 +77,13 @@ impl Question {
 
     /// The variant that the caller has chosen.
     pub(crate) fn target(&self) -> Option<&str> {
-        Some(self.headers.get(TARGET_HEADER)?.to_str().unwrap_or_default())
+        target(&self.headers)
     }
+}
+
+/// The variant that a request with these headers has chosen.
+pub(crate) fn target(headers: &HeaderMap) -> Option<&str> {
+    Some(headers.get(TARGET_HEADER)?.to_str().unwrap_or_default())
 }
 
 /// Removes the headers that belong to the connection.

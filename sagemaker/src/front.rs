@@ -15,6 +15,7 @@ use crate::context::{Api, ApiOptions, Asks, Caller};
 use crate::endpoints::asynchronous;
 use crate::error::ApiError;
 use crate::experiments::points;
+use crate::features::{athena, records};
 use crate::signature::Scope;
 use crate::{buckets, identity, logs, metrics, operations, runtime, scaling, sizes};
 
@@ -75,6 +76,13 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         }
         if let Some(operation) = points::operation_at(head.uri.path()) {
             return Ok(json(&points::answer(&api, operation, &sizes::parse(&body)?).await?));
+        }
+        if records::has_path(head.uri.path()) {
+            return Ok(json(&records::answer(&api, &head, &body).await?));
+        }
+        if scope.service == "athena" {
+            let (operation, request) = athena::routed(&head, parse(&head.headers, &body)?);
+            return Ok(json(&athena::answer(&api, &caller, &operation, &request).await?));
         }
         if scope.service == "scheduler" {
             return Ok(json(&crate::scheduler::answer(&api, &caller, &head, &body).await?));

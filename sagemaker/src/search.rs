@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::experiments::catalog::Catalog;
 use crate::experiments::{self, component, optional, trials};
 use crate::values::{Pager, sortable, text, time, wrong_token};
-use crate::{endpoints, models, registry, tags, training, tuning};
+use crate::{endpoints, features, models, registry, tags, training, tuning};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 1] = ["Search"];
@@ -42,9 +42,11 @@ pub(crate) enum Resource {
     Model,
     Group,
     Tuning,
+    FeatureGroup,
+    Feature,
 }
 
-const RESOURCES: [(&str, Resource); 8] = [
+const RESOURCES: [(&str, Resource); 10] = [
     ("TrainingJob", Resource::TrainingJob),
     ("Experiment", Resource::Experiment),
     ("ExperimentTrial", Resource::Trial),
@@ -53,6 +55,8 @@ const RESOURCES: [(&str, Resource); 8] = [
     ("Model", Resource::Model),
     ("ModelPackageGroup", Resource::Group),
     (tuning::NOUN, Resource::Tuning),
+    ("FeatureGroup", Resource::FeatureGroup),
+    ("FeatureMetadata", Resource::Feature),
 ];
 
 impl Resource {
@@ -72,6 +76,8 @@ impl Resource {
             Self::Model => "Model",
             Self::Group => "ModelPackageGroup",
             Self::Tuning => tuning::NOUN,
+            Self::FeatureGroup => "FeatureGroup",
+            Self::Feature => "FeatureMetadata",
         }
     }
 }
@@ -235,6 +241,13 @@ impl<'a> Search<'a> {
                 return self.offer(all).await;
             }
             Resource::Trial => return self.offer_trials().await,
+            Resource::FeatureGroup | Resource::Feature => {
+                let are_groups = self.resource == Resource::FeatureGroup;
+                let all = features::searched(api, caller, are_groups).await?.into_iter();
+                return self
+                    .offer(all.map(|(id, document)| Found { id, document }).collect())
+                    .await;
+            }
             Resource::Tuning | Resource::Endpoint | Resource::Group | Resource::Model => {
                 return self.offer_described().await;
             }

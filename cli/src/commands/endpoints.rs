@@ -133,6 +133,7 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     let name = name(args)?;
     let (access, store) = Access::find(global)?;
     let client = access.connect().await?;
+    args.settings.check(&client).await?;
     let model = if args.many.many {
         args.many.register((&access, &store), &client, (&name, &args.model)).await?
     } else {

@@ -6,13 +6,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, Phase, ReplicasRecord};
+use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::endpoint::{EndpointRecord, VariantState};
+use coordinator_core::kinds::feature_group::{FeatureGroup, FeatureGroupRecord, name_of};
 use coordinator_core::{Records, Refusal, Versioned, find};
 use futures::future::BoxFuture;
-use gateway::{Choice, Demands, Directory, Lookup, Replica, Scaled};
+use gateway::{Choice, Completion, Demands, Directory, Lookup, Replica, Scaled};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use super::lookup;
+use crate::features::Access;
 use crate::raft_node::RaftHandle;
 
 /// Largest number of records of a kind that are kept in memory.
@@ -84,17 +88,21 @@ pub(super) struct Endpoints {
     workloads: Parsed<ReplicasRecord>,
     recent_endpoints: Recent<EndpointRecord>,
     recent_workloads: Recent<ReplicasRecord>,
+    groups: Parsed<FeatureGroupRecord>,
+    features: Access,
     pub(super) demands: Demands,
 }
 
 impl Endpoints {
-    pub(super) fn new(raft: watch::Receiver<RaftHandle>) -> Self {
+    pub(super) fn new(raft: watch::Receiver<RaftHandle>, features: Access) -> Self {
         Self {
             raft,
             endpoints: Parsed(Mutex::default()),
             workloads: Parsed(Mutex::default()),
             recent_endpoints: Recent(Mutex::default()),
             recent_workloads: Recent(Mutex::default()),
+            groups: Parsed(Mutex::default()),
+            features,
             demands: Demands::default(),
         }
     }
@@ -220,6 +228,33 @@ impl Directory for Endpoints {
             let (variant, _) = all.get(position.unwrap_or_default())?;
             Some(self.workload(records, variant.workload.as_str()).ok()?.id.to_string())
         })
+    }
+
+    fn completion(&self, name: &str, choice: Choice<'_>) -> Option<Completion> {
+        let sources = self.read(name, |records, endpoint| {
+            let status = &endpoint.status;
+            status.all_variants().find(|it| !it.spec.serving.features.is_empty())?;
+            let all = status.shares();
+            let position =
+                choice.among(all.iter().map(|(it, share)| (it.spec.name.as_str(), *share)));
+            let (variant, _) = all.get(position?)?;
+            // During a change, a workload has replicas of two models.
+            let next = status.newest_variants().iter().filter(|it| it.workload == variant.workload);
+            let mut wanted = Vec::from_iter(&variant.spec.serving.features);
+            let added = next.flat_map(|it| &it.spec.serving.features);
+            wanted.extend(added.filter(|it| !variant.spec.serving.features.contains(it)));
+            let source = |text: &String| {
+                let (name, key) = text.split_once('=').unzip();
+                let name = name.unwrap_or(text);
+                let id = name_of(name);
+                let found = records.all().get_live(FeatureGroup::NAME, id.as_str());
+                let group = found.and_then(|found| self.groups.get(id.as_str(), found).ok());
+                lookup::Source { name: name.to_owned(), key: key.map(str::to_owned), group }
+            };
+            (!wanted.is_empty()).then(|| Vec::from_iter(wanted.into_iter().map(source)))
+        })?;
+        let features = self.features.clone();
+        Some(Box::new(move |body| Box::pin(lookup::complete(features, sources, body))))
     }
 
     fn shadow(&self, name: &str) -> Option<gateway::Shadow> {

@@ -62,7 +62,7 @@ impl Property {
                     if rest.is_empty() || member(inner, rest).is_some() {
                         continue;
                     }
-                    if last == Some(&Step::Member("Tags")) {
+                    if matches!(last, Some(Step::Member("Tags" | "Parameters"))) {
                         steps.push(Step::Where("Key", rest.to_owned()));
                         rest = "Value";
                     } else if last == Some(&Step::Member("Metrics")) {

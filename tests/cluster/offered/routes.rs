@@ -22,6 +22,14 @@ const COORDINATOR: [&str; 8] = [
     "POST /endpoints/NAME/async-invocations",
     "GET /endpoints/NAME/async-invocations/ID",
 ];
+/// Without a token or a body, these are refused before their group is looked for.
+const FEATURES: [&str; 5] = [
+    "GET /features/GROUP/records",
+    "PUT /features/GROUP/records",
+    "DELETE /features/GROUP/records",
+    "POST /features/GROUP/read",
+    "POST /features/GROUP/flush",
+];
 /// MLflow's routes: a method, and paths below `/api/2.0/`.
 const MLFLOW: [(&str, &str); 5] = [
     (
@@ -67,7 +75,8 @@ const S3: [&str; 6] = [
     "DELETE /BUCKET/KEY",
 ];
 /// The operations of other services than SageMaker, whose model lists its own.
-const AWS: [(&str, &str); 6] = [
+const AWS: [(&str, &str); 7] = [
+    ("athena", "GetQueryExecution StartQueryExecution StopQueryExecution"),
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
     ("monitoring", "GetMetricData GetMetricStatistics ListMetrics"),
     (
@@ -189,7 +198,7 @@ fn no_route_disappears() {
         paths.split(' ').map(move |path| format!("{method} /api/2.0/{path}"))
     });
     let probes = ["GET /health", "GET /version", "GET /api/3.0/mlflow/server-info"];
-    for route in routes.chain(probes.map(String::from)) {
+    for route in routes.chain(probes.into_iter().chain(FEATURES).map(String::from)) {
         assert!(has_route(coordinator, &route), "{route} is gone");
         found.insert(format!("http coordinator {route}"));
     }

@@ -1,8 +1,11 @@
 //! The options of `cluster deploy` that say how replicas serve. Those that are not given stay as they are.
 
 use clap::Args;
+use client::ClusterClient;
 use serde_json::{Map, Value, json};
 use store::buckets::default_uri;
+
+use crate::error::{CliError, Result};
 
 #[derive(Debug, Args)]
 pub(super) struct Settings {
@@ -19,11 +22,28 @@ pub(super) struct Settings {
     /// Most requests that are computed together; 0: as `serve.batch_max` says [default: unchanged].
     #[arg(long, value_name = "NUMBER")]
     batch_max: Option<u32>,
+    /// Add the newest values of a feature group to each row of a request, by its id. FIELD has the id, if that has another
+    /// name than in the group. May be repeated [default: unchanged].
+    #[arg(long, value_name = "GROUP[=FIELD]")]
+    features: Vec<String>,
+    /// Look no features up any more.
+    #[arg(long, conflicts_with = "features")]
+    no_features: bool,
     #[command(flatten)]
     asynchronous: super::asynchronous::Asynchronous,
 }
 
 impl Settings {
+    /// Refuses a feature group in which nothing can be looked up.
+    pub(super) async fn check(&self, client: &ClusterClient) -> Result<()> {
+        for name in self.features.iter().filter_map(|text| text.split('=').next()) {
+            if !client.feature_group(name).await?.spec.online {
+                return Err(CliError::usage(format!("feature group `{name}` has no online store")));
+            }
+        }
+        Ok(())
+    }
+
     /// The changes of [`api::spec::serving::Serving`]. `null` removes a setting.
     pub(super) fn patch(&self, store_uri: &str) -> Map<String, Value> {
         let unless_zero = |number: u32| json!((number > 0).then_some(number));
@@ -37,6 +57,10 @@ impl Settings {
         let changes = [
             ("asynchronous", self.asynchronous.patch()),
             ("capture", capture),
+            (
+                "features",
+                (self.no_features || !self.features.is_empty()).then(|| json!(self.features)),
+            ),
             ("threads", self.threads.map(unless_zero)),
             ("batch_max", self.batch_max.map(unless_zero)),
         ];

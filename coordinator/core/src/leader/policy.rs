@@ -12,6 +12,7 @@ use api::records::{Failure, Phase, Placement, ReplicasSpec};
 use api::resources::{InstanceSize, TaskResources};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, PING_VARIABLE};
+use api::spec::serving::Serving;
 
 use super::Leader;
 use super::client::{check_endpoint, check_job};
@@ -187,7 +188,14 @@ impl Leader {
             }
             Spec::Replicas(spec) => workload.status.model.clone().map(|model| {
                 let (endpoint, generation) = (workload.name.clone(), workload.generation());
-                let is_former = |place: &&Placement| !spec.is_for(place);
+                // A request that lacks some of the new model's features is no test for it.
+                let has_features = |serving: Option<&Serving>| {
+                    let known = serving.map_or(&[][..], |it| it.features.as_slice());
+                    spec.serving.features.iter().all(|it| known.contains(it))
+                };
+                let is_former = |place: &&Placement| {
+                    !spec.is_for(place) && has_features(place.serving.as_deref())
+                };
                 let former = workload.gang().iter().filter(is_former);
                 let former = former.filter_map(|place| workload.status.replicas.get(&place.rank));
                 // In a rollout, they belong to an earlier workload of the same variant.
@@ -196,7 +204,7 @@ impl Leader {
                         && other.parent == workload.parent
                         && other.phase() == Phase::Running
                         && other.status.submitted_ms < workload.status.submitted_ms
-                        && matches!(&other.spec, Spec::Replicas(it) if it.variant == spec.variant)
+                        && matches!(&other.spec, Spec::Replicas(it) if it.variant == spec.variant && has_features(Some(&it.serving)))
                 };
                 let earlier = self.index.live().filter(is_earlier);
                 let former = former.chain(earlier.flat_map(|it| it.status.replicas.values()));

@@ -6,6 +6,8 @@ use super::record::VariantSpec;
 
 /// Most threads of a replica, and most requests in a batch.
 const COUNT_MAX: u32 = 4_096;
+/// Most feature groups that a request is completed from.
+const LOOKUPS_MAX: usize = 20;
 
 /// Checks the settings, and fills in what follows from the names. `endpoint`: its title.
 pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), String> {
@@ -17,6 +19,17 @@ pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), Str
         }
     }
     super::asynchronous::check(serving)?;
+    if serving.features.len() > LOOKUPS_MAX {
+        let count = serving.features.len();
+        return Err(format!(
+            "variant {name} looks up {count} groups: expected at most {LOOKUPS_MAX}"
+        ));
+    }
+    if !serving.features.is_empty() && serving.asynchronous.is_some() {
+        return Err(
+            "an asynchronous endpoint cannot look features up: choose one of the two".into()
+        );
+    }
     if let Some(capture) = &mut serving.capture {
         capture.folder = format!("{endpoint}/{name}");
         check_capture(capture)?;

@@ -1,0 +1,263 @@
+//! `cluster features load`, `sql` and `join`: tables that go into the feature store, and that come out of it.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+use api::units::Span;
+use clap::Args;
+use client::offline::{SQL_BYTES_MAX, Work, named_in};
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::feature_group::{
+    FeatureGroupSpec, Target, Values, WRITES_BYTES_MAX, Writes,
+};
+use serde_json::{Map, Value, json};
+
+use super::shown;
+use super::work::{self, Done};
+use crate::args::Global;
+use crate::commands::export::check_folder;
+use crate::commands::transform::address;
+use crate::context::connect;
+use crate::error::{CliError, Context, Result};
+use crate::output;
+
+/// The channel with the user's table.
+const TABLE: &str = "table";
+/// The file with the records of a table: on each line the number of a row and its values.
+const RECORDS: &str = "records.jsonl";
+
+/// How a table is read.
+#[derive(Debug, Args)]
+pub struct Reading {
+    /// Leave a column out. May be repeated.
+    #[arg(long, value_name = "COLUMN")]
+    without: Vec<String>,
+    /// How to read the table where it is ambiguous: delimiter, encoding, skip, decimal, date_format or missing, as for the
+    /// source of a flow. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    read: Vec<String>,
+}
+
+/// `cluster features load`.
+#[derive(Debug, Args)]
+pub struct Load {
+    /// The feature group.
+    group: String,
+    /// A file or a folder with CSV, JSON Lines or Parquet, as a path or as s3://bucket/key.
+    table: String,
+    #[command(flatten)]
+    reading: Reading,
+    /// Write to only one of the two stores.
+    #[arg(long, value_parser = ["online", "offline"])]
+    only: Option<String>,
+}
+
+/// `cluster features sql`.
+#[derive(Debug, Args)]
+pub struct Sql {
+    /// One SELECT. Besides its features, each table has the columns write_time, api_invocation_time and is_deleted.
+    query: String,
+    /// Write the result to a .csv or .parquet file, as a path or as s3://bucket/key [default: print up to 1,000 rows].
+    #[arg(long, short, value_name = "URI")]
+    output: Option<String>,
+}
+
+/// `cluster features join`.
+#[derive(Debug, Args)]
+pub struct Join {
+    /// The rows that get features, with ids, times and usually labels: a path or s3://bucket/key.
+    table: String,
+    /// A feature group, and the column with its ids if that has another name than in the group. May be repeated.
+    #[arg(long, value_name = "GROUP[=COLUMN]", required = true)]
+    features: Vec<String>,
+    /// The column with the time of each row. It gets no value of a later event.
+    #[arg(long, value_name = "COLUMN")]
+    time: String,
+    /// Leave out values that were older than this [default: the expiry of each group].
+    #[arg(long, value_name = "TIME")]
+    max_age: Option<Span>,
+    #[command(flatten)]
+    reading: Reading,
+    /// The .csv or .parquet file for the result, as a path or as s3://bucket/key.
+    #[arg(long, short, value_name = "URI")]
+    output: String,
+}
+
+impl Reading {
+    /// Work on this table.
+    fn work<'a>(&self, table: &str, mut task: Value) -> Result<Work<'a>> {
+        let uri = address(TABLE, table)?;
+        if let Some(path) = uri.strip_prefix("file://") {
+            Path::new(path).metadata().or_usage(format!("cannot read `{table}`"))?;
+        }
+        let pair = |text: &String| match text.split_once('=') {
+            Some((key, value)) => Ok(json!([key, value])),
+            None => Err(CliError::usage(format!("--read {text}: expected KEY=VALUE"))),
+        };
+        task["read"] = self.read.iter().map(pair).collect::<Result<Value>>()?;
+        task["without"] = json!(self.without);
+        Ok(Work { task, channels: [(TABLE.to_owned(), uri)].into(), ..Work::default() })
+    }
+}
+
+/// Turns a table into records. `is_new`: all its columns become features.
+pub(super) async fn read(
+    global: &Global,
+    spec: &FeatureGroupSpec,
+    table: &str,
+    reading: &Reading,
+    is_new: bool,
+) -> Result<Done> {
+    let task = json!({
+        "do": "load", "file": RECORDS, "is_new": is_new,
+        "identifier": spec.identifier, "event_time": spec.event_time, "features": spec.features,
+    });
+    work::run(global, reading.work(table, task)?, &std::env::temp_dir()).await
+}
+
+pub(super) async fn load(global: &Global, args: &Load) -> Result<()> {
+    let client = connect(global).await?;
+    let group = client.feature_group(&args.group).await?;
+    let done = read(global, &group.spec, &args.table, &args.reading, false).await?;
+    let only =
+        args.only.as_ref().map(|it| if it == "online" { Target::Online } else { Target::Offline });
+    write(global, &client, &args.group, &done, only).await
+}
+
+/// The next records that fit into one request, with the numbers of their rows.
+fn batch(file: &mut impl BufRead) -> Result<(Vec<u64>, Vec<Values>)> {
+    let (mut found, mut bytes, mut line) = ((Vec::new(), Vec::new()), 0, String::new());
+    while bytes < WRITES_BYTES_MAX / 2 {
+        line.clear();
+        if file.read_line(&mut line).or_internal("cannot read the records")? == 0 {
+            break;
+        }
+        bytes += line.len();
+        let (row, values): (u64, Values) =
+            serde_json::from_str(&line).or_internal("cannot read the records")?;
+        found.0.push(row);
+        found.1.push(values);
+    }
+    Ok(found)
+}
+
+/// Names the row of the table in the refusal of a batch. The records are in the order of their events.
+fn in_table(error: ClientError, rows: &[u64]) -> CliError {
+    CliError::from(error).reworded(|text| {
+        let named = text.strip_prefix("row ").and_then(|rest| {
+            let (number, rest) = rest.split_once(':')?;
+            Some(format!("row {}:{rest}", rows.get(number.parse::<usize>().ok()?.checked_sub(1)?)?))
+        });
+        named.unwrap_or_else(|| text.to_owned())
+    })
+}
+
+/// Checks all records, and then writes them.
+pub(super) async fn write(
+    global: &Global,
+    client: &ClusterClient,
+    group: &str,
+    done: &Done,
+    only: Option<Target>,
+) -> Result<()> {
+    let (mut records, mut historic) = (0, 0);
+    for check_only in [true, false] {
+        let file = File::open(done.file(RECORDS)).or_internal("cannot read the records")?;
+        let mut file = BufReader::new(file);
+        loop {
+            let (rows, put) = batch(&mut file)?;
+            if rows.is_empty() {
+                break;
+            }
+            let writes = Writes { put, only, check_only, first_row: Some(1), ..Writes::default() };
+            let written = client.write_features(group, writes).await.map_err(|error| {
+                in_table(error, &rows).with_hint(match check_only {
+                    true => "nothing was written".to_owned(),
+                    false => {
+                        format!("at least {records} rows were written, the oldest events first")
+                    }
+                })
+            })?;
+            if !check_only {
+                (records, historic) = (records + written.records, historic + written.historic);
+            }
+        }
+    }
+    let mut text = format!("wrote {} to `{group}`", api::count(records, "row"));
+    if historic > 0 {
+        text += &format!("; for {historic} of them, the online store has a newer event");
+    }
+    let document = json!({ "group": group, "rows": records, "historic": historic });
+    output::result(global, &document, &text);
+    Ok(())
+}
+
+/// Does some work whose result is the file at `uri`.
+async fn to_file(global: &Global, mut work: Work<'_>, uri: &str) -> Result<()> {
+    let (folder, name) = uri.rsplit_once('/').unwrap_or((".", uri));
+    if !name.ends_with(".csv") && !name.ends_with(".parquet") {
+        let text = format!("--output {uri}: expected a name that ends with .csv or .parquet");
+        return Err(CliError::usage(text));
+    }
+    work.task["file"] = name.into();
+    let done = if uri.starts_with("s3://") {
+        work.output = Some(folder.to_owned());
+        work::run(global, work, &std::env::temp_dir()).await?
+    } else {
+        check_folder(Path::new(uri))?;
+        let done = work::run(global, work, &PathBuf::from(format!("{folder}/"))).await?;
+        std::fs::rename(done.file(name), uri).or_usage(format!("cannot write `{uri}`"))?;
+        done
+    };
+    let summary = &done.summary;
+    let matched = summary.details["matched"].as_object().cloned().unwrap_or_default();
+    let mut text = format!("wrote {} to {uri}", api::count(summary.rows, "row"));
+    for (group, count) in &matched {
+        text += &format!("\n{count} of them have values of `{}`", output::cell(group));
+    }
+    let document = json!({ "output": uri, "rows": summary.rows, "matched": matched });
+    output::result(global, &document, &text);
+    Ok(())
+}
+
+pub(super) async fn sql(global: &Global, args: &Sql) -> Result<()> {
+    if args.query.len() > SQL_BYTES_MAX {
+        return Err(CliError::usage(format!("the query has more than {SQL_BYTES_MAX} bytes")));
+    }
+    let all = connect(global).await?.feature_groups().await?;
+    let task = json!({ "do": "sql", "sql": args.query });
+    let work = Work { task, groups: named_in(&args.query, &all), ..Work::default() };
+    if let Some(uri) = &args.output {
+        return to_file(global, work, uri).await;
+    }
+    let details = work::run(global, work, &std::env::temp_dir()).await?.summary.details;
+    let (names, rows): (Vec<String>, Vec<Vec<Value>>) =
+        serde_json::from_value(json!([details["columns"], details["rows"]]))
+            .or_internal("cannot read the result")?;
+    if global.json {
+        for row in rows {
+            let values: Map<String, Value> = names.iter().cloned().zip(row).collect();
+            output::json(&json!({ "values": values }));
+        }
+    } else {
+        let rows = rows.iter().map(|row| row.iter().map(|it| shown(Some(it))).collect());
+        output::rows([names].into_iter().chain(rows).collect());
+    }
+    Ok(())
+}
+
+pub(super) async fn join(global: &Global, args: &Join) -> Result<()> {
+    let (client, mut groups, mut keys) = (connect(global).await?, Vec::new(), Vec::new());
+    for text in &args.features {
+        let (group, key) =
+            text.split_once('=').map_or((&**text, None), |(it, key)| (it, Some(key)));
+        let group = client.feature_group(group).await?;
+        keys.push(key.unwrap_or(&group.spec.identifier).to_owned());
+        groups.push(group);
+    }
+    let max_age = args.max_age.map(|age| age.0.as_secs_f64());
+    let task = json!({ "do": "join", "keys": keys, "time": args.time, "max_age": max_age });
+    let work = Work { groups: groups.iter().collect(), ..args.reading.work(&args.table, task)? };
+    to_file(global, work, &args.output).await
+}

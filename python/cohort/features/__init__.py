@@ -1,0 +1,1 @@
+"""The offline feature store on DuckDB: loading tables, queries and point-in-time joins."""

@@ -1,0 +1,143 @@
+"""One task with its tables: the user's, and the history of each feature group."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ..files import Refusal, listed, shown
+from ..monitor.tables import paths
+from ..reading import Column, Database, Frame, literal, quoted, read
+
+Json = dict[str, Any]
+# Each type of a feature in SQL, and for the reader of tables.
+TYPES = {"string": "VARCHAR", "integer": "BIGINT", "float": "DOUBLE"}
+READ_AS = {"string": "text", "integer": "integer", "float": "number"}
+OWN_COLUMNS = {"write_time": "TIMESTAMP", "api_invocation_time": "TIMESTAMP", "is_deleted": "BOOL"}
+READ_KEYS = ("delimiter", "encoding", "skip", "decimal", "date_format", "missing")
+# Larger numbers are no seconds: this is in the year 5138, but as milliseconds in 1973.
+SECONDS_MAX = 1e11
+
+
+def sql_type(feature: Json) -> str:
+    return TYPES[feature["type"]] + ("[]" if feature.get("collection") else "")
+
+
+def microseconds(sql: str, kind: str) -> str:
+    """A time, or a number of seconds, as microseconds since 1970."""
+    if kind in ("integer", "number", "float"):
+        return f"CAST(CAST({sql} AS DOUBLE) * 1e6 AS BIGINT)"
+    return f"epoch_us(CAST({sql} AS {'TIMESTAMPTZ' if kind == 'string' else 'TIMESTAMP'}))"
+
+
+@dataclass(frozen=True)
+class Group:
+    name: str
+    # Its name in Athena.
+    table: str
+    # None if it has no files yet.
+    channel: str | None
+    is_offline: bool
+    identifier: str
+    event_time: str
+    features: list[Json]
+    ttl_seconds: int | None
+
+    def type_of(self, name: str) -> str:
+        return next(str(it["type"]) for it in self.features if it["name"] == name)
+
+
+@dataclass
+class Job:
+    task: Json
+    db: Database
+    channels: Mapping[str, Path]
+    folder: Path
+    # What the summary says.
+    rows: int = 0
+    notes: list[str] = field(default_factory=list)
+    details: Json = field(default_factory=dict)
+
+    def groups(self) -> list[Group]:
+        return [Group(**it) for it in self.task["groups"]]
+
+    def history(self, group: Group) -> str:
+        """A query for all that was written to a group."""
+        columns = {it["name"]: sql_type(it) for it in group.features} | OWN_COLUMNS
+        typed = (f"CAST(NULL AS {kind}) AS {quoted(name)}" for name, kind in columns.items())
+        query = f"SELECT {', '.join(typed)} WHERE false"
+        folder = self.channels[group.channel] if group.channel else None
+        if folder and (files := sorted(folder.rglob("*.parquet"))):
+            # Older files lack the features that were added later.
+            scan = f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false)"
+            query += f" UNION ALL BY NAME FROM {scan}"
+        return f"SELECT {', '.join(map(quoted, columns))} FROM ({query})"
+
+    def check_offline(self, group: Group) -> None:
+        if not group.is_offline:
+            raise Refusal(f"feature group {shown(group.name)} has no offline store")
+
+    def lock(self) -> None:
+        self.db.lock([self.folder, *self.channels.values()])
+
+    def read(self, types: Mapping[str, str], limit: int | None = None) -> Frame:
+        """The user's table. `types`: of those of these columns that it has."""
+        options: Json = {"types": types, "lenient_types": True}
+        for key, value in self.task["read"]:
+            if key not in READ_KEYS:
+                raise Refusal(f"--read has {shown(key)}: expected one of {', '.join(READ_KEYS)}")
+            if key == "skip" and not value.isdecimal():
+                raise Refusal(f"--read skip is {shown(value)}: expected a number of lines")
+            several = [*options.get(key, ()), value] if key == "missing" else value
+            options[key] = int(value) if key == "skip" else several
+        return read(self.db, self.channels["table"], options, limit)
+
+    def names(self) -> list[str]:
+        """The columns of the user's table."""
+        return list(self.read({}, limit=100).columns)
+
+    def read_with_times(self, types: Mapping[str, str], time: str) -> Frame:
+        """The user's table, in which every row must have a time."""
+        frame = self.read(types)
+        if frame.columns[time].type in ("text", "boolean"):
+            # This names the row that is no time.
+            frame = self.read({**types, time: "timestamp"})
+        column = frame.columns[time]
+        self.refuse_first(frame, time, f"{column.sql} IS NULL", "expected a time")
+        if column.type in ("integer", "number"):
+            advice = "expected seconds since 1970, or a time such as 2024-01-31T12:00:00Z"
+            self.refuse_first(frame, time, f"abs({column.sql}) >= {SECONDS_MAX}", advice)
+            if self.are_days(frame, column):
+                self.refuse_first(frame, time, "true", f"that looks like a date; {advice}")
+        self.notes += frame.notes
+        return frame
+
+    def are_days(self, frame: Frame, column: Column) -> bool:
+        """Whether all numbers look like 20240131, or like the days that spreadsheets count."""
+        day = f"try_strptime(CAST({column.sql} AS VARCHAR), '%Y%m%d')"
+        is_day = f"{column.sql} BETWEEN 19000101 AND 22000101 AND {day} IS NOT NULL"
+        is_serial = f"{column.sql} BETWEEN 20000 AND 70000"
+        return any(
+            self.db.one(f"SELECT bool_and({is_day}), bool_and({is_serial}) FROM {frame.sql}")
+        )
+
+    def refuse_first(self, frame: Frame, name: str, is_wrong: str, advice: str) -> None:
+        value = f"CAST({frame.columns[name].sql} AS VARCHAR)"
+        query = f"SELECT place, {value} FROM {frame.sql} WHERE {is_wrong} ORDER BY place LIMIT 1"
+        for place, text in self.db.all(query):
+            found = "is empty" if text is None else f"is {shown(text)}"
+            raise Refusal(f"row {place + 1}: {shown(name)} {found}: {advice}")
+
+    def write(self, query: str) -> None:
+        """Writes the result as CSV or Parquet."""
+        file = self.folder / self.task["file"]
+        form = "parquet" if file.suffix == ".parquet" else "csv, HEADER"
+        (self.rows,) = self.db.one(f"COPY ({query}\n) TO {literal(str(file))} (FORMAT {form})")
+
+
+def find(names: Sequence[str], name: str) -> str:
+    """The column with this name, in upper or lower case."""
+    for found in (name, *names):
+        if found in names and found.lower() == name.lower():
+            return found
+    raise Refusal(f"the table has no column {shown(name)}: it has {listed(names, 20)}")

@@ -1,0 +1,260 @@
+//! Athena, as far as the SDK's `athena_query()` and `create_dataset()` need it. A query is a command, and its result is a CSV
+//! file in a bucket. The tables are the feature groups, and those that earlier commands have defined.
+//!
+//! Source: the service model `athena` of botocore.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use api::protocol::query::{Condition, Operator, Query};
+use api::random::random_hex;
+use api::records::{Phase, Workload};
+use api::spec::Spec;
+use api::spec::command::{CommandSpec, KIND_COMMAND};
+use axum::http::request::Parts;
+use client::ClientError;
+use client::offline::{self, SQL_BYTES_MAX, Work, WorkError, named_in};
+use regex::Regex;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use store::Tree;
+
+use crate::context::{Api, Caller};
+use crate::error::ApiError;
+use crate::jobs;
+use crate::values::{name_of, seconds, text};
+
+/// The tag of a command that has defined a table, with the name of the table.
+const TABLE_TAG: &str = "athena-table";
+/// So long an answer waits for the end of a query. The SDK asks only every five seconds.
+const HOLD: Duration = Duration::from_secs(5);
+/// Most names of tables that are looked for.
+const TABLES_MAX: usize = 200;
+
+/// The name and the location of a new table. Python checks the rest.
+static DEFINITION: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"(?is)^\s*CREATE\s+EXTERNAL\s+TABLE\s+(\w{1,200})\s*\(.*\bLOCATION\s+'([^']+)'")
+        .expect("a test uses it")
+});
+/// The last part of a name after `FROM` or `JOIN`.
+static TABLE: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r#"(?i)\b(?:FROM|JOIN)\s+(?:"?\w+"?\.)*"?(\w+)"#).expect("a test uses it")
+});
+
+impl From<WorkError> for ApiError {
+    fn from(error: WorkError) -> Self {
+        match error {
+            WorkError::Client(error) => error.into(),
+            WorkError::Store(error) => error.into(),
+            WorkError::Host(error) => error.into(),
+        }
+    }
+}
+
+/// The operation and the request. Older clients name the operation in a header, and newer ones in the path.
+pub(crate) fn routed(head: &Parts, (operation, request): (String, Value)) -> (String, Value) {
+    let (method, path) = (head.method.as_str(), head.uri.path());
+    let parts = Vec::from_iter(path.split('/').skip(1));
+    let (operation, id) = match (method, &parts[..]) {
+        (_, [""]) => return (operation, request),
+        ("POST", ["query-executions"]) => return ("StartQueryExecution".into(), request),
+        ("GET", ["query-executions", id]) => ("GetQueryExecution", id),
+        ("POST", ["query-executions", id, "stop"]) => ("StopQueryExecution", id),
+        _ => return (format!("{method} {path}"), request),
+    };
+    (operation.into(), json!({ "QueryExecutionId": id }))
+}
+
+pub(crate) async fn answer(
+    api: &Api,
+    caller: &Caller,
+    operation: &str,
+    request: &Value,
+) -> Result<Value, ApiError> {
+    let id = text(request, "QueryExecutionId");
+    let answer = match operation {
+        "StartQueryExecution" => start(api, caller, request).await,
+        "GetQueryExecution" => describe(api, id).await,
+        "StopQueryExecution" => stop(api, id).await,
+        _ => Err(ApiError::new(
+            "UnknownOperationException",
+            format!(
+                "the operation `{operation:.80}` of Athena is not available here: there are StartQueryExecution, \
+                 GetQueryExecution and StopQueryExecution, and the result is the CSV file at the OutputLocation"
+            ),
+        )),
+    };
+    answer.map_err(|error| match error.kind {
+        "ValidationException" | "ResourceNotFound" | "ResourceInUse" => {
+            ApiError::new("InvalidRequestException", error.message)
+        }
+        _ => error,
+    })
+}
+
+/// The id of a query. A repeated request has the same token, and gets the same id.
+fn id_of(caller: &Caller, request: &Value) -> Result<String, ApiError> {
+    let id = match request["ClientRequestToken"].as_str() {
+        Some(_) => api::hex(&Sha256::digest(format!("{} {request}", caller.user))[..16]),
+        None => random_hex::<16>().map_err(|error| ApiError::unavailable(&error))?,
+    };
+    Ok([&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-"))
+}
+
+async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+    let (sql, id) = (text(request, "QueryString"), id_of(caller, request)?);
+    let output = text(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
+    let refusal = match sql.len() {
+        0 => Some("QueryString is empty."),
+        bytes if bytes > SQL_BYTES_MAX => Some("QueryString has more than 262144 bytes."),
+        _ if output.is_empty() => Some("No output location provided: set ResultConfiguration."),
+        _ if !request["ExecutionParameters"].is_null() => {
+            Some("ExecutionParameters are not available here: write the values in the query.")
+        }
+        _ => None,
+    };
+    refusal.map_or(Ok(()), |text| Err(ApiError::validation(text)))?;
+    let reply = json!({ "QueryExecutionId": id });
+    if find(api, &id).await.is_ok() {
+        return Ok(reply);
+    }
+    let task =
+        json!({ "do": "athena", "sql": sql, "file": format!("{id}.csv"), "request": request });
+    let groups = api.client.feature_groups().await?;
+    let mut work = Work { task, output: Some(output.to_owned()), ..Work::default() };
+    let mut tags = BTreeMap::new();
+    if let Some((_, [name, location])) = DEFINITION.captures(sql).map(|it| it.extract()) {
+        if !api.options.buckets.accepts(location) {
+            let text = format!("LOCATION {location:.200}: there is no such bucket here");
+            return Err(ApiError::validation(text));
+        }
+        work.task["location"] = location.into();
+        tags.insert(TABLE_TAG.to_owned(), name.to_lowercase());
+    } else {
+        work.groups = named_in(sql, &groups);
+        work.task["tables"] = json!(defined(api, sql, &mut work.channels).await?);
+    }
+    let name = name_of(&format!("query-{id}"))?;
+    let command = api.client.offline_command(&api.options.store, name, work).await?;
+    match api.client.submit(&CommandSpec { tags, ..command }).await {
+        Ok(_) | Err(ClientError::Conflict(_)) => Ok(reply),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn tables_in(sql: &str) -> BTreeSet<String> {
+    TABLE.captures_iter(sql).map(|it| it[1].to_lowercase()).collect()
+}
+
+/// The statements that have defined tables of a query, by the channels with their files.
+async fn defined(
+    api: &Api,
+    sql: &str,
+    channels: &mut BTreeMap<String, String>,
+) -> Result<BTreeMap<String, Value>, ApiError> {
+    let (mut names, mut found) = (tables_in(sql), BTreeMap::new());
+    if names.is_empty() {
+        return Ok(found);
+    }
+    let wanted = Vec::from_iter(names.iter().take(TABLES_MAX).cloned());
+    let filter = vec![
+        Condition::new(&format!("tags.{TABLE_TAG}"), Operator::In, wanted),
+        Condition::new("state", Operator::Equal, json!(Phase::Succeeded)),
+    ];
+    let kinds = vec![KIND_COMMAND.to_owned()];
+    let query = Query { kinds, filter, descending: true, ..Query::default() };
+    for listed in api.client.query::<Workload<CommandSpec>>(&query).await?.records {
+        // The newest definition counts.
+        if listed.record.tags.get(TABLE_TAG).is_some_and(|name| names.remove(name)) {
+            let task = offline::task_of(&api.store()?, &listed.record.spec).await?;
+            let channel = format!("table{}", found.len());
+            channels.insert(channel.clone(), text(&task, "location").to_owned());
+            found.insert(channel, task["sql"].clone());
+        }
+    }
+    Ok(found)
+}
+
+async fn find(api: &Api, id: &str) -> Result<Workload<Spec>, ApiError> {
+    let missing = || ApiError::validation(format!("QueryExecution {id:.80} was not found"));
+    let name = name_of(&format!("query-{id}")).map_err(|_| missing())?;
+    match api.client.workload(KIND_COMMAND, name.as_str()).await {
+        Err(ClientError::NotFound(_)) => Err(missing()),
+        found => Ok(found?),
+    }
+}
+
+async fn stop(api: &Api, id: &str) -> Result<Value, ApiError> {
+    let query = find(api, id).await?;
+    if !query.status.phase.is_terminal() {
+        jobs::stop(api, &query).await?;
+    }
+    Ok(json!({}))
+}
+
+async fn describe(api: &Api, id: &str) -> Result<Value, ApiError> {
+    let mut query = find(api, id).await?;
+    let has_ended = |query: &Workload<Spec>| jobs::phase(query).is_terminal();
+    if !has_ended(&query) {
+        let ended = api.client.wait_until(KIND_COMMAND, query.id.as_str(), has_ended);
+        let ended = tokio::time::timeout(HOLD, ended).await;
+        query = match ended {
+            Ok(Ok(Some(ended))) => ended,
+            _ => find(api, id).await?,
+        };
+    }
+    let (store, state) = (api.store()?, &query.status);
+    let task = match &query.spec {
+        Spec::Command(command) => offline::task_of(&store, command).await?,
+        _ => Value::Null,
+    };
+    let name = match jobs::phase(&query) {
+        Phase::Queued => "QUEUED",
+        Phase::Succeeded => "SUCCEEDED",
+        Phase::Failed => "FAILED",
+        Phase::Stopped => "CANCELLED",
+        _ => "RUNNING",
+    };
+    let mut status = json!({ "State": name, "SubmissionDateTime": seconds(state.submitted_ms) });
+    let mut statistics = json!({});
+    if let Some(end) = state.ended_ms.filter(|_| has_ended(&query)) {
+        status["CompletionDateTime"] = seconds(end);
+        statistics["TotalExecutionTimeInMillis"] = end.saturating_sub(state.submitted_ms).into();
+    }
+    if name == "FAILED" {
+        let saved = Tree::of_saved(&store, &query.id).await?;
+        let error = offline::summary_of(&store, &saved).await?.and_then(|it| it.error);
+        let usual = || format!("{}; `cluster logs {}` shows more", state.reason, query.name);
+        status["StateChangeReason"] = error.unwrap_or_else(usual).into();
+    } else if name == "QUEUED" {
+        status["StateChangeReason"] = json!(state.reason);
+    }
+    let request = &task["request"];
+    let folder = text(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
+    Ok(json!({ "QueryExecution": {
+        "QueryExecutionId": id,
+        "Query": task["sql"],
+        "StatementType": if task["location"].is_null() { "DML" } else { "DDL" },
+        "ResultConfiguration": { "OutputLocation": format!("{folder}/{id}.csv") },
+        "QueryExecutionContext": request.get("QueryExecutionContext").unwrap_or(&json!({})),
+        "WorkGroup": request["WorkGroup"].as_str().unwrap_or("primary"),
+        "Status": status,
+        "Statistics": statistics,
+    } }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_are_found_in_definitions_and_queries() {
+        let sql = "CREATE EXTERNAL TABLE Base_1 (a INT) ROW FORMAT SERDE 'x' LOCATION 's3://b/k';";
+        let (_, found) = DEFINITION.captures(sql).expect("a definition").extract();
+        assert_eq!(found, ["Base_1", "s3://b/k"]);
+        let tables =
+            tables_in("SELECT * FROM \"db\".\"Base_1\" x\nleft join other ON x.a = other.a");
+        assert_eq!(Vec::from_iter(tables), ["base_1", "other"]);
+    }
+}
