@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub use self::store::{EncryptionSection, S3Section, StoreSection};
 use crate::address::Address;
 use crate::document::{self, DocumentError};
-use crate::ids::NodeId;
+use crate::ids::{NodeId, Secret};
 use crate::price::{HostPrice, Market};
 use crate::protocol::data_plane::STREAMS_MAX;
 use crate::resources::{GpuList, InstanceSize};
@@ -38,6 +38,8 @@ pub struct ClusterConfig {
     /// The HTTP port of every coordinator. It forwards /endpoints/NAME/invocations to the
     /// endpoint's replicas.
     pub http: HttpSection,
+    /// The feature store.
+    pub features: FeaturesSection,
     /// Further instance types for SageMaker's API, or other sizes for its own. The same on all coordinators.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub instance_types: BTreeMap<String, InstanceSize>,
@@ -451,12 +453,44 @@ pub struct HttpSection {
     /// More names under which browsers may open the console, such as that of a proxy. IP addresses, `localhost` and the
     /// hosts of the coordinators are always accepted.
     pub hosts: Vec<String>,
+    /// Port at which browsers reach notebooks and labeling jobs, on the address of `listen`; 0: the port of `listen`
+    /// plus 5. If it is taken, a free one is used.
+    pub apps_port: u16,
+    /// The address under which a proxy offers that port, such as `https://apps.example.org`; empty: there is no proxy.
+    pub apps_url: String,
+}
+
+impl HttpSection {
+    /// A mistake in this section.
+    fn mistake(&self) -> Option<String> {
+        let url = self.apps_url.trim_end_matches('/');
+        let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
+        let is_legal = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
+        let is_origin = host.is_some_and(|host| host.chars().all(is_legal));
+        (!self.apps_url.is_empty() && !is_origin).then(|| {
+            format!(
+                "http.apps_url = {:?}: expected an address without a path, such as \"https://apps.example.org\"",
+                self.apps_url
+            )
+        })
+    }
 }
 
 impl Default for HttpSection {
     fn default() -> Self {
-        Self { listen: loopback(7080), wait: Span::seconds(30), hosts: Vec::new() }
+        let (hosts, apps_port, apps_url) = Default::default();
+        Self { listen: loopback(7080), wait: Span::seconds(30), hosts, apps_port, apps_url }
     }
+}
+
+/// The feature store.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct FeaturesSection {
+    /// A server of Valkey or Redis as the online store; without this line: a database on the leader's disk. The same on
+    /// all coordinators.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub valkey: Option<Secret>,
 }
 
 /// An invalid cluster.toml.
@@ -477,6 +511,11 @@ impl ClusterConfig {
         let config: Self = document::parse(&text, &path.display().to_string())?;
         config.validate()?;
         Ok(config)
+    }
+
+    /// The text of a file with these settings.
+    pub fn to_toml(&self) -> Result<String, String> {
+        toml::to_string(self).map_err(|error| error.to_string())
     }
 
     /// Checks all values.
@@ -514,7 +553,8 @@ impl ClusterConfig {
         if let Some(listen) = worker.metrics_listen {
             self.check_listener("worker.metrics_listen", listen.ip())?;
         }
-        if let Some(mistake) = worker.notices.mistake().or_else(|| worker.price_mistake()) {
+        let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
+        if let Some(mistake) = mistake.or_else(|| self.http.mistake()) {
             return fail(mistake);
         }
         self.check_data_plane()
@@ -680,6 +720,9 @@ mod tests {
         let text = config.validate().expect_err("no amount").to_string();
         assert!(text.starts_with("worker.price_per_hour = -1: expected an amount"), "{text}");
         let mut config = ClusterConfig::default();
+        config.http.apps_url = "https://ml.example/apps".into();
+        let text = config.validate().expect_err("a path").to_string();
+        assert!(text.contains("expected an address without a path"), "{text}");
         config.serve.body_max = ByteSize(512 << 20);
         let text = config.validate().expect_err("too large").to_string();
         assert!(text.contains("512MiB") && text.contains("256MiB"), "{text}");

@@ -285,6 +285,9 @@ pub struct JobStatus {
     /// Addresses of the replicas of an endpoint that accept requests.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub replicas: BTreeMap<Rank, SocketAddr>,
+    /// Where the coordinators reach an app, from when its program is ready until it has ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<SocketAddr>,
     /// The requests that replicas have reported, up to the last write of the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests: Option<u64>,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::config::{ClusterConfig, Member};
+use api::protocol::app::PORT_FILE_VARIABLE;
 use api::protocol::data_plane::DataPlane;
 use api::units::Span;
 use api::{ExitClass, JobSpec, Name, NodeId};
@@ -175,6 +176,14 @@ impl Embedded {
     /// a failed start does not damage a cluster that already runs there.
     pub async fn start(options: EmbeddedOptions) -> Result<Self> {
         let dir = absolute(&options.dir)?;
+        if std::env::var_os(PORT_FILE_VARIABLE)
+            .is_some_and(|it| Path::new(&it).parent() == Some(&*dir))
+        {
+            let text =
+                format!("this notebook reaches its cluster through the folder `{}`", dir.display());
+            return Err(CliError::usage(text)
+                .with_hint("for another cluster, choose another folder with --dir"));
+        }
         let listeners = bind(options.coordinators, options.port)?;
         make_private_folder(&dir)?;
         let locks = lock(&dir, options.is_reader).await?;
@@ -244,6 +253,9 @@ impl Embedded {
             let port = config.http.listen.port();
             if port > 0 {
                 config.http.listen.set_port(port.saturating_add(index as u16));
+            }
+            if config.http.apps_port > 0 {
+                config.http.apps_port = config.http.apps_port.saturating_add(index as u16);
             }
             let (fronts, works) = match is_reader {
                 true => Default::default(),

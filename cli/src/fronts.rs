@@ -1,11 +1,12 @@
 //! What answers at the HTTP ports of the coordinators: the console, MLflow's API and SageMaker's.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use api::config::{ClusterConfig, StoreSection};
 use api::{Address, Secret};
 use client::ClusterClient;
-use console::ConsoleOptions;
+use console::{Apps, ConsoleOptions};
 use coordinator::Works;
 use gateway::Fronts;
 use mlflow::MlflowOptions;
@@ -56,15 +57,13 @@ pub fn start(
         store: store.clone(),
         token: token.clone(),
     });
-    let hosts =
-        coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone()).collect();
+    let apps_url = config.http.apps_url.trim_end_matches('/');
+    let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
+    let hosts = hosts.chain(apps_url.split_once("://").map(|(_, host)| host.to_owned())).collect();
+    let apps = Arc::new(Apps::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
-    let console = console::router(ConsoleOptions {
-        client,
-        store,
-        token: token.clone(),
-        hosts,
-        is_encrypted,
-    });
-    Ok((Fronts { aws, reports, routed: console.merge(mlflow), ..Fronts::default() }, works))
+    let console = ConsoleOptions { client, store, token: token.clone(), hosts, is_encrypted, apps };
+    let apps = Some(console::apps_router(console.clone()));
+    let console = console::router(console);
+    Ok((Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() }, works))
 }

@@ -44,13 +44,18 @@ pub(crate) async fn check(
     response
 }
 
-fn refusal(hosts: &[String], request: &Request) -> Option<String> {
-    let text = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+/// The host and port that the browser has asked for.
+pub(crate) fn host(request: &Request) -> &str {
+    let header = request.headers().get(header::HOST).map(|it| it.to_str().unwrap_or_default());
     // HTTP/2 has the host in the address.
-    let host =
-        text(header::HOST).or(request.uri().authority().map(Authority::as_str)).unwrap_or_default();
+    header.or(request.uri().authority().map(Authority::as_str)).unwrap_or_default()
+}
+
+/// Why a request is refused.
+pub(crate) fn refusal(hosts: &[String], request: &Request) -> Option<String> {
+    let origin = request.headers().get(header::ORIGIN).map(|it| it.to_str().unwrap_or_default());
     let is_reading = [Method::GET, Method::HEAD].contains(request.method());
-    mistake(hosts, host, text(header::ORIGIN), is_reading)
+    mistake(hosts, host(request), origin, is_reading)
 }
 
 fn name_of(authority: &str) -> Option<String> {
@@ -81,7 +86,7 @@ fn mistake(hosts: &[String], host: &str, origin: Option<&str>, is_reading: bool)
             None
         }
         _ => Some(format!(
-            "the request comes from `{:.100}`, expected a page of the console at `{host}`; nothing was changed. A proxy \
+            "the request comes from `{:.100}`, expected a page at `{host}`; nothing was changed. A proxy \
              must pass on the header Host",
             origin.unwrap_or("no origin")
         )),

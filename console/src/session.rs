@@ -5,11 +5,11 @@ use std::sync::Arc;
 use api::protocol::connect::SESSION_COOKIE;
 use api::{Secret, now_ms};
 use axum::extract::{RawQuery, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{DOCTYPE, html};
-use store::{derive_secret, sign, verify};
+use store::{Ticket, derive_secret};
 
 use crate::page::Page;
 use crate::visit::{ConsoleOptions, Fields, Visit};
@@ -17,12 +17,13 @@ use crate::visit::{ConsoleOptions, Fields, Visit};
 /// For how long a link signs in.
 pub const LINK_MINUTES: u64 = 5;
 const SESSION_SECONDS: u64 = 14 * 86_400;
-const LINK: &str = "link to the console";
-const SESSION: &str = "session of the console";
 
 /// The path of a link that signs a user in.
 pub fn sign_in_path(token: &Secret, user: &str, now_ms: u64) -> String {
-    format!("/sign-in?ticket={}", ticket(token, LINK, user, now_ms + LINK_MINUTES * 60_000))
+    format!(
+        "/sign-in?ticket={}",
+        Ticket::ConsoleLink.issue(token, user, now_ms + LINK_MINUTES * 60_000)
+    )
 }
 
 /// A page that leads a browser to a link.
@@ -31,27 +32,36 @@ pub fn forwarding_page(link: &str) -> String {
         .into_string()
 }
 
-fn ticket(token: &Secret, purpose: &str, user: &str, until_ms: u64) -> String {
-    sign(token, purpose, &format!("{until_ms} {user}"))
-}
-
-fn user_of(token: &Secret, purpose: &str, ticket: &str, now_ms: u64) -> Option<String> {
-    let text = verify(token, purpose, ticket)?;
-    let (until_ms, user) = text.split_once(' ')?;
-    (now_ms < until_ms.parse().ok()?).then(|| user.to_owned())
-}
-
 /// All ports of a host share their cookies, so each cluster needs a name of its own.
 fn cookie_name(token: &Secret) -> String {
     format!("{SESSION_COOKIE}{:.8}", derive_secret(token, "name of the cookie").reveal())
 }
 
-fn set_cookie(options: &ConsoleOptions, value: &str, seconds: u64) -> Response {
+/// The value of `Set-Cookie` for a session. Those of the console and of apps differ in their paths.
+pub(crate) fn cookie(options: &ConsoleOptions, path: &str, value: &str, seconds: u64) -> String {
     let (name, secure) =
         (cookie_name(&options.token), if options.is_encrypted { "; Secure" } else { "" });
-    let cookie =
-        format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
-    ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
+    format!("{name}={value}; Path={path}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
+}
+
+fn set_cookie(options: &ConsoleOptions, value: &str, seconds: u64) -> Response {
+    ([(header::SET_COOKIE, cookie(options, "/", value, seconds))], Redirect::to("/"))
+        .into_response()
+}
+
+/// Who has sent a request with such a session.
+pub(crate) fn user(
+    options: &ConsoleOptions,
+    session: Ticket<'_>,
+    headers: &HeaderMap,
+) -> Option<String> {
+    let prefix = format!("{}=", cookie_name(&options.token));
+    let sent =
+        headers.get_all(header::COOKIE).iter().map(|it| String::from_utf8_lossy(it.as_bytes()));
+    let sent = sent.collect::<Vec<_>>().join(";");
+    sent.split(';').find_map(|cookie| {
+        session.user(&options.token, cookie.trim().strip_prefix(&prefix)?, now_ms())
+    })
 }
 
 /// Passes a request on with its [`Visit`], or says how to sign in.
@@ -60,21 +70,15 @@ pub(crate) async fn require(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let prefix = format!("{}=", cookie_name(&options.token));
-    let sent = request
-        .headers()
-        .get_all(header::COOKIE)
-        .iter()
-        .map(|it| String::from_utf8_lossy(it.as_bytes()));
-    let user = sent.collect::<Vec<_>>().join(";").split(';').find_map(|cookie| {
-        user_of(&options.token, SESSION, cookie.trim().strip_prefix(&prefix)?, now_ms())
-    });
-    let Some(user) = user else { return refuse("You are not signed in.") };
+    let Some(user) = user(&options, Ticket::ConsoleSession, request.headers()) else {
+        return refuse("You are not signed in.");
+    };
     let query = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
     let gateway = request.extensions().get().cloned();
     request.extensions_mut().insert(Visit {
         gateway,
         client: options.client.as_user(&user),
+        user,
         options,
         query,
     });
@@ -87,13 +91,14 @@ pub(crate) async fn sign_in(
 ) -> Response {
     let query = Fields::parse(query.unwrap_or_default().as_bytes());
     let Some(user) =
-        user_of(&options.token, LINK, query.get("ticket").unwrap_or_default(), now_ms())
+        Ticket::ConsoleLink.user(&options.token, query.get("ticket").unwrap_or_default(), now_ms())
     else {
         return refuse(&format!(
             "This link is older than {LINK_MINUTES} minutes, incomplete, or for another cluster."
         ));
     };
-    let session = ticket(&options.token, SESSION, &user, now_ms() + SESSION_SECONDS * 1_000);
+    let session =
+        Ticket::ConsoleSession.issue(&options.token, &user, now_ms() + SESSION_SECONDS * 1_000);
     set_cookie(&options, &session, SESSION_SECONDS)
 }
 
@@ -121,8 +126,8 @@ mod tests {
         let token = Secret::new("a");
         let path = sign_in_path(&token, "ann lee", 1_000);
         let ticket = path.strip_prefix("/sign-in?ticket=").expect("a link");
-        assert_eq!(user_of(&token, LINK, ticket, 300_999).as_deref(), Some("ann lee"));
-        assert_eq!(user_of(&token, LINK, ticket, 301_000), None);
-        assert_eq!(user_of(&token, SESSION, ticket, 1_000), None);
+        assert_eq!(Ticket::ConsoleLink.user(&token, ticket, 300_999).as_deref(), Some("ann lee"));
+        assert_eq!(Ticket::ConsoleLink.user(&token, ticket, 301_000), None);
+        assert_eq!(Ticket::ConsoleSession.user(&token, ticket, 1_000), None);
     }
 }

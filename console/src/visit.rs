@@ -9,6 +9,8 @@ use axum::http::request::Parts;
 use client::ClusterClient;
 use store::Store;
 
+use crate::apps::Apps;
+
 /// What the console needs.
 #[derive(Clone)]
 pub struct ConsoleOptions {
@@ -22,12 +24,21 @@ pub struct ConsoleOptions {
     pub hosts: Vec<String>,
     /// Whether the port uses TLS.
     pub is_encrypted: bool,
+    /// The way to its apps.
+    pub apps: Arc<Apps>,
+}
+
+impl ConsoleOptions {
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.is_encrypted { "https" } else { "http" }
+    }
 }
 
 /// A request of a user who is signed in.
 #[derive(Clone)]
 pub(crate) struct Visit {
     pub(crate) options: Arc<ConsoleOptions>,
+    pub(crate) user: String,
     /// Its commands carry the user.
     pub(crate) client: ClusterClient,
     pub(crate) query: Fields,

@@ -46,6 +46,7 @@ spec:
   ports:
     - { name: grpc, port: 7070 }
     - { name: http, port: 7080 }
+    - { name: apps, port: 7085 }
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -39,19 +39,25 @@ pub(crate) async fn check(
 /// Keeps what users have stored or programmed away from the console, which has the same origin: it gets no session, and a
 /// browser runs none of its scripts.
 pub(crate) async fn isolate(mut request: Request, next: Next) -> Response {
-    let is_foreign = |cookie: &&str| !cookie.starts_with(api::protocol::connect::SESSION_COOKIE);
-    let sent = request.headers().get_all(header::COOKIE).iter().filter_map(|it| it.to_str().ok());
-    let kept: Vec<_> =
-        sent.flat_map(|it| it.split(';')).map(str::trim).filter(is_foreign).collect();
-    match HeaderValue::from_str(&kept.join("; ")).ok().filter(|kept| !kept.is_empty()) {
-        Some(kept) => request.headers_mut().insert(header::COOKIE, kept),
-        None => request.headers_mut().remove(header::COOKIE),
-    };
+    drop_sessions(request.headers_mut());
     let mut response = next.run(request).await;
     response
         .headers_mut()
         .append(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     response
+}
+
+/// Removes the cookies of the console and of apps from a request. The others become one header, as HTTP/1.1 wants.
+pub fn drop_sessions(headers: &mut HeaderMap) {
+    let session = api::protocol::connect::SESSION_COOKIE.as_bytes();
+    let sent = headers.get_all(header::COOKIE).iter();
+    let sent =
+        sent.flat_map(|it| it.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii);
+    let kept: Vec<&[u8]> = sent.filter(|cookie| !cookie.starts_with(session)).collect();
+    match HeaderValue::from_bytes(&kept.join(&b"; "[..])).ok().filter(|kept| !kept.is_empty()) {
+        Some(kept) => headers.insert(header::COOKIE, kept),
+        None => headers.remove(header::COOKIE),
+    };
 }
 
 fn may_call(token: &Secret, caller: IpAddr, headers: &HeaderMap) -> Result<(), &'static str> {

@@ -15,11 +15,12 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::ConnectInfo;
+use futures::future;
 use hyper::Request;
 use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
@@ -196,20 +197,6 @@ impl Connection {
             Ok(Err(error)) => return tracing::debug!(%error, "cannot open a connection"),
             Err(_) => return,
         };
-        let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder
-            .http1()
-            .timer(TokioTimer::new())
-            .header_read_timeout(limits.head_deadline)
-            .max_buf_size(READ_BUFFER_BYTES)
-            .keep_alive(!is_last);
-        builder
-            .http2()
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(HTTP2_STREAMS_MAX)
-            .keep_alive_interval(limits.http2_probe_interval)
-            .keep_alive_timeout(limits.http2_probe_interval);
-        let builder = if is_http2 { builder.http2_only() } else { builder.http1_only() };
         let own_place = place.clone();
         let answer = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(ConnectInfo(peer));
@@ -221,11 +208,34 @@ impl Connection {
             }
         });
         let age_max = limits.http2_age_max.unwrap_or_default();
-        let mut exchange = pin!(builder.serve_connection(TokioIo::new(stream), answer));
+        let stream = TokioIo::new(stream);
+        let exchange = match is_http2 {
+            true => future::Either::Left(
+                http2::Builder::new(TokioExecutor::new())
+                    .timer(TokioTimer::new())
+                    .max_concurrent_streams(HTTP2_STREAMS_MAX)
+                    .keep_alive_interval(limits.http2_probe_interval)
+                    .keep_alive_timeout(limits.http2_probe_interval)
+                    .serve_connection(stream, answer),
+            ),
+            false => future::Either::Right(
+                http1::Builder::new()
+                    .timer(TokioTimer::new())
+                    .header_read_timeout(limits.head_deadline)
+                    .max_buf_size(READ_BUFFER_BYTES)
+                    .keep_alive(!is_last)
+                    .serve_connection(stream, answer)
+                    .with_upgrades(),
+            ),
+        };
+        let mut exchange = pin!(exchange);
         let ended = tokio::select! {
             ended = exchange.as_mut() => ended,
             () = finish.cancelled(), if !is_last => {
-                exchange.as_mut().graceful_shutdown();
+                match exchange.as_mut().as_pin_mut() {
+                    future::Either::Left(exchange) => exchange.graceful_shutdown(),
+                    future::Either::Right(exchange) => exchange.graceful_shutdown(),
+                }
                 tokio::select! {
                     ended = exchange => ended,
                     () = own_place.evicted() => Ok(()),
@@ -233,7 +243,9 @@ impl Connection {
             }
             () = own_place.evicted() => Ok(()),
             () = tokio::time::sleep(age_max), if is_http2 && limits.http2_age_max.is_some() => {
-                exchange.as_mut().graceful_shutdown();
+                if let future::Either::Left(exchange) = exchange.as_mut().as_pin_mut() {
+                    exchange.graceful_shutdown();
+                }
                 tokio::select! {
                     ended = exchange => ended,
                     () = own_place.evicted() => Ok(()),

@@ -33,6 +33,8 @@ use crate::turns::Turns;
 
 /// Connections of callers at the same time. See also `REQUESTS_MAX` in `load`.
 const CONNECTIONS_MAX: usize = 384;
+/// From the HTTP port to that of the apps. Five coordinators on one host have consecutive ports.
+const APPS_OFFSET: u16 = 5;
 
 /// The settings of a gateway.
 #[derive(Clone, Debug)]
@@ -66,7 +68,13 @@ pub struct Fronts {
     pub reports: Option<tokio::sync::mpsc::Sender<Report>>,
     /// More routes of endpoints. The gateway checks the callers of these.
     pub queues: Router,
+    /// Answers at a second port, which is another origin for browsers. The requests of `routed` then have an [`AppsPort`].
+    pub apps: Option<Router>,
 }
+
+/// An extension of a request: the port at which [`Fronts::apps`] answers.
+#[derive(Clone, Copy, Debug)]
+pub struct AppsPort(pub u16);
 
 /// Why a gateway cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +106,7 @@ pub struct Gateway {
     address: SocketAddr,
     limits: ConnectionLimits,
     router: Router,
+    apps: Option<(TcpListener, Router)>,
     stopping: CancellationToken,
 }
 
@@ -110,7 +119,7 @@ impl Gateway {
         options: GatewayOptions,
         directory: Arc<dyn Directory>,
     ) -> Result<Self, GatewayError> {
-        let GatewayOptions { listen, tls, token, section, serve, fronts, metrics } = options;
+        let GatewayOptions { listen, tls, token, section, serve, mut fronts, metrics } = options;
         let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, serve.drain_timeout.0);
         limits.http2 = true;
         if !listen.ip().is_loopback() {
@@ -122,6 +131,13 @@ impl Gateway {
         let unusable = |source| GatewayError::Listen { address: listen, source };
         let listener = TcpListener::bind(listen).await.map_err(unusable)?;
         let address = listener.local_addr().map_err(unusable)?;
+        let mut apps = None;
+        if let Some(router) = fronts.apps.take() {
+            let listener = bind_apps(listen, section.apps_port).await.map_err(unusable)?;
+            let port = AppsPort(listener.local_addr().map_err(unusable)?.port());
+            fronts.routed = fronts.routed.layer(Extension(port));
+            apps = Some((listener, router));
+        }
         let stopping = CancellationToken::new();
         let meter = Meter::default();
         if let Some(reports) = fronts.reports.clone() {
@@ -140,7 +156,7 @@ impl Gateway {
             stopping: stopping.clone(),
         };
         let router = router(endpoints, token, fronts, metrics);
-        Ok(Self { listener, address, limits, router, stopping })
+        Ok(Self { listener, address, limits, router, apps, stopping })
     }
 
     /// Where it listens.
@@ -150,6 +166,10 @@ impl Gateway {
 
     /// Answers requests until `shutdown`. Then running requests get the drain time to finish.
     pub async fn run(self, shutdown: CancellationToken) {
+        if let Some((listener, router)) = self.apps {
+            let (limits, stopping) = (self.limits.clone(), self.stopping.clone());
+            tokio::spawn(connection::serve(listener, router, limits, stopping));
+        }
         let serving =
             connection::serve(self.listener, self.router, self.limits, self.stopping.clone());
         let mut serving = std::pin::pin!(serving);
@@ -161,6 +181,23 @@ impl Gateway {
             }
         }
     }
+}
+
+/// Opens the port of the apps. `port`: `http.apps_port`. Links lead to it through the HTTP port, so any port will do.
+async fn bind_apps(listen: SocketAddr, port: u16) -> std::io::Result<TcpListener> {
+    let port = match (port, listen.port()) {
+        (0, 0) => 0,
+        (0, http) => http.checked_add(APPS_OFFSET).unwrap_or(0),
+        (port, _) => port,
+    };
+    let error = match TcpListener::bind((listen.ip(), port)).await {
+        Ok(listener) => return Ok(listener),
+        Err(error) => error,
+    };
+    let listener = TcpListener::bind((listen.ip(), 0)).await?;
+    let used = listener.local_addr()?.port();
+    tracing::warn!(%error, "apps are at port {used} instead of {port}; choose one with http.apps_port");
+    Ok(listener)
 }
 
 /// All routes. The token is checked only for those before `layer`.

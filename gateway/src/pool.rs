@@ -97,6 +97,19 @@ impl Pool {
         }
     }
 
+    /// Sends a request that cannot be made again, on a connection of its own.
+    pub(crate) async fn send_once(
+        &self,
+        address: SocketAddr,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, Failure> {
+        let mut connection = self.connect(address).await?;
+        let answer = connection.send(request).await;
+        let answer =
+            answer.ok_or_else(|| Failure::Unreachable("it closed the connection".to_owned()))?;
+        answer.map_err(|error| Failure::Broken(innermost(&error)))
+    }
+
     fn take(&self, address: SocketAddr) -> Option<Connection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let connections = idle.get_mut(&address)?;
@@ -122,7 +135,7 @@ impl Pool {
         let guard = closed.clone().drop_guard();
         tokio::spawn(async move {
             // The request gets the error.
-            let _ = connection.await;
+            let _ = connection.with_upgrades().await;
             drop(guard);
         });
         sender.ready().await.map_err(unreachable)?;

@@ -31,6 +31,7 @@ use crate::output::spool::Spooler;
 use crate::prometheus::Numbers;
 use crate::session::{Session, SessionOptions};
 use crate::tasks::agent::Agent;
+use crate::tasks::app::Access;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
 use crate::tasks::run_folder::RunFolders;
@@ -140,6 +141,7 @@ impl Worker {
             store: store_for_ranks(config.store.clone(), uri),
             serve: config.serve.clone(),
             token: options.token.clone(),
+            access: Access::new(config, &options.coordinators),
             tracking_url: relay.url.clone(),
             tracking_secret: relay.secret.clone(),
             watched: relay.watched.clone(),

@@ -1,5 +1,6 @@
 //! What processes send to each other, and how they connect.
 
+pub mod app;
 pub mod command;
 pub mod connect;
 pub mod control;

@@ -140,6 +140,9 @@ pub struct CommandSpec {
     /// The model in whose folder it runs, as a replica would. What it saves as a model is registered by its parent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<Box<GivenModel>>,
+    /// Whether it is an app: its program answers the requests of browsers, see [`crate::protocol::app`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub app: bool,
     /// What its client knows about its source.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
     pub origin: Origin,
@@ -181,6 +184,7 @@ impl CommandSpec {
             request: None,
             transform: None,
             model: None,
+            app: false,
             origin: Origin::default(),
         }
     }
@@ -200,6 +204,12 @@ impl CommandSpec {
     pub fn module(&self) -> Option<&str> {
         let [_, option, module, ..] = &self.argv[..] else { return None };
         module.strip_prefix(OWN_PACKAGE)?.strip_prefix('.').filter(|_| option == "-m")
+    }
+
+    /// The Jupyter notebook that it runs, if any. In an image, the words belong to the entrypoint.
+    pub fn notebook(&self) -> Option<&str> {
+        let is_plain = self.image.is_none() && self.request.is_none();
+        self.argv.first().map(String::as_str).filter(|it| is_plain && it.ends_with(".ipynb"))
     }
 
     /// What workers look for in its points.

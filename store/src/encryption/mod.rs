@@ -5,3 +5,4 @@ pub(crate) mod sealed_store;
 pub(crate) mod sealing;
 pub(crate) mod secrets;
 pub(crate) mod store_key;
+pub(crate) mod tickets;

@@ -1,6 +1,7 @@
 //! Starts, watches and ends the processes of tasks.
 
 pub(crate) mod agent;
+pub(crate) mod app;
 pub(crate) mod ledger;
 pub(crate) mod memory;
 pub(crate) mod process;

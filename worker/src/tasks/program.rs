@@ -25,6 +25,7 @@ use store::derive_secret;
 use crate::host::network::nccl_environment;
 use crate::output::metrics::Sources;
 use crate::provenance::Inquiry;
+use crate::tasks::app::App;
 use crate::tasks::run_folder::Layout;
 use crate::tasks::surroundings::Surroundings;
 
@@ -48,6 +49,8 @@ pub(crate) struct Program {
     pub(crate) failure: Option<PathBuf>,
     /// How the model that it leaves is served.
     pub(crate) serving: Option<Serving>,
+    /// Its private folder, if it is an app.
+    pub(crate) app: Option<App>,
     /// Where its metrics are found; absent: it reports them.
     pub(crate) metrics: Option<Sources>,
     /// What to look for in its points.
@@ -203,6 +206,7 @@ impl Program {
             note,
             failure: None,
             serving: None,
+            app: None,
             environment,
             generation: assignment.generation(),
             rank,

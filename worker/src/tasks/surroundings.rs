@@ -15,6 +15,7 @@ use crate::host::usage::GpuMeter;
 use crate::output::archive::Archive;
 use crate::output::flight::FlightKeeper;
 use crate::output::spool::Spooler;
+use crate::tasks::app::Access;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
 use crate::tasks::run_folder::RunFolders;
@@ -40,6 +41,8 @@ pub(crate) struct Surroundings {
     pub(crate) serve: ServeSection,
     /// The cluster's token.
     pub(crate) token: Secret,
+    /// How apps reach the cluster.
+    pub(crate) access: Access,
     /// Where programs find MLflow's API.
     pub(crate) tracking_url: String,
     /// Signs their credentials for it.

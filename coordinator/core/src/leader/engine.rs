@@ -186,6 +186,7 @@ impl Leader {
         }
         status.completed.clear();
         status.replicas.clear();
+        status.app = None;
         status.progress.clear();
         status.spares_started = 0;
         // Steps after the checkpoint are computed again.
@@ -377,6 +378,7 @@ pub(super) fn leave_gang(status: &mut JobStatus, phase: Phase, reason: String, n
     status.stopped_by.take_if(|_| status.phase == Phase::Succeeded);
     status.completed.clear();
     status.replicas.clear();
+    status.app = None;
     status.ended_ms = status.phase.is_terminal().then_some(now.0);
 }
 

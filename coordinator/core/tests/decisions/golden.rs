@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
-//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [publishes]     started TASK
+//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [publishes] [app]     started TASK
 //! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME
 //! deploy NAME model=MODEL[:VERSION] [replicas=2] [listen=127.0.0.1:0] [request=ID]
 //! demand REPLICAS [waiting=1] [running=4] [from=SOURCE]
@@ -897,7 +897,7 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
     let limits: BTreeMap<_, _> = words.pairs.iter().filter(is_limit).collect();
     let spec = serde_json::json!({
         "name": name, "argv": ["train"], "ranks": ranks, "retries": retries, "instance": instance,
-        "limits": limits, "rules": rules(words),
+        "limits": limits, "rules": rules(words), "app": words.has("app"),
     });
     let spec: CommandSpec = serde_json::from_value(spec).expect("a command");
     let request = serde_json::json!({
@@ -1041,8 +1041,9 @@ fn trace_write(write: &Write) -> String {
                 true => String::new(),
                 false => format!(" completed {}", completed.join(" ")),
             };
+            let app = s.app.map(|address| format!(" at {address}")).unwrap_or_default();
             format!(
-                "{} {} [{}]{completed} failures {} checkpoint {checkpoint}: {}",
+                "{} {} [{}]{completed}{app} failures {} checkpoint {checkpoint}: {}",
                 s.phase,
                 s.generation,
                 gang.join(" "),

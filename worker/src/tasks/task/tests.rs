@@ -56,6 +56,7 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
     Arc::new(Surroundings {
         first_use: Default::default(),
         version: String::new(),
+        access: Default::default(),
         tracking_url: String::new(),
         tracking_secret: Secret::new("tracking"),
         watched: Default::default(),
@@ -86,6 +87,7 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
 /// A command of a user, as the next kind of workload has it.
 fn command(script: &str) -> Program {
     Program {
+        app: None,
         inquiry: None,
         note: None,
         input: Vec::new(),

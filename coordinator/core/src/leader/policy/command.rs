@@ -35,6 +35,12 @@ pub(super) fn check(spec: &CommandSpec) -> Result<(), Refusal> {
     if spec.argv.is_empty() && spec.image.is_none() {
         return Err(Refusal::Invalid("no program is given".into()));
     }
+    if spec.app && spec.ranks.max() > 1 {
+        return Err(Refusal::Invalid(format!(
+            "an app has one process, found {}",
+            spec.ranks.max()
+        )));
+    }
     spec.watch().validate().map_err(Refusal::Invalid)?;
     spec.resources.validate().map_err(|error| Refusal::Invalid(error.to_string()))
 }
@@ -146,6 +152,8 @@ impl Leader {
         let has_started = |place: &Placement| {
             self.task(command, place).is_some_and(|task| task.stage >= Stage::Started)
         };
+        // Only the worker of an app reports an address.
+        let app = presence.present.first().and_then(|place| self.task(command, place)?.address);
         if command.phase() == Phase::Starting && presence.present.iter().all(has_started) {
             self.change(draft, command, |status| {
                 status.phase = Phase::Running;
@@ -155,7 +163,10 @@ impl Leader {
                     resumed.started_ms.get_or_insert(now.0);
                 }
                 status.running_since_ms = Some(now.0);
+                status.app = app;
             });
+        } else if app.is_some() && app != command.status.app {
+            self.change(draft, command, |status| status.app = app);
         }
     }
 

@@ -1,0 +1,125 @@
+//! The port of the apps. Each app has a prefix there, and a session of its own whose cookie is sent only below it.
+
+use std::sync::Arc;
+
+use api::protocol::app::prefix;
+use api::{Name, now_ms};
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use maud::{DOCTYPE, html};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use store::Ticket;
+
+use super::headers::{confine, within};
+use super::{NoAnswer, send};
+use crate::visit::{ConsoleOptions, Fields};
+use crate::{guard, session};
+
+const SESSION_SECONDS: u64 = 12 * 3_600;
+/// How often the page of an app that does not answer is loaded again.
+const RETRY_SECONDS: &str = "2";
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ');
+const HOW_TO_OPEN: &str = "Open the app from the console, or with a new link.";
+
+/// All that answers at the port of the apps.
+pub fn apps_router(options: ConsoleOptions) -> Router {
+    Router::new().fallback(answer).with_state(Arc::new(options))
+}
+
+async fn answer(State(options): State<Arc<ConsoleOptions>>, request: Request) -> Response {
+    // WebSockets have an origin, too.
+    if let Some(mistake) = guard::refusal(&options.hosts, &request) {
+        return page(StatusCode::FORBIDDEN, &mistake);
+    }
+    let path = request.uri().path();
+    if let Some(name) = path.strip_prefix("/open/").and_then(|name| name.parse::<Name>().ok()) {
+        return enter(&options, name.as_str(), request.uri());
+    }
+    match app_of(path) {
+        Some(name) => pass(&options, name.as_str(), request).await,
+        None => stray(&request),
+    }
+}
+
+/// The app in whose prefix a path is.
+fn app_of(path: &str) -> Option<Name> {
+    path.strip_prefix("/apps/")?.split_once('/')?.0.parse().ok()
+}
+
+/// Exchanges a link for a session.
+fn enter(options: &ConsoleOptions, name: &str, uri: &Uri) -> Response {
+    let query = Fields::parse(uri.query().unwrap_or_default().as_bytes());
+    let ticket = query.get("ticket").unwrap_or_default();
+    let Some(user) = Ticket::AppLink(name).user(&options.token, ticket, now_ms()) else {
+        let text = format!(
+            "This link has expired, is incomplete, or is for another cluster. {HOW_TO_OPEN}"
+        );
+        return page(StatusCode::UNAUTHORIZED, &text);
+    };
+    let (prefix, until_ms) = (prefix(name), now_ms() + SESSION_SECONDS * 1_000);
+    let session = Ticket::AppSession(name).issue(&options.token, &user, until_ms);
+    let to = query.get("to").unwrap_or_default().trim_start_matches('/');
+    let to = format!("{prefix}{}", utf8_percent_encode(to, ESCAPED));
+    let cookie = session::cookie(options, &prefix, &session, SESSION_SECONDS);
+    ([(header::SET_COOKIE, cookie)], Redirect::to(&to)).into_response()
+}
+
+async fn pass(options: &ConsoleOptions, name: &str, mut request: Request) -> Response {
+    let Some(user) = session::user(options, Ticket::AppSession(name), request.headers()) else {
+        let text = format!("You are not signed in to `{name}`. {HOW_TO_OPEN}");
+        return page(StatusCode::UNAUTHORIZED, &text);
+    };
+    gateway::drop_sessions(request.headers_mut());
+    let scheme = if options.apps.url.starts_with("https:") { "https" } else { options.scheme() };
+    request.headers_mut().insert("x-forwarded-proto", HeaderValue::from_static(scheme));
+    match send(options, name, &user, request).await {
+        Ok(mut answer) => {
+            confine(answer.headers_mut(), &prefix(name));
+            answer
+        }
+        Err(NoAnswer::Failed(text)) => page(StatusCode::BAD_GATEWAY, &text),
+        Err(NoAnswer::Starting(text) | NoAnswer::Ended(text)) => {
+            let text = format!("{text}. This page opens it as soon as it answers.");
+            let page = page(StatusCode::SERVICE_UNAVAILABLE, &text);
+            ([(header::REFRESH, RETRY_SECONDS)], page).into_response()
+        }
+    }
+}
+
+/// Some programs, such as Label Studio, leave their prefix out of a few links. The page that has the link tells whose it is.
+fn stray(request: &Request) -> Response {
+    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+    let referer = request.headers().get(header::REFERER);
+    let referer = referer.and_then(|it| Uri::try_from(it.as_bytes()).ok());
+    let to = match app_of(&format!("{}/", request.uri().path())) {
+        Some(name) => prefix(name.as_str()),
+        None => match referer.and_then(|referer| app_of(referer.path())) {
+            Some(name) => within(&prefix(name.as_str()), path),
+            None => {
+                return page(
+                    StatusCode::NOT_FOUND,
+                    &format!("This port has only apps. {HOW_TO_OPEN}"),
+                );
+            }
+        },
+    };
+    Redirect::temporary(&to).into_response()
+}
+
+/// The styles of the console are not at this port.
+fn page(status: StatusCode, text: &str) -> Response {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head { meta name="color-scheme" content="light dark"; title { "Cohort" } }
+            body { p role="status" { (text) } }
+        }
+    };
+    let headers = [
+        (header::CACHE_CONTROL, "no-store"),
+        (header::CONTENT_SECURITY_POLICY, "default-src 'none'"),
+    ];
+    (status, headers, Html(page.into_string())).into_response()
+}

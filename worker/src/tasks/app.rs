@@ -1,0 +1,141 @@
+//! What a worker does for a command that is an app. The program listens on loopback and knows nothing of TLS. The worker
+//! accepts the coordinators' connections as a replica does, and passes their requests on.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::config::{ClusterConfig, TlsSection};
+use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, prefix};
+use api::protocol::session::{RankLine, RankReport};
+use api::{Address, Name, TaskId};
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use gateway::{ConnectionLimits, Relay};
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::tasks::surroundings::Surroundings;
+
+/// Requests of coordinators at the same time.
+const CONNECTIONS_MAX: usize = 256;
+/// How often to look whether the program is ready.
+const READY_POLL: Duration = Duration::from_millis(50);
+const PORT_FILE: &str = "port";
+
+/// How programs on this host reach the cluster. The paths are absolute.
+#[derive(Default)]
+pub(crate) struct Access {
+    coordinators: Vec<Address>,
+    tls: TlsSection,
+    token_file: PathBuf,
+}
+
+impl Access {
+    pub(crate) fn new(config: &ClusterConfig, coordinators: &[Address]) -> Self {
+        // An empty path stays empty.
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_default();
+        let TlsSection { ca, certificate, key } = &config.tls;
+        let (ca, certificate, key) = (absolute(ca), absolute(certificate), absolute(key));
+        Self {
+            coordinators: coordinators.to_vec(),
+            tls: TlsSection { ca, certificate, key },
+            token_file: absolute(&config.cluster.token_file),
+        }
+    }
+}
+
+/// The private folder of an app. For `cluster`, it is that of a cluster on other hosts.
+pub(crate) struct App(pub(crate) PathBuf);
+
+impl App {
+    /// Adds the variables of the program, except for its secret.
+    pub(crate) fn describe(
+        &self,
+        name: &Name,
+        user: &str,
+        variables: &mut BTreeMap<String, String>,
+    ) {
+        let folder = self.0.display();
+        let path = variables.get("PATH").cloned().or_else(|| std::env::var("PATH").ok());
+        let path = path.unwrap_or_else(|| "/usr/bin:/bin".to_owned());
+        let own = [
+            (PREFIX_VARIABLE, prefix(name.as_str())),
+            (PORT_FILE_VARIABLE, format!("{folder}/{PORT_FILE}")),
+            ("COHORT_DIR", folder.to_string()),
+            ("PATH", format!("{folder}/bin:{path}")),
+            ("USER", user.to_owned()),
+        ];
+        let own = own.into_iter().filter(|(_, value)| !value.is_empty());
+        variables.extend(own.map(|(name, value)| (name.to_owned(), value)));
+    }
+
+    /// Writes the folder and opens the port. The leader hears of the port when the program is ready. It closes when the
+    /// result is dropped.
+    pub(crate) async fn open(
+        self,
+        task: TaskId,
+        shared: Arc<Surroundings>,
+    ) -> io::Result<AbortOnDropHandle<()>> {
+        self.write(&shared)?;
+        let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
+        let ip = shared.data.address;
+        if !ip.is_loopback() {
+            let tls = gateway::replica_tls(&shared.access.tls).map_err(|error| {
+                io::Error::other(format!("an app on {ip} needs [tls] in cluster.toml: {error}"))
+            })?;
+            limits.tls = Some(tls);
+        }
+        let relay = Arc::new(Relay::new(&TlsSection::default()).map_err(io::Error::other)?);
+        let listener = TcpListener::bind((ip, 0)).await?;
+        let address = listener.local_addr()?;
+        Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+            let program = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port().await));
+            let pass = move |request: Request| async move {
+                relay.pass(program, request).await.unwrap_or_else(|failure| {
+                    (StatusCode::BAD_GATEWAY, format!("the program {failure}")).into_response()
+                })
+            };
+            let report = RankReport::Listening { address, fingerprint: String::new() };
+            shared.ledger.report(&task, RankLine { generation: task.generation, report });
+            let router = Router::new().fallback(pass);
+            gateway::serve(listener, router, limits, CancellationToken::new()).await;
+        })))
+    }
+
+    /// `client.json` is read by `cli/src/context.rs`. The settings of the store can contain keys.
+    fn write(&self, shared: &Surroundings) -> io::Result<()> {
+        let (bin, settings) = (self.0.join("bin"), self.0.join("store.toml"));
+        let _ = fs::remove_dir_all(&self.0);
+        DirBuilder::new().recursive(true).mode(0o700).create(&bin)?;
+        symlink(&shared.program, bin.join("cluster"))?;
+        let config = ClusterConfig { store: shared.store.clone(), ..ClusterConfig::default() };
+        fs::write(&settings, config.to_toml().map_err(io::Error::other)?)?;
+        let Access { coordinators, tls, token_file } = &shared.access;
+        let client = json!({
+            "coordinators": coordinators, "tls": tls, "token_file": token_file.to_string_lossy(),
+            "store_uri": shared.store.uri, "config": settings.to_string_lossy(), "pid": 0,
+        });
+        fs::write(self.0.join("client.json"), client.to_string())
+    }
+
+    /// Waits until the program has written a whole line.
+    async fn port(&self) -> u16 {
+        loop {
+            let text = tokio::fs::read_to_string(self.0.join(PORT_FILE)).await.unwrap_or_default();
+            if let Some(port) = text.strip_suffix('\n').and_then(|port| port.parse().ok()) {
+                return port;
+            }
+            tokio::time::sleep(READY_POLL).await;
+        }
+    }
+}
