@@ -4,18 +4,29 @@ from ..files import Refusal, shown
 from ..reading import quoted
 from .job import READ_AS, Group, Job, find, microseconds
 
-# One number orders the events of an id: by time, then records after deletions, then by write.
-TICK = f"CAST({1 << 60} AS HUGEINT)"
-KEPT = 1 << 59
 
-
-def events(job: Job, group: Group, features: list[str]) -> str:
+def look_up(job: Job, group: Group, rows: str, features: list[str]) -> str:
+    """The features f0, f1, … by the `place` of those rows (place, id, moment) that have some."""
     time = microseconds(quoted(group.event_time), group.type_of(group.event_time))
-    columns = [f"{quoted(group.identifier)} AS id", f"{time} AS moment", "is_deleted AS gone"]
-    columns += [f"epoch_us(api_invocation_time) + if(is_deleted, 0, {KEPT}) AS tie"]
+    columns = [f"{quoted(group.identifier)} AS id", f"{time} AS moment"]
+    columns += ["is_deleted", "api_invocation_time"]
     columns += [f"{quoted(name)} AS f{number}" for number, name in enumerate(features)]
-    named = f"SELECT {', '.join(columns)} FROM ({job.history(group)})"
-    return f"SELECT *, moment * {TICK} + tie AS position FROM ({named})"
+    events = f"(SELECT {', '.join(columns)} FROM ({job.history(group)}))"
+    age = group.ttl_seconds if job.task["max_age"] is None else job.task["max_age"]
+    # The first step sorts all events, so it gets only their ids and times.
+    table = f"found{next(job.db.numbers)}"
+    job.db.all(
+        f"CREATE TABLE {table} AS SELECT r.place, e.id, e.moment FROM {rows} r "
+        f"ASOF JOIN {events} e ON r.id = e.id AND r.moment >= e.moment"
+        + ("" if age is None else f" WHERE r.moment - e.moment <= {round(age * 1e6)}")
+    )
+    # Of equal events, the last record counts. A deletion needs a later event.
+    order = "PARTITION BY place ORDER BY is_deleted, api_invocation_time DESC"
+    job.db.all(
+        f"CREATE TABLE {table}_values AS FROM {table} JOIN {events} USING (id, moment) "
+        f"QUALIFY row_number() OVER ({order}) = 1 AND NOT is_deleted"
+    )
+    return f"{table}_values"
 
 
 def run(job: Job) -> None:
@@ -29,32 +40,26 @@ def run(job: Job) -> None:
             raise Refusal(f"the ids in {shown(key)} are text in one group and numbers in another")
     frame = job.read_with_times(types, time)
     moment = microseconds(frame.columns[time].sql, frame.columns[time].type)
-    rows = f"(SELECT *, {moment} AS moment FROM {frame.sql})"
-    tables = f"(SELECT *, (moment + 1) * {TICK} - 1 AS position FROM {rows}) r"
     columns = {name: f"r.{it.sql}" for name, it in frame.columns.items()}
-    taken, matches = {it.lower() for it in columns}, []
-    for number, (key, group) in enumerate(zip(keys, groups, strict=True)):
+    taken, tables, matched = {it.lower() for it in columns}, f"{frame.sql} r", {}
+    for key, group in zip(keys, groups, strict=True):
         own = (group.identifier, group.event_time)
-        features, g = [it["name"] for it in group.features if it["name"] not in own], f"g{number}"
-        tables += f" ASOF LEFT JOIN ({events(job, group, features)}) {g}"
-        tables += f" ON r.{frame.columns[key].sql} = {g}.id AND r.position >= {g}.position"
-        age = group.ttl_seconds if task["max_age"] is None else task["max_age"]
-        is_fresh = "true" if age is None else f"r.moment - {g}.moment <= {round(age * 1e6)}"
-        matches.append(f"NOT {g}.gone AND {is_fresh}")
+        features = [it["name"] for it in group.features if it["name"] not in own]
+        rows = (
+            f"(SELECT place, {frame.columns[key].sql} AS id, {moment} AS moment FROM {frame.sql})"
+        )
+        found = look_up(job, group, rows, features)
+        tables += f" LEFT JOIN {found} ON r.place = {found}.place"
+        (matched[group.name],) = job.db.one(f"SELECT count(*) FROM {found}")
         for at, feature in enumerate(features):
             # An endpoint names them in the same way.
             name = f"{group.name}.{feature}" if feature.lower() in taken else feature
             if name.lower() in taken:
                 raise Refusal(f"two columns would be named {shown(name)}: join in two steps")
             taken.add(name.lower())
-            columns[name] = f"CASE WHEN {matches[-1]} THEN {g}.f{at} END"
+            columns[name] = f"{found}.f{at}"
     for name in {find(list(columns), it) for it in task["without"]}:
         del columns[name]
-    found = [f"{sql} AS c{at}" for at, sql in enumerate(columns.values())]
-    found += [f"{sql} AS m{at}" for at, sql in enumerate(matches)]
-    job.db.all(f"CREATE TABLE joined AS SELECT r.place, {', '.join(found)} FROM {tables}")
-    named = (f"c{at} AS {quoted(name)}" for at, name in enumerate(columns))
-    job.write(f"SELECT {', '.join(named)} FROM joined ORDER BY joined.place")
-    counts = (f"count(*) FILTER (m{at})" for at in range(len(groups)))
-    matched = job.db.one(f"SELECT {', '.join(counts)} FROM joined")
-    job.details["matched"] = {it.name: count for it, count in zip(groups, matched, strict=True)}
+    named = (f"{sql} AS {quoted(name)}" for name, sql in columns.items())
+    job.write(f"SELECT {', '.join(named)} FROM {tables} ORDER BY r.place")
+    job.details["matched"] = matched
