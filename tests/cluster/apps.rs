@@ -12,20 +12,20 @@ use api::spec::command::{CommandSpec, KIND_COMMAND};
 use client::ClusterClient;
 use serde_json::{Value, json};
 
-use crate::common::{GUARD, ask_json, eventually, repository, run, scratch, start};
+use crate::common::roles::make_certificates;
+use crate::common::{GUARD, Running, cluster, eventually, free_ports, repository, run, scratch};
 use crate::console::send_body;
 
 /// No command of `cluster` starts an app of one's own.
 struct Client(tokio::runtime::Runtime, ClusterClient);
 
 impl Client {
-    fn new(dir: &Path) -> Self {
-        let access = std::fs::read(dir.join("client.json")).expect("a file");
-        let access: Value = serde_json::from_slice(&access).expect("JSON");
-        let all: Vec<Address> =
-            serde_json::from_value(access["coordinators"].clone()).expect("a list");
-        let tls: TlsSection = serde_json::from_value(access["tls"].clone()).expect("paths");
-        let token = read_token(&dir.join("token")).expect("a token");
+    fn new(folder: &Path, port: u16) -> Self {
+        let all: [Address; 1] = [format!("127.0.0.1:{port}").parse().expect("an address")];
+        let [ca, certificate, key, token] =
+            ["ca.pem", "host.pem", "host.key", "token"].map(|it| folder.join("tls").join(it));
+        let (tls, token) =
+            (TlsSection { ca, certificate, key }, read_token(&token).expect("a token"));
         let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let client = runtime.block_on(ClusterClient::connect(&all, &tls, token));
@@ -81,17 +81,35 @@ fn body(answer: &str) -> Value {
 #[test]
 fn an_app_has_its_own_origin_and_session() {
     let folder = &*scratch();
-    let (dir, config) = (folder.join("cluster"), folder.join("cluster.toml"));
     let taken = TcpListener::bind("127.0.0.1:0").expect("bound");
     let taken = taken.local_addr().expect("bound").port();
-    std::fs::write(&config, format!("[http]\napps_port = {taken}\n")).expect("written");
-    let mut up = start(&dir, &["up", "--port", "0", "--config", config.to_str().expect("UTF-8")]);
-    up.wait_for("up", |event| event["event"] == "up");
-    let client = Client::new(&dir);
+    let port = free_ports(1)[0];
+    // The paths are relative, and the program runs in another folder.
+    let config = format!(
+        r#"cluster = {{ dir = "state", token_file = "tls/token" }}
+        coordinator = {{ members = [{{ node = 1, address = "127.0.0.1:{port}" }}] }}
+        http = {{ listen = "127.0.0.1:0", apps_port = {taken} }}
+        tls = {{ ca = "tls/ca.pem", certificate = "tls/host.pem", key = "tls/host.key" }}"#
+    );
+    std::fs::write(folder.join("cluster.toml"), config).expect("written");
+    make_certificates(folder);
+    let program = |args: &[&str]| {
+        let mut program = cluster();
+        program
+            .args(args)
+            .current_dir(folder)
+            .env("COHORT_CONFIG", "cluster.toml")
+            .env("USER", "änn lee");
+        program
+    };
+    let _coordinator = Running::start(&mut program(&["coordinator"]));
+    let running = Running::start(&mut program(&["worker", "--name", "w1"]));
+    let opened = eventually("the console", || {
+        Some(run(&mut program(&["console", "--json"]))).filter(|it| it.stdout.contains("ticket="))
+    });
+    let (opened, client) = (opened.last_json(), Client::new(folder, port));
 
     // From the console to the other port.
-    let mut signing_in = crate::common::command(&dir, &["--json", "console"]);
-    let opened = run(signing_in.env("USER", "änn lee")).expect_code(0).last_json();
     let console = opened["url"].as_str().expect("a URL").trim_end_matches('/');
     let of_console = &*cookie(&get(opened["link"].as_str().expect("a link"), &[]));
     let handed = get(&format!("{console}/apps/echo?to=a+b/%C3%A4"), &[of_console]);
@@ -159,7 +177,7 @@ fn an_app_has_its_own_origin_and_session() {
     drop((socket, lines));
 
     let found = body(&get(&format!("{app}cluster"), &[session]));
-    let variables = ask_json(&dir, &["env"]).expect_code(0).last_json();
+    let variables = run(&mut program(&["env", "--json"])).expect_code(0).last_json();
     assert_eq!(
         (&found["endpoint"], &found["owner"]),
         (&variables["AWS_ENDPOINT_URL"], &json!("olga"))
@@ -171,12 +189,12 @@ fn an_app_has_its_own_origin_and_session() {
     assert_eq!(client.wait(|status| status.phase == Phase::Succeeded).app, None);
     client.submit();
     client.wait(|status| status.app.is_some());
-    let token = read_token(&dir.join("token")).expect("a token");
+    let token = read_token(&folder.join("tls/token")).expect("a token");
     let link = store::app_link(&token, "echo", "guest", u64::MAX);
     let guest = cookie(&get(header(&get(&format!("{console}{link}"), &[]), "location"), &[]));
     let answer = eventually("the new app", || {
         Some(get(&app, &[&guest])).filter(|answer| answer.starts_with("HTTP/1.1 200"))
     });
     assert_eq!(body(&answer)["user"], "guest");
-    up.stop();
+    running.stop();
 }

@@ -88,7 +88,7 @@ impl Worker {
     /// Runs until `shutdown`, or until a notice says that the host will be reclaimed. Then it asks
     /// its tasks to stop, and returns when they have ended. It also ends if the cluster refuses it.
     pub async fn run(
-        options: WorkerOptions,
+        mut options: WorkerOptions,
         shutdown: CancellationToken,
     ) -> Result<(), WorkerError> {
         if options.coordinators.is_empty() {
@@ -102,6 +102,9 @@ impl Worker {
         for address in &options.coordinators {
             api::protocol::connect::endpoint(address, &options.config.tls)?;
         }
+        // Programs are told of folders in it, and run elsewhere.
+        options.dir = std::path::absolute(&options.dir)
+            .map_err(|source| WorkerError::io("find", &options.dir, source))?;
         let config = &options.config;
         let folder = open_folder(options.dir.clone()).await?;
         let uri = config.store_uri();

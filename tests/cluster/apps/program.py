@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from cohort import app
 
+os.chdir("/")
 asked_to_end = threading.Event()
 idle = app.Idle(0.1)
 
