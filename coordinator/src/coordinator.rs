@@ -214,6 +214,7 @@ impl Coordinator {
             |error| CoordinatorError::Store { uri: uri.clone(), source: Box::new(error) };
         let store = Store::open(&config.store, &uri).map_err(unusable)?;
         let queues = Queues::new(&config).map_err(unusable)?;
+        let features = crate::features::options(&config, store.clone())?;
         let (raft, raft_service) = start_raft(&config, &token)?;
         let folder = config.cluster.dir.join("raft").join(config.coordinator.node.to_string());
         let index = Index::open(&folder, &config.cluster.id)
@@ -244,8 +245,12 @@ impl Coordinator {
             desk: Arc::clone(&desk),
             works,
         };
-        let leader_loop =
-            LeaderLoop { options, queues: queues.clone(), leaderships: leaderships_sender };
+        let leader_loop = LeaderLoop {
+            options,
+            queues: queues.clone(),
+            features,
+            leaderships: leaderships_sender,
+        };
         let members = config.coordinator.members.clone();
         let peers = Peers::new(node, members, config.tls.clone(), &token, raft.clone())
             .ok_or(CoordinatorError::Token)?;
@@ -277,6 +282,7 @@ impl Coordinator {
             peers: Arc::clone(&peers),
             raft: raft.clone(),
         };
+        http.features.follow(forwarder.clone());
         http.report_demands(forwarder, shutdown.clone());
         let services = Services {
             http: Arc::clone(&http.address),

@@ -8,6 +8,7 @@
 mod archive;
 mod coordinator;
 mod coordinator_error;
+mod features;
 mod flight;
 mod http;
 mod index;

@@ -35,6 +35,9 @@ pub struct Serving {
     /// The same for their files; absent: half of what is free.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model_disk: Option<ByteSize>,
+    /// The feature groups in which the gateway looks up each row of a request.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub features: Vec<String>,
 }
 
 impl Serving {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coordinator_core::kinds::feature_group::ERASE;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +23,7 @@ const REST: Duration = Duration::from_millis(50);
 pub(crate) struct LeaderLoop {
     pub(crate) options: TermOptions,
     pub(crate) queues: Queues,
+    pub(crate) features: Arc<features::Options>,
     pub(crate) leaderships: watch::Sender<Option<Leadership>>,
 }
 
@@ -64,11 +66,17 @@ impl LeaderLoop {
         let over = CancellationToken::new();
         let TermOptions { desk, raft, sweeps, archiver, .. } = &self.options;
         let (journal, appends) = Journal::new(desk.store.clone(), raft.clone());
-        let leadership = Leadership { inputs, feeds: Arc::default(), journal, over: over.clone() };
+        let (mut options, reader) = (self.options.clone(), raft.clone());
+        let records = move || reader.records();
+        let features =
+            Arc::new(features::Groups::new(self.features.clone(), records, over.clone()));
+        options.works.insert(ERASE, crate::features::erase(Arc::clone(&features)));
+        let leadership =
+            Leadership { inputs, feeds: Arc::default(), journal, features, over: over.clone() };
         let begun = tokio::select! {
             biased;
             () = shutdown.cancelled() => return None,
-            begun = Term::begin(self.options.clone(), leadership.clone(), office) => begun,
+            begun = Term::begin(options, leadership.clone(), office) => begun,
         };
         let mut term = match begun {
             Ok(term) => term,
@@ -76,6 +84,7 @@ impl LeaderLoop {
         };
         journal::start(&leadership, appends, *sweeps, !archiver.others.is_empty());
         if *sweeps {
+            leadership.features.open_all();
             self.queues.lead(raft.clone(), leadership.clone(), self.options.works.clone());
         }
         self.leaderships.send_replace(Some(leadership));

@@ -81,6 +81,7 @@ pub(crate) struct Leadership {
     pub(crate) inputs: mpsc::Sender<LeaderInput>,
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) journal: Arc<Journal>,
+    pub(crate) features: Arc<features::Groups>,
     /// Cancelled when the term ends.
     pub(crate) over: CancellationToken,
 }

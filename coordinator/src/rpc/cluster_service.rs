@@ -102,6 +102,11 @@ impl Cluster for ClusterService {
         self.forwarder.answer(request, here, async |mut rpc, r| rpc.log_points(r).await).await
     }
 
+    async fn features(&self, request: Request<pb::FeaturesRequest>) -> Reply<pb::ExecuteReply> {
+        let here = crate::features::answer_call;
+        self.forwarder.answer(request, here, async |mut rpc, r| rpc.features(r).await).await
+    }
+
     async fn changes(&self, request: Request<pb::ChangesRequest>) -> Reply<Self::ChangesStream> {
         let here = async |leadership: Leadership, request| {
             let (raft, index) = (self.commands.raft.clone(), self.commands.index.clone());

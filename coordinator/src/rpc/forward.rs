@@ -21,6 +21,7 @@ const ELECTION_WAIT: Duration = Duration::from_secs(5);
 const MEMBERS_POLL: Duration = Duration::from_millis(500);
 
 /// Answers calls or forwards them.
+#[derive(Clone)]
 pub(crate) struct Forwarder {
     pub(crate) leaderships: Leaderships,
     pub(crate) peers: Arc<Peers>,

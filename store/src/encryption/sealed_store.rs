@@ -146,7 +146,8 @@ fn name_of(prefix: &Path, location: &Path) -> Option<String> {
     let is_ours = match first.as_ref() {
         "jobs" => ["artifacts", "checkpoints", "files", "model"].contains(&kind.as_ref()),
         "pipelines" => kind.as_ref() == "cache",
-        first => ["logged-models", "queues", "source", "records", "triggers"].contains(&first),
+        first => ["features", "logged-models", "queues", "source", "records", "triggers"]
+            .contains(&first),
     };
     is_ours.then(|| name.to_string())
 }

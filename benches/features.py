@@ -1,0 +1,265 @@
+#!/usr/bin/env python3
+"""The online feature store of three coordinators.
+
+`reads` asks for random records, beside Feast's server with its default store, SQLite. They take
+turns. `kills` sends single writes to all coordinators, and reads each one back at another one.
+Meanwhile it kills the leader, pauses it, kills it during a flush, and kills all coordinators. It
+fails unless the online store has the newest write of each id, and the offline store every write
+exactly once.
+
+Needs boto3 and duckdb; `reads` also needs wrk, and feast beside this Python.
+"""
+
+import argparse
+import contextlib
+import datetime
+import http.client
+import itertools
+import json
+import os
+import random
+import re
+import signal
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import duckdb
+from leader_kills import Cluster, until
+
+FEATURES = [f"f{number}" for number in range(10)]
+START = 1_700_000_000
+FAULTS = ["killed leader", "paused leader", "killed during a flush", "all killed"]
+WRITERS = 32
+FEAST_STORE = """
+project: bench
+provider: local
+registry: registry.db
+online_store: {type: sqlite, path: online.db}
+"""
+FEAST_REPOSITORY = f"""
+from feast import Entity, FeatureView, Field, FileSource, ValueType
+from feast.types import Float64
+user = Entity(name="id", value_type=ValueType.INT64)
+source = FileSource(name="rows", path="rows.parquet", timestamp_field="time")
+schema = [Field(name=name, dtype=Float64) for name in {FEATURES}]
+users = FeatureView(name="users", entities=[user], schema=schema, source=source)
+"""
+OUR_REQUEST = 'wrk.format("GET", "/features/users/records?id=" .. id)'
+FEAST_FEATURES = json.dumps([f"users:{name}" for name in FEATURES])
+FEAST_REQUEST = (
+    'wrk.format("POST", "/get-online-features", {["Content-Type"] = "application/json"}, '
+    f"""'{{"features": {FEAST_FEATURES}, "entities": {{"id": [' .. id .. ']}}}}')"""
+)
+
+
+class Caller:
+    """Sends a request to random coordinators until one of them answers it."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.ports, self.own = list(cluster.http.values()), threading.local()
+        self.headers = {"Authorization": f"Bearer {(cluster.folder / 'token').read_text()}"}
+        self.repeated = 0
+
+    def __call__(self, method: str, path: str, body: Any = None) -> Any:
+        deadline = time.monotonic() + 120
+        while time.monotonic() < deadline:
+            port = random.choice(self.ports)
+            # Longer than a pause, so that a leader that was replaced gets to answer.
+            fresh = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
+            connection = self.own.__dict__.setdefault(str(port), fresh)
+            try:
+                data = None if body is None else json.dumps(body).encode()
+                connection.request(method, f"/features/users/{path}", data, self.headers)
+                answer = connection.getresponse()
+                found = json.loads(answer.read())
+                if answer.status != 503:
+                    assert answer.status == 200, (method, path, answer.status, found)
+                    return found
+            except (OSError, http.client.HTTPException):
+                connection.close()
+            self.repeated += 1
+            time.sleep(0.05)
+        raise TimeoutError(f"{method} {path}")
+
+
+def create(cluster: Cluster, features: list[str]) -> Caller:
+    until("a leader", cluster.leader)
+    features = [f"--feature={it}" for it in ["id:integer", "time:float", *features]]
+    cluster.ask("features", "create", "users", "--id", "id", "--time", "time", *features)
+    return Caller(cluster)
+
+
+def values_of(number: int) -> dict[str, float]:
+    return {name: number / 7 + place for place, name in enumerate(FEATURES)}
+
+
+@contextlib.contextmanager
+def feast(folder: Path, records: int) -> Iterator[int]:
+    """Feast's server with the same records. Gives its port."""
+    folder.mkdir()
+    (folder / "feature_store.yaml").write_text(FEAST_STORE)
+    (folder / "repository.py").write_text(FEAST_REPOSITORY)
+    columns = ", ".join(f"range / 7 + {place} AS {name}" for place, name in enumerate(FEATURES))
+    rows = f"SELECT range AS id, to_timestamp({START}) AS time, {columns} FROM range({records})"
+    duckdb.sql(rows).write_parquet(str(folder / "rows.parquet"))
+    program = str(Path(sys.executable).with_name("feast"))
+    options: dict[str, Any] = {"cwd": folder, "env": os.environ | {"FEAST_USAGE": "False"}}
+    day = datetime.datetime.fromtimestamp(START, datetime.UTC).date()
+    for words in (["apply"], ["materialize", f"{day}T00:00:00", f"{day}T23:59:59"]):
+        done = subprocess.run([program, *words], capture_output=True, check=False, **options)
+        assert done.returncode == 0, done
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+    serve = f"serve --host 127.0.0.1 --port {port} --no-access-log --workers {os.cpu_count()}"
+    with open(folder / "log", "wb") as log:
+        server = subprocess.Popen([program, *serve.split()], stdout=log, stderr=log, **options)
+
+    def answer() -> Any:
+        assert server.poll() is None, (folder / "log").read_text()
+        with contextlib.suppress(OSError):
+            connection = http.client.HTTPConnection("127.0.0.1", port)
+            body = f'{{"features": {FEAST_FEATURES}, "entities": {{"id": [5]}}}}'
+            headers = {"Content-Type": "application/json"}
+            connection.request("POST", "/get-online-features", body, headers)
+            return json.loads(connection.getresponse().read())
+
+    try:
+        found = until("Feast's server", answer)
+        values = zip(found["metadata"]["feature_names"], found["results"], strict=True)
+        assert {name: it["values"][0] for name, it in values} == {"id": 5} | values_of(5), found
+        yield port
+    finally:
+        server.terminate()
+        server.wait()
+
+
+def load(script: Path, port: int, connections: int, seconds: int) -> tuple[float, float]:
+    """Requests per second, and the 99th percentile of their times in milliseconds."""
+    command = f"wrk -t1 -c{connections} -d{seconds}s --latency http://127.0.0.1:{port} -s".split()
+    told = subprocess.run([*command, script], capture_output=True, text=True, check=True).stdout
+    rate = re.search(r"Requests/sec:\s+([\d.]+)", told)
+    slow = re.search(r"99%\s+([\d.]+)(us|ms|s)", told)
+    assert rate and slow and "Non-2xx" not in told and "Socket errors" not in told, told
+    return float(rate[1]), float(slow[1]) * {"us": 0.001, "ms": 1, "s": 1000}[slow[2]]
+
+
+def reads(cluster: Cluster, given: argparse.Namespace) -> None:
+    call = create(cluster, [f"{name}:float" for name in FEATURES])
+    for first in range(0, given.records, 5_000):
+        numbers = range(first, min(first + 5_000, given.records))
+        rows = [{"id": number, "time": START} | values_of(number) for number in numbers]
+        call("PUT", "records", {"put": rows, "key": str(first)})
+    call("POST", "flush")
+    assert call("GET", "records?id=5")["values"] == {"id": 5, "time": START} | values_of(5)
+    leader = until("a leader", cluster.leader)
+    with feast(cluster.folder / "feast", given.records) as port:
+        servers = {
+            "Feast": (port, FEAST_REQUEST),
+            "the leader": (cluster.http[leader], OUR_REQUEST),
+            "another coordinator": (cluster.http[leader % 3 + 1], OUR_REQUEST),
+        }
+        found: dict[str, list[tuple[float, float]]] = {name: [] for name in servers}
+        script = cluster.folder / "request.lua"
+        for _, (name, (port, request)) in itertools.product(range(given.rounds), servers.items()):
+            choice = f"local id = math.random(0, {given.records - 1})"
+            script.write_text(f"function request() {choice}; return {request} end")
+            load(script, port, given.connections, 1)
+            found[name].append(load(script, port, given.connections, given.seconds))
+    peer = statistics.median(rate for rate, _ in found["Feast"])
+    for name, rounds in found.items():
+        rate, slow = map(statistics.median, zip(*rounds, strict=True))
+        print(f"{name}: {rate:.0f} reads/s ({rate / peer:.1f} × Feast), 99 % within {slow:.2f} ms")
+
+
+def strike(cluster: Cluster, call: Caller, fault: str) -> None:
+    leader = until("a leader", cluster.leader)
+    if fault == "paused leader":
+        cluster.processes[leader].send_signal(signal.SIGSTOP)
+        time.sleep(6)
+        cluster.processes[leader].send_signal(signal.SIGCONT)
+        return
+    if fault == "killed during a flush":
+        threading.Thread(target=call, args=("POST", "flush"), daemon=True).start()
+        time.sleep(random.uniform(0, 0.3))
+    victims = list(cluster.http) if fault == "all killed" else [leader]
+    for node in victims:
+        cluster.processes[node].kill()
+    for node in victims:
+        cluster.processes[node].wait()
+        cluster.processes[node] = cluster.start(node, "coordinator")
+
+
+def kills(cluster: Cluster, given: argparse.Namespace) -> None:
+    call, ids = create(cluster, ["n:integer"]), max(given.writes // 5, 1)
+    large = 2**62
+
+    def write(number: int) -> None:
+        row = {"id": number % ids, "time": START + number, "n": large + number}
+        call("PUT", "records", {"put": [row], "key": str(number)})
+        found = call("GET", f"records?id={row['id']}")["values"]
+        assert found["n"] >= row["n"], f"read {found} after writing {row}"
+
+    began = time.monotonic()
+    with ThreadPoolExecutor(WRITERS) as pool:
+        sent = [pool.submit(write, number) for number in range(given.writes)]
+        try:
+            for turn in range(given.kills):
+                sent[(turn + 1) * given.writes // (given.kills + 1)].result()
+                fault = FAULTS[turn % len(FAULTS)]
+                print(f"{time.monotonic() - began:.0f} s: {fault}", file=sys.stderr)
+                strike(cluster, call, fault)
+            for one in sent:
+                one.result()
+        finally:
+            pool.shutdown(cancel_futures=True)
+    seconds = time.monotonic() - began
+
+    strike(cluster, call, "all killed")
+    newest = {number % ids: large + number for number in range(given.writes)}
+    for first in range(0, ids, 1_000):
+        asked = list(range(first, min(first + 1_000, ids)))
+        found = call("POST", "read", {"ids": asked})["records"]
+        assert [it and it["values"]["n"] for it in found] == [newest[it] for it in asked], first
+    call("POST", "flush")
+    files = [str(path) for path in (cluster.folder / "store/buckets").rglob("*.parquet")]
+    rows = duckdb.read_parquet(files).select("n").order("n").fetchall()
+    assert rows == [(large + number,) for number in range(given.writes)], f"{len(rows)} rows"
+    print(
+        f"{given.writes} writes in {seconds:.0f} s with {given.kills} faults: each was read back, "
+        f"and is once in {len(files)} offline files; {call.repeated} requests were repeated"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("cluster", type=Path, help="the path of the program")
+    parser.add_argument("what", choices=["reads", "kills"])
+    numbers = {"records": 100_000, "connections": 8, "seconds": 5, "rounds": 3}
+    for name, default in (numbers | {"writes": 100_000, "kills": 20}).items():
+        parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
+    given = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="cohort-features.") as folder:
+        cluster = Cluster(str(given.cluster.resolve()), Path(folder))
+        try:
+            {"reads": reads, "kills": kills}[given.what](cluster, given)
+        except BaseException:
+            for log in sorted(Path(folder).glob("*.log")):
+                print(log.name, *log.read_text().splitlines()[-20:], sep="\n  ", file=sys.stderr)
+            raise
+        finally:
+            for process in cluster.processes.values():
+                process.kill()
+                process.wait()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,390 @@
+//! Feature groups: the names and types of features. Their values never enter Raft; the crate `features` keeps them.
+
+mod requests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use api::records::{Desired, Phase};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub use self::requests::{
+    Backlog, Deletion, Flushed, Found, Ids, READ_IDS_MAX, Request, Target, Values,
+    WRITES_BYTES_MAX, Writes, Written,
+};
+pub use super::alarm::name_of;
+use super::kind::{Kind, Plan, RecordOf, Row};
+use super::links::{Link, Links, Node};
+use super::view::View;
+use crate::decision::{Refusal, Task};
+use crate::text::{clip, count, quoted};
+
+/// The work that ends a group. Its input is the group's name.
+pub const ERASE: &str = "erase a feature group";
+/// The columns that the offline store adds, in their order.
+pub const OFFLINE_COLUMNS: [&str; 3] = ["write_time", "api_invocation_time", "is_deleted"];
+/// SageMaker's largest time to live is 2^31 weeks, but no event is that old.
+pub const TTL_SECONDS_MAX: u64 = 10_000 * 366 * 86_400;
+/// The leader keeps a file open for each.
+const GROUPS_MAX: usize = 200;
+/// The limits of SageMaker.
+const FEATURES_MAX: usize = 2_500;
+const TITLE_BYTES_MAX: usize = 64;
+const DIMENSIONS_MAX: u32 = 8_192;
+const PARAMETERS_MAX: usize = 25;
+const NAME_CHARS_MAX: usize = 255;
+const TEXT_CHARS_MAX: usize = 1_024;
+/// Pause after erasing has failed.
+const ERASE_PAUSE_MS: u64 = 60_000;
+
+/// A feature group. Its id is its name.
+pub type FeatureGroupRecord = RecordOf<FeatureGroup>;
+
+/// What the records of a group have, and where they are kept.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct FeatureGroupSpec {
+    /// Its name in SageMaker, which can have capitals and underscores; see [`name_of`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
+    /// What it is for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// The feature that identifies a record.
+    pub identifier: String,
+    /// The feature that says from when a record holds.
+    pub event_time: String,
+    /// New ones can be added at the end.
+    pub features: Vec<Feature>,
+    /// Whether the newest record of each id can be read.
+    pub online: bool,
+    /// Where the folder with the history of all records is made: `s3://BUCKET/PREFIX`. Absent: no history is kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offline: Option<String>,
+    /// So long after its event, a record leaves the online store. A change holds for later writes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_seconds: Option<u64>,
+    /// What else SageMaker's API was told.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<Value>,
+}
+
+impl Default for FeatureGroupSpec {
+    fn default() -> Self {
+        Self {
+            title: None,
+            description: String::new(),
+            identifier: String::new(),
+            event_time: String::new(),
+            features: Vec::new(),
+            online: true,
+            offline: None,
+            ttl_seconds: None,
+            request: None,
+        }
+    }
+}
+
+/// A column of a group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Feature {
+    /// Its name.
+    pub name: String,
+    /// The type of its value, or of the elements.
+    #[serde(rename = "type")]
+    pub kind: FeatureType,
+    /// Absent: it has one value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub collection: Option<Collection>,
+    /// What it means.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// Any key = value pairs of the user.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub parameters: BTreeMap<String, String>,
+    /// When it was added. The leader sets it.
+    #[serde(default)]
+    pub created_ms: u64,
+    /// When its description or parameters last changed. The leader sets it.
+    #[serde(default)]
+    pub updated_ms: u64,
+}
+
+impl Feature {
+    /// One with a single value and no description.
+    pub fn new(name: impl Into<String>, kind: FeatureType) -> Self {
+        let (collection, description, parameters, created_ms, updated_ms) = Default::default();
+        Self {
+            name: name.into(),
+            kind,
+            collection,
+            description,
+            parameters,
+            created_ms,
+            updated_ms,
+        }
+    }
+}
+
+/// The type of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FeatureType {
+    /// Any text.
+    String,
+    /// With a sign and 64 bits.
+    Integer,
+    /// Finite, with 64 bits.
+    Float,
+}
+
+impl fmt::Display for FeatureType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::String => "string",
+            Self::Integer => "integer",
+            Self::Float => "float",
+        })
+    }
+}
+
+/// Several values in one feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Collection {
+    /// Any number of them.
+    List,
+    /// Equal ones count once.
+    Set,
+    /// Exactly so many floats.
+    Vector(u32),
+}
+
+/// What the cluster knows about a group.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FeatureGroupStatus {
+    /// The folder of its Parquet files.
+    pub offline_uri: Option<String>,
+    /// When its specification last changed.
+    pub updated_ms: u64,
+    /// Why it cannot be deleted yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// The name of a group as its user has written it.
+pub fn title(group: &FeatureGroupRecord) -> &str {
+    group.spec.title.as_deref().unwrap_or(&group.id)
+}
+
+/// The kind.
+#[derive(Debug)]
+pub struct FeatureGroup;
+
+impl Kind for FeatureGroup {
+    const NAME: &'static str = "feature-group";
+    const COLUMNS: &'static [&'static str] =
+        &["title", "description", "features", "online", "offline"];
+    type Spec = FeatureGroupSpec;
+    type Status = FeatureGroupStatus;
+
+    fn admit(
+        group: &mut FeatureGroupRecord,
+        former: Option<&FeatureGroupRecord>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        if former.is_none() && view.records().live(Self::NAME, "").count() >= GROUPS_MAX {
+            let text = format!("there are {GROUPS_MAX} feature groups already: delete some");
+            return Err(Refusal::Invalid(text));
+        }
+        let (now, former) = (view.now.0, former.map(|it| &it.spec));
+        check(group)
+            .and_then(|()| former.map_or(Ok(()), |former| check_change(former, &group.spec)))
+            .map_err(|why| Refusal::Invalid(format!("feature group `{}`: {why}", group.name)))?;
+        for (place, feature) in group.spec.features.iter_mut().enumerate() {
+            let known = former.and_then(|it| it.features.get(place));
+            (feature.created_ms, feature.updated_ms) =
+                known.map_or((now, now), |it| (it.created_ms, it.updated_ms));
+            if known != Some(&*feature) {
+                feature.updated_ms = now;
+            }
+        }
+        if former.is_none() {
+            // With the time, so that a new group of this name begins without the old one's history.
+            let folder = |uri: &str| {
+                format!("{}/{}-{}/data", uri.trim_end_matches('/'), title(group), group.created_ms)
+            };
+            let offline_uri = group.spec.offline.as_deref().map(folder);
+            group.status.offline_uri = offline_uri;
+        }
+        if former != Some(&group.spec) {
+            group.status.updated_ms = now;
+        }
+        Ok(())
+    }
+
+    fn row(group: &FeatureGroupRecord) -> Row {
+        let spec = &group.spec;
+        let (phase, reason) = match (group.desired, &group.status.problem) {
+            (Desired::Running, _) => (Phase::Running, count(spec.features.len(), "feature")),
+            (Desired::Stopped, _) => (Phase::Stopped, "it takes no writes".to_owned()),
+            (Desired::Deleted, None) => (Phase::Running, "it is being deleted".to_owned()),
+            (Desired::Deleted, Some(why)) => (Phase::Running, format!("cannot delete it: {why}")),
+        };
+        let columns = [
+            ("title", json!(title(group))),
+            ("description", json!(spec.description)),
+            ("features", json!(spec.features.len())),
+            ("online", json!(spec.online)),
+            ("offline", json!(spec.offline.is_some())),
+        ];
+        let columns = columns.map(|(name, value)| (name.to_owned(), value)).into();
+        // It never ends: then it would be archived, and deleted after `coordinator.retention`.
+        Row { phase, reason, created_ms: group.created_ms, ended_ms: None, columns }
+    }
+
+    fn links(group: &FeatureGroupRecord) -> Links {
+        let files = group.status.offline_uri.iter();
+        let outputs = files.map(|uri| Link::new(Node::data(uri), "offline")).collect();
+        Links { outputs, ..Links::default() }
+    }
+
+    fn reconcile(group: &mut FeatureGroupRecord, view: &View<'_>) -> Plan {
+        let held = Plan { holds: true, ..Plan::default() };
+        match view.result(ERASE) {
+            _ if group.desired != Desired::Deleted => Plan::default(),
+            Some(Ok(_)) => Plan::default(),
+            Some(Err(why)) => {
+                group.status.problem = Some(clip(why));
+                Plan { wake: Some(view.now.plus(ERASE_PAUSE_MS)), ..held }
+            }
+            None => {
+                let erase = Task { name: ERASE.into(), work: ERASE, input: json!(group.id) };
+                Plan { tasks: vec![erase], ..held }
+            }
+        }
+    }
+}
+
+fn check(group: &FeatureGroupRecord) -> Result<(), String> {
+    let (spec, title) = (&group.spec, title(group));
+    let is_plain = |letter: u8| letter.is_ascii_alphanumeric() || b"-_".contains(&letter);
+    if !(1..=TITLE_BYTES_MAX).contains(&title.len()) || !title.bytes().all(is_plain) {
+        return Err(format!(
+            "{} is no name: expected 1 to {TITLE_BYTES_MAX} letters, digits, `-` and `_`",
+            quoted(title)
+        ));
+    }
+    if name_of(title) != group.name {
+        return Err(format!("the title `{title}` belongs to `{}`", name_of(title)));
+    }
+    if spec.features.len() > FEATURES_MAX {
+        let found = spec.features.len();
+        return Err(format!("it has {found} features: expected at most {FEATURES_MAX}"));
+    }
+    let mut names = BTreeSet::new();
+    for feature in &spec.features {
+        let checked = check_feature(feature, &mut names);
+        checked.map_err(|why| format!("feature {}: {why}", quoted(&feature.name)))?;
+    }
+    for (role, name) in [("identifier", &spec.identifier), ("event time", &spec.event_time)] {
+        let found = spec.features.iter().find(|feature| feature.name == *name);
+        let found = found
+            .ok_or_else(|| format!("the {role} {} is not among its features", quoted(name)))?;
+        if found.collection.is_some() {
+            return Err(format!("the {role} {} is a collection: expected one value", quoted(name)));
+        }
+        if role == "identifier" && found.kind == FeatureType::Float {
+            let name = quoted(name);
+            return Err(format!("the identifier {name} is a float: expected string or integer"));
+        }
+    }
+    if spec.identifier == spec.event_time {
+        return Err("the identifier and the event time must be different features".into());
+    }
+    check_stores(spec)?;
+    check_text(&spec.description)
+}
+
+fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
+    if !spec.online && spec.offline.is_none() {
+        return Err("it needs an online store, an offline store, or both".into());
+    }
+    let is_folder = |uri: &&String| {
+        let path = uri.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
+        let is_path = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
+        is_path && !path.starts_with('.') && !path.contains(char::is_control)
+    };
+    if let Some(uri) = spec.offline.as_ref().filter(|uri| !is_folder(uri)) {
+        let found = quoted(uri);
+        return Err(format!("the offline store is {found}: expected s3://BUCKET/PREFIX"));
+    }
+    match spec.ttl_seconds {
+        Some(_) if !spec.online => Err("a time to live needs an online store".into()),
+        Some(seconds) if !(1..=TTL_SECONDS_MAX).contains(&seconds) => {
+            Err(format!("the time to live is {seconds} s: expected 1 s to 10,000 years"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// `names`: those of the features before it, in lower case, because SQL ignores the case.
+fn check_feature(feature: &Feature, names: &mut BTreeSet<String>) -> Result<(), String> {
+    let name = feature.name.to_lowercase();
+    let length = feature.name.chars().count();
+    if !(1..=NAME_CHARS_MAX).contains(&length) || name.contains(char::is_control) {
+        return Err(format!("expected a name of 1 to {NAME_CHARS_MAX} printable characters"));
+    }
+    if OFFLINE_COLUMNS.contains(&name.as_str()) {
+        return Err("the offline store has a column of this name: choose another one".into());
+    }
+    if !names.insert(name) {
+        return Err("another feature has this name, perhaps with other capitals".into());
+    }
+    if let Some(Collection::Vector(size)) = feature.collection
+        && (feature.kind != FeatureType::Float || !(1..=DIMENSIONS_MAX).contains(&size))
+    {
+        return Err(format!("expected a vector of 1 to {DIMENSIONS_MAX} floats"));
+    }
+    if feature.parameters.len() > PARAMETERS_MAX {
+        return Err(format!("expected at most {PARAMETERS_MAX} parameters"));
+    }
+    let parameters = feature.parameters.iter().flat_map(|(key, value)| [key, value]);
+    parameters.chain([&feature.description]).try_for_each(|text| check_text(text))
+}
+
+fn check_text(text: &str) -> Result<(), String> {
+    if text.chars().count() > TEXT_CHARS_MAX {
+        let found = quoted(text);
+        return Err(format!("{found} is too long: expected at most {TEXT_CHARS_MAX} characters"));
+    }
+    Ok(())
+}
+
+/// What is stored must keep its meaning.
+fn check_change(former: &FeatureGroupSpec, spec: &FeatureGroupSpec) -> Result<(), String> {
+    let fixed = [
+        ("identifier", former.identifier == spec.identifier),
+        ("event time", former.event_time == spec.event_time),
+        ("online store", former.online == spec.online),
+        ("offline store", former.offline == spec.offline),
+    ];
+    if let Some((what, _)) = fixed.iter().find(|(_, is_same)| !is_same) {
+        return Err(format!("its {what} cannot be changed: create another group"));
+    }
+    for (place, old) in former.features.iter().enumerate() {
+        let is_same = |new: &Feature| {
+            (&new.name, new.kind, new.collection) == (&old.name, old.kind, old.collection)
+        };
+        if !spec.features.get(place).is_some_and(is_same) {
+            return Err(format!(
+                "feature {} must keep its place and its type: features can only be added at the end",
+                quoted(&old.name)
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! Brings the requests for feature groups to the leader, which has their values.
+
+mod routes;
+
+use std::sync::Arc;
+
+use api::config::{ClusterConfig, ConfigError, StoreSection};
+use api::pb;
+use api::pb::cluster_client::ClusterClient;
+use coordinator_core::kinds::feature_group::Request;
+use features::{Error, Groups, Options};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use store::Store;
+use store::objects::Objects;
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::leader::leadership::Leadership;
+use crate::leader::tasks::{TaskError, Work};
+use crate::rpc::forward::Forwarder;
+
+/// Longer requests are parsed on a thread of their own.
+const SHORT_BYTES: usize = 64 << 10;
+
+/// Where this coordinator keeps features while it leads.
+pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Options>, ConfigError> {
+    let valkey = config.features.valkey.as_ref().map(|address| address.reveal().parse());
+    let wrong = |why: String| ConfigError::Disagreement(format!("features.valkey: {why}"));
+    Ok(Arc::new(Options {
+        store,
+        objects: Objects::of(&StoreSection { uri: config.store_uri(), ..config.store.clone() }),
+        folder: config.cluster.dir.join("raft").join(config.coordinator.node.to_string()),
+        valkey: valkey.transpose().map_err(wrong)?,
+        has_peers: config.coordinator.members.len() > 1,
+    }))
+}
+
+/// The work that ends a group.
+pub(crate) fn erase(groups: Arc<Groups>) -> Work {
+    Arc::new(move |name: Value| {
+        let groups = Arc::clone(&groups);
+        Box::pin(async move {
+            let erased = groups.erase(name.as_str().unwrap_or_default()).await;
+            erased.map(|()| Value::Null).map_err(|error| TaskError {
+                is_temporary: !matches!(error, Error::Broken(_)),
+                message: error.to_string(),
+            })
+        })
+    })
+}
+
+async fn parse<T: DeserializeOwned + Send + 'static>(json: Vec<u8>) -> Result<T, Status> {
+    let parsed = match json.len() > SHORT_BYTES {
+        true => store::off_runtime(move || async move { serde_json::from_slice::<T>(&json) }).await,
+        false => serde_json::from_slice(&json),
+    };
+    parsed.map_err(|error| Status::invalid_argument(format!("cannot read the request: {error}")))
+}
+
+/// The leader's answer to a call of gRPC.
+pub(crate) async fn answer_call(
+    leadership: Leadership,
+    request: pb::FeaturesRequest,
+) -> Result<pb::ExecuteReply, Status> {
+    answer(leadership, &request.group, parse(request.json).await?).await
+}
+
+async fn answer(
+    leadership: Leadership,
+    group: &str,
+    request: Request,
+) -> Result<pb::ExecuteReply, Status> {
+    match leadership.features.answer(group, request).await {
+        Ok(json) => Ok(pb::ExecuteReply { json: json.into_bytes() }),
+        Err(Error::Invalid(text)) => Err(Status::invalid_argument(text)),
+        Err(Error::NotFound(text)) => Err(Status::not_found(text)),
+        Err(Error::Conflict(text) | Error::Broken(text)) => Err(Status::failed_precondition(text)),
+        Err(Error::Unavailable(text) | Error::Lost(text)) => Err(Status::unavailable(text)),
+    }
+}
+
+/// The way from this coordinator's HTTP port to the leader; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Access(watch::Sender<Option<Arc<Forwarder>>>);
+
+impl Access {
+    pub(crate) fn new() -> Self {
+        Self(watch::Sender::new(None))
+    }
+
+    /// Called whenever Raft has started.
+    pub(crate) fn follow(&self, forwarder: Forwarder) {
+        self.0.send_replace(Some(Arc::new(forwarder)));
+    }
+
+    /// The answer as JSON.
+    pub(crate) async fn ask(&self, group: &str, request: Request) -> Result<Vec<u8>, Status> {
+        let forwarder = self.0.borrow().clone();
+        let forwarder =
+            forwarder.ok_or_else(|| Status::unavailable("this coordinator is starting"))?;
+        let here = |leadership, request| answer(leadership, group, request);
+        let there = |mut rpc: ClusterClient<Channel>, request: tonic::Request<Request>| {
+            let request = request.map(|request| pb::FeaturesRequest {
+                group: group.to_owned(),
+                json: serde_json::to_vec(&request).unwrap_or_default(),
+            });
+            // In a box, so that the leader's own answers need no room for it.
+            Box::pin(async move { rpc.features(request).await })
+        };
+        Ok(forwarder.answer(tonic::Request::new(request), here, there).await?.into_inner().json)
+    }
+}

@@ -1,0 +1,192 @@
+//! All groups during one term of a leader.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use api::records::Desired;
+use coordinator_core::Records;
+use coordinator_core::kinds::Kind;
+use coordinator_core::kinds::feature_group::{
+    FeatureGroup, READ_IDS_MAX, Request, Target, Written, name_of,
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+use store::objects::Objects;
+use store::{Store, StoreError};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::error::{Error, Result, compute};
+use crate::group::Group;
+use crate::online::{Online, ValkeyAddress};
+use crate::schema::Schema;
+use crate::session::lock;
+use crate::values::shown;
+use crate::writer::SHORT_RECORDS;
+
+/// Longest time for a request. It is shorter than that for a forwarded call, so that the reason arrives.
+const ANSWER_WAIT: Duration = Duration::from_secs(8);
+
+/// Where a coordinator keeps features.
+#[derive(Debug)]
+pub struct Options {
+    /// For journals and checkpoints.
+    pub store: Store,
+    /// For the offline store.
+    pub objects: Objects,
+    /// A folder of this host, for the embedded online store.
+    pub folder: PathBuf,
+    /// A server that is the online store instead.
+    pub valkey: Option<ValkeyAddress>,
+    /// Whether another coordinator can lead.
+    pub has_peers: bool,
+}
+
+/// The feature groups of one term. Without groups, it does nothing.
+pub struct Groups {
+    options: Arc<Options>,
+    records: Box<dyn Fn() -> Arc<Records> + Send + Sync>,
+    over: CancellationToken,
+    /// By their names.
+    open: Mutex<HashMap<String, Arc<Group>>>,
+}
+
+impl Groups {
+    /// `records` gives the leader's newest ones. All work ends with `over`.
+    pub fn new(
+        options: Arc<Options>,
+        records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
+        over: CancellationToken,
+    ) -> Self {
+        Self { options, records: Box::new(records), over, open: Mutex::default() }
+    }
+
+    /// Begins to load all groups, and to flush what the former leader has left. Otherwise the first request does it.
+    pub fn open_all(&self) {
+        for (key, _) in (self.records)().live(FeatureGroup::NAME, "") {
+            // Requests get its error.
+            let _ = self.find(&key.id, false);
+        }
+    }
+
+    /// A group that is being deleted, or one that is not.
+    fn find(&self, title: &str, is_deleted: bool) -> Result<(Arc<Group>, Arc<Schema>)> {
+        let missing = || Error::NotFound(format!("no feature group {}", shown(&json!(title))));
+        let name = name_of(title);
+        // Before the records are read, so that no request opens a group that was just erased.
+        let mut open = lock(&self.open);
+        let records = (self.records)();
+        let found = records.get_live(FeatureGroup::NAME, name.as_str()).ok_or_else(missing)?;
+        let known = open.get(name.as_str()).map(|it| (Arc::clone(it), it.schema.borrow().clone()));
+        let fits = |schema: &Schema| (schema.group.desired == Desired::Deleted) == is_deleted;
+        if let Some((group, schema)) = known.clone().filter(|(_, it)| it.version == found.version) {
+            return fits(&schema).then_some((group, schema)).ok_or_else(missing);
+        }
+        let record = serde_json::from_slice(&found.json).map_err(|error| {
+            Error::Broken(format!("the record of feature group `{name}` cannot be read: {error}"))
+        })?;
+        let schema = Some(Schema::new(found.version, record)).filter(fits).ok_or_else(missing)?;
+        let group = match known.filter(|(_, former)| former.folder() == schema.folder()) {
+            Some((group, _)) => {
+                group.schema.send_replace(Arc::new(schema));
+                group
+            }
+            None => Arc::new(Group::start(self.options.clone(), schema, self.over.child_token())),
+        };
+        open.insert(name.to_string(), Arc::clone(&group));
+        let schema = group.schema.borrow().clone();
+        Ok((group, schema))
+    }
+
+    /// The answer to a request, as JSON.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn answer(&self, title: &str, request: Request) -> Result<String> {
+        let (group, schema) = self.find(title, false)?;
+        let late = |_| Err(Error::Unavailable(group.delay()));
+        let answered = timeout(ANSWER_WAIT, answer(&group, schema, request)).await;
+        answered.unwrap_or_else(late).map_err(|error| match error {
+            Error::Invalid(_) | Error::NotFound(_) | Error::Conflict(_) => error,
+            _ => error.after(&format!("feature group `{title}`: ")),
+        })
+    }
+
+    /// Of a group that is being deleted: writes the last rows to the offline store, and deletes everything else.
+    ///
+    /// # Errors
+    /// If the store or Valkey fail. It can be repeated.
+    pub async fn erase(&self, name: &str) -> Result<()> {
+        let (store, records) = (&self.options.store, (self.records)());
+        let found = records.get_live(FeatureGroup::NAME, name);
+        let record = found.and_then(|found| serde_json::from_slice(&found.json).ok());
+        let schema = record.map(|record| Schema::new(0, record));
+        let Some(schema) = schema.filter(|it| it.group.desired == Desired::Deleted) else {
+            return Ok(());
+        };
+        // What is left of a journal that was partly deleted must not be flushed.
+        let (folder, mark) = (schema.folder(), format!("{}/erased", schema.folder()));
+        match store.size(&mark).await {
+            Err(StoreError::NotFound { .. }) => match self.flush_last(name).await {
+                Err(Error::Broken(why)) => warn!(%why, name, "a deleted group loses its last rows"),
+                flushed => flushed?,
+            },
+            found => drop(found?),
+        }
+        let group = lock(&self.open).remove(name);
+        if let Some(group) = group {
+            group.close().await;
+        }
+        store.put(&mark, "\n".into()).await?;
+        Online::erase(&self.options, &schema).await?;
+        store.delete_below(&folder, |key| key == mark).await?;
+        store.delete(&mark).await?;
+        store.remove_empty_folders(&folder);
+        Ok(())
+    }
+
+    async fn flush_last(&self, name: &str) -> Result<()> {
+        let (group, _) = self.find(name, true)?;
+        let session = group.session().await?;
+        while session.flush(None).await?.through.is_some() {}
+        Ok(())
+    }
+}
+
+async fn answer(group: &Group, schema: Arc<Schema>, request: Request) -> Result<String> {
+    match request {
+        Request::Read { ids, features } => {
+            schema.needs(Target::Online)?;
+            if ids.len() > READ_IDS_MAX {
+                let text = format!("found {} ids, expected at most {READ_IDS_MAX}", ids.len());
+                return Err(Error::Invalid(text));
+            }
+            features.iter().try_for_each(|name| schema.feature(name).map(drop))?;
+            let ids: Result<_> = ids.into_iter().map(|id| schema.id(Value::String(id))).collect();
+            let ids = ids?;
+            group.session().await?.read(ids, &features).await
+        }
+        Request::Write(writes) => {
+            let records = writes.put.len() + writes.update.len() + writes.delete.len();
+            let (check_only, checking) = (writes.check_only, Arc::clone(&schema));
+            let checked = compute(records > SHORT_RECORDS, move || checking.check(writes)).await?;
+            if check_only || records == 0 {
+                return text(&Written { records: records as u64, historic: 0 });
+            }
+            text(&group.session().await?.write(schema, checked).await?)
+        }
+        Request::List { cursor, limit, with_deleted } => {
+            schema.needs(Target::Online)?;
+            text(&group.session().await?.list(cursor, limit, with_deleted).await?)
+        }
+        Request::Flush { through } => text(&group.session().await?.flush(through).await?),
+        Request::Backlog => text(&group.session().await?.backlog()),
+    }
+}
+
+fn text(answer: &impl Serialize) -> Result<String> {
+    serde_json::to_string(answer).map_err(|error| Error::Broken(error.to_string()))
+}

@@ -1,0 +1,168 @@
+//! A group from this leader's fence until something fails: it answers requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coordinator_core::kinds::feature_group::{Backlog, Flushed, Ids, READ_IDS_MAX, Written};
+use serde_json::value::RawValue;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::error::{Error, Result};
+use crate::flusher::Progress;
+use crate::journal::Entry;
+use crate::online::Online;
+use crate::schema::{Checked, Schema};
+use crate::tail::Tail;
+use crate::writer::{Job, LEASE};
+
+/// After this time, a caller is told to ask again for the end of a flush.
+const FLUSH_WAIT: Duration = Duration::from_secs(4);
+/// Largest answer to a read.
+const READ_BYTES_MAX: usize = 32 << 20;
+
+/// What the requests, the writer and the flusher share.
+pub(crate) struct Session {
+    pub(crate) online: Online,
+    pub(crate) tail: Mutex<Tail>,
+    pub(crate) jobs: mpsc::Sender<Job>,
+    /// A time at which no other leader had begun. Absent: there is no other coordinator.
+    pub(crate) confirmed: Option<watch::Receiver<Instant>>,
+    pub(crate) progress: watch::Receiver<Progress>,
+    /// Why the writer waits for the store.
+    pub(crate) problem: Mutex<Option<Error>>,
+    /// Takes an error of the online store, which ends the session.
+    pub(crate) failures: mpsc::Sender<Error>,
+    pub(crate) wants_lease: Notify,
+    pub(crate) wants_flush: Notify,
+    pub(crate) has_written: Notify,
+}
+
+pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn now_ms() -> i64 {
+    api::now_ms().cast_signed()
+}
+
+impl Session {
+    /// Returns when no other leader can have acknowledged a write before this call.
+    async fn confirm(&self) -> Result<()> {
+        let Some(confirmed) = &self.confirmed else { return Ok(()) };
+        let now = Instant::now();
+        let age = now.duration_since(*confirmed.borrow());
+        // Early, so that steady reads never wait.
+        if age >= LEASE / 2 {
+            self.wants_lease.notify_one();
+        }
+        if age < LEASE {
+            return Ok(());
+        }
+        let mut confirmed = confirmed.clone();
+        let renewed = confirmed.wait_for(|time| *time + LEASE > now).await;
+        renewed.map(drop).map_err(|_| Error::replaced())
+    }
+
+    fn end(&self, error: &Error) {
+        // One is enough.
+        let _ = self.failures.try_send(error.clone());
+    }
+
+    pub(crate) async fn write(&self, schema: Arc<Schema>, request: Checked) -> Result<Written> {
+        if lock(&self.tail).is_full() {
+            let why = self.progress.borrow().problem.as_ref().map(ToString::to_string);
+            let why = why.unwrap_or_else(|| "try again".to_owned());
+            return Err(Error::Unavailable(format!("too many writes wait for a flush: {why}")));
+        }
+        let records = request.operations.len() as u64;
+        let (reply, answer) = oneshot::channel();
+        self.jobs
+            .send(Job::Write { schema, request, reply })
+            .await
+            .map_err(|_| Error::replaced())?;
+        let historic = answer.await.map_err(|_| Error::replaced())??;
+        Ok(Written { records, historic })
+    }
+
+    /// The answer as JSON. Records are stored as JSON, so most need not be parsed.
+    pub(crate) async fn read(&self, ids: Vec<String>, features: &[String]) -> Result<String> {
+        self.confirm().await?;
+        let entries = self.online.get(ids).await.inspect_err(|error| self.end(error))?;
+        let (now_ms, mut json) = (now_ms(), String::from("["));
+        for (place, entry) in entries.into_iter().enumerate() {
+            json += if place > 0 { "," } else { "" };
+            let Some(entry) = entry.filter(|it| !it.is_deleted && !it.has_expired(now_ms)) else {
+                json += "null";
+                continue;
+            };
+            let expires = entry.expires_ms.map_or_else(|| "null".into(), |time| time.to_string());
+            json.extend([
+                r#"{"values":"#,
+                &chosen(entry, features)?,
+                r#","expires_ms":"#,
+                &expires,
+                "}",
+            ]);
+            if json.len() > READ_BYTES_MAX {
+                return Err(Error::Invalid(format!(
+                    "the records have more than {READ_BYTES_MAX} bytes: read fewer at once"
+                )));
+            }
+        }
+        Ok(json + "]")
+    }
+
+    pub(crate) async fn list(
+        &self,
+        cursor: Option<String>,
+        limit: usize,
+        with_deleted: bool,
+    ) -> Result<Ids> {
+        self.confirm().await?;
+        let page = self.online.scan(cursor, limit.clamp(1, READ_IDS_MAX)).await;
+        if let Err(error @ Error::Lost(_)) = &page {
+            self.end(error);
+        }
+        let ((entries, cursor), now_ms) = (page?, now_ms());
+        let counts =
+            |entry: &Entry| (with_deleted || !entry.is_deleted) && !entry.has_expired(now_ms);
+        let ids = entries.into_iter().filter(|(_, entry)| counts(entry)).map(|(id, _)| id);
+        Ok(Ids { ids: ids.collect(), cursor })
+    }
+
+    pub(crate) async fn flush(&self, through: Option<u64>) -> Result<Flushed> {
+        self.confirm().await?;
+        let through = through.unwrap_or_else(|| lock(&self.tail).last_row);
+        let mut progress = self.progress.clone();
+        let done = async {
+            while progress.borrow_and_update().flushed < through {
+                self.wants_flush.notify_one();
+                progress.changed().await.map_err(|_| Error::replaced())?;
+                let Progress { flushed, problem } = progress.borrow().clone();
+                if let Some(problem) = problem.filter(|_| flushed < through) {
+                    return Err(problem);
+                }
+            }
+            Ok(Flushed { through: None })
+        };
+        timeout(FLUSH_WAIT, done).await.unwrap_or(Ok(Flushed { through: Some(through) }))
+    }
+
+    pub(crate) fn backlog(&self) -> Backlog {
+        let Progress { flushed, problem } = self.progress.borrow().clone();
+        let rows = lock(&self.tail).rows_after(flushed);
+        Backlog { rows, problem: problem.map(|error| error.to_string()) }
+    }
+}
+
+/// The values of these features, or of all if none is named.
+fn chosen(entry: Entry, features: &[String]) -> Result<String> {
+    if features.is_empty() {
+        return Ok(entry.values);
+    }
+    let all: BTreeMap<String, &RawValue> = entry.parse()?;
+    let chosen: BTreeMap<_, _> = features.iter().filter_map(|it| all.get_key_value(it)).collect();
+    serde_json::to_string(&chosen).map_err(|error| Error::Broken(error.to_string()))
+}

@@ -1,0 +1,163 @@
+//! Checks single values, and gives each the one form in which it is stored.
+
+use std::collections::HashSet;
+use std::ops::RangeInclusive;
+
+use coordinator_core::kinds::feature_group::{Collection, Feature, FeatureType};
+use jiff::Timestamp;
+use serde_json::{Number, Value};
+
+pub(crate) const NANOS: i128 = 1_000_000_000;
+/// The years 1 to 9999.
+const SECONDS: RangeInclusive<i128> = -62_135_596_800..=253_402_207_199;
+/// From here on, a float stands for several integers.
+const EXACT_MAX: f64 = (1u64 << 53) as f64;
+const SHOWN_BYTES: usize = 80;
+
+/// The value in the type of its feature.
+pub(crate) fn typed(feature: &Feature, value: Value) -> Result<Value, String> {
+    let Some(collection) = feature.collection else { return single(feature.kind, value) };
+    let Value::Array(elements) = value else {
+        return Err(format!("found {}, expected a list", shown(&value)));
+    };
+    let elements = elements.into_iter().map(|element| single(feature.kind, element));
+    let mut elements = elements.collect::<Result<Vec<_>, _>>()?;
+    match collection {
+        Collection::Vector(size) if elements.len() != size as usize => {
+            return Err(format!("found {} numbers, expected {size}", elements.len()));
+        }
+        Collection::Set => {
+            let mut seen = HashSet::new();
+            elements.retain(|element| seen.insert(element.to_string()));
+        }
+        Collection::List | Collection::Vector(_) => {}
+    }
+    Ok(Value::Array(elements))
+}
+
+fn single(kind: FeatureType, value: Value) -> Result<Value, String> {
+    let (number, expected) = match kind {
+        FeatureType::String if value.is_string() => return Ok(value),
+        FeatureType::String => (None, "a string"),
+        FeatureType::Integer => (integer(&value).map(Number::from), "an integer of 64 bits"),
+        FeatureType::Float => (float(&value).and_then(Number::from_f64), "a finite number"),
+    };
+    number.map(Value::Number).ok_or_else(|| {
+        let is_missing = |text: &str| text.is_empty() || text.eq_ignore_ascii_case("nan");
+        let help = match value.as_str().is_some_and(is_missing) {
+            true => "; leave out a feature that has no value",
+            false => "",
+        };
+        format!("found {}, expected {expected}{help}", shown(&value))
+    })
+}
+
+/// pandas writes `5.0` in a column of integers that has gaps. Large ones have lost digits by then.
+fn integer(value: &Value) -> Option<i64> {
+    let exact = |number: f64| (number.fract() == 0.0 && number.abs() < EXACT_MAX).then_some(number);
+    let Some(text) = value.as_str() else {
+        return value.as_i64().or_else(|| Some(exact(value.as_f64()?)? as i64));
+    };
+    let Some((whole, zeros)) = text.split_once('.') else { return text.parse().ok() };
+    let is_whole = zeros.bytes().all(|digit| digit == b'0');
+    whole.parse().ok().filter(|number: &i64| is_whole && exact(*number as f64).is_some())
+}
+
+fn float(value: &Value) -> Option<f64> {
+    value.as_f64().or_else(|| value.as_str()?.parse().ok())
+}
+
+/// The nanoseconds since 1970 of an event time that [`typed`] has given.
+pub(crate) fn event_ns(value: &Value) -> Result<i128, String> {
+    let is_in_range = |time: &i128| SECONDS.contains(&time.div_euclid(NANOS));
+    if let Some(text) = value.as_str() {
+        let time = text.parse::<Timestamp>().ok().filter(|_| is_plain_time(text));
+        return time.map(|time| time.as_nanosecond()).filter(is_in_range).ok_or_else(|| {
+            let example = "2024-01-31T23:59:59Z or 2024-01-31T23:59:59.25+01:00";
+            format!("found {}, expected a time such as {example}", shown(value))
+        });
+    }
+    let nanoseconds = |seconds: f64| {
+        let fraction = ((seconds - seconds.floor()) * 1e9).round() as i128;
+        (seconds.floor() as i128).checked_mul(NANOS)?.checked_add(fraction)
+    };
+    value.as_f64().and_then(nanoseconds).filter(is_in_range).ok_or_else(|| {
+        format!("found {}, expected seconds since 1970, not milliseconds", shown(value))
+    })
+}
+
+/// ISO 8601 has many forms. Every reader of the offline store knows this one.
+fn is_plain_time(text: &str) -> bool {
+    let shape: String = text.chars().map(|it| if it.is_ascii_digit() { '0' } else { it }).collect();
+    let Some(rest) = shape.strip_prefix("0000-00-00T00:00:00") else { return false };
+    let zone = rest.strip_prefix(".0").map_or(rest, |digits| digits.trim_start_matches('0'));
+    matches!(zone, "Z" | "+00:00" | "-00:00") && &text[17..19] != "60"
+}
+
+/// A user's value in a message.
+pub(crate) fn shown(value: &Value) -> String {
+    let text = value.to_string();
+    let end = text.floor_char_boundary(SHOWN_BYTES);
+    format!("{}{}", &text[..end], if end < text.len() { "…" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn values_keep_every_digit_or_are_refused() {
+        use FeatureType::{Float, Integer, String};
+        for (kind, given, stored) in [
+            (Integer, json!("9223372036854775807"), Some(json!(i64::MAX))),
+            (Integer, json!(i64::MIN), Some(json!(i64::MIN))),
+            (Integer, json!("-5.00"), Some(json!(-5))),
+            (Integer, json!(5.0), Some(json!(5))),
+            (Integer, json!("9223372036854775808"), None),
+            (Integer, json!(u64::MAX), None),
+            (Integer, json!("9007199254740992.0"), None),
+            (Integer, json!(1e17), None),
+            (Integer, json!("5.5"), None),
+            (Integer, json!(true), None),
+            (Float, json!("1e-3"), Some(json!(0.001))),
+            (Float, json!(3), Some(json!(3.0))),
+            (Float, json!("1,5"), None),
+            (Float, json!("NaN"), None),
+            (Float, json!("1e999"), None),
+            (Float, json!([1]), None),
+            (String, json!("007"), Some(json!("007"))),
+            (String, json!(7), None),
+        ] {
+            assert_eq!(typed(&Feature::new("f", kind), given.clone()).ok(), stored, "{given}");
+        }
+        let many = |collection, given| {
+            typed(&Feature { collection: Some(collection), ..Feature::new("f", Float) }, given).ok()
+        };
+        assert_eq!(many(Collection::Set, json!([2, "1", 2.0])), Some(json!([2.0, 1.0])));
+        assert_eq!(many(Collection::Vector(3), json!([1, 2])), None);
+        assert_eq!(many(Collection::List, json!([1, null])), None);
+        assert_eq!(many(Collection::List, json!(1)), None);
+    }
+
+    #[test]
+    fn event_times_have_a_zone_and_are_no_milliseconds() {
+        for (given, time) in [
+            (json!("1970-01-01T00:00:01Z"), Some(NANOS)),
+            (json!("1970-01-01T01:00:00.000000001+01:00"), Some(1)),
+            (json!(-0.25), Some(-NANOS / 4)),
+            (json!(1_700_000_000), Some(1_700_000_000 * NANOS)),
+            (json!(1_700_000_000_000_i64), None),
+            (json!(1e300), None),
+            (json!("2024-01-31T23:59:59"), None),
+            (json!("2024-01-31"), None),
+            (json!("2024-02-30T00:00:00Z"), None),
+            (json!("2016-12-31T23:59:60Z"), None),
+            (json!("20240131T235959Z"), None),
+            (json!("1700000000"), None),
+        ] {
+            assert_eq!(event_ns(&given).ok(), time, "{given}");
+        }
+    }
+}
