@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Page, expect, sync_playwright
 
-GUARD_SECONDS = 400
+GUARD_SECONDS = 200
 # What docs/guides/notebooks.md promises.
 LOSS_SECONDS = 5
 IDLE_SECONDS = 20
@@ -33,9 +33,9 @@ def open_notebook(page: Page, link: str) -> None:
     page.goto(link)
     page.get_by_role("button", name=re.compile("^New Launcher")).first.click()
     page.locator(".jp-LauncherCard[data-category=Notebook]:visible").first.click()
-    expect(page.locator(".jp-Notebook-ExecutionIndicator:visible")).to_have_attribute(
-        "data-status", "idle"
-    )
+    # JupyterLab skips a cell that is run before its kernel is connected.
+    expect(page.locator(".jp-Notebook:visible .jp-CodeCell")).to_have_count(1)
+    expect(page.locator("#jp-main-statusbar")).to_contain_text("Python 3 | Idle")
 
 
 def run_cell(page: Page, code: str, waits: bool = True) -> str:

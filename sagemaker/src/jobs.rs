@@ -63,7 +63,7 @@ pub(crate) async fn find(api: &Api, member: &str, name: &str) -> Result<Workload
 
 /// Selects the training jobs among jobs and commands.
 pub(crate) fn of_training() -> Condition {
-    Condition::new("request", Operator::NotIn, vec!["processing", "transform"])
+    Condition::new("request", Operator::NotIn, vec!["app", "processing", "transform"])
 }
 
 /// The job or command with this name that a request has created.

@@ -55,6 +55,7 @@ listed = sagemaker.list_notebook_instances(
     StatusEquals="InService", NotebookInstanceLifecycleConfigNameContains="Set"
 )
 same([it["NotebookInstanceName"] for it in listed["NotebookInstances"]], ["Lab"])
+same(sagemaker.list_training_jobs()["TrainingJobSummaries"], [])
 
 files = sign_in()
 # Jupyter must not import this one.

@@ -68,6 +68,10 @@ fn request_column(spec: &CommandSpec) -> Option<(String, Value)> {
     if spec.transform.is_some() {
         return Some(("request".into(), "transform".into()));
     }
+    // A script that stops all training jobs must not stop notebooks.
+    if spec.app {
+        return Some(("request".into(), "app".into()));
+    }
     let kind = if spec.processing.is_some() { "processing" } else { "training" };
     spec.request.as_ref().map(|_| ("request".into(), kind.into()))
 }
