@@ -197,6 +197,10 @@ pub(crate) async fn carry_out(
                 client.update::<Notebook, _>(&id, start).await.map(|_| path_of(&kind, &id))?
             }
             "resume" => client.resume(name, None).await.map(|_| path_of(&kind, &id))?,
+            "delete" if kind == "flow" => {
+                crate::flow::end_preview(&visit, &entry.envelope.name).await?;
+                client.delete(&kind, &name).await.map(|_| list_of(&kind))?
+            }
             "delete" => client.delete(&kind, &name).await.map(|_| list_of(&kind))?,
             _ => match client
                 .execute::<IgnoredAny>(&Command::Stop { kind: kind.clone(), name })

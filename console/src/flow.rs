@@ -19,6 +19,7 @@ use maud::{Markup, html};
 use python::flow::{Keys, description};
 
 use self::edit::{Draft, Place};
+pub(crate) use self::preview::end as end_preview;
 use self::preview::{Answer, Preview};
 use crate::page::{Page, Problem, Result};
 use crate::parts::{self, card, path_of, segment};

@@ -69,8 +69,12 @@ fn profile(column: &Profile) -> Markup {
             td { (bars(&column.bars)) }
             td { (column.missing) }
             td { (column.distinct) }
-            @for end in [&column.min, &column.max] { td { (clipped(end.as_deref().unwrap_or("-"), 20)) } }
-            @for number in [column.mean, column.deviation] { td { (number.map_or("-".into(), shown::metric)) } }
+            @if ["text", "boolean"].contains(&column.of.as_str()) {
+                td colspan="4" { @for bar in column.bars.iter().take(3) { (clipped(&bar.label, 16)) span.muted { " × " (bar.count) } " " } }
+            } @else {
+                @for end in [&column.min, &column.max] { td { (clipped(end.as_deref().unwrap_or("-"), 20)) } }
+                @for number in [column.mean, column.deviation] { td { (number.map_or("-".into(), shown::metric)) } }
+            }
         }
     }
 }

@@ -92,8 +92,9 @@ fn texts(value: Option<&Value>) -> Vec<String> {
 
 /// The values of a step in one line.
 pub(super) fn summary(step: &Keys) -> String {
-    let fields = step_type(type_of(step)).into_iter().flat_map(|of| &of.fields);
-    let values = fields.map(|field| match step.get(&field.name) {
+    let mut fields = Vec::from_iter(step_type(type_of(step)).into_iter().flat_map(|of| &of.fields));
+    fields.sort_by_key(|field| !field.kind.starts_with("column"));
+    let values = fields.iter().map(|field| match step.get(&field.name) {
         Some(Value::Bool(true)) => field.name.clone(),
         Some(Value::Bool(false)) => String::new(),
         value => texts(value).join(", "),

@@ -116,7 +116,7 @@ async fn find(visit: &Visit, name: &Name) -> Result<Option<Workload<Spec>>> {
 }
 
 /// Stops and deletes the app of a flow, so that old ones do not fill the list of runs.
-pub(super) async fn end(visit: &Visit, flow: &Name) -> Result<()> {
+pub(crate) async fn end(visit: &Visit, flow: &Name) -> Result<()> {
     let Some(found) = find(visit, &name_of(flow)?).await? else { return Ok(()) };
     let (client, exact) = (&visit.client, format!("@{}", found.id));
     let ended = async {

@@ -12,7 +12,7 @@ from .. import app
 from .preview import Previewer
 
 # It holds a slot until then.
-IDLE_SECONDS = 600
+IDLE_SECONDS = 180
 DATA = "CLUSTER_DATA_"
 
 

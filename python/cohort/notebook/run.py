@@ -167,10 +167,12 @@ def replace(path: Path, text: str) -> None:
 
 def page(notebook: Any, path: Path, failure: str | None) -> str:
     """The result as HTML that needs no script and no other file."""
-    from nbconvert import HTMLExporter
+    import nbconvert
     from pygments.formatters import HtmlFormatter
 
-    exporter = HTMLExporter(template_name="basic", embed_images=True)
+    # If Cohort has added the package, its templates are beside it.
+    os.environ["JUPYTER_PATH"] = str(Path(nbconvert.__file__).parents[1] / "share/jupyter")
+    exporter = nbconvert.HTMLExporter(template_name="basic", embed_images=True)
     cells, _ = exporter.from_notebook_node(notebook, {"metadata": {"path": str(path.parent)}})
     colours = HtmlFormatter().get_style_defs(".highlight")
     notice = f'<p class="failure">{html.escape(failure)}</p>' if failure else ""
@@ -191,7 +193,10 @@ def run(path: Path, words: list[str], output: Path) -> str | None:
     # A stop must not cut the result short.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     save(notebook, result)
-    replace(result.with_suffix(".html"), page(notebook, path, failure))
+    try:
+        replace(result.with_suffix(".html"), page(notebook, path, failure))
+    except Exception as error:  # noqa: BLE001 - It must not hide how the cells have ended.
+        print(f"cluster: the result is saved, but not as a page: {error!r}", file=sys.stderr)
     return failure
 
 
