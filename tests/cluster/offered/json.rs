@@ -314,7 +314,7 @@ impl Fields<'_> {
         self.run("features search", "years");
         self.run("features load", "people people.csv");
         self.run("features get", "people 1");
-        self.run("features sql", "FROM(people)");
+        self.run("features sql", "FROM\"people\"");
         self.run("features join", "people.csv --features people --time at --output joined.csv");
         self.run("features remove", "people 1");
         self.run("features delete", "people");
