@@ -32,6 +32,8 @@ def save(table: Table, options: Keys, folder: Path) -> list[str]:
     rows = """SELECT unnest(list) AS cells, generate_subscripts(list, 1) - 1 AS place
         FROM (SELECT from_json(request_rows(), '[["VARCHAR"]]') AS list)"""
     answers = ", ".join(f"{it.sql}::VARCHAR" for it in outputs.values())
+    # An earlier attempt may have left it.
+    (folder / JOINED).unlink(missing_ok=True)
     with closing(sqlite3.connect(folder / JOINED)) as joined, joined:
         joined.execute("CREATE TABLE joined (key TEXT PRIMARY KEY, cells TEXT) WITHOUT ROWID")
         for query in table.lookups:

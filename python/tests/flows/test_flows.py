@@ -42,9 +42,9 @@ class Flows:
     def run(self, text, *steps, **keys):
         """The rows of each part, with the header."""
         self.runs += 1
-        output, self.model = self.folder / f"output{self.runs}", self.folder / f"model{self.runs}"
+        output, self.model = self.folder / f"output{self.runs}", self.folder / "model"
         output.mkdir()
-        self.model.mkdir()
+        self.model.mkdir(exist_ok=True)
         self.report = run(*self.flow(text, list(steps), **keys), output, self.model)
         return {
             it.stem: list(csv.reader(it.read_text().splitlines())) for it in output.glob("*.csv")
@@ -138,8 +138,9 @@ def test_a_join_is_the_same_for_large_tables_and_can_repeat_rows(flows, monkeypa
     monkeypatch.setattr("cohort.flows.joins.SMALL_ROWS", 0)
     assert flows.run(SMALL, join) == small
     monkeypatch.setitem(globals(), "TOWNS", TOWNS + "B,4,z\n")
+    (flows.model / "flow.json").unlink()
     assert [row[3] for row in flows.run(SMALL, join)["data"]] == ["size", "", "5", "4", "", ""]
-    assert not list(flows.model.iterdir())
+    assert not (flows.model / "flow.json").exists()
 
 
 def test_every_step_has_a_case():
