@@ -62,10 +62,9 @@ def choose(page: Page, name: str) -> None:
 
 def submit(page: Page, button: str = "submit") -> None:
     """Returns when the editor has its next item, or knows that there is none."""
-    with page.expect_response(lambda response: "next_task" in response.url) as asked:
+    with page.expect_response(lambda response: "next_task" in response.url):
         page.get_by_test_id(f"bottombar-{button}-button").click()
-    if asked.value.ok:
-        expect(page.get_by_text(f"#{asked.value.json()['id']}", exact=True)).to_be_visible()
+    expect(page.get_by_role("radio", checked=True)).to_have_count(0)
 
 
 def label_images(page: Page, classes: list[str]) -> None:

@@ -16,7 +16,7 @@ TAGS = {
 OPTIONS = {
     "Text": 'valueType="text" saveTextResult="yes"',
     "Image": 'zoom="true" zoomControl="true" defaultZoom="fit" maxHeight="65vh"',
-    "Video": "",
+    "Video": 'height="360"',
     "Choices": 'choice="single-radio" showInline="true" required="true"',
     "Labels": "",
     "RectangleLabels": 'canRotate="false"',

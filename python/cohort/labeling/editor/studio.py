@@ -11,6 +11,7 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from ..answers import Answers, Responses
@@ -40,9 +41,7 @@ SETTINGS = {
 # Analytics, tokens and other origins.
 UNWANTED = ("ContextLog", "XApiKey", "JWTAuthentication", "Cors")
 USER = "cohort.user"
-# Hides the ways to the parts that are switched off.
-STYLE = b"""<style>.main-menu-trigger, .lsf-breadcrumbs, .lsf-menu-header__user { pointer-events: none }
-.lsf-hamburger, .lsf-menu-header__context-item_right { display: none !important }</style></head>"""
+HEAD = Path(__file__).with_name("head.html").read_bytes()
 # Each start has ids of its own, so an answer from a page that has stayed open cannot reach another item.
 IDS_PER_START = 1_000_000
 
@@ -59,7 +58,7 @@ def as_person(respond: Callable[[Any], Any]) -> Callable[[Any], Any]:
             shown = {name: task[name] for name in ("id", "inner_id", "data", "project", "drafts")}
             response.content = json.dumps(shown | {"annotations": own})
         elif response.status_code == 200 and request.path_info.startswith("/projects/"):
-            response.content = response.content.replace(b"</head>", STYLE, 1)
+            response.content = response.content.replace(b"</head>", HEAD + b"</head>", 1)
         else:
             return response
         response["Content-Length"] = len(response.content)
@@ -188,16 +187,16 @@ class Studio:
 
     def save(self, instance: Any, **_: Any) -> None:
         """The answer is in a file before the person is told that it is saved."""
-        from rest_framework.exceptions import ValidationError
+        from rest_framework.exceptions import ParseError
 
         item, value = self.answers.items[self.item_of(instance)], None
         if not instance.was_cancelled:
             try:
-                has_size = item.path and self.task.kind == "image-boxes"
-                size = media.size(item.path) if item.path and has_size else (0, 0)
+                has_boxes = self.task.kind == "image-boxes"
+                size = media.size(item.path) if item.path and has_boxes else (0, 0)
                 value = forms.value_of(self.task, item, instance.result, size)
             except (ValueError, OSError) as error:
-                raise ValidationError(str(error)) from None
+                raise ParseError(str(error)) from None
         self.answers.put(item.index, self.person, value)
 
     def withdraw(self, instance: Any, **_: Any) -> None:
