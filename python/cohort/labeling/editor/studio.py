@@ -88,6 +88,10 @@ def configure(prefix: str, folder: str) -> None:
     settings.MIDDLEWARE = [*layers[:after], f"{__name__}.as_person", *layers[after:]]
     settings.FORCE_SCRIPT_NAME = prefix
     django.setup()
+    # An empty queue is no error.
+    logging.disable(logging.WARNING)
+    for handler in logging.getLogger().handlers:
+        handler.addFilter(lambda it: not it.exc_info or "NotFound" not in str(it.exc_info[0]))
     # Only now are all models known. Its migrations would take a minute to make the same tables.
     importlib.import_module(settings.ROOT_URLCONF)
     with connection.schema_editor() as schema:
