@@ -12,7 +12,8 @@ use crate::common::{ask_json, http, repository, scratch, small_job, start, submi
 // A router cannot list its routes, so the test sends a request to each. Add new ones here.
 const SERVE: [&str; 4] =
     ["GET /ping", "GET /metrics", "POST /invocations", "POST /v1/chat/completions"];
-const COORDINATOR: [&str; 8] = [
+const COORDINATOR: [&str; 9] = [
+    "GET /open/NAME",
     "GET /ping",
     "GET /metrics",
     "GET /endpoints/NAME/ping",
