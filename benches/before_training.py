@@ -55,6 +55,9 @@ class Tour:
         self.page.goto("about:blank")
         self.cluster("stop", "lab")
         self.wait("notebook", "lab", "stopped")
+        # JupyterLab opens the first notebook again, and asks for its kernel if it was never saved.
+        select = self.page.get_by_role("dialog").get_by_role("button", name="Select")
+        self.page.add_locator_handler(select, lambda button: button.click())
         open_notebook(self.page, self.cluster("notebook", "lab")["link"])
         check("its file survives a stop", run_cell(self.page, "!cat note.txt"), "^kept$")
         self.page.screenshot(path=self.folder / "notebook.png")
