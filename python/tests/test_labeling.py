@@ -1,5 +1,6 @@
 """The parts of a labeling job that need no Label Studio. `benches/labeling.py` has the rest."""
 
+import io
 import json
 import random
 import sys
@@ -164,3 +165,53 @@ def test_results_of_the_editor_become_values_or_are_refused():
     ]:
         with pytest.raises(ValueError):
             value(kind, *values)
+
+
+def test_items_with_too_few_answers_have_their_own_manifest(tmp_path, capsys):
+    def partial():
+        job.update()
+        job.write_partial()
+        text = (job.output / "manifests/output/partial.manifest").read_text()
+        return {it["source-ref"][10:]: it["j"] for it in map(json.loads, text.splitlines())}
+
+    images(tmp_path, "a.png b.png c.png d.png")
+    job = job_in(tmp_path, people=2)
+    for index, person, value in (0, "ann", 0), (0, "bob", 0), (1, "ann", 1), (2, "ann", None):
+        job.answers.put(index, person, value)
+    assert partial() == {"b.png": 1}
+    assert "1 item with fewer than 2 answers" in capsys.readouterr().out
+    assert output(job)["b.png"] is None
+    job.answers.put(1, "bob", 1)
+    assert partial() == {}
+
+
+@pytest.mark.parametrize(("size", "at"), [(5, 2), (60_000, 59_999), (10**6, 0), (10**6, -1)])
+def test_another_file_of_the_same_name_and_size_is_asked_again(tmp_path, size, at):
+    images(tmp_path, "a.png")
+    content = bytearray(size)
+    (tmp_path / "in/a.png").write_bytes(content)
+    job_in(tmp_path).answers.put(0, "ann", 1)
+    assert job_in(tmp_path).asked() == []
+    content[at] = 1
+    (tmp_path / "in/a.png").write_bytes(content)
+    assert job_in(tmp_path).asked() == [0]
+
+
+def test_joiners_and_direction_marks_stay():
+    kept = "a\u200c\u200d\u200e\u200f\u00a0\n"
+    element = ElementTree.fromstring(
+        "<a b=" + forms.plain(kept + "\0\x85\ud800\ufffe\uffff") + "/>"
+    )
+    assert element.get("b") == kept + " " * 5
+
+
+@pytest.mark.parametrize("name", ["a.webp", "a.gif", "a.tiff"])
+def test_an_image_stays_transparent(tmp_path, name):
+    image = pytest.importorskip("PIL.Image")
+    from cohort.labeling.editor import media
+
+    drawing = image.new("RGBA", (2, 1))
+    drawing.putpixel((1, 0), (0, 0, 0, 255))
+    drawing.save(tmp_path / name)
+    shown = image.open(io.BytesIO(b"".join(media.image(tmp_path / name)[2])))
+    assert shown.getchannel("A").tobytes() == b"\0\xff"

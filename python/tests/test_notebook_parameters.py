@@ -57,3 +57,29 @@ def test_a_parameter_keeps_the_type_of_its_default(words, name, expected):
 def test_what_does_not_fit_is_refused(words, message):
     with pytest.raises(Refusal, match=message):
         assignments(CELL, words)
+
+
+@pytest.mark.parametrize(
+    ("declaration", "expected"),
+    [
+        ("Sequence[str] = ['a']", [1]),
+        ("Sequence[str] = ('a',)", (1,)),
+        ("Optional[Sequence[str]] = None", [1]),
+        ("typing.Optional[Tuple[str]] = None", (1,)),
+        ("Union[None, str] = None", "[1]"),
+        ("'None | str' = None", "[1]"),
+        ("str | list[str] = []", [1]),
+        ("Literal['int'] = 'int'", "[1]"),
+    ],
+)
+def test_only_the_outer_name_of_an_annotation_counts(declaration, expected):
+    assert assignments(f"x: {declaration}", ["x=[1]"]).endswith(f"x = {expected!r}")
+
+
+def test_a_value_that_would_keep_a_default_is_refused():
+    cell = 'day = "x"; path = f"data/{day}.csv"; all = [day for _ in "ab"]; rate = 1'
+    for words in ["rate=2"], ["path=p"], ["day=Y", "path=p", "all=[]"]:
+        assert len(assignments(cell, words).splitlines()) == 1 + len(words)
+    for use in "path = f'data/{day}.csv'", "paths['a'] = day", "os.mkdir(day)":
+        with pytest.raises(Refusal, match="would use the default of `day`"):
+            assignments(f"day = 'x'; {use}", ["--day", "Y"])

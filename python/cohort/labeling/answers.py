@@ -19,16 +19,29 @@ from .task import Answer, Box, Boxes, Item, Span, Value
 
 # The worker copies a whole file whenever it has changed.
 LINES_PER_FILE = 1_000
+# Every start reads so much of each file.
+PIECES, PIECE_BYTES = 4, 16 << 10
 
 # By item and person. None: the person has skipped the item.
 Responses = dict[int, dict[str, Answer | None]]
 
 
+def content_of(path: Path) -> tuple[int, str]:
+    """Its size and digest. Of a large file, only pieces count, from its start to its end."""
+    size, digest = path.stat().st_size, hashlib.sha256()
+    with path.open("rb") as stream:
+        for piece in range(PIECES):
+            if size > PIECES * PIECE_BYTES:
+                stream.seek((size - PIECE_BYTES) * piece // (PIECES - 1))
+            digest.update(stream.read(PIECE_BYTES))
+    return size, digest.hexdigest()
+
+
 def keys_of(items: Sequence[Item]) -> list[str]:
     keys, seen = [], Counter[str]()
     for item in items:
-        size = item.path.stat().st_size if item.path else None
-        known = json.dumps([item.line.get("source-ref"), item.text, size])
+        content = content_of(item.path) if item.path else None
+        known = json.dumps([item.line.get("source-ref"), item.text, content])
         digest = hashlib.sha256(known.encode()).hexdigest()[:24]
         seen[digest] += 1
         keys.append(f"{digest}-{seen[digest]}")

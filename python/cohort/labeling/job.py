@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal
+from ..files import Refusal, counted
 from . import items, manifest
 from .answers import Answers
 from .consolidate import consolidate
@@ -123,6 +123,25 @@ class Job:
                     yield item.line
 
         self.replace(self.output / "manifests/output/output.manifest", lines())
+
+    def write_partial(self) -> None:
+        """When the job stops or ends: labels for the items that too few people have answered."""
+        answers = {
+            index: [answer for answer in people.values() if answer]
+            for index, people in self.responses.items()
+            if index not in self.given
+        }
+        # The complete items, too, show how much each person's answers weigh.
+        labels = consolidate(self.task, answers)
+        partial = sorted(labels.keys() - self.human.keys())
+        path = self.output / "manifests/output/partial.manifest"
+        # That of an earlier stop must not stay.
+        if partial or path.exists():
+            lines = (manifest.line(self.task, self.items[at], labels[at]) for at in partial)
+            self.replace(path, lines)
+        if partial:
+            count = counted(len(partial), "item")
+            print(f"{path.name} has {count} with fewer than {self.task.people} answers", flush=True)
 
     def replace(self, path: Path, lines: Iterable[Any]) -> None:
         new = self.output / "unfinished"

@@ -14,7 +14,8 @@ TYPES: dict[str, type] = {it.__name__: it for it in (str, int, float, bool, list
 
 def assignments(cell: str, words: list[str]) -> str:
     """The code that sets the parameters. `cell`: the code with their defaults."""
-    types, lines = declared(cell), ["# Parameters"]
+    statements = parsed(cell)
+    types, lines, names = declared(statements), ["# Parameters"], set()
     for given, text in pairs(words):
         name = given.replace("-", "_")
         if name not in types:
@@ -26,7 +27,26 @@ def assignments(cell: str, words: list[str]) -> str:
         if text is None and types[name] is not bool:
             raise Refusal(f"the parameter `{name}` needs a value")
         lines.append(f"{name} = {code(name, 'true' if text is None else text, types[name])}")
+        names.add(name)
+    for statement in statements:
+        check_use(statement, names)
     return "\n".join(lines)
+
+
+def check_use(statement: ast.stmt, given: set[str]) -> None:
+    """The given values are set after the cell, so what it computes would keep the defaults."""
+    nodes = list(ast.walk(statement))
+    loops = [it.target for it in nodes if isinstance(it, ast.comprehension)]
+    local = [it for target in loops for it in ast.walk(target)]
+    names = [it for it in nodes if isinstance(it, ast.Name) and it not in local]
+    read = sorted(given & {it.id for it in names if isinstance(it.ctx, ast.Load)})
+    targets = {it.id for it in names if isinstance(it.ctx, ast.Store)}
+    if read and not (targets and targets <= given):
+        line = ast.unparse(statement).partition("\n")[0]
+        raise Refusal(
+            f"{shown(line)} in the cell with the parameters would use the default of "
+            f"`{read[0]}`, not the given value; move it to the next cell"
+        )
 
 
 def pairs(words: list[str]) -> Iterator[tuple[str, str | None]]:
@@ -43,16 +63,19 @@ def pairs(words: list[str]) -> Iterator[tuple[str, str | None]]:
             raise Refusal(f"found {shown(word)}, expected a parameter as `--NAME VALUE`")
 
 
-def declared(cell: str) -> dict[str, type | None]:
-    """The variables that a cell sets, with their types where these can be seen."""
+def parsed(cell: str) -> list[ast.stmt]:
     try:
-        statements = ast.parse(cell).body
+        return ast.parse(cell).body
     except SyntaxError:
         try:
             # Such as `%matplotlib inline`.
-            statements = ast.parse(re.sub(r"(?m)^(\w+ *= *)?[%!].*", r"\1None", cell)).body
+            return ast.parse(re.sub(r"(?m)^(\w+ *= *)?[%!].*", r"\1None", cell)).body
         except SyntaxError as error:
             raise Refusal(f"the cell with the parameters is no Python: {error}") from None
+
+
+def declared(statements: list[ast.stmt]) -> dict[str, type | None]:
+    """The variables that a cell sets, with their types where these can be seen."""
     types: dict[str, type | None] = {}
 
     def note(target: ast.expr, value: ast.expr | None) -> None:
@@ -68,10 +91,29 @@ def declared(cell: str) -> dict[str, type | None]:
             for target in statement.targets:
                 note(target, statement.value)
         elif isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
-            names = re.findall(r"\w+", ast.unparse(statement.annotation).lower())
-            written = next((TYPES[name] for name in names if name in TYPES), None)
-            types[statement.target.id] = written or type_of(statement.value)
+            written = [TYPES[it] for it in outer_names(statement.annotation) if it in TYPES]
+            default = type_of(statement.value)
+            types[statement.target.id] = (
+                default if default in written or not written else written[0]
+            )
     return types
+
+
+def outer_names(annotation: ast.expr) -> list[str]:
+    """Those of each alternative, in small letters: `Optional[List[str]]` has only `list`."""
+    if isinstance(annotation, ast.Constant) and isinstance(annotation.value, str):
+        try:
+            return outer_names(ast.parse(annotation.value.strip(), mode="eval").body)
+        except (SyntaxError, ValueError):
+            return []
+    if isinstance(annotation, ast.BinOp):
+        return outer_names(annotation.left) + outer_names(annotation.right)
+    if isinstance(annotation, ast.Tuple):
+        return [name for part in annotation.elts for name in outer_names(part)]
+    if isinstance(annotation, ast.Subscript):
+        names = outer_names(annotation.value)
+        return outer_names(annotation.slice) if names in (["optional"], ["union"]) else names
+    return [ast.unparse(annotation).rpartition(".")[2].lower()]
 
 
 def type_of(value: ast.expr | None) -> type | None:

@@ -29,6 +29,7 @@ def label(job: Job) -> None:
     while True:
         began = time.monotonic()
         job.update()
+        studio.is_closed = job.is_complete()
         job.report()
         job.write()
         # A large job must leave the processor to the editor.
@@ -45,6 +46,7 @@ def label(job: Job) -> None:
             # From now on, no answer is accepted that the output would lack.
             studio.lock.acquire()
             if job.version == job.answers.version:
+                job.write_partial()
                 return
             studio.lock.release()
         while job.version == job.answers.version:
@@ -61,6 +63,7 @@ def main() -> None:
             job.update()
             job.report()
             job.write()
+            job.write_partial()
             # An exit code of 0 would mean that all is labelled.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)

@@ -1,5 +1,6 @@
 """A task as a form of Label Studio, and what people have entered there as values."""
 
+import re
 from typing import Any
 from xml.sax.saxutils import quoteattr
 
@@ -21,13 +22,14 @@ OPTIONS = {
     "Labels": "",
     "RectangleLabels": 'canRotate="false"',
 }
+# The categories Cc (without the line feed) and Cs, and the other two characters that XML forbids.
+UNFIT = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
 WAIT = "If no item is left, the model is learning: load this page again in a minute."
 
 
 def plain(text: str) -> str:
     """The value of an attribute. Invisible word joiners keep `$name` from being a variable."""
-    text = "".join(it if it.isprintable() or it == "\n" or it > "\uffff" else " " for it in text)
-    return quoteattr(text.replace("$", "\u2060$\u2060"))
+    return quoteattr(UNFIT.sub(" ", text).replace("$", "\u2060$\u2060"))
 
 
 def form(task: Task) -> str:

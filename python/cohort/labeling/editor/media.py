@@ -31,7 +31,8 @@ def image(path: Path) -> Reply:
             if turned.mode.startswith("I;16"):
                 turned.save(buffer, "PNG")
             else:
-                turned.convert("RGB").save(buffer, "PNG", compress_level=1)
+                mode = "RGBA" if turned.has_transparency_data else "RGB"
+                turned.convert(mode).save(buffer, "PNG", compress_level=1)
             kind, data = "png", buffer.getvalue()
     return "200 OK", [("Content-Type", f"image/{kind}")], [data]
 

@@ -49,7 +49,10 @@ def own_reply(studio: Studio, request: dict[str, Any]) -> media.Reply | None:
     """None: Label Studio answers."""
     path, query = request["PATH_INFO"], parse_qs(request.get("QUERY_STRING", ""))
     line, items = f"{request['REQUEST_METHOD']} {path}", studio.answers.items
-    if line.rstrip("/") == "POST /api/dm/actions" and query.get("id") == ["next_task"]:
+    is_action = line.rstrip("/") == "POST /api/dm/actions" and query.get("id") == ["next_task"]
+    if studio.is_closed and (is_action or line.rstrip("/") == "GET /api/projects/1/next"):
+        return refusal("404 Not Found", "No item is left.")
+    if is_action:
         # That way of asking ignores which items other people have open.
         request.update(REQUEST_METHOD="GET", PATH_INFO="/api/projects/1/next/")
         request.update(QUERY_STRING="", CONTENT_LENGTH="0")

@@ -110,6 +110,8 @@ class Studio:
         # The items by the ids of their tasks.
         self.offered: dict[int, int] = {}
         self.users: dict[str, Any] = {}
+        # The job has enough labels, so nobody gets another item.
+        self.is_closed = False
         # Who sends the present request.
         self.person = ""
         with tempfile.TemporaryDirectory() as folder:
@@ -192,8 +194,13 @@ class Studio:
     def save(self, instance: Any, **_: Any) -> None:
         """The answer is in a file before the person is told that it is saved."""
         from rest_framework.exceptions import ParseError
+        from tasks.models import Annotation
 
         item, value = self.answers.items[self.item_of(instance)], None
+        own = {"task_id": instance.task_id, "completed_by_id": instance.completed_by_id}
+        # Two tabs of one person show the same item.
+        if instance._state.adding and Annotation.objects.filter(**own).exists():
+            raise ParseError("You have answered this item already. Load this page again.")
         if not instance.was_cancelled:
             try:
                 has_boxes = self.task.kind == "image-boxes"
