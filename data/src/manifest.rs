@@ -3,7 +3,9 @@
 //! The content type can name both attributes: `application/jsonlines;attributes=ITEM,LABEL`. Otherwise the item is `source` or
 //! `source-ref`, and the label is `label` or the attribute that has Ground Truth's metadata.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use api::spec::buckets::{Gathered, GatheredFile, REFERENCE_SUFFIX, attributes};
 use serde_json::{Map, Value};
@@ -30,6 +32,8 @@ pub struct Manifest<'a> {
     /// The attributes in the content type.
     names: Vec<&'a str>,
     gathered: Option<Gathered>,
+    /// The class of each label so far. Two labeling jobs can number the same classes in different ways.
+    classes: Mutex<HashMap<String, Value>>,
 }
 
 impl<'a> Manifest<'a> {
@@ -45,7 +49,7 @@ impl<'a> Manifest<'a> {
             gathered = Some(read.map_err(|error| index.malformed(error.to_string()))?);
         }
         let names = attributes(channel.content_type.unwrap_or_default());
-        Ok(Self { channel: *channel, names, gathered })
+        Ok(Self { channel: *channel, names, gathered, classes: Mutex::default() })
     }
 
     /// The manifest, if the channel is one with the files that it names.
@@ -102,7 +106,7 @@ impl<'a> Manifest<'a> {
     /// The label of a line, if it has one. A class that was found by its metadata has its name; other labels are as written.
     ///
     /// # Errors
-    /// When its labeling has failed, a named attribute is missing, or it has several labels.
+    /// When its labeling has failed, a named attribute is missing, it has several labels, or its number stands for another class.
     pub fn label<'l>(&self, line: &'l ManifestLine) -> Result<Option<&'l Value>, String> {
         let named = self.names.get(1).copied();
         let described = line.iter().filter_map(|(key, about)| {
@@ -112,9 +116,8 @@ impl<'a> Manifest<'a> {
         let described: Vec<&str> = described.collect();
         let (name, is_found) = match (named, &described[..]) {
             (Some(name), _) => (name, false),
-            (None, _) if line.contains_key("label") => ("label", false),
-            (None, []) => return Ok(None),
-            (None, [name]) => (*name, true),
+            (None, [] | ["label"]) => ("label", false),
+            (None, [name]) if !line.contains_key("label") => (*name, true),
             (None, _) => {
                 return Err(format!(
                     "has several labels{}: name one in the content type, as in application/jsonlines;attributes=source-ref,LABEL \
@@ -127,11 +130,27 @@ impl<'a> Manifest<'a> {
         if let Some(reason) = about.and_then(|it| it[FAILURE].as_str()) {
             return Err(format!("its labeling has failed ({})", excerpt(reason)));
         }
-        let class = about.map(|it| &it["class-name"]).filter(|it| is_found && it.is_string());
-        match line.get(name).filter(|it| !it.is_null()) {
-            None if named.is_some() => Err(format!("has no label `{name}`{}", keys(line))),
-            label => Ok(label.map(|label| class.unwrap_or(label))),
+        let class = about.map(|it| &it["class-name"]).filter(|it| it.is_string());
+        match (line.get(name).filter(|it| !it.is_null()), class) {
+            (None, _) if named.is_some() => Err(format!("has no label `{name}`{}", keys(line))),
+            (Some(_), Some(class)) if is_found => Ok(Some(class)),
+            (Some(label), Some(class)) => self.check_class(label, class).map(|()| Some(label)),
+            (label, _) => Ok(label),
         }
+    }
+
+    fn check_class(&self, label: &Value, class: &Value) -> Result<(), String> {
+        let mut classes = self.classes.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = classes.entry(label.to_string()).or_insert_with(|| class.clone());
+        if first == class {
+            return Ok(());
+        }
+        Err(format!(
+            "has the label {:.60} for the class {:.60}, but an earlier line for {:.60}: number the classes in one way",
+            label.to_string(),
+            class.to_string(),
+            first.to_string()
+        ))
     }
 }
 

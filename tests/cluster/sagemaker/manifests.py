@@ -86,9 +86,12 @@ for bad, words in [
     ({"source-ref": "../0.png", "time-metadata": {"failure-reason": "late"}}, "its labeling has"),
     (line(0, "s3://mine/gone.png"), "there is no file s3://mine/gone.png"),
     (good[0] | {"size": 1, "size-metadata": {}}, "has several labels"),
+    (good[0] | {"label": "old"}, "has several labels"),
 ]:
     check([*good, bad], fails_with=f"line 33: {words}")
 assert "line 33" in check([*good, bad], more=f"{EPOCH}\nallow_skipped = true")
+swapped = good[0] | {"time": 1}
+check([*good, swapped], "source-ref,time", fails_with="line 33: has the label 1 for the class")
 texts = [line(it, f"file://{FOLDER}/{it}.txt") for it in range(32)]
 assert "mode is `supervised`" in check(texts, more="", algorithm="blazingtext")
 check(texts, "source-ref,tiem", "", "has no label `tiem`", algorithm="blazingtext")
