@@ -41,6 +41,11 @@ def run(job: Job) -> None:
     frame = job.read_with_times(types, time)
     moment = microseconds(frame.columns[time].sql, frame.columns[time].type)
     columns = {name: f"r.{it.sql}" for name, it in frame.columns.items()}
+    # An endpoint does not get these columns, so their names are free for features.
+    own_names = {it.lower() for it in names}
+    without = [it for it in task["without"] if it.lower() not in own_names]
+    for name in {find(names, it) for it in task["without"] if it not in without}:
+        del columns[name]
     taken, tables, matched = {it.lower() for it in columns}, f"{frame.sql} r", {}
     for key, group in zip(keys, groups, strict=True):
         own = (group.identifier, group.event_time)
@@ -53,12 +58,14 @@ def run(job: Job) -> None:
         (matched[group.name],) = job.db.one(f"SELECT count(*) FROM {found}")
         for at, feature in enumerate(features):
             # An endpoint names them in the same way.
-            name = f"{group.name}.{feature}" if feature.lower() in taken else feature
+            full = f"{group.name}.{feature}"
+            is_left_out = full.lower() in map(str.lower, without)
+            name = full if feature.lower() in taken or is_left_out else feature
             if name.lower() in taken:
                 raise Refusal(f"two columns would be named {shown(name)}: join in two steps")
             taken.add(name.lower())
             columns[name] = f"{found}.f{at}"
-    for name in {find(list(columns), it) for it in task["without"]}:
+    for name in {find(list(columns), it) for it in without}:
         del columns[name]
     named = (f"{sql} AS {quoted(name)}" for name, sql in columns.items())
     job.write(f"SELECT {', '.join(named)} FROM {tables} ORDER BY r.place")

@@ -7,16 +7,21 @@ from typing import Any
 
 from ..files import MOST_COLUMNS, Refusal, counted, listed, shown
 from ..reading import Frame, literal
+from ..reading.database import NUMBERS
 from ..reading.forms import STANDARD, Guess, begin, forms_of, present, settle, strictly
 from .settings import Keys
 from .statistics import code, frequent, moments, nothing_in, quantiles
-from .table import NUMBERS, Made, Table, adopted, real
+from .table import Made, Table, adopted, real
 
 ONE_HOT_MAX, CATEGORIES_MAX, BINS_MAX = 1000, 100_000, 100
 DATE_PARTS = {"day_of_year": "dayofyear({})", "weekday": "isodow({}) - 1"}
 OF_OTHER_ROWS = ("STAR", "SUBQUERY", "WINDOW", "POSITIONAL_REFERENCE")
 # Their values differ from one reading to the next.
-UNSTEADY = re.compile(r"random|gen_random_uuid|uuid(v\d)?|nextval|setseed")
+UNSTEADY = re.compile(r"random|gen_random_uuid|uuid(v\d)?|nextval|setseed|current_\w+")
+# SQL takes some of these without brackets, like columns.
+CLOCK = re.compile(
+    r"now|today|ago|(get_)?current_(date|(local)?time(stamp)?)|localtime(stamp)?|transaction_timestamp"
+)
 WORD = r"[\p{L}\p{N}]+"
 
 
@@ -82,7 +87,16 @@ def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
         raise Refusal(f"{shown(text)} is no expression: {tree['error_message'].splitlines()[0]}")
     named, origins = {name.lower(): it for name, it in table.columns.items()}, set[str]()
     for node in nodes(tree["statements"]):
-        if node.get("class") in OF_OTHER_ROWS or UNSTEADY.fullmatch(node.get("function_name", "")):
+        function = node.get("function_name", "")
+        words = [it.lower() for it in node.get("column_names", ())[:1] if it.lower() not in named]
+        is_age_today = (
+            function == "age" and len(node.get("arguments", node.get("children", ()))) == 1
+        )
+        if is_age_today or any(map(CLOCK.fullmatch, [function, *words])):
+            raise Refusal(
+                f"{shown(text)} changes with the time of the run: write a date, such as DATE '2024-12-31'"
+            )
+        if node.get("class") in OF_OTHER_ROWS or UNSTEADY.fullmatch(function):
             raise Refusal(f"{shown(text)} must depend only on its own row: use the step `sql`")
         for name in node.get("column_names", ())[:1]:
             if column := named.get(name.lower()):
@@ -142,7 +156,8 @@ def encode(table: Table, keys: Keys) -> None:
     if not 1 <= keys.get("top", 1) <= most:
         raise Refusal(f"`top` is {keys['top']}, expected 1 to {most:,}")
     for name, column in table.chosen(keys, () if "columns" in keys else ("text",)).items():
-        rows = table.training()
+        # A class must keep its label even if training has none of it.
+        rows = table.sql if name == table.target and method != "frequency" else table.training()
         counts = dict(frequent(table.db, rows, column.sql, keys.get("top", most + 1)))
         if not counts:
             raise nothing_in(name)
@@ -250,6 +265,9 @@ def text(table: Table, keys: Keys) -> None:
                 "extract": f"regexp_extract({column.sql}, {pattern}, {int(bool(has_group))})",
             }.get(method, f"{method}({column.sql})")
             made[name] = [(name, f"nullif({sql}, '')", "text")]
+            if method == "replace":
+                # So that an error in `with` names this step.
+                table.db.one(f"SELECT count({sql}) FROM {table.sql}")
     table.change(made, method in ("length", "words"))
 
 

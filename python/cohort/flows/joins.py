@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from ..files import Refusal, counted, shown
 from ..reading import Column, Frame
-from ..reading.database import TYPES, unique
+from ..reading.database import NUMBERS, TYPES, unique
 from .settings import Keys, unknown
-from .table import NUMBERS, Table
+from .table import Table
 
 # Such a table becomes constants. A join would have to store and sort all rows.
 SMALL_ROWS = 20_000

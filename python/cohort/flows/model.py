@@ -9,7 +9,7 @@ from pathlib import Path
 from ..algorithms import MARKER
 from ..algorithms.flow import FILE, JOINED
 from ..reading.forms import FORMS, STANDARD, forms_of, strictly
-from ..reading.sources import trimmed, without_missing
+from ..reading.sources import trimmed, without_missing, without_missing_numbers
 from .settings import Keys
 from .table import Table
 
@@ -25,10 +25,8 @@ def save(table: Table, options: Keys, folder: Path) -> list[str]:
         text = without_missing(trimmed(text), options)
         forms = [it for it in forms_of(options) if it.name == column.form]
         forms += [it for it in FORMS if it.name in STANDARD and it.type == column.type]
-        is_text = column.type == "text"
-        cells.append(
-            f"{text if is_text else strictly(text, name, column.type, forms)} AS {column.sql}"
-        )
+        value = text if column.type == "text" else strictly(text, name, column.type, forms)
+        cells.append(f"{without_missing_numbers(value, column, options)} AS {column.sql}")
     rows = """SELECT unnest(list) AS cells, generate_subscripts(list, 1) - 1 AS place
         FROM (SELECT from_json(request_rows(), '[["VARCHAR"]]') AS list)"""
     answers = ", ".join(f"{it.sql}::VARCHAR" for it in outputs.values())

@@ -6,8 +6,9 @@ from typing import Any
 import numpy
 
 from ..files import shown
+from ..reading.database import NUMBERS
 from .settings import Keys
-from .table import NUMBERS, Table
+from .table import Table
 
 ROWS, BARS = 10_000, 10
 # Fewer rows prove nothing.

@@ -6,11 +6,11 @@ import duckdb
 
 from ..files import Refusal, counted, shown
 from ..reading import Column, Frame, literal
-from ..reading.database import unique
+from ..reading.database import NUMBERS, unique
 from .columns import expression
 from .settings import Keys
 from .statistics import code, cuts, frequent, neighbours
-from .table import NUMBERS, PARTS, Table, adopted
+from .table import PARTS, Table, adopted
 
 CLASSES_MAX = 1000
 # For each function of `aggregate`: its SQL, and whether it needs numbers.

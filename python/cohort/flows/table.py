@@ -7,11 +7,10 @@ from typing import Any
 
 from ..files import MOST_COLUMNS, Refusal, shown
 from ..reading import Column, Database, Frame, literal
-from ..reading.database import TYPES, is_wide_integer, typed, unique
+from ..reading.database import NUMBERS, TYPES, is_wide_integer, typed, unique
 from ..reading.forms import EXPECTED, FORMS, STANDARD
 from .settings import Keys, unknown
 
-NUMBERS = ("integer", "number")
 # By the value of the column `part`.
 PARTS = ("train", "validation", "test")
 # A new column: its name, its SQL, and its type.

@@ -17,6 +17,7 @@ TYPES = {
     "date": "DATE",
     "timestamp": "TIMESTAMP",
 }
+NUMBERS = ("integer", "number")
 
 
 def quoted(name: str) -> str:

@@ -3,6 +3,7 @@
 import csv
 import itertools
 import os
+import re
 import sqlite3
 from collections.abc import Mapping
 from contextlib import closing
@@ -15,6 +16,7 @@ from .texts import Texts, scan
 
 # By the numbers of PostgreSQL's types. The others are found from the values.
 KNOWN = {16: "boolean", 19: "text", 25: "text", 1042: "text", 1043: "text"}
+DIGIT = re.compile(r"\d")
 PRIMARY_KEY = """
 SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
 WHERE indrelid = %s::regclass AND indisprimary ORDER BY attnum
@@ -28,7 +30,7 @@ def query_of(options: Mapping[str, Any]) -> str | None:
 
 
 def read_sqlite(db: Database, file: Path, options: Mapping[str, Any], limit: int | None) -> Texts:
-    copy = db.new_file("txt")
+    copy, strings = db.new_file("txt"), set[str]()
     try:
         with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as source:
             listing = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY 1"
@@ -43,13 +45,15 @@ def read_sqlite(db: Database, file: Path, options: Mapping[str, Any], limit: int
             cursor = source.execute(query)
             names = [column[0] for column in cursor.description or ()]
             with copy.open("w", encoding="utf-8", newline="") as stream:
-                csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL).writerows(
-                    [it.hex() if isinstance(it, bytes) else it for it in row]
-                    for row in itertools.islice(cursor, limit)
-                )
+                writer = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
+                for row in itertools.islice(cursor, limit):
+                    writer.writerow([it.hex() if isinstance(it, bytes) else it for it in row])
+                    for name, it in zip(names, row, strict=True):
+                        if isinstance(it, str) and name not in strings and DIGIT.search(it):
+                            strings.add(name)
     except sqlite3.Error as error:
         raise Refusal(f"{shown(file.name)}: {explained(error)}") from None
-    return Texts(scan([copy], len(names)), names)
+    return Texts(scan([copy], len(names)), names, strings=strings)
 
 
 def read_postgres(db: Database, uri: str, options: Mapping[str, Any], limit: int | None) -> Texts:

@@ -171,6 +171,8 @@ class Guess:
     usual: Form | None = None
     sample: list[str] = field(default_factory=list)
     doubt: str = ""
+    # Why it has one of two forms that fit.
+    note: str = ""
 
     def begin(self, forms: Sequence[Form], values: Sequence[str | None]) -> None:
         self.sample = [it for it in dict.fromkeys(values) if it and it.lower() not in MISSING]
@@ -239,14 +241,21 @@ def choose(guesses: Sequence[Guess], delimiter: str) -> None:
         if len(both := guess.contenders()) < 2 or not guess.sample:
             continue
         known = [it for it in both if it.style in styles]
-        if len(known) != 1 and both[0].name == "number" and delimiter != ";":
-            known = both[:1]
-        guess.forms = known if len(known) == 1 else []
-        if not guess.forms:
-            is_date = both[0].style in ("day", "month")
-            value = next((it for it in guess.sample if re.search("[.,]", it)), guess.sample[0])
-            advice = 'date_format = "%d/%m/%Y" or "%m/%d/%Y"' if is_date else 'decimal = "," or "."'
-            guess.doubt = f"{shown(value)} can be read in two ways: set {advice}"
+        is_date = both[0].style in ("day", "month")
+        value = next((it for it in guess.sample if re.search("[.,]", it)), guess.sample[0])
+        advice = 'date_format = "%d/%m/%Y" or "%m/%d/%Y"' if is_date else 'decimal = "," or "."'
+        two_ways = f"{shown(value)} can be read in two ways"
+        is_plain = both[0].name == "number" and delimiter != ";"
+        if is_plain and (delimiter == "," or known != both[1:]):
+            # Commas in another column may be those of a list.
+            guess.forms = both[:1]
+            if known == both[1:]:
+                guess.note = f"{two_ways}, and was read with a decimal point; or set {advice}"
+        elif len(known) == 1:
+            guess.forms = known
+            guess.note = f"{two_ways}, and was read in the style of another column; or set {advice}"
+        else:
+            guess.forms, guess.doubt = [], f"{two_ways}: set {advice}"
 
 
 def doubt_about(db: Database, relation: str, guess: Guess) -> str:

@@ -12,9 +12,19 @@ import duckdb
 
 from ..files import Refusal, check_width, files_in, listed, opened, shown
 from ..monitor.tables import literal, paths
-from .database import TYPES, Column, Database, Frame, explained, is_wide_integer, typed, unique
+from .database import (
+    NUMBERS,
+    TYPES,
+    Column,
+    Database,
+    Frame,
+    explained,
+    is_wide_integer,
+    typed,
+    unique,
+)
 from .databases import read_postgres, read_sqlite
-from .forms import Guess, begin, doubt_about, present, settle
+from .forms import EXPONENT, Guess, begin, doubt_about, present, settle
 from .texts import Texts, beginning, read_csv, read_json
 
 NO_DATA = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
@@ -49,9 +59,16 @@ def read(
         if options.get("table") or options.get("query"):
             raise Refusal(f"{shown(source.name)} is no database: remove `table` and `query`")
         if "parquet" in kinds:
-            return read_parquet(db, files, options, limit)
-        reader = read_json if "json" in kinds else read_csv
-        return of_texts(db, reader(db, files, options, limit), options, limit)
+            frame = read_parquet(db, files, options, limit)
+        else:
+            reader = read_json if "json" in kinds else read_csv
+            frame = of_texts(db, reader(db, files, options, limit), options, limit)
+        folders = {part for it in files for part in it.relative_to(source).parts[:-1]}
+        if lost := {it.split("=")[0] for it in folders if "=" in it} - frame.columns.keys():
+            frame.notes.append(
+                f"the names of the folders are not read, so there is no column {listed(sorted(lost))}"
+            )
+        return frame
     except (duckdb.Error, OSError) as error:
         raise Refusal(f"cannot read the table: {explained(error)}") from None
     finally:
@@ -83,8 +100,10 @@ def read_parquet(
             known[name] = kind
         else:
             sql = f"CAST({sql} AS VARCHAR)"
-        if kind == "text":
-            sql = without_missing(sql, options)
+        if known.get(name, "text") == "text":
+            sql = without_missing(trimmed(sql), options)
+        elif missing := ", ".join(map(literal, options.get("missing") or ())):
+            sql = f"CASE WHEN CAST({sql} AS VARCHAR) NOT IN ({missing}) THEN {sql} END"
         columns.append(f"{sql} AS c{index}")
     names = [name for name, _ in described]
     aliases = ", ".join(f"c{index}" for index in range(len(names)))
@@ -102,7 +121,8 @@ def read_parquet(
     guesses = guesses_for(db, texts, options, known)
     settle(db, relation, guesses)
     columns = [converted(it) for it in guesses]
-    return finish(db, texts, guesses, f"(SELECT {', '.join(columns)}, place FROM {relation})", rows)
+    relation = f"(SELECT {', '.join(columns)}, place FROM {relation})"
+    return finish(db, texts, guesses, relation, rows, options)
 
 
 def trimmed(sql: str) -> str:
@@ -115,6 +135,18 @@ def without_missing(sql: str, options: Mapping[str, Any]) -> str:
     for text in options.get("missing") or ():
         sql = f"nullif({sql}, {literal(text)})"
     return sql
+
+
+def without_missing_numbers(sql: str, column: Column, options: Mapping[str, Any]) -> str:
+    """-99, -99.0 and -99e0 are one number, in a table and in a request."""
+    point = "," if column.form.endswith(",") else options.get("decimal") or "."
+    # `00` and `1.000` need not mean 0 and 1.
+    plain = rf"[-+]?(0|[1-9]\d*)({re.escape(point)}(?!000$)\d+)?({EXPONENT})?"
+    texts = [it for it in options.get("missing") or () if re.fullmatch(plain, it, re.ASCII)]
+    if not texts or column.type not in NUMBERS:
+        return sql
+    numbers = ", ".join(f"{literal(it.replace(',', '.'))}::DOUBLE" for it in texts)
+    return f"CASE WHEN {sql} NOT IN ({numbers}) THEN {sql} END"
 
 
 def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int | None) -> Frame:
@@ -131,22 +163,26 @@ def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int 
     except duckdb.Error:
         texts.diagnose()
         raise
-    if rows != limit and ends_with_sum(db, relation, rows, guesses):
+    share = share_of_sums(db, relation, rows, guesses) if texts.is_csv and rows != limit else 0
+    if share >= 0.5:
         texts.notes.append("skipped the last row, which has the sums of the others")
         return of_texts(db, texts, options, rows - 1)
-    return finish(db, texts, guesses, relation, rows)
+    if share:
+        texts.notes.append("kept the last row, although some of its numbers are sums of the others")
+    return finish(db, texts, guesses, relation, rows, options)
 
 
-def ends_with_sum(db: Database, relation: str, rows: int, guesses: Sequence[Guess]) -> bool:
+def share_of_sums(db: Database, relation: str, rows: int, guesses: Sequence[Guess]) -> float:
+    """The share of the numeric columns that add up to a last row with a name such as `Total`."""
     last = db.all(f"FROM {relation} WHERE place = {rows - 1}") if rows > 2 else []
     if not any(isinstance(it, str) and TOTAL.fullmatch(it) for row in last for it in row):
-        return False
+        return 0
+    sums, numeric = 0, sum(it.forms[0].type in NUMBERS for it in guesses if it.forms)
     for guess, value in zip(guesses, last[0], strict=False):
         if value and type(value) in (int, float):
             (total,) = db.one(f"SELECT sum({guess.sql}) FROM {relation}")
-            if math.isclose(total, 2 * value, rel_tol=1e-3):
-                return True
-    return False
+            sums += math.isclose(total, 2 * value, rel_tol=1e-3)
+    return sums / max(numeric, 1)
 
 
 def guesses_for(
@@ -187,7 +223,14 @@ def keep_converted(db: Database, texts: Texts, guesses: Sequence[Guess]) -> tupl
     return db.keep(f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}")
 
 
-def finish(db: Database, texts: Texts, guesses: Sequence[Guess], relation: str, rows: int) -> Frame:
+def finish(
+    db: Database,
+    texts: Texts,
+    guesses: Sequence[Guess],
+    relation: str,
+    rows: int,
+    options: Mapping[str, Any],
+) -> Frame:
     columns, notes = dict[str, Column](), texts.notes
     for index, guess in enumerate(guesses):
         if not guess.name or guess.name == "__index_level_0__":
@@ -201,6 +244,13 @@ def finish(db: Database, texts: Texts, guesses: Sequence[Guess], relation: str, 
             notes.append(f"column {was} is named {shown(name)}")
         if guess.forms:
             columns[name] = Column(guess.sql, guess.forms[0].type, form=guess.forms[0].name)
+            if guess.note:
+                notes.append(f"column {shown(name)}: {guess.note}")
+            if guess.name in texts.strings and columns[name].type in NUMBERS and not guess.wanted:
+                notes.append(
+                    f"column {shown(name)} is text in the source, and was read as numbers; "
+                    "`types` can keep it text"
+                )
             continue
         doubt = doubt_about(db, relation, guess)
         if doubt and guess.wanted:
@@ -210,4 +260,9 @@ def finish(db: Database, texts: Texts, guesses: Sequence[Guess], relation: str, 
         columns[name] = Column(guess.sql, guess.wanted or "text", doubt)
     if not columns:
         raise Refusal("the table has no columns")
+    if options.get("missing"):
+        cells = (
+            f"{without_missing_numbers(it.sql, it, options)} AS {it.sql}" for it in columns.values()
+        )
+        relation = f"(SELECT {', '.join(cells)}, place FROM {relation})"
     return Frame(relation, columns, rows, notes)

@@ -16,7 +16,7 @@ from typing import IO, Any
 
 import duckdb
 
-from ..files import Refusal, counted, head, is_number, layout, listed, opened, shown
+from ..files import Refusal, check_width, counted, head, is_number, layout, listed, opened, shown
 from ..monitor.tables import literal, paths, text_columns
 from .database import Database
 
@@ -36,6 +36,9 @@ class Texts:
     delimiter: str = ","
     # Finds better words for an error of DuckDB.
     diagnose: Callable[[], None] = lambda: None
+    is_csv: bool = False
+    # The columns in which the source has digits as text, although it could store numbers.
+    strings: set[str] = field(default_factory=set)
 
 
 def scan(files: Sequence[Path], width: int, delimiter: str = ",") -> str:
@@ -204,7 +207,7 @@ def read_csv(
             check_rows(*part)
 
     sql, notes = f"({' UNION ALL '.join(selects)})", list(dict.fromkeys(notes))
-    return Texts(sql, list(names), notes, {}, parts[0][2].delimiter, diagnose)
+    return Texts(sql, list(names), notes, {}, parts[0][2].delimiter, diagnose, is_csv=True)
 
 
 def copy_lines(limit: int | None, source: IO[str], target: IO[str]) -> None:
@@ -243,7 +246,12 @@ def read_json(
     first = db.all(f"SELECT unnest(json_keys(json)) FROM (FROM {every} LIMIT 100)")
     others = db.all(f"SELECT DISTINCT unnest(json_keys(json)) FROM {every} ORDER BY 1")
     names = list(dict.fromkeys(name for (name,) in first + others))
-    pointers = (literal("/" + it.replace("~", "~0").replace("/", "~1")) for it in names)
+    check_width(len(names))
+    pointers = [literal("/" + it.replace("~", "~0").replace("/", "~1")) for it in names]
     cells = f"SELECT json_extract_string(json, [{', '.join(pointers)}]) AS cells FROM {every}"
     columns = ", ".join(f"cells[{index + 1}] AS c{index}" for index in range(len(names)))
-    return Texts(f"(SELECT {columns} FROM ({cells}))", names)
+    values = f"SELECT json_extract(json, [{', '.join(pointers)}]) AS cells FROM {every}"
+    tests = [f"""bool_or(regexp_matches(cells[{at + 1}], '^".*\\d'))""" for at in range(len(names))]
+    found = db.one(f"SELECT {', '.join(tests)} FROM ({values})") if names else ()
+    strings = set(itertools.compress(names, found))
+    return Texts(f"(SELECT {columns} FROM ({cells}))", names, strings=strings)

@@ -89,6 +89,12 @@ def test_times_of_a_join_keep_their_zones(do):
     assert found == [["id", "Year"], ["a", "5"], ["a", ""]]
 
 
+def test_a_column_that_is_left_out_frees_its_name(do):
+    table, history = "id,t,year\na,20,1\n", [("a", 10, 5, False)]
+    found = do("join", table, history, keys=["id"], time="t", without=["t", "year", ODD])
+    assert found == [["id", "Year"], ["a", "5"]]
+
+
 def test_a_table_becomes_records_in_the_order_of_their_events(do):
     table = (
         "Customers\n\nID;At;price;big;member\n"

@@ -202,6 +202,14 @@ def test_splits_and_balance_keep_their_promises(flows):
         ([step("formula", name="a", expression="max(n)")], r"step 1 \(formula\)"),
         ([step("formula", name="a", expression="t::INT")], r"step 1 \(formula\)"),
         ([step("formula", name="a", expression="1) FROM range(3")], "no expression"),
+        *(
+            ([step("formula", name="a", expression=it)], "changes with the time")
+            for it in ("today()", "NOW()", "CURRENT_DATE", "current_timestamp", "age(d)")
+        ),
+        (
+            [step("text", columns=["t"], method="replace", pattern="b", **{"with": "\\x"})],
+            r"step 1 \(text\)",
+        ),
         ([step("sql", query="SELECT 1; SELECT 2")], "expected one SELECT"),
         ([step("sql", query=f"FROM read_text('{__file__}')")], "SQL cannot read files"),
         ([step("join", table="towns", on=["n"])], "give them the same one"),
@@ -289,3 +297,29 @@ def test_a_preview_shows_a_step_and_warns_of_leaks(flows, tmp_path):
     assert [it["count"] for it in first["bars"]] == [40] * 10 and len(source["rows"]) == 50
     paths["source"].write_text("a,a\n1,2\n")
     assert previewer.preview(flow, paths)["error"]["step"] == 0
+
+
+def test_a_missing_number_is_missing_in_any_spelling(flows):
+    steps = [step("fill", method="value", columns=["x"], value="7")]
+    found = flows.run("x\n1.5\n-99\n-99.0\n", *steps, source={"missing": ["-99"]})
+    assert found["data"] == [["x"], ["1.5"], ["7.0"], ["7.0"]]
+    for value, expected in ((-99.0, "7.0"), (-99, "7.0"), ("-99.00", "7.0"), (-99.5, "-99.5")):
+        assert flows.ask(json.dumps({"x": value}), "application/json") == expected + "\n"
+
+
+def test_a_float_is_refused_for_a_text(flows):
+    steps = [step("convert", columns=["x"], to="number", decimal=",")]
+    flows.run("x;y\n1,234;a\n", *steps, target="y")
+    assert flows.ask('{"x": "1,234"}', "application/json") == "1.234\n"
+    with pytest.raises(Refused, match=r"`x` is text.*send it in quotes"):
+        flows.ask('{"x": 1.234}', "application/json")
+
+
+def test_a_class_that_training_lacks_keeps_its_label(flows):
+    steps = [
+        step("formula", name="at", expression="current_step"),
+        step("split", method="time", column="at"),
+        step("encode", columns=["y"], method="ordinal"),
+    ]
+    found = flows.run(table("current_step,y", enumerate("acacb")), *steps, target="y")
+    assert [it[0] for it in found["train"] + found["test"]] == list("y0202y1")

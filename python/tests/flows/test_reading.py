@@ -136,3 +136,49 @@ def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
         db.all(f"COPY ({query}) TO '{tmp_path}/it''s [1].csv' (FORMAT parquet)")
     assert load(None)[1] == [(0.1, None, "18446744073709551615", "12", f"[{i}]") for i in (0, 1)]
     assert load(None, 1, types={"t": "integer"})[1][0][3] == 12
+
+
+@pytest.mark.parametrize(
+    ("content", "expected", "note"),
+    [
+        ('a,b\n"1,2",1.125\n', [(1.2, 1.125)], "with a decimal point"),
+        ("a;b\n1,2;1.125\n", [(1.2, 1125)], "style of another column"),
+        ("a,b\n1.2,1.125\n", [(1.2, 1.125)], ""),
+        ('{"a": "1.10", "b": 2}\n', [(1.1, 2)], "`a` is text in the source"),
+        ('{"a": "NA"}\n{"a": 1}\n', [(None,), (1,)], ""),
+        (
+            '{"a": "x", "b": 1}\n{"a": "y", "b": 2}\n{"a": "sum", "b": 3}\n',
+            [("x", 1), ("y", 2), ("sum", 3)],
+            "",
+        ),
+        (
+            "a,b,c,d\nx,1,1,1\ny,2,1,1\nsum,3,1,1\n",
+            [("x", 1, 1, 1), ("y", 2, 1, 1), ("sum", 3, 1, 1)],
+            "kept the last row",
+        ),
+        ("a,b,c\nx,1,1\ny,2,1\nsum,3,1\n", [("x", 1, 1), ("y", 2, 1)], "skipped the last row"),
+    ],
+)
+def test_a_doubtful_reading_is_noted(load, content, expected, note):
+    frame, rows = load(content)
+    assert rows == expected
+    assert [note in it for it in frame.notes] == [True] * bool(note)
+
+
+def test_text_of_sqlite_becomes_a_number_only_with_a_note(load, tmp_path):
+    with sqlite3.connect(tmp_path / "it's [1].csv") as source:
+        source.execute("CREATE TABLE t AS SELECT '1.10' AS version, 2 AS n")
+    (note,) = load(None)[0].notes
+    assert "`version` is text in the source" in note
+    frame, rows = load(None, types={"version": "text"})
+    assert (rows, frame.notes) == ([("1.10", 2)], [])
+
+
+def test_parquet_is_cleaned_like_a_request_and_its_partitions_are_noted(tmp_path):
+    query = "SELECT ' Private' t, ' -99' u, -99 i, -99::DOUBLE n, 5 m, 'a' k"
+    (tmp_path / "scratch").mkdir()
+    with Database(tmp_path / "scratch") as db:
+        db.all(f"COPY ({query}) TO '{tmp_path}/parts' (FORMAT parquet, PARTITION_BY k)")
+        frame = read(db, tmp_path / "parts", {"missing": ["-99"]})
+        assert db.all(frame.named()) == [("Private", None, None, None, 5)]
+    assert frame.notes == ["the names of the folders are not read, so there is no column `k`"]

@@ -9,7 +9,7 @@ from typing import Any
 
 import duckdb
 
-from ...files import Refusal
+from ...files import Refusal, shown
 from ...reading.database import explained
 from ...serving import formats
 from ...serving.defaults import Defaults
@@ -33,9 +33,14 @@ class Request(Preparation):
         return super().places(width)
 
 
-def text_of(cell: Any, kind: str) -> str | None:
+def text_of(cell: Any, name: str, kind: str) -> str | None:
     if isinstance(cell, float) and cell != cell:  # noqa: PLR0124
         return None
+    if isinstance(cell, float) and kind == "text":
+        raise Refusal(
+            f"column {shown(name)} is text, but has the number {cell!r}: "
+            "send it in quotes, as the source has it"
+        )
     if isinstance(cell, float) and kind == "number" and "e" not in repr(cell):
         # The training data may have had points between groups of digits.
         return f"{cell!r}e0"
@@ -82,11 +87,13 @@ class Served(Defaults):
         return CSV
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        rows, kinds = list[list[str | None]](), list(self.flow["needed"].values())
+        rows, needed = list[list[str | None]](), self.flow["needed"]
         try:
             for record in self.request.records(body, content_type):
                 try:
-                    rows.append(list(map(text_of, self.request.cells(record), kinds)))
+                    rows.append(
+                        list(map(text_of, self.request.cells(record), needed, needed.values()))
+                    )
                 except Refusal as refusal:
                     raise Refusal(f"row {len(rows) + 1}: {refusal}") from None
         except Refusal as refusal:
