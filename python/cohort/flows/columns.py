@@ -90,7 +90,7 @@ def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
         function = node.get("function_name", "")
         words = [it.lower() for it in node.get("column_names", ())[:1] if it.lower() not in named]
         is_age_today = (
-            function == "age" and len(node.get("arguments", node.get("children", ()))) == 1
+            function == "age" and len(node.get("arguments") or node.get("children") or ()) == 1
         )
         if is_age_today or any(map(CLOCK.fullmatch, [function, *words])):
             raise Refusal(
