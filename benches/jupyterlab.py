@@ -192,6 +192,11 @@ def main() -> None:
             page = browser.new_page(ignore_https_errors=True)
             page.set_default_timeout(GUARD_SECONDS * 1000)
             page.on("request", lambda request: hosts.add(urlsplit(request.url).hostname))
+            # JupyterLab asks for the kernel of a notebook that was closed before its first save.
+            select = page.get_by_role("button", name=re.compile("^Select( Kernel)?$"))
+            page.add_locator_handler(
+                page.locator(".jp-Dialog").locator(select), lambda it: it.click()
+            )
             page.on("dialog", lambda dialog: dialog.accept())
             try:
                 for part in (work, stop_and_start, kill_worker, become_idle):

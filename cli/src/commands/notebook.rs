@@ -89,9 +89,11 @@ impl Notebook {
             spec.start_script = Some(api::document::read_text(file)?);
         }
         let variables: Vec<_> = self.env.iter().map(|it| variable(it)).collect::<Result<_>>()?;
+        spec.secrets.retain(|name, _| variables.iter().all(|(new, _)| new != name));
         spec.environment.extend(variables);
         let secrets: Vec<_> = self.secret.iter().map(|it| secret(it)).collect::<Result<_>>()?;
         spec.secrets.extend(encrypt(access, &secrets)?);
+        spec.environment.retain(|name, _| !spec.secrets.contains_key(name));
         Ok(spec)
     }
 }

@@ -33,7 +33,12 @@ def main() -> None:
     (own / "etc/jupyter/labconfig").mkdir(parents=True)
     for name, settings in SETTINGS.items():
         (own / f"etc/jupyter/labconfig/{name}.json").write_text(json.dumps(settings))
-    variables = environment.variables(own, os.environ | app.cluster_variables()) | {
+    of_cluster = app.cluster_variables()
+    differing = (name for name, value in of_cluster.items() if os.environ.get(name, value) != value)
+    # The worker has set the others itself.
+    if replaced := [name for name in differing if name.startswith(("AWS_", "SAGEMAKER_"))]:
+        print(f"cluster: `cluster env` replaces {', '.join(replaced)}", file=sys.stderr)
+    variables = environment.variables(own, os.environ | of_cluster) | {
         "JUPYTER_CONFIG_DIR": str(kept / "jupyter/config"),
         "JUPYTER_DATA_DIR": str(kept / "jupyter/data"),
         "JUPYTER_RUNTIME_DIR": str(own / "runtime"),

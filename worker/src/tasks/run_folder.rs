@@ -16,6 +16,7 @@ mod deleted;
 mod layout;
 mod listing;
 mod notes;
+mod unsaved;
 pub(crate) mod view;
 
 use std::collections::BTreeMap;
@@ -355,6 +356,7 @@ impl RunFolders {
     fn remove_old(&self) {
         let mut unused = self.unused();
         unused.retain(|(name, _)| !lock(&self.runs).keys().any(|key| key.0 == *name));
+        unused.retain(|(name, _)| !unsaved::marker(&self.folder(name)).exists());
         unused.sort_by_key(|(_, age)| *age);
         unused.iter().skip(FOLDERS_MAX).for_each(|(name, _)| self.remove(name));
     }
@@ -393,6 +395,7 @@ impl FolderUse {
                         && let Err(error) = files.save(run.view(), None).await
                     {
                         warn!(%error, "cannot save the files of a command: the next attempt follows");
+                        run.notes.add(cannot_save(&error));
                     }
                 }
             });
@@ -439,6 +442,11 @@ impl FolderUse {
         self.run.source.get_or_try_init(fetch).await?;
         let writer = self.writer();
         let mut patience = Patience::new("restore the files of a command", u32::MAX);
+        while unsaved::marker(&layout.root).exists()
+            && let Err(error) = unsaved::set_aside(store, task, layout).await
+        {
+            patience.wait(error).await?;
+        }
         let files = loop {
             match SavedFiles::restore(store, task, &writer, layout, checkpoints, notes).await {
                 Ok(files) => break files,
@@ -451,6 +459,9 @@ impl FolderUse {
                 let _ = fs::remove_file(&folder);
                 fs::create_dir_all(&folder).map_err(|error| StoreError::host(&folder, &error))?;
             }
+        }
+        if self.is_patient && layout.owner == Owner::Host {
+            unsaved::begin(task, layout, notes)?;
         }
         Ok(files)
     }
@@ -495,6 +506,10 @@ impl FolderUse {
             run.notes.add(format!("the last files are not saved: {error}"));
         }
         let is_done = files.is_some() && saved.is_ok() && has_model;
+        if is_done {
+            // Only apps have one.
+            let _ = fs::remove_file(unsaved::marker(&run.layout.root));
+        }
         let (layout, host) = (run.layout.clone(), folders.of_host(task));
         let changes =
             views.keys().map(|rank| folders.changes(&TaskId { rank: *rank, ..task.clone() }));
@@ -598,6 +613,12 @@ impl FolderUse {
         let sha256 = api::hex(hash.finalize());
         Ok(Some(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() }))
     }
+}
+
+/// What the log of a process says about a save that has failed. An outage gets one line, whatever the files are.
+fn cannot_save(error: &StoreError) -> String {
+    let why = if error.is_retryable() { "the store is down".into() } else { error.to_string() };
+    format!("the newest files are not saved yet: {why}")
 }
 
 /// The name that a process has on SageMaker.

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::spec::command::SourceId;
 use api::{Generation, Name, Rank, TaskId};
-use store::{Entry, Locate, Store, StoreError, Tree, keys};
+use store::{Entry, Locate, Store, StoreError, StoredFile, Tree, keys};
 
 use crate::host::procfs::OpenFiles;
 use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View};
@@ -28,6 +28,9 @@ const DYING: Duration = Duration::from_millis(200);
 const SETTLED: Duration = Duration::from_millis(10);
 /// How long content stays that only an earlier tree needs. The next generation may just read that tree.
 const DROPPED_STAYS: Duration = Duration::from_secs(10);
+
+/// The store refuses to read a larger tree, so none must replace one that it can read.
+const TREE_BYTES_MAX: usize = 256 << 20;
 
 /// The files of one host in one generation.
 pub(crate) struct SavedFiles {
@@ -178,7 +181,10 @@ impl SavedFiles {
             let Ok(found) = fs::metadata(places.locate(path)) else { return true };
             let id = (found.dev(), found.ino());
             match ends {
-                None => open.rewritten.contains(&id) || *written + SETTLED > begun,
+                None => {
+                    open.rewritten.contains(&id)
+                        || (begun - SETTLED..SystemTime::now() + SETTLED).contains(written)
+                }
                 Some(ends) => {
                     ends.may_be_incomplete(id, *written, self.open.rewritten.contains(&id))
                 }
@@ -187,13 +193,24 @@ impl SavedFiles {
         let mut incomplete: Vec<String> = changed.into_iter().map(|(path, _)| path).collect();
         self.take_back(&mut now, incomplete.iter().chain(&unread));
         let content = keys::files_content_of_host(&self.command, self.generation, &self.writer);
+        let unknown = now.files().filter(|(_, file)| file.key.is_empty());
+        let hashed: BTreeSet<String> = unknown.map(|(path, _)| path.clone()).collect();
         now.identify(&places, &content).await?;
         let known: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
         let is_there = |key: &str| known.contains(key);
         let mut sent = now.upload(&self.store, &places, is_there, &mut |_| ()).await?;
+        // A file that was emptied while it was hashed has the key of any empty file. It is not sent, and its size is wrong.
+        let unsent =
+            now.files().filter(|(path, file)| hashed.contains(*path) && is_there(&file.key));
+        let rewritten = unsent.filter(|(path, file)| {
+            !fs::metadata(places.locate(path)).is_ok_and(|it| StoredFile::of(&it).is_same(file))
+        });
+        sent.extend(rewritten.map(|(path, _)| path.clone()));
         sent.retain(|path| {
-            let found = fs::metadata(places.locate(path));
-            !found.is_ok_and(|found| open.appended.contains(&(found.dev(), found.ino())))
+            let Some(Entry::File(file)) = now.entries.get(path) else { return true };
+            !fs::metadata(places.locate(path)).is_ok_and(|found| {
+                open.appended.contains(&(found.dev(), found.ino())) && found.len() >= file.bytes
+            })
         });
         let unused =
             sent.iter().filter_map(|path| now.entries.get(path)).filter_map(|entry| match entry {
@@ -272,6 +289,11 @@ impl SavedFiles {
 
     /// Replaces the tree of this host, and deletes what is no longer needed. `is_over`: no generation follows.
     async fn write(&mut self, now: Tree, content: &str, is_over: bool) -> Result<(), StoreError> {
+        if serde_json::to_vec(&now).is_ok_and(|json| json.len() > TREE_BYTES_MAX) {
+            let path = self.layout.root.display().to_string();
+            let problem = format!("{} files are too many: delete some", now.entries.len());
+            return Err(StoreError::Host { path, problem });
+        }
         // This host may have been cut off for so long that others continue its work.
         let trees = self.store.list(&keys::files_trees(&self.command)).await?;
         let of = |key: &str| keys::parse_files(&self.command, key);
@@ -419,6 +441,24 @@ mod tests {
         first.end(ends).await;
         let second = hosts.restore(2).await;
         assert_eq!((second.get("half"), second.get("last")), (None, Some("1".into())));
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_emptied_while_it_is_saved_can_be_restored() {
+        let hosts = Hosts::new();
+        let mut first = hosts.restore(1).await;
+        first.put("empty", "");
+        first.end(Ends::default()).await;
+        let clock = first.path("clock");
+        let writer = std::thread::spawn(move || {
+            (0..4_000).for_each(|at| fs::write(&clock, ["", "1"][at % 2]).expect("written"));
+        });
+        while !writer.is_finished() {
+            first.end(Ends::default()).await;
+            let empty = first.last.files().find(|(path, _)| *path == "empty").expect("saved").1;
+            assert!(first.last.files().all(|(_, it)| (it.key == empty.key) == (it.bytes == 0)));
+        }
+        hosts.restore(2).await;
     }
 
     #[tokio::test]
