@@ -46,7 +46,7 @@ fn key(field: &Field) -> String {
     format!("key.{}", field.name)
 }
 
-/// The values in a form. What is no number stays a text, for the preview to refuse.
+/// The values in a form. An invalid number stays a text, and the preview refuses it.
 pub(super) fn read(fields: &[Field], form: &Fields) -> Keys {
     let value = |field: &Field| {
         let name = key(field);
