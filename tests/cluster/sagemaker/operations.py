@@ -55,8 +55,10 @@ def mistakes(reference, path=""):
         yield ODD, INVALID, rule("satisfy enum")
     # The patterns are Java's. Python has no classes such as \p{L} and no pairs of surrogates.
     pattern = re.sub(r"\\p\{\w+\}|\\uDC00-", "a", shape.get("pattern", ""))
-    if pattern and reference["shape"] not in UNCHECKED and not re.fullmatch(pattern, ODD):
-        yield ODD, INVALID, rule("satisfy regular expression")
+    # A text that is too long is not matched.
+    odd = ODD[: shape.get("max")]
+    if pattern and reference["shape"] not in UNCHECKED and not re.fullmatch(pattern, odd):
+        yield odd, INVALID, rule("satisfy regular expression")
     for name, member in shape.get("members", {}).items():
         yield from (({name: value}, *error) for value, *error in mistakes(member, within(name)))
     if "value" in shape:
