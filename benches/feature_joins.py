@@ -102,7 +102,7 @@ def compare(args: argparse.Namespace, folder: Path) -> bool:
     ours, _ = measure("cluster features join", args.rounds, lambda: cluster(join))
     _, expected = measure("pandas.merge_asof", args.rounds, with_pandas)
     is_right = is_same(read("joined"), expected)
-    print(f"ours equals pandas: {is_right}")
+    print(f"ours equals pandas: {is_right}", flush=True)
     for kind in args.feast.split(","):
         store, names = feast_store(folder, kind), [f"users:{it}" for it in FEATURES]
 
@@ -111,7 +111,7 @@ def compare(args: argparse.Namespace, folder: Path) -> bool:
 
         theirs, found = measure(f"Feast with {kind}", args.rounds, with_feast)
         print(f"  {theirs / ours:.1f} times our time; equals pandas: {is_same(found, expected)}")
-        print(f"  it has {len(found):,} of {args.rows:,} rows")
+        print(f"  it has {len(found):,} of {args.rows:,} rows", flush=True)
     return is_right
 
 

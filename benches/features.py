@@ -120,6 +120,8 @@ def feast(folder: Path, records: int) -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     serve = f"serve --host 127.0.0.1 --port {port} --no-access-log --workers {os.cpu_count()}"
+    # By default it restarts a worker after 1,000 requests, which is slow and drops connections.
+    serve += " --max-requests 0 --max-requests-jitter 0"
     with open(folder / "log", "wb") as log:
         server = subprocess.Popen([program, *serve.split()], stdout=log, stderr=log, **options)
 
@@ -169,11 +171,14 @@ def reads(cluster: Cluster, given: argparse.Namespace) -> None:
         }
         found: dict[str, list[tuple[float, float]]] = {name: [] for name in servers}
         script = cluster.folder / "request.lua"
-        for _, (name, (port, request)) in itertools.product(range(given.rounds), servers.items()):
+        for turn, name in itertools.product(range(1, given.rounds + 1), servers):
+            port, request = servers[name]
             choice = f"local id = math.random(0, {given.records - 1})"
             script.write_text(f"function request() {choice}; return {request} end")
             load(script, port, given.connections, 1)
-            found[name].append(load(script, port, given.connections, given.seconds))
+            rate, slow = load(script, port, given.connections, given.seconds)
+            found[name].append((rate, slow))
+            print(f"round {turn}, {name}: {rate:.0f} reads/s, {slow:.2f} ms", file=sys.stderr)
     peer = statistics.median(rate for rate, _ in found["Feast"])
     for name, rounds in found.items():
         rate, slow = map(statistics.median, zip(*rounds, strict=True))
@@ -215,7 +220,10 @@ def kills(cluster: Cluster, given: argparse.Namespace) -> None:
             for turn in range(given.kills):
                 sent[(turn + 1) * given.writes // (given.kills + 1)].result()
                 fault = FAULTS[turn % len(FAULTS)]
-                print(f"{time.monotonic() - began:.0f} s: {fault}", file=sys.stderr)
+                left = sum(not one.done() for one in sent)
+                assert left, f"the writes ended before fault {turn + 1}: give more --writes"
+                seconds = time.monotonic() - began
+                print(f"{seconds:.0f} s, {left} writes left: {fault}", file=sys.stderr)
                 strike(cluster, call, fault)
             for one in sent:
                 one.result()
