@@ -19,10 +19,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import duckdb
+import numpy
 import pandas
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -31,6 +33,7 @@ sys.path.insert(0, str(ROOT / "python"))
 from cohort.flows.preview import Previewer
 
 ADULT = ROOT / "examples/algorithms/data/adult/train.csv"
+say = partial(print, flush=True)
 NUMBERS = ["age", "capital-gain", "hours-per-week"]
 CENSUS: list[dict[str, Any]] = [
     {"type": "duplicates"},
@@ -138,8 +141,13 @@ def run(flow: dict[str, Any], paths: dict[str, Path], folder: Path) -> tuple[flo
 
 def assert_equal(found: Any, expected: Any) -> None:
     assert sorted(found.columns) == sorted(expected.columns), set(found) ^ set(expected)
-    expected = expected[found.columns].reset_index(drop=True)
-    pandas.testing.assert_frame_equal(found, expected, check_dtype=False, rtol=1e-9, atol=1e-9)
+    assert len(found) == len(expected), (len(found), len(expected))
+    for name in found:
+        if pandas.api.types.is_numeric_dtype(found[name]):
+            both = (it[name].to_numpy(float, na_value=numpy.nan) for it in (found, expected))
+            numpy.testing.assert_allclose(next(both), next(both), 1e-9, 1e-9, err_msg=name)
+        else:
+            assert list(found[name].fillna("")) == list(expected[name].fillna("")), name
 
 
 def adult(args: argparse.Namespace, folder: Path) -> bool:
@@ -160,7 +168,7 @@ def adult(args: argparse.Namespace, folder: Path) -> bool:
     expected = census_in_pandas(raw, raw.index.get_level_values(0) == "train")
     for name, found in zip(parts, result(CENSUS, *parts), strict=True):
         assert_equal(found, expected.loc[name])
-    print(f"Adult: {len(CENSUS)} steps, {expected.shape} cells, equal to pandas within 1e-9")
+    say(f"Adult: {len(CENSUS)} steps, {expected.shape} cells, equal to pandas within 1e-9")
     if args.postgres:
         postgres(args.postgres, folder)
     return True
@@ -188,14 +196,19 @@ def postgres(uri: str, folder: Path) -> None:
         finally:
             db.execute(f"DROP SCHEMA {name} CASCADE")
     assert (folder / "output/train.csv").read_bytes() == expected
-    print("PostgreSQL: the same bytes as from the file")
+    say("PostgreSQL: the same bytes as from the file")
 
 
 def flights(args: argparse.Namespace, folder: Path, ending: str, times: int) -> tuple[Any, Any]:
     """The flow, and its files."""
     file = folder / f"flights-{times}.{ending}"
-    if not file.exists():
+    if not file.exists() and ending == "csv" and times > 1:
+        header, rows = flights(args, folder, ending, 1)[1]["source"].read_bytes().split(b"\n", 1)
+        with file.open("wb") as stream:
+            stream.writelines([header + b"\n", *[rows] * times])
+    elif not file.exists():
         query = "FROM read_parquet($files)"
+        duckdb.execute("SET enable_progress_bar = false")
         duckdb.execute(f"COPY ({query}) TO '{file}'", {"files": [str(args.flights)] * times})
     flow = {"target": "late", "format": ending, "tables": {"airports": {}}, "steps": FLIGHTS}
     return flow, {"source": file, "airports": args.airports}
@@ -203,7 +216,8 @@ def flights(args: argparse.Namespace, folder: Path, ending: str, times: int) -> 
 
 def speed(args: argparse.Namespace, folder: Path) -> bool:
     ratios, code = {}, f"import sys, pandas\n{inspect.getsource(flights_in_pandas)}"
-    for ending, read in (("csv", pandas.read_csv), ("parquet", pandas.read_parquet)):
+    readers = {"csv": partial(pandas.read_csv, engine="pyarrow"), "parquet": pandas.read_parquet}
+    for ending, read in readers.items():
         flow, paths = flights(args, folder, ending, 1)
         words = [
             "-c",
@@ -211,22 +225,22 @@ def speed(args: argparse.Namespace, folder: Path) -> bool:
             *map(str, [*paths.values(), folder]),
         ]
         pairs = [(run(flow, paths, folder), measured(words, {})) for _ in range(args.rounds)]
-        ours, theirs = (sorted(it)[args.rounds // 2] for it in zip(*pairs, strict=True))
+        ours, theirs = (sorted(it)[(args.rounds - 1) // 2] for it in zip(*pairs, strict=True))
         for name in (f"train.{ending}", f"test.{ending}"):
             assert_equal(read(folder / "output" / name), read(folder / name))
         ratios[ending] = theirs[0] / ours[0]
-        print(
+        say(
             f"flights as {ending}: {ours[0]:.1f} s and {ours[1]:.0f} MB; pandas {theirs[0]:.1f} s "
             f"and {theirs[1]:.0f} MB; {ratios[ending]:.1f} times as fast, with equal results"
         )
-    return bool(ratios["csv"] >= 3)
+    return bool(min(ratios.values()) >= 3)
 
 
 def memory(args: argparse.Namespace, folder: Path) -> bool:
     peaks = []
     for ending in ("parquet", "csv"):
         seconds, peak = run(*flights(args, folder, ending, 10), folder)
-        print(f"ten times the flights as {ending}: {seconds:.0f} s and {peak:.0f} MB")
+        say(f"ten times the flights as {ending}: {seconds:.0f} s and {peak:.0f} MB")
         peaks.append(peak)
     return max(peaks) <= 500
 
@@ -241,7 +255,7 @@ def preview(args: argparse.Namespace, folder: Path) -> bool:
             assert not previewer.preview(flow, paths, step)["error"]
             times.append(time.monotonic() - start)
         median, slowest = statistics.median(times), max(slowest, *times)
-        print(
+        say(
             f"previews of {name}: first {times[0]:.2f} s, median {median:.2f}, most {max(times):.2f}"
         )
     return slowest <= 1
@@ -257,6 +271,13 @@ def main() -> None:
     parser.add_argument("--postgres", metavar="URI")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
+        # Neither side should be timed while it compiles its modules.
+        os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+        os.environ["PYTHONPYCACHEPREFIX"] = f"{folder}/bytecode"
+        modules = (
+            "import cohort.flows.__main__, pandas, pyarrow.csv, pyarrow.dataset, pyarrow.parquet"
+        )
+        measured(["-c", modules], {"PYTHONPATH": str(ROOT / "python")})
         missed = [it for it in args.only.split(",") if not parts[it](args, Path(folder))]
     sys.exit(f"missed: {', '.join(missed)}" if missed else 0)
 
