@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import json
@@ -22,6 +23,7 @@ from ..serving.formats import CSV, JSON, JSON_LINES, NPY, Refused
 
 FILE = "preparation.json"
 DECIMAL_COMMA = re.compile(r"\s*[-+]?\d+,\d+([eE][-+]?\d+)?\s*")
+CHARSET = re.compile(r';\s*charset\s*=\s*"?([\w.:-]+)', re.IGNORECASE)
 WORDS = {"true": 1.0, "false": 0.0, "": math.nan} | dict.fromkeys(MISSING, math.nan)
 
 
@@ -50,6 +52,28 @@ def category(cell: Any) -> str:
 def with_point(cell: Any) -> Any:
     is_decimal = isinstance(cell, str) and DECIMAL_COMMA.fullmatch(cell)
     return cell.replace(",", ".") if is_decimal else cell
+
+
+def split(text: str, delimiter: str) -> list[list[str]]:
+    lines = io.StringIO(text, newline="")
+    return list(csv.reader(lines, delimiter=delimiter, skipinitialspace=True))
+
+
+def decoded(body: bytes, content_type: str) -> str:
+    """A byte order mark tells the encoding, else `charset=`, else it is UTF-8."""
+    if body[:2] in (b"\xff\xfe", b"\xfe\xff"):
+        return body.decode("utf-16")
+    named = None if body.startswith(codecs.BOM_UTF8) else CHARSET.search(content_type)
+    name = named[1] if named else "UTF-8"
+    try:
+        own = codecs.lookup(name).name
+        # As in browsers, Latin-1 includes the euro sign of Windows.
+        return body.decode({"utf-8": "utf-8-sig", "iso8859-1": "cp1252"}.get(own, own))
+    except LookupError:
+        raise Refusal(f"the encoding {shown(name)} is not known: send UTF-8") from None
+    except UnicodeError:
+        advice = "send UTF-8, or name the encoding in the content type, as in `charset=cp1252`"
+        raise Refusal(f"the body is not {name}: {advice}") from None
 
 
 @dataclass
@@ -146,11 +170,7 @@ class Preparation:
     def with_point(self, cell: Any) -> Any:
         return with_point(cell)
 
-    def of_csv(self, text: str) -> list[Any]:
-        def split(text: str, delimiter: str) -> list[list[str]]:
-            lines = io.StringIO(text, newline="")
-            return list(csv.reader(lines, delimiter=delimiter, skipinitialspace=True))
-
+    def delimiter_of(self, text: str) -> str:
         def fits(delimiter: str) -> tuple[bool, int]:
             width = len(split(first, delimiter)[0]) if delimiter in first else 1
             return width in (len(self.features), self.width - 1, self.width), width
@@ -158,7 +178,10 @@ class Preparation:
         first = re.split("[\r\n]", text.strip("\r\n"), maxsplit=1)[0]
         # On a tie, commas are decimal commas only beside semicolons.
         delimiter = max(";,\t|", key=fits)
-        delimiter = delimiter if delimiter in first else ","
+        return delimiter if delimiter in first else ","
+
+    def of_csv(self, text: str) -> list[Any]:
+        delimiter = self.delimiter_of(text)
         rows = [row for row in split(text, delimiter) if row]
         if rows and len(rows[0]) == 1 == len(self.features):
             formats.refuse_blank_lines(text)
@@ -179,7 +202,7 @@ class Preparation:
         if kind not in (CSV, JSON, JSON_LINES):
             expected = f"{CSV}, {JSON}, {JSON_LINES} or {NPY}"
             raise Refused(415, f"content type {content_type or 'missing'}: expected {expected}")
-        text = body.decode("utf-16" if body[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+        text = decoded(body, content_type)
         if kind == CSV:
             return self.of_csv(text)
         if kind == JSON_LINES:

@@ -59,7 +59,10 @@ def convert(table: Table, keys: Keys) -> None:
         if guess.doubt:
             raise Refusal(f"column {shown(name)}: {guess.doubt}")
         best = guess.forms[:1] or [it for it in [guess.usual] if it]
-        forms = best + [it for it in forms_of(keys) if it.name in STANDARD and it.type == kind]
+        # Beside decimal commas, a point cannot also be a decimal point.
+        style = {"decimal": ","} if best and best[0].style == "," else {}
+        known = forms_of({**keys, **style})
+        forms = best + [it for it in known if it.name in STANDARD and it.type == kind]
         made[name] = [
             (name, strictly(guess.sql, name, kind, forms, keys["invalid"] == "refuse"), kind)
         ]

@@ -87,8 +87,21 @@ def join(table: Table, keys: Keys) -> None:
     (twice,) = db.one(f"SELECT min(key) FROM ({repeated}) t(key)")
     if twice is not None:
         table.unserved = table.unserved or f"`{name}` has several rows for {shown(twice)}"
-        table.notes.append(f"`{name}` has several rows for {shown(twice)}, so rows are repeated")
-    (lonely,) = db.one(f"SELECT count(*) FROM {table.sql} ANTI JOIN {rows} ON {on}")
+        has_fractions = any(right.type == "number" for _, right in pairs)
+        advice = "; codes such as 1.1 and 1.10 need the type text" if has_fractions else ""
+        table.notes.append(
+            f"`{name}` has several rows for {shown(twice)}, so rows are repeated{advice}"
+        )
+    left, right = pairs[0]
+    is_plain = twice is None and len(pairs) == 1 and left.type == right.type != "number"
+    # For a small table, also which of its rows have a match: shorter constants are faster.
+    how, group = (
+        ("LEFT", "their_place") if is_plain and other.rows <= SMALL_ROWS else ("ANTI", "NULL")
+    )
+    matches = dict(
+        db.all(f"SELECT {group}, count(*) FROM {table.sql} {how} JOIN {rows} ON {on} GROUP BY 1")
+    )
+    lonely = matches.pop(None, 0)
     if lonely:
         table.notes.append(f"no match in `{name}` for {counted(lonely, 'row')}")
 
@@ -96,9 +109,9 @@ def join(table: Table, keys: Keys) -> None:
         table.unserved = table.unserved or f"`{name}` has more than {SERVED_ROWS:,} rows"
     serve(table, rows, pairs, [it for it in columns.values() if it.sql in added])
     table.show(columns)
-    (left, right), is_small = pairs[0], other.rows <= SMALL_ROWS and lonely < table.rows
-    if is_small and twice is None and len(pairs) == 1 and left.type == right.type != "number":
-        look_up(table, rows, left.sql, list(added), keys["how"] == "inner")
+    if matches:
+        used = f"(FROM {rows} WHERE their_place IN (SELECT unnest('{list(matches)}'::BIGINT[])))"
+        look_up(table, used, left.sql, list(added), keys["how"] == "inner")
     else:
         order = "place" if twice is None else "place, their_place"
         table.store(f"{table.sql} {keys['how']} JOIN {rows} ON {on} ORDER BY {order}")

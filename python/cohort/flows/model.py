@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..algorithms import MARKER
 from ..algorithms.flow import FILE, JOINED
+from ..reading.database import NUMBERS
 from ..reading.forms import FORMS, STANDARD, forms_of, strictly
 from ..reading.sources import trimmed, without_missing, without_missing_numbers
 from .settings import Keys
@@ -38,10 +39,18 @@ def save(table: Table, options: Keys, folder: Path) -> list[str]:
             cursor = table.db.connection.execute(query)
             while batch := cursor.fetchmany(10_000):
                 joined.executemany("INSERT INTO joined VALUES (?, ?)", batch)
+    written = {name: it.form for name, it in table.source.columns.items() if it.type in NUMBERS}
+    has_commas = options.get("decimal") == "," or any(it.endswith(",") for it in written.values())
     fitted = {
         "names": names,
         "target": table.target,
         "needed": {name: table.source.columns[name].type for name in needed},
+        # In a source with decimal commas: the columns of numbers, and whether they had that style.
+        "commas": {
+            name: form.endswith(",")
+            for name, form in written.items()
+            if has_commas and name in needed and (form == "integer" or form.endswith(","))
+        },
         "outputs": {name: it.type for name, it in outputs.items()},
         "query": f"WITH request AS (SELECT {', '.join(cells)}, place FROM ({rows})) "
         f"SELECT [{answers}] FROM {table.served} ORDER BY place",

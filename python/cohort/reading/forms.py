@@ -7,7 +7,7 @@ from typing import Any
 
 from ..files import MISSING, Refusal, shown
 from ..monitor.tables import literal
-from .database import TYPES, Database
+from .database import NUMBERS, TYPES, Database
 
 SAMPLE_ROWS = 500
 EXPECTED = {
@@ -243,7 +243,7 @@ def choose(guesses: Sequence[Guess], delimiter: str) -> None:
         known = [it for it in both if it.style in styles]
         is_date = both[0].style in ("day", "month")
         value = next((it for it in guess.sample if re.search("[.,]", it)), guess.sample[0])
-        advice = 'date_format = "%d/%m/%Y" or "%m/%d/%Y"' if is_date else 'decimal = "," or "."'
+        advice = "`date_format` to %d/%m/%Y or %m/%d/%Y" if is_date else "`decimal` to `,` or `.`"
         two_ways = f"{shown(value)} can be read in two ways"
         is_plain = both[0].name == "number" and delimiter != ";"
         if is_plain and (delimiter == "," or known != both[1:]):
@@ -258,6 +258,14 @@ def choose(guesses: Sequence[Guess], delimiter: str) -> None:
             guess.forms, guess.doubt = [], f"{two_ways}: set {advice}"
 
 
+def written_otherwise(guess: Guess, usual: Form, value: str) -> str | None:
+    """A value in the usual form, if this one is of the same kind in a form that excludes it."""
+    kinds = next((it for it in (NUMBERS, ("date", "timestamp")) if usual.type in it), ())
+    forms = [it for it in FORMS if it.type in kinds and not it.is_lenient and it.fits(value)]
+    others = (it for it in guess.sample if usual.fits(it) and not any(of.fits(it) for of in forms))
+    return next(others, None) if forms else None
+
+
 def doubt_about(db: Database, relation: str, guess: Guess) -> str:
     """Why a column has no form, if it seems to have one. The relation has `place`."""
     if guess.doubt:
@@ -269,6 +277,9 @@ def doubt_about(db: Database, relation: str, guess: Guess) -> str:
         for place, value in found:
             if re.fullmatch(r"\+?\d+", value) and not guess.wanted:
                 return f"row {place + 1:,} has {shown(value)}, which would change as a number"
+            if other := written_otherwise(guess, guess.usual, value):
+                both = f"{shown(value)}, but another one {shown(other)}"
+                return f"its forms are mixed: row {place + 1:,} has {both}; write all in one form"
             if not guess.usual.name.startswith("given") or guess.wanted:
                 return f"row {place + 1:,} has {shown(value)}, expected {expected}"
     if guess.sample and all(ALMOST.fullmatch(it) for it in guess.sample):

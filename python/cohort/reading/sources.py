@@ -24,11 +24,14 @@ from .database import (
     unique,
 )
 from .databases import read_postgres, read_sqlite
-from .forms import EXPONENT, Guess, begin, doubt_about, present, settle
+from .forms import EXPONENT, SAMPLE_ROWS, Guess, begin, doubt_about, present, settle
 from .texts import Texts, beginning, read_csv, read_json
 
 NO_DATA = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
 TOTAL = re.compile(r"(grand )?totals?:?|sum|summe|gesamt", re.IGNORECASE)
+ZERO_AT_END = re.compile(r"[.,]\d*[1-9]0+$")
+# Flows and the feature store declare types in different ways.
+KEEP_TEXT = "if they are codes, declare the column as text"
 OTHER_FORMATS = {
     b"PK\x03\x04": "a workbook or a zip archive",
     b"\xd0\xcf\x11\xe0": "a workbook",
@@ -160,6 +163,11 @@ def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int 
     try:
         guesses = guesses_for(db, texts, options, {})
         relation, rows = keep_converted(db, texts, guesses)
+        if keep_codes(db, texts, guesses):
+            db.drop(relation)
+            relation, rows = db.keep(
+                f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}"
+            )
     except duckdb.Error:
         texts.diagnose()
         raise
@@ -170,6 +178,29 @@ def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int 
     if share:
         texts.notes.append("kept the last row, although some of its numbers are sums of the others")
     return finish(db, texts, guesses, relation, rows, options)
+
+
+def keep_codes(db: Database, texts: Texts, guesses: Sequence[Guess]) -> bool:
+    """Whether a column must stay text, because codes such as 1.1 and 1.10 would become one number."""
+    is_changed = False
+    for guess in guesses:
+        if guess.wanted or not guess.forms or guess.forms[0].type not in NUMBERS:
+            continue
+        sql, number = guess.sql, guess.forms[0].convert(guess.sql)
+        is_text = guess.name in texts.strings
+        # CSV does not say what is text, so it gets only a note, from its first rows.
+        if not is_text and not (texts.is_csv and any(map(ZERO_AT_END.search, guess.sample))):
+            continue
+        rows = texts.sql if is_text else f"(FROM {texts.sql} LIMIT {SAMPLE_ROWS})"
+        groups = f"FROM {rows} WHERE {number} IS NOT NULL GROUP BY {number}"
+        pairs = f"SELECT min({sql}) AS one, max({sql}) AS other {groups} HAVING one <> other"
+        for one, other in db.all(f"{pairs} ORDER BY 1 LIMIT 1"):
+            both = f"{shown(one)} and {shown(other)}"
+            if is_text:
+                guess.forms, guess.doubt, is_changed = [], f"{both} would be the same number", True
+            elif not guess.note:
+                guess.note = f"{both} were read as the same number; {KEEP_TEXT}"
+    return is_changed
 
 
 def share_of_sums(db: Database, relation: str, rows: int, guesses: Sequence[Guess]) -> float:
@@ -248,11 +279,12 @@ def finish(
                 notes.append(f"column {shown(name)}: {guess.note}")
             if guess.name in texts.strings and columns[name].type in NUMBERS and not guess.wanted:
                 notes.append(
-                    f"column {shown(name)} is text in the source, and was read as numbers; "
-                    "`types` can keep it text"
+                    f"column {shown(name)} is text in the source, and was read as numbers; {KEEP_TEXT}"
                 )
             continue
         doubt = doubt_about(db, relation, guess)
+        if texts.is_csv and re.match(r"row [1-3] has `\D*`, expected", doubt):
+            doubt += "; if this row has the names, set `skip` to the number of lines above it"
         if doubt and guess.wanted:
             raise Refusal(f"column {shown(name)}: {doubt}")
         if doubt:

@@ -21,7 +21,7 @@ from ..monitor.tables import literal, paths, text_columns
 from .database import Database
 
 LINE_BYTES_MAX = 2 << 20
-BLANK = re.compile(r"^[ \t]+$", re.MULTILINE)
+BLANK = re.compile(r"\n[ \t]+$", re.MULTILINE)
 
 
 @dataclass
@@ -156,7 +156,7 @@ def copy_rows(shape: Shape, limit: int | None, source: IO[str], target: IO[str])
     rows = csv.reader(noted(), delimiter=shape.delimiter)
     list(itertools.islice(rows, shape.skipped))
     while limit is None and (block := source.read(1 << 20) + source.readline()):
-        if any(end in block + "\n" for end in (" \n", "\t\n")) and BLANK.search(block):
+        if BLANK.search("\n" + block):
             # Only a reader knows whether such a line is inside of quotes.
             source.seek(0)
             target.seek(0)

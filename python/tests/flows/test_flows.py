@@ -50,13 +50,13 @@ class Flows:
             it.stem: list(csv.reader(it.read_text().splitlines())) for it in output.glob("*.csv")
         }
 
-    def ask(self, body, kind="text/csv", accept="text/csv"):
+    def ask(self, body, kind="text/csv", accept="text/csv", encoding="utf-8"):
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(self.model)
             served = Served()
             model = served.load(self.model)
         return served.encode(
-            served.predict(served.decode(body.encode(), kind, model), model), accept, model
+            served.predict(served.decode(body.encode(encoding), kind, model), model), accept, model
         )[0]
 
 
@@ -67,6 +67,14 @@ def flows(tmp_path):
 
 def step(kind, **keys):
     return {"type": kind, **keys}
+
+
+def test_numbers_are_written_with_their_shortest_digits(flows):
+    draw = random.Random(1)
+    numbers = [draw.uniform(-1, 1) * 10.0 ** draw.randint(-20, 20) for _ in range(2000)]
+    numbers += [0.0, 1e-3, 3.0, 1e14, 1e20]
+    source = table("n", [[f"{it:.17e}"] for it in numbers])
+    assert flows.run(source)["data"][1:] == [[repr(it)] for it in numbers]
 
 
 # A step, and the columns that it gives. Each has its values, separated by `|`.
@@ -273,6 +281,37 @@ def test_a_request_has_the_form_of_the_source_or_the_standard_one(flows):
         with pytest.raises(Refused, match=expected) as refused:
             flows.ask(body)
         assert refused.value.args[0] == 400
+
+
+def test_a_request_has_one_style_of_numbers(flows):
+    flows.run("price;count;y\n1.234,5;1.000;a\n7;2;b\n", target="y")
+    for body, expected in (
+        ("2543.06,1\n12.3450,2", "2543.06,1\n12.345,2\n"),
+        ('"2,5",1\n12.345,2.000', "2.5,1\n12345.0,2000\n"),
+        ("12.345;1", "12345.0,1\n"),
+    ):
+        assert flows.ask(body) == expected
+    for body in ("2543.06,1\n12.345,1", "12.345,1", "2543.06;1\n12.345;1", "1.5,2.000"):
+        with pytest.raises(Refused, match="two ways"):
+            flows.ask(body)
+    for body, expected in (
+        ('{"price": "2.543", "count": 1}', "write 2543 or 2.5430"),
+        ('{"price": "2,5", "count": 1.234}', "expected a whole number"),
+    ):
+        with pytest.raises(Refused, match=expected):
+            flows.ask(body, "application/json")
+    keys = {"source": {"types": {"x": "text"}}, "target": "y"}
+    flows.run("x;y\n1.234,5;a\n", step("convert", columns=["x"], to="number"), **keys)
+    with pytest.raises(Refused, match="row 1: column `x` has `2543.06`"):
+        flows.ask("2543.06\n12.345")
+
+
+def test_a_request_can_name_its_encoding(flows):
+    flows.run("t,y\ngroß,a\n", target="y")
+    assert flows.ask("groß €", 'text/csv; charset="ISO-8859-1"', encoding="cp1252") == "groß €\n"
+    for kind, expected in (("text/csv", "charset=cp1252"), ("text/csv;charset=x", "not known")):
+        with pytest.raises(Refused, match=expected):
+            flows.ask("groß", kind, encoding="cp1252")
 
 
 def test_a_preview_shows_a_step_and_warns_of_leaks(flows, tmp_path):

@@ -75,6 +75,10 @@ def test_a_table_is_the_same_however_it_was_saved(load, name):
         (["1"] * 600 + ["2.5"], {}, 1.0, ""),
         (["1"] * 600 + ["two"], {}, "1", "row 601 has `two`"),
         ([""] * 600 + ["2024-02-30"], {}, None, "row 601"),
+        (["2024-01-13", "14.01.2024"], {}, "2024-01-13", "forms are mixed: row 2"),
+        (["1.5", '"2,5"'], {}, "1.5", "forms are mixed: row 2"),
+        (["1.1", "1.10"], {}, 1.1, "`1.1` and `1.10` were read as the same number"),
+        (["1.1", "1.20"], {}, 1.1, ""),
         (["$5"], {}, "$5", "neither"),
         (["NaN", "1.5"], {}, None, ""),
         (["NA", "DE"], {}, "NA", ""),
@@ -145,6 +149,12 @@ def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
         ("a;b\n1,2;1.125\n", [(1.2, 1125)], "style of another column"),
         ("a,b\n1.2,1.125\n", [(1.2, 1.125)], ""),
         ('{"a": "1.10", "b": 2}\n', [(1.1, 2)], "`a` is text in the source"),
+        ('{"a": "1.1"}\n{"a": "1.10"}\n', [("1.1",), ("1.10",)], "would be the same number"),
+        (
+            "Bericht;Stand;13.01.2024\nid;a;b\n1;x;y\n2;x;y\n",
+            [("id", "a", "b"), ("1", "x", "y"), ("2", "x", "y")],
+            "set `skip`",
+        ),
         ('{"a": "NA"}\n{"a": 1}\n', [(None,), (1,)], ""),
         (
             '{"a": "x", "b": 1}\n{"a": "y", "b": 2}\n{"a": "sum", "b": 3}\n',
@@ -172,6 +182,8 @@ def test_text_of_sqlite_becomes_a_number_only_with_a_note(load, tmp_path):
     assert "`version` is text in the source" in note
     frame, rows = load(None, types={"version": "text"})
     assert (rows, frame.notes) == ([("1.10", 2)], [])
+    both = "SELECT * FROM t UNION ALL SELECT '1.1', 3"
+    assert load(None, query=both)[1] == [("1.10", 2), ("1.1", 3)]
 
 
 def test_parquet_is_cleaned_like_a_request_and_its_partitions_are_noted(tmp_path):

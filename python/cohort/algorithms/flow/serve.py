@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import sqlite3
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 import duckdb
 
 from ...files import Refusal, shown
-from ...reading.database import explained
+from ...reading.database import NUMBERS, explained
 from ...serving import formats
 from ...serving.defaults import Defaults
 from ...serving.formats import CSV, JSON, JSON_LINES, Answer, Refused
@@ -19,12 +20,23 @@ from . import FILE, JOINED
 
 READERS: dict[str, Any] = {"integer": int, "number": float, "boolean": "true".__eq__}
 
+TWO_WAYS = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}")
+ONLY_COMMA, ONLY_POINT = re.compile(r".*(,|\..*\.).*"), re.compile(r"[-+]?\d*\.\d*")
+
 
 class Request(Preparation):
     """Finds the needed columns, and leaves their texts to the query."""
 
+    # Whether the cells of the last request were separated by semicolons.
+    has_semicolons = False
+
     def with_point(self, cell: Any) -> Any:
         return cell
+
+    def delimiter_of(self, text: str) -> str:
+        found = super().delimiter_of(text)
+        self.has_semicolons = found == ";"
+        return found
 
     def places(self, width: int) -> Sequence[int]:
         if width == self.width - 1 != len(self.features) and self.label == self.width:
@@ -41,11 +53,11 @@ def text_of(cell: Any, name: str, kind: str) -> str | None:
             f"column {shown(name)} is text, but has the number {cell!r}: "
             "send it in quotes, as the source has it"
         )
-    if isinstance(cell, float) and kind == "number" and "e" not in repr(cell):
-        # The training data may have had points between groups of digits.
-        return f"{cell!r}e0"
     if isinstance(cell, float) and cell.is_integer() and kind != "number":
         return str(int(cell))
+    if isinstance(cell, float) and kind in NUMBERS and "e" not in repr(cell):
+        # The training data may have had points between groups of digits.
+        return f"{cell!r}e0"
     return (
         cell if cell is None or isinstance(cell, str) else json.dumps(cell, separators=(",", ":"))
     )
@@ -88,6 +100,7 @@ class Served(Defaults):
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         rows, needed = list[list[str | None]](), self.flow["needed"]
+        self.request.has_semicolons = False
         try:
             for record in self.request.records(body, content_type):
                 try:
@@ -96,6 +109,7 @@ class Served(Defaults):
                     )
                 except Refusal as refusal:
                     raise Refusal(f"row {len(rows) + 1}: {refusal}") from None
+            self.check_style(rows)
         except Refusal as refusal:
             raise Refused(400, str(refusal)) from None
         except (ValueError, csv.Error, RecursionError) as error:
@@ -103,6 +117,25 @@ class Served(Defaults):
         if not rows:
             raise Refused(400, "the request has no rows")
         return json.dumps(rows)
+
+    def check_style(self, rows: Sequence[Sequence[str | None]]) -> None:
+        """With decimal commas in training, `1.234` is 1234 only if the whole request has that style."""
+        commas = self.flow.get("commas", {})
+        places = [(at, name) for at, name in enumerate(self.flow["needed"]) if name in commas]
+        cells = [
+            (number, name, (row[at] or "").strip())
+            for number, row in enumerate(rows, 1)
+            for at, name in places
+        ]
+        clear = [text for *_, text in cells if not TWO_WAYS.fullmatch(text)]
+        has_commas = self.request.has_semicolons or any(map(ONLY_COMMA.fullmatch, clear))
+        is_like_source = has_commas and not any(map(ONLY_POINT.fullmatch, clear))
+        for number, name, text in cells:
+            if TWO_WAYS.fullmatch(text) and not (is_like_source and commas[name]):
+                raise Refusal(
+                    f"row {number}: column {shown(name)} has {shown(text)}, which can be read in two "
+                    f"ways, because the source has decimal commas: write {text.replace('.', '')} or {text}0"
+                )
 
     def predict(self, data: Any, model: Any) -> Any:
         self.rows = data
