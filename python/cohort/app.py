@@ -20,6 +20,8 @@ from urllib.parse import quote, unquote
 
 SECRET_HEADER = "X-Cohort-Secret"
 USER_HEADER = "X-Cohort-User"
+# Clients refuse this address at once, and show it in their error. Without any, they would call AWS itself.
+NO_ENDPOINT = "none, because `cluster env` has failed; `cluster logs NAME` says why"
 
 
 def prefix() -> str:
@@ -50,7 +52,7 @@ def headers(user: str) -> dict[str, str]:
 
 
 def cluster_variables() -> dict[str, str]:
-    """The variables of `cluster env` for the command's user. If there are none, the log says why."""
+    """The variables of `cluster env` for the command's user. If it fails, so do the clients of AWS, and the log says why."""
     asked = subprocess.run(
         [os.environ["COHORT_PROGRAM"], "env", "--json"],
         stdout=subprocess.PIPE,
@@ -59,10 +61,10 @@ def cluster_variables() -> dict[str, str]:
     )
     if asked.returncode != 0:
         print(
-            f"cluster: the clients of AWS are not set up for this cluster. {asked.stdout}",
+            f"cluster: `cluster env` has failed, so the clients of AWS cannot use this cluster. {asked.stdout}",
             file=sys.stderr,
         )
-        return {}
+        return {"AWS_ENDPOINT_URL": os.environ.get("AWS_ENDPOINT_URL") or NO_ENDPOINT}
     variables: dict[str, str] = json.loads(asked.stdout)
     return variables
 
