@@ -1,3 +1,6 @@
+from datetime import UTC, date, datetime
+from pathlib import Path
+
 import pytest
 
 from cohort.files import Refusal
@@ -12,6 +15,11 @@ layers = [64]
 shape = (1, 2)
 day: str | None = None
 anything = None
+first: datetime.date = pick()
+last = date.today() - timedelta(days=1)
+until = datetime.datetime.now()
+folder = Path("data")
+price: Decimal = Decimal(1)
 """
 
 
@@ -31,6 +39,10 @@ anything = None
         (["--shape", "[3, 4]"], "shape", (3, 4)),
         (["--day", "20240102"], "day", "20240102"),
         (["--anything", "2024-01-02"], "anything", "2024-01-02"),
+        (["--first", "2026-03-01"], "first", date(2026, 3, 1)),
+        (["--last", "2026-03-01"], "last", date(2026, 3, 1)),
+        (["--until", "2026-03-01T12:00Z"], "until", datetime(2026, 3, 1, 12, tzinfo=UTC)),
+        (["--folder", "007"], "folder", Path("007")),
         (["--anything", "2.5"], "anything", 2.5),
         (["--anything", "1,5"], "anything", "1,5"),
         (["--anything", "print()"], "anything", "print()"),
@@ -50,6 +62,8 @@ def test_a_parameter_keeps_the_type_of_its_default(words, name, expected):
         (["--epochs", "true"], "expected a number"),
         (["--fast", "no"], "expected true or false"),
         (["--layers", "64"], "expected a list"),
+        (["--first", "01.03.2026"], "expected a date such as"),
+        (["--price", "0.1"], "no value can be given"),
         (["--rate"], "needs a value"),
         (["-p", "rate", "1"], "expected a parameter as `--NAME VALUE`"),
     ],

@@ -6,10 +6,16 @@ import ast
 import json
 import re
 from collections.abc import Iterator
+from datetime import date, datetime
+from pathlib import Path
 
 from ..files import Refusal, listed, shown
 
-TYPES: dict[str, type] = {it.__name__: it for it in (str, int, float, bool, list, tuple, dict)}
+# Those that have no literal.
+CALLED: dict[str, type] = {"date": date, "datetime": datetime, "path": Path}
+TYPES = {it.__name__: it for it in (str, int, float, bool, list, tuple, dict)} | CALLED
+# Annotations that leave the type to the value.
+OPEN = {"any", "object", "literal", "sequence", "iterable", "collection", "mapping"}
 
 
 def assignments(cell: str, words: list[str]) -> str:
@@ -75,7 +81,7 @@ def parsed(cell: str) -> list[ast.stmt]:
 
 
 def declared(statements: list[ast.stmt]) -> dict[str, type | None]:
-    """The variables that a cell sets, with their types where these can be seen."""
+    """The variables that a cell sets, with their types where these can be seen. `object`: one that cannot be given."""
     types: dict[str, type | None] = {}
 
     def note(target: ast.expr, value: ast.expr | None) -> None:
@@ -91,8 +97,11 @@ def declared(statements: list[ast.stmt]) -> dict[str, type | None]:
             for target in statement.targets:
                 note(target, statement.value)
         elif isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
-            written = [TYPES[it] for it in outer_names(statement.annotation) if it in TYPES]
+            names = outer_names(statement.annotation)
+            written = [TYPES[it] for it in names if it in TYPES]
             default = type_of(statement.value)
+            if default is None and not written and OPEN.isdisjoint(names):
+                default = object
             types[statement.target.id] = (
                 default if default in written or not written else written[0]
             )
@@ -119,6 +128,12 @@ def outer_names(annotation: ast.expr) -> list[str]:
 def type_of(value: ast.expr | None) -> type | None:
     if isinstance(value, ast.JoinedStr):
         return str
+    if isinstance(value, ast.Call):
+        # Such as `datetime.date(2024, 1, 1)` or `date.today()`.
+        called = re.sub(r"\.(today|now|utcnow|fromisoformat)$", "", ast.unparse(value.func))
+        return CALLED.get(called.rpartition(".")[2].lower())
+    if isinstance(value, ast.BinOp) and "timedelta(" in ast.unparse(value.right):
+        return type_of(value.left)
     try:
         return TYPES.get(type(ast.literal_eval(value)).__name__) if value else None
     except (ValueError, TypeError):
@@ -126,14 +141,23 @@ def type_of(value: ast.expr | None) -> type | None:
 
 
 def code(name: str, text: str, wanted: type | None) -> str:
-    """A value as Python. It is always a literal, so a text never runs."""
+    """A value as Python. The text is always in a literal, so it never runs."""
     if wanted is str:
         return repr(text)
     if wanted is bool and text.lower() in ("true", "false"):
         return text.capitalize()
     if wanted is float and text.lower() in ("inf", "-inf", "nan"):
         return f"float({text!r})"
+    if wanted is object:
+        raise Refusal(
+            f"the parameter `{name}` has an annotation for which no value can be given, expected one of "
+            f"{listed(list(TYPES), 20)}; make it a text, and convert it in the next cell"
+        )
     value = literal(text)
+    if wanted is Path and value is not None:
+        return f"__import__('pathlib').Path({text!r})"
+    if wanted in (date, datetime) and value is not None:
+        return moment(name, text, date if wanted is date else datetime)
     if wanted is float and type(value) is int:
         value = float(value)
     elif wanted is tuple and isinstance(value, list):
@@ -145,6 +169,17 @@ def code(name: str, text: str, wanted: type | None) -> str:
     examples = {bool: "true or false", list: "a list such as [1, 2]", dict: "a JSON object"}
     expected = examples.get(list if wanted is tuple else wanted, "a number")
     raise Refusal(f"the parameter `{name}` is {shown(text)}, expected {expected}")
+
+
+def moment(name: str, text: str, wanted: type[date]) -> str:
+    try:
+        written = wanted.fromisoformat(text).isoformat()
+    except ValueError:
+        example = (
+            "a date such as 2026-03-01" if wanted is date else "a time such as 2026-03-01T12:00"
+        )
+        raise Refusal(f"the parameter `{name}` is {shown(text)}, expected {example}") from None
+    return f"__import__('datetime').{wanted.__name__}.fromisoformat({written!r})"
 
 
 def literal(text: str) -> object:
