@@ -10,6 +10,7 @@ A table is read with the pairs in `read`, and without the columns in `without`.
 import importlib
 import json
 import os
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -35,7 +36,10 @@ def run(task: Json, channels: dict[str, Path], output: Path) -> Json:
             # Only Athena's dialect needs sqlglot, which takes a moment to import.
             importlib.import_module(f"{__package__}.{task['do']}").run(job)
         except (Refusal, duckdb.Error) as error:
-            return {"error": " ".join(str(error).partition("\n\nLINE")[0].split())}
+            text = " ".join(str(error).partition("\n\nLINE")[0].split())
+            if task["do"] in ("load", "join") and re.search(r"\brow \d", text):
+                text += " (rows are counted without the header and the lines above it)"
+            return {"error": text}
         return {"rows": job.rows, "notes": job.notes, "details": job.details}
 
 

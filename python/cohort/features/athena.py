@@ -13,8 +13,8 @@ from sqlglot.errors import ErrorLevel, ParseError, SqlglotError
 from ..files import Refusal, files_in, shown
 from ..monitor.tables import paths
 from ..reading import literal, quoted
-from .job import OWN_COLUMNS, Job
-from .sql import explain_missing, prepare
+from .job import OWN_COLUMNS, Job, Json
+from .sql import prepare, tables
 
 # The one definition that there is here: that of `create_dataset()` for a data frame.
 DEFINITION = re.compile(
@@ -26,6 +26,8 @@ DEFINITION = re.compile(
 COLUMN_TYPES = {"STRING": "VARCHAR", "INT": "BIGINT"} | {
     it: it for it in ("BIGINT", "DOUBLE", "BOOLEAN", "TIMESTAMP")
 }
+# Athena's names of DuckDB's types, where they differ.
+RESULT_TYPES = {"hugeint": "bigint", "ubigint": "bigint", "struct": "row", "blob": "varbinary"}
 UNNAMED = "\x01"
 MACROS = """
 SET integer_division = true;
@@ -126,6 +128,15 @@ def scan(folder: Path, columns: dict[str, str]) -> str:
     )
 
 
+def column_info(name: str, kind: str) -> Json:
+    """As `GetQueryResults` describes a column."""
+    plain = "array" if kind.endswith("]") else kind.partition("(")[0].lower()
+    info: Json = {"Name": name, "Label": name, "Type": RESULT_TYPES.get(plain, plain)}
+    if found := re.fullmatch(r"DECIMAL\((\d+),(\d+)\)", kind):
+        info |= {"Precision": int(found[1]), "Scale": int(found[2])}
+    return {"Precision": 0, "Scale": 0, "Nullable": "UNKNOWN"} | info
+
+
 def write(job: Job, columns: list[tuple[str, str]]) -> None:
     """As Athena does: all values in quotes, and names that may occur twice."""
     cells = []
@@ -139,6 +150,7 @@ def write(job: Job, columns: list[tuple[str, str]]) -> None:
         f"TO {literal(str(rows))} (HEADER false, FORCE_QUOTE *)"
     )
     names = [f"_col{at}" if UNNAMED in name else name for at, (name, _) in enumerate(columns)]
+    job.details["columns"] = list(map(column_info, names, (kind for _, kind in columns)))
     with (job.folder / job.task["file"]).open("w", encoding="utf-8", newline="") as result:
         csv.writer(result, quoting=csv.QUOTE_ALL, lineterminator="\n").writerow(names)
         result.flush()
@@ -151,18 +163,16 @@ def run(job: Job) -> None:
         defined(job.task["sql"])
         (job.folder / job.task["file"]).touch()
         return
-    query, views = translate(job.task["sql"]), {}
+    query, views = translate(job.task["sql"]), []
     for group in job.groups():
         # Glue's names are in lower case.
         names = [*(it["name"] for it in group.features), *OWN_COLUMNS]
         columns = ", ".join(f"{quoted(it)} AS {quoted(it.lower())}" for it in names)
-        for name in (group.name, group.table) if group.is_offline else ():
-            views[name] = f"SELECT {columns} FROM ({job.history(group)})"
+        for name in group.names() if group.is_offline else ():
+            views.append((name, f"SELECT {columns} FROM ({job.history(group)})"))
     for channel, statement in job.task["tables"].items():
         name, types = defined(statement)
-        views[name] = scan(job.channels[channel], types)
-    for name, view in views.items():
-        job.db.all(f"CREATE VIEW {quoted(name)} AS {view}")
+        views.append((name, scan(job.channels[channel], types)))
     job.db.all(MACROS)
-    with explain_missing(job):
+    with tables(job, views):
         write(job, prepare(job, query))

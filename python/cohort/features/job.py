@@ -43,6 +43,10 @@ class Group:
     features: list[Json]
     ttl_seconds: int | None
 
+    def names(self) -> list[str]:
+        """Those of its table."""
+        return [self.name] if self.name.lower() == self.table.lower() else [self.name, self.table]
+
     def type_of(self, name: str) -> str:
         return next(str(it["type"]) for it in self.features if it["name"] == name)
 
@@ -109,8 +113,22 @@ class Job:
             self.refuse_first(frame, time, f"abs({column.sql}) >= {SECONDS_MAX}", advice)
             if self.are_days(frame, column):
                 self.refuse_first(frame, time, "true", f"that looks like a date; {advice}")
+        self.refuse_leading_zeros(frame)
         self.notes += frame.notes
         return frame
+
+    def refuse_leading_zeros(self, frame: Frame) -> None:
+        """As a number, the id `001` would be the record 1."""
+        lenient = ("any integer", "any number")
+        if names := [name for name, it in frame.columns.items() if it.form in lenient]:
+            texts = self.read(dict.fromkeys(names, "text"))
+            advice = (
+                "the group has a number here, which has no leading zeros; "
+                "remove them, or use a feature of the type string"
+            )
+            for name in names:
+                has_zeros = f"regexp_full_match(trim({texts.columns[name].sql}), '[-+]?0[0-9]+')"
+                self.refuse_first(texts, name, has_zeros, advice)
 
     def are_days(self, frame: Frame, column: Column) -> bool:
         """Whether all numbers look like 20240131, or like the days that spreadsheets count."""

@@ -2,12 +2,13 @@
 
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import duckdb
 
-from ..files import Refusal, shown
+from ..files import Refusal, listed, shown
 from ..reading import quoted
 from .job import Job
 
@@ -29,26 +30,36 @@ def prepare(job: Job, query: str) -> list[tuple[str, str]]:
 
 
 @contextmanager
-def explain_missing(job: Job) -> Iterator[None]:
-    """Says why a table is missing. DuckDB would suggest one of its own."""
+def tables(job: Job, views: list[tuple[str, str]]) -> Iterator[None]:
+    """Makes views from names and queries, and says why a table is missing.
+
+    SQL ignores the case, so the groups `Users` and `users` have one name. It gets no view.
+    """
+    counts = Counter(name.lower() for name, _ in views)
+    for name, view in views:
+        if counts[name.lower()] == 1:
+            job.db.all(f"CREATE VIEW {quoted(name)} AS {view}")
     try:
         yield
     except duckdb.CatalogException as error:
         if not (found := re.search(r'Table with name "?(.*?)"? does not exist', str(error))):
             raise
-        for group in job.groups():
-            if found[1].lower() in (group.name.lower(), group.table):
-                job.check_offline(group)
+        name = found[1].lower()
+        named = [it for it in job.groups() if name in map(str.lower, it.names())]
+        if counts[name] > 1:
+            own = [it for group in named for it in group.names() if counts[it.lower()] == 1]
+            advice = f": write one of {listed(own)}" if own else ""
+            raise Refusal(f"several tables have the name {shown(found[1])}{advice}") from None
+        for group in named:
+            job.check_offline(group)
         advice = '`cluster features list` shows the groups; write a name with `-` as "a-b"'
         raise Refusal(f"there is no table {shown(found[1])}: {advice}") from None
 
 
 def run(job: Job) -> None:
-    for group in job.groups():
-        # A column may have the name of a group.
-        if group.is_offline:
-            job.db.all(f"CREATE VIEW {quoted(group.name)} AS {job.history(group)}")
-    with explain_missing(job):
+    # A column may have the name of a group without an offline store.
+    groups = [it for it in job.groups() if it.is_offline]
+    with tables(job, [(name, job.history(it)) for it in groups for name in it.names()]):
         prepare(job, job.task["sql"])
     if "file" in job.task:
         job.write("FROM cohort_result")

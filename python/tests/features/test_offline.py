@@ -18,7 +18,7 @@ def feature(name, kind, **more):
 def do(tmp_path):
     """Runs a task. `history`: the rows (id, at, value, is_deleted) of the group `g`, as written."""
 
-    def do(kind, table=None, history=(), ttl=None, **task):
+    def do(kind, table=None, history=(), ttl=None, twin=None, **task):
         channels = {"group0": tmp_path / "g", "table": tmp_path / "table.csv"}
         (tmp_path / "g/year=1970").mkdir(parents=True, exist_ok=True)
         channels["table"].write_text(table or "")
@@ -47,7 +47,8 @@ def do(tmp_path):
             "ttl_seconds": ttl,
         }
         usual = {"read": [], "without": [], "max_age": None, "is_new": False, "tables": {}}
-        task = {**group, **usual, "do": kind, "groups": [group], "file": "out.csv", **task}
+        groups = [group, *([{**group, "channel": None, **twin}] if twin else [])]
+        task = {**group, **usual, "do": kind, "groups": groups, "file": "out.csv", **task}
         task = {key: it for key, it in task.items() if key != "file" or it}
         summary = run(task, channels, tmp_path / "output")
         if "error" in summary:
@@ -121,7 +122,8 @@ def test_a_table_becomes_records_in_the_order_of_their_events(do):
     ("table", "words"),
     [
         ("id,at,year\na,1,2\nb,1,2.5\n", ["row 2", "`year`", "`2.5`"]),
-        ("id,at\na,1\nb,\n", ["row 2: `at` is empty"]),
+        ("id,at,year\na,1,0\nb,1,01067\n", ["row 2: `year` is `01067`", "leading zeros"]),
+        ("Title\n\nid,at\na,1\nb,\n", ["row 2: `at` is empty", "without the header"]),
         ("id,at\na,2024-01-01\nb,soon\n", ["row 2", "`soon`"]),
         ("id,at\na,01/02/2024\n", ["date_format"]),
         ("id,at\na,1\n,1\n", ["row 2: `id` is empty"]),
@@ -171,6 +173,16 @@ def test_the_sql_of_athena_keeps_its_meaning(do):
         ["ID", "id", "at", "year"],
         ["a", "b", "2.0", "4"],
     ]
+
+
+@pytest.mark.parametrize("kind", ["sql", "athena"])
+def test_a_name_that_two_groups_have_means_neither(do, kind):
+    def count(asked, **twin):
+        return do(kind, history=HISTORY, twin=twin, sql=f"SELECT count(*) AS n FROM {asked}")
+
+    assert count("g_1", name="G", table="g_2") == [["n"], ["2"]]
+    assert "write one of `g_1`, `g_2`" in count("g", name="G", table="g_2")
+    assert "several tables have the name `g_1`" in count("g_1", name="h")
 
 
 def test_a_query_is_printed_with_its_types(do):
