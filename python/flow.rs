@@ -16,6 +16,8 @@ pub const MODULE: &str = "flows";
 pub const SOURCE: &str = "source";
 /// The variable in which the module finds the flow.
 const VARIABLE: &str = "COHORT_FLOW";
+/// The one with which it replaces the tables of its earlier run in the output folder.
+const CLAIM: &str = "COHORT_FLOW_CLAIM";
 /// Linux allows a variable twice as much.
 const BYTES_MAX: usize = 64 << 10;
 const STEPS_MAX: usize = 100;
@@ -228,6 +230,11 @@ impl Flow {
             form: Form::Objects,
             when: When::UnlessFailed,
         });
+        let claim = output.map(|uri| {
+            let folder = format!("{uri}/");
+            let kept = Vec::from_iter(channels.values().filter_map(|it| it.strip_prefix(&folder)));
+            (CLAIM.to_owned(), json!({ "name": name, "kept": kept }).to_string())
+        });
         // The channels have the addresses, so a pipeline's cache depends only on their content.
         let mut plain = self.clone();
         for keys in plain.tables.values_mut().chain([&mut plain.source]) {
@@ -238,7 +245,10 @@ impl Flow {
         Ok(CommandSpec {
             channels,
             outputs: Vec::from_iter(published),
-            environment: [(VARIABLE.to_owned(), json!(plain).to_string())].into(),
+            environment: claim
+                .into_iter()
+                .chain([(VARIABLE.to_owned(), json!(plain).to_string())])
+                .collect(),
             ..CommandSpec::of_module(name, MODULE, [""; 0])
         })
     }

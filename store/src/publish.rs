@@ -4,6 +4,8 @@
 //! whoever may write has the newest files. Buckets in a folder change only by renames from and to the task's own folder, which
 //! its successor takes away. On an S3 server, a task checks before each change that the store still names it.
 
+mod claim;
+
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -182,7 +184,9 @@ impl Publisher {
         if tree.files().next().is_none() {
             return Ok(());
         }
-        self.move_objects(tree, &self.stage(tree).await?, uri).await
+        let staged = self.stage(tree).await?;
+        self.apply_claim(tree, &staged.path().join("files"), uri).await?;
+        self.move_objects(tree, &staged, uri).await
     }
 
     async fn move_objects(
@@ -214,23 +218,28 @@ impl Publisher {
     /// Deletes what `before` has at an address and `now` has not.
     async fn delete(&self, before: &Tree, now: &Tree, uri: &str) -> Result<(), StoreError> {
         let is_file = |entry: &Entry| matches!(entry, Entry::File(_));
-        let (target, deleted) = (self.open(uri)?, self.own.path().join("deleted"));
+        let target = self.open(uri)?;
         // What is in a folder goes before it.
         for (path, entry) in before.entries.iter().rev() {
             if now.entries.get(path).map(is_file) == Some(is_file(entry)) {
                 continue;
             }
-            self.check().await?;
-            match (&target, is_file(entry)) {
-                (Target::Server(bucket, key), true) => bucket.delete(&below(key, path)).await?,
-                (Target::Folder(root), true) if root.join(path).is_file() => {
-                    let path = root.join(path);
-                    remove(&path, &deleted).map_err(|error| StoreError::host(&path, &error))?;
-                }
-                // It stays if others have written to it.
-                (Target::Folder(root), false) => drop(fs::remove_dir(root.join(path))),
-                _ => {}
+            self.delete_one(&target, path, is_file(entry)).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_one(&self, at: &Target, path: &str, is_file: bool) -> Result<(), StoreError> {
+        self.check().await?;
+        match (at, is_file) {
+            (Target::Server(bucket, key), true) => bucket.delete(&below(key, path)).await?,
+            (Target::Folder(root), true) if root.join(path).is_file() => {
+                let (path, deleted) = (root.join(path), self.own.path().join("deleted"));
+                remove(&path, &deleted).map_err(|error| StoreError::host(&path, &error))?;
             }
+            // It stays if others have written to it.
+            (Target::Folder(root), false) => drop(fs::remove_dir(root.join(path))),
+            _ => {}
         }
         Ok(())
     }

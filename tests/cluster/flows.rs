@@ -12,6 +12,8 @@ command = "sh -c 'test $(wc -l <$CLUSTER_DATA_TEST) = 571'"
 data = { test = "{steps.prepare.output}/test.csv" }
 "#;
 
+const WHOLE: &str = "name = 'customers'\nsource.uri = 'customers.csv.gz'\n";
+
 #[test]
 fn a_flow_prepares_the_training_data_and_the_requests() {
     let folder = &*scratch();
@@ -54,6 +56,19 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
     });
     let (prepared, raw) = (Vec::from_iter(prepared), answer("both", "customer.csv"));
     assert!(prepared.iter().any(|it| (it - raw).abs() < 1e-6), "{raw}, {prepared:?}");
+
+    // A run without a split removes the earlier parts, but not one that the user has edited.
+    let is_there = |name: &str| example.join("tables").join(name).exists();
+    fs::write(example.join("whole.toml"), WHOLE).expect("written");
+    fs::write(example.join("tables/test.csv"), "mine").expect("written");
+    fs::write(example.join("tables/validation.csv"), "mine").expect("written");
+    ask("flow run whole.toml --output tables").expect_code(0);
+    let names = ["data.csv", "train.csv", "test.csv", "validation.csv"];
+    assert_eq!(names.map(is_there), [true, false, true, true]);
+    // Nor one that it reads.
+    ask("flow run whole.toml --output tables --data source=tables/data.csv --set format=parquet")
+        .expect_code(0);
+    assert_eq!(["data.csv", "data.parquet"].map(is_there), [true, true]);
 
     fs::write(example.join("pipeline.toml"), PIPELINE).expect("written");
     ask("pipeline run pipeline.toml").expect_code(0);

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from ..files import Refusal, counted, listed
-from ..reading import Database, Frame, literal
+from ..reading import Column, Database, Frame, literal
 from . import model
 from .engine import SOURCE, Steps, blamed, read_source, sources, start
 from .profile import profile
@@ -27,18 +27,25 @@ def size(table: Table | Frame) -> str:
     return f"{counted(table.rows, 'row')}, {counted(len(table.columns), 'column')}"
 
 
+def as_text(column: Column) -> Column:
+    """JSON's code writes the same digits three times as fast, but other exponents."""
+    sql = column.sql
+    fast = f"WHEN abs({sql}) BETWEEN 1e-3 AND 1e14 THEN to_json({sql})::VARCHAR"
+    text = Column(f"CASE {fast} ELSE {sql}::VARCHAR END", "text")
+    return text if column.type == "number" else column
+
+
 def write(table: Table, flow: Keys, folder: Path) -> dict[str, int]:
     ending, found = flow.get("format") or "csv", {}
-    options = (
-        f"FORMAT csv, HEADER {flow.get('header') is not False}"
-        if ending == "csv"
-        else "FORMAT parquet"
-    )
+    columns, options = table.ordered(), "FORMAT parquet, WRITE_BLOOM_FILTER false"
+    if ending == "csv":
+        columns = {name: as_text(it) for name, it in columns.items()}
+        options = f"FORMAT csv, HEADER {flow.get('header') is not False}"
     for name in table.parts or ["data"]:
         rows = f"(FROM {table.sql} WHERE part = {PARTS.index(name) if table.parts else 0})"
         file = literal(str(folder / f"{name}.{ending}"))
         (found[name],) = table.db.one(
-            f"COPY ({Frame(rows, table.ordered(), 0).named()}) TO {file} ({options})"
+            f"COPY ({Frame(rows, columns, 0).named()}) TO {file} ({options})"
         )
         if not found[name]:
             raise Refusal(f"no row is left for `{name}`")
@@ -95,6 +102,10 @@ def main() -> None:
         report = run(flow, paths, output, fitted, memory)
     except Refusal as refusal:
         sys.exit(str(refusal))
+    if claim := variables.get("COHORT_FLOW_CLAIM"):
+        # With this, `store/src/publish/claim.rs` removes the tables of an earlier run.
+        files = [f"{it}.{flow.get('format') or 'csv'}" for it in report["rows"]]
+        (output / ".published.json").write_text(json.dumps({**json.loads(claim), "files": files}))
     if path := variables.get("CLUSTER_METRICS_FILE"):
         metrics = {f"{name}_rows": count for name, count in report["rows"].items()}
         metrics["leaks"] = sum(it["kind"] == "leak" for it in report["warnings"])
