@@ -14,9 +14,7 @@ import argparse
 import json
 import os
 import random
-import shutil
 import signal
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable
@@ -24,10 +22,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from browser import Cluster, chromium
+from playwright.sync_api import Page, expect
 
-# The first start installs Label Studio.
-WAIT_MS = 600_000
 CLASSES = ["cat", '<b>dog</b> & "$item"']
 FIND_WORD = """word => {
   const nodes = document.createTreeWalker(document.querySelector(".lsf-htx-richtext"), 4);
@@ -83,19 +80,13 @@ def drag(page: Page, left: float, top: float, right: float, bottom: float) -> No
 
 
 class Bench:
-    def __init__(self, program: str, folder: Path, browser: Browser, pictures: Path) -> None:
-        self.program, self.folder, self.browser, self.pictures = program, folder, browser, pictures
-        self.hosts: set[str | None] = set()
-
-    def cluster(self, *words: str) -> Any:
-        printed = subprocess.check_output([self.program, "--json", *words], cwd=self.folder)
-        return json.loads(printed.splitlines()[-1])
+    def __init__(self, cluster: Cluster, new_page: Callable[[], Page], pictures: Path) -> None:
+        self.cluster, self.new_page, self.pictures = cluster, new_page, pictures
+        self.folder = cluster.folder
+        self.pages: list[Page] = []
 
     def wait(self, name: str, is_wanted: Callable[[Any], bool]) -> Any:
-        while not is_wanted(status := self.cluster("get", "labeling", name)["status"]):
-            assert status["phase"] != "failed", status
-            time.sleep(0.5)
-        return status
+        return self.cluster.until("labeling", name, is_wanted)
 
     def start(self, name: str, task: str, data: str, *more: str) -> None:
         began, classes = time.monotonic(), [f"--class={it}" for it in CLASSES]
@@ -105,9 +96,7 @@ class Bench:
         print(f"{name}: the editor answers after {time.monotonic() - began:.0f} s")
 
     def open(self, link: str) -> Page:
-        page = self.browser.new_context().new_page()
-        page.set_default_timeout(WAIT_MS)
-        page.on("request", lambda request: self.hosts.add(urlsplit(request.url).hostname))
+        self.pages.append(page := self.new_page())
         page.goto(link)
         return page
 
@@ -247,25 +236,15 @@ def main() -> None:
     parser.add_argument("--only", default="images,boxes,spans,video,active")
     parser.add_argument("--pictures", type=Path, help="keep screenshots in this folder")
     args = parser.parse_args()
-    program = os.path.abspath(args.cluster)
-    expect.set_options(timeout=WAIT_MS)
-    with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        bench = Bench(program, Path(folder), browser, args.pictures or Path(folder))
-        words = [program, "--json", "up", "--port", "0", "--slots", "2"]
-        with subprocess.Popen(words, cwd=folder, stdout=subprocess.PIPE) as up:
-            try:
-                next(line for line in up.stdout or [] if json.loads(line).get("event") == "up")
-                for part in args.only.split(","):
-                    getattr(bench, part)()
-                    for context in browser.contexts:
-                        context.close()
-            finally:
-                up.terminate()
-                up.communicate()
-        # Addresses of `blob:` and `data:` have no host.
-        assert bench.hosts <= {"127.0.0.1", "localhost", None}, bench.hosts
-    print("all labels are right, and no page has asked another host")
+    with tempfile.TemporaryDirectory() as folder:
+        cluster, pictures = Cluster(args.cluster, Path(folder)), args.pictures or Path(folder)
+        with cluster.up(), chromium(pictures) as new_page:
+            bench = Bench(cluster, new_page, pictures)
+            for part in args.only.split(","):
+                getattr(bench, part)()
+                print(f"ok: {part}", flush=True)
+                while bench.pages:
+                    bench.pages.pop().close()
 
 
 if __name__ == "__main__":
