@@ -25,6 +25,8 @@ import pandas
 
 FEATURES = ["a", "b", "c", "d"]
 DAYS = 7
+# No further round begins after this time.
+ROUNDS_SECONDS = 45
 
 
 def table(seed: int, rows: int, ids: int, first_day: int) -> Any:
@@ -61,13 +63,14 @@ def feast_store(folder: Path, kind: str) -> Any:
 
 
 def measure(name: str, rounds: int, join: Callable[[], Any]) -> tuple[float, Any]:
-    seconds = []
-    for _ in range(rounds):
+    seconds: list[float] = []
+    while len(seconds) < rounds and sum(seconds) < ROUNDS_SECONDS:
         start = time.perf_counter()
         result = join()
         seconds.append(time.perf_counter() - start)
     median = statistics.median(seconds)
-    print(f"{name}: {median:.2f} s ({min(seconds):.2f} to {max(seconds):.2f})", flush=True)
+    spread = f"{len(seconds)} × {min(seconds):.2f} to {max(seconds):.2f}"
+    print(f"{name}: {median:.2f} s ({spread})", flush=True)
     return median, result
 
 
