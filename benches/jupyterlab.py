@@ -20,7 +20,7 @@ from playwright.sync_api import Page, expect
 
 # What docs/guides/notebooks.md promises.
 LOSS_SECONDS = 5
-IDLE_SECONDS = 20
+IDLE_SECONDS = 30
 
 
 def accept_kernels(page: Page) -> None:
@@ -120,7 +120,8 @@ def stop_and_start(page: Page, cluster: Hosts) -> None:
 
 def kill_worker(page: Page, cluster: Hosts) -> None:
     run_cell(page, "!mv new newer; rm -r digits")
-    count = "import time\nwhile True:\n    with open('clock', 'w') as it: it.write(str(time.time()))\n    time.sleep(0.25)"
+    # A file that is rewritten all the time is only saved when that ends.
+    count = "import time\nclock = open('clock', 'a')\nwhile True:\n    print(time.time(), file=clock, flush=True)\n    time.sleep(0.25)"
     run_cell(page, count, waits=False)
     time.sleep(LOSS_SECONDS + 3)
     former = cluster("get", "notebook", "lab")["status"]["worker"]
@@ -130,7 +131,7 @@ def kill_worker(page: Page, cluster: Hosts) -> None:
     print(f"it runs on the other worker after {time.time() - killed:.0f} s")
     open_notebook(page, page.url.partition("/apps/")[0] + "/apps/lab/")
     check("a lost host", run_cell(page, "!echo *"), r"^(?!.*(digits|new )).*newer")
-    lost = killed - float(run_cell(page, "!cat clock"))
+    lost = killed - float(run_cell(page, "!tail -n 1 clock"))
     print(f"lost the changes of the last {lost:.1f} s")
     assert lost < LOSS_SECONDS
     page.screenshot(path=cluster.folder / "3-other-host.png")
