@@ -1,7 +1,13 @@
 //! cluster.toml: all settings of every role. The file in the repository has every key with its default
 //! and the description that is given here. A test compares the keys and the defaults.
 
+mod coordinator;
+mod http;
+mod notices;
+mod serve;
 mod store;
+mod tls;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,15 +15,18 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::coordinator::{CoordinatorSection, Member};
+pub use self::http::HttpSection;
+pub use self::notices::{NoticeSource, NoticesSection};
+pub use self::serve::ServeSection;
 pub use self::store::{EncryptionSection, S3Section, StoreSection};
+pub use self::tls::TlsSection;
+pub use self::worker::WorkerSection;
 use crate::address::Address;
 use crate::document::{self, DocumentError};
-use crate::ids::{NodeId, Secret};
-use crate::price::{HostPrice, Market};
+use crate::ids::Secret;
 use crate::protocol::data_plane::STREAMS_MAX;
-use crate::resources::{GpuList, InstanceSize};
-use crate::retired::Retired;
-use crate::units::{ByteSize, Span};
+use crate::resources::InstanceSize;
 
 /// The whole file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -63,424 +72,9 @@ impl Default for ClusterSection {
     }
 }
 
-/// The coordinators.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct CoordinatorSection {
-    /// Id of this coordinator in `members`. If its folder was lost, never use the id again.
-    pub node: NodeId,
-    /// All coordinators with id and address: one, three or five. The address is an IP address or a DNS name, with a
-    /// port.
-    pub members: Vec<Member>,
-    /// Time without a heartbeat from the leader after which the others elect a new one.
-    pub election_timeout: Span,
-    /// Time between two heartbeats of the leader.
-    pub heartbeat_interval: Span,
-    /// Time without a message from a worker after which its tasks count as lost.
-    pub worker_lease: Span,
-    /// Time that a new leader waits for workers to connect before it counts them as lost.
-    pub grace_period: Span,
-    /// Number of log entries after which a snapshot replaces the older ones.
-    pub snapshot_entries: u64,
-    /// Time after which jobs and endpoints that have ended are deleted with their checkpoints and
-    /// logs, such as "90d". Models are kept. "0s": never; delete them with `cluster delete`.
-    pub retention: Span,
-    /// Time after which the records of what has ended move from the coordinators' log to the store. They move sooner if
-    /// there are thousands. Commands find them as before.
-    pub archive_after: Span,
-}
-
-/// One coordinator's id and address.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Member {
-    /// Its id, never 0.
-    pub node: NodeId,
-    /// Where it listens for clients, workers and the other coordinators: an IP address or a DNS name, with a port.
-    pub address: Address,
-}
-
 /// A loopback address.
 const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
-}
-
-impl CoordinatorSection {
-    /// The addresses of all coordinators.
-    pub fn addresses(&self) -> Vec<Address> {
-        self.members.iter().map(|member| member.address.clone()).collect()
-    }
-}
-
-impl Default for CoordinatorSection {
-    fn default() -> Self {
-        Self {
-            node: NodeId(1),
-            members: vec![Member { node: NodeId(1), address: loopback(7070).into() }],
-            election_timeout: Span::seconds(1),
-            heartbeat_interval: Span::millis(100),
-            worker_lease: Span::millis(2_500),
-            grace_period: Span::seconds(10),
-            snapshot_entries: 10_000,
-            retention: Span::seconds(0),
-            archive_after: Span::seconds(300),
-        }
-    }
-}
-
-impl CoordinatorSection {
-    /// Checks the values of this section.
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        let fail = |message: String| Err(ConfigError::Disagreement(message));
-        let mut nodes: Vec<NodeId> = self.members.iter().map(|m| m.node).collect();
-        nodes.sort();
-        nodes.dedup();
-        if nodes.len() != self.members.len() || nodes.first() == Some(&NodeId(0)) {
-            return fail("coordinator.members: every id must be different and not 0".into());
-        }
-        if !nodes.contains(&self.node) {
-            let node = self.node.0;
-            return fail(format!("coordinator.node = {node} is missing in coordinator.members"));
-        }
-        if nodes.len().is_multiple_of(2) {
-            return fail(format!(
-                "coordinator.members has {} entries: expected an odd number, because one more \
-                 coordinator would not protect against more failures",
-                nodes.len()
-            ));
-        }
-        let heartbeat = self.heartbeat_interval;
-        if heartbeat.0.is_zero() || heartbeat.0.saturating_mul(4) > self.election_timeout.0 {
-            return fail(format!(
-                "coordinator.heartbeat_interval = {heartbeat} must be more than 0 and at most a \
-                 quarter of coordinator.election_timeout = {}",
-                self.election_timeout
-            ));
-        }
-        if self.snapshot_entries < SNAPSHOT_ENTRIES_MIN {
-            return fail(format!(
-                "coordinator.snapshot_entries = {}: expected at least {SNAPSHOT_ENTRIES_MIN}",
-                self.snapshot_entries
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// Smallest `coordinator.snapshot_entries`.
-const SNAPSHOT_ENTRIES_MIN: u64 = 2;
-
-/// The worker of this host.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct WorkerSection {
-    /// Name of the worker; empty: the name of the host.
-    pub name: String,
-    /// Number of tasks that can run at the same time; 0: one per processor core.
-    pub slots: u32,
-    /// GPUs of this host: a number, or a list such as ["H200:141GiB", "H200:141GiB"]. Without this
-    /// line, they are detected.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub gpus: Option<GpuList>,
-    /// Address of this host at which ranks on other hosts reach its ranks. Default: the address from
-    /// which this host connects to the first coordinator.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub data_address: Option<IpAddr>,
-    /// Turn off the encryption between ranks, on a network that you trust. Required if data_address
-    /// is not a loopback address and `[tls]` is empty. Ranks always authenticate each other. The
-    /// same on all workers.
-    pub plaintext_data: bool,
-    /// TCP connections between two ranks, 1 to 8. Use more than one if a single connection does not
-    /// use the full network. The same on all workers.
-    pub data_streams: u32,
-    /// Whether ranks on one host exchange data through shared memory; false: through TCP. The same
-    /// on all workers.
-    pub shared_memory: bool,
-    /// Size of the logs that are kept on disk per task. Older lines are deleted, and the log says
-    /// so.
-    pub log_bytes: ByteSize,
-    /// Time that tasks have to save their state and end when they are asked to stop. Then they are
-    /// killed.
-    pub stop_timeout: Span,
-    /// Time after which a task that was stopped by a signal (SIGSTOP) is killed and replaced; "0s":
-    /// never.
-    pub stopped_rank_timeout: Span,
-    /// How this host is paid for: "on-demand" or "spot". `cluster job` shows the time on each.
-    pub market: Market,
-    /// Price of this host per hour, in any currency that is the same on all workers; 0: unknown.
-    pub price_per_hour: f64,
-    /// Price of the same host per hour on demand, to calculate the savings; 0: the same price.
-    /// Required for a spot host with a price.
-    pub on_demand_price_per_hour: f64,
-    /// Address at which the worker answers /metrics for Prometheus. If the port is in use, it takes the
-    /// next free one. Other hosts need `[tls]` and the token, as for http.listen. Default: none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub metrics_listen: Option<SocketAddr>,
-    /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
-    pub notices: NoticesSection,
-    /// No effect; see [`crate::retired`].
-    #[serde(skip_serializing)]
-    pub algorithms: Retired,
-}
-
-impl Default for WorkerSection {
-    fn default() -> Self {
-        Self {
-            name: String::new(),
-            slots: 0,
-            gpus: None,
-            data_address: None,
-            plaintext_data: false,
-            data_streams: 1,
-            shared_memory: true,
-            log_bytes: ByteSize(16 << 20),
-            stop_timeout: Span::seconds(60),
-            stopped_rank_timeout: Span::seconds(2),
-            market: Market::OnDemand,
-            price_per_hour: 0.0,
-            on_demand_price_per_hour: 0.0,
-            metrics_listen: None,
-            notices: NoticesSection::default(),
-            algorithms: Retired,
-        }
-    }
-}
-
-impl WorkerSection {
-    /// `data_address`, or 127.0.0.1 if it is not set.
-    pub fn address(&self) -> IpAddr {
-        self.data_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
-    }
-
-    /// The market and the prices that the worker reports to the coordinator.
-    pub fn host_price(&self) -> HostPrice {
-        let known = |price: f64| (price > 0.0).then_some(price);
-        let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
-        HostPrice { market: self.market, price: known(price), on_demand: known(on_demand) }
-    }
-
-    /// A mistake in the prices.
-    fn price_mistake(&self) -> Option<String> {
-        let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
-        let is_amount = |price: f64| price.is_finite() && price >= 0.0;
-        for (key, price) in [("price_per_hour", price), ("on_demand_price_per_hour", on_demand)] {
-            if !is_amount(price) {
-                return Some(format!(
-                    "worker.{key} = {price}: expected an amount such as 0.35, or 0 if it is not known"
-                ));
-            }
-        }
-        if on_demand > 0.0 && price == 0.0 {
-            return Some(format!(
-                "worker.on_demand_price_per_hour = {on_demand} is set, but worker.price_per_hour is \
-                 not: set both or neither"
-            ));
-        }
-        if self.market == Market::Spot && price > 0.0 && on_demand == 0.0 {
-            return Some(format!(
-                "worker.market = \"spot\" and worker.price_per_hour = {price}, but \
-                 worker.on_demand_price_per_hour is not set: set both or neither"
-            ));
-        }
-        None
-    }
-}
-
-/// How the worker learns that its host will be taken back; see docs/guides/spot.md.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct NoticesSection {
-    /// Where to look for notices: any of "aws", "gcp", "azure" and "file". SIGTERM always counts as
-    /// a notice.
-    pub sources: Vec<NoticeSource>,
-    /// For the source "file": the worker leaves when this file appears. The file may be empty or
-    /// contain JSON, such as {"deadline_seconds": 120, "reason": "maintenance"}.
-    pub file: PathBuf,
-    /// Metadata server to ask, such as "http://127.0.0.1:8099"; empty: the provider's own.
-    pub endpoint: String,
-    /// Time between two looks.
-    pub interval: Span,
-    /// Whether the worker leaves after a rebalance recommendation from AWS; false: it only gets no
-    /// new tasks.
-    pub act_on_rebalance: bool,
-}
-
-/// Where to learn that the host will be taken back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum NoticeSource {
-    /// Amazon EC2: spot interruptions and rebalance recommendations.
-    Aws,
-    /// Google Compute Engine: preemption and host maintenance.
-    Gcp,
-    /// Azure: scheduled events.
-    Azure,
-    /// A file on the host.
-    File,
-}
-
-impl Default for NoticesSection {
-    fn default() -> Self {
-        Self {
-            sources: Vec::new(),
-            file: PathBuf::new(),
-            endpoint: String::new(),
-            interval: Span::seconds(1),
-            act_on_rebalance: false,
-        }
-    }
-}
-
-impl NoticesSection {
-    /// A mistake in this section.
-    fn mistake(&self) -> Option<String> {
-        let asks_file = self.sources.contains(&NoticeSource::File);
-        let has_file = !self.file.as_os_str().is_empty();
-        let clouds = self.sources.iter().filter(|source| **source != NoticeSource::File).count();
-        if asks_file && !has_file {
-            Some(
-                "worker.notices.sources contains \"file\", but worker.notices.file is empty: set it \
-                 to the path of the file"
-                    .into(),
-            )
-        } else if has_file && !asks_file {
-            Some(format!(
-                "worker.notices.file = \"{}\" is set, but worker.notices.sources does not contain \
-                 \"file\": add it, or remove worker.notices.file",
-                self.file.display()
-            ))
-        } else if !self.endpoint.is_empty() && clouds == 0 {
-            Some(format!(
-                "worker.notices.endpoint = \"{}\" is set, but worker.notices.sources contains none of \
-                 \"aws\", \"gcp\" and \"azure\": add one, or remove worker.notices.endpoint",
-                self.endpoint
-            ))
-        } else if !self.endpoint.is_empty() && !self.endpoint.starts_with("http://") {
-            Some(format!(
-                "worker.notices.endpoint = \"{}\": expected http://HOST or http://HOST:PORT, because \
-                 metadata servers do not use TLS",
-                self.endpoint
-            ))
-        } else if self.interval < NOTICE_INTERVAL_MIN {
-            Some(format!(
-                "worker.notices.interval = {}: expected at least {NOTICE_INTERVAL_MIN}, because \
-                 metadata servers refuse too many requests",
-                self.interval
-            ))
-        } else {
-            None
-        }
-    }
-}
-
-/// Shortest time between two requests to a metadata server.
-const NOTICE_INTERVAL_MIN: Span = Span::millis(10);
-
-/// Certificates. Without them, the program listens on loopback addresses only.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct TlsSection {
-    /// Certificate of the cluster's authority, as PEM file; empty: no TLS.
-    pub ca: PathBuf,
-    /// Certificate of this host, as PEM file.
-    pub certificate: PathBuf,
-    /// Private key of this host, as PEM file.
-    pub key: PathBuf,
-}
-
-impl TlsSection {
-    /// Whether certificates are configured.
-    pub fn is_enabled(&self) -> bool {
-        !self.ca.as_os_str().is_empty()
-    }
-
-    /// A key that is set and one that is not, if only some of them are set.
-    fn half(&self) -> Option<(&'static str, &'static str)> {
-        let keys =
-            [("tls.ca", &self.ca), ("tls.certificate", &self.certificate), ("tls.key", &self.key)];
-        let find = |empty| keys.iter().find(|(_, path)| path.as_os_str().is_empty() == empty);
-        Some((find(false)?.0, find(true)?.0))
-    }
-}
-
-/// Servers of models: `cluster serve` and the replicas of endpoints.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct ServeSection {
-    /// Address of `cluster serve`.
-    pub listen: SocketAddr,
-    /// Largest number of requests that are computed together.
-    pub batch_max: u32,
-    /// Longest time that a request waits for others to be computed together.
-    pub batch_wait: Span,
-    /// Largest number of waiting requests. Further ones are answered with 503.
-    pub queue_max: u32,
-    /// Largest body of a request.
-    pub body_max: ByteSize,
-    /// Largest size of all bodies in memory. Further ones are answered with 503.
-    pub queue_bytes: ByteSize,
-    /// Time that running requests have to finish when the server stops.
-    pub drain_timeout: Span,
-    /// Number of threads that compute; 0: one per processor core.
-    pub threads: u32,
-}
-
-impl Default for ServeSection {
-    fn default() -> Self {
-        Self {
-            listen: loopback(8080),
-            batch_max: 32,
-            batch_wait: Span::millis(2),
-            queue_max: 256,
-            body_max: ByteSize(8 << 20),
-            queue_bytes: ByteSize(256 << 20),
-            drain_timeout: Span::seconds(10),
-            threads: 0,
-        }
-    }
-}
-
-/// The HTTP port of every coordinator. It forwards /endpoints/NAME/invocations to the endpoint's
-/// replicas.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct HttpSection {
-    /// Address; port 0: any free port. Other hosts can only connect if `[tls]` is set, and their
-    /// clients must send the cluster's token: `Authorization: Bearer TOKEN`.
-    pub listen: SocketAddr,
-    /// Longest time that a request waits for a free replica. Then it is answered with 503.
-    pub wait: Span,
-    /// More names under which browsers may open the console, such as that of a proxy. IP addresses, `localhost` and the
-    /// hosts of the coordinators are always accepted.
-    pub hosts: Vec<String>,
-    /// Port at which browsers reach notebooks and labeling jobs, on the address of `listen`; 0: the port of `listen`
-    /// plus 5. If it is taken, a free one is used.
-    pub apps_port: u16,
-    /// The address under which a proxy offers that port, such as `https://apps.example.org`; empty: there is no proxy.
-    pub apps_url: String,
-}
-
-impl HttpSection {
-    /// A mistake in this section.
-    fn mistake(&self) -> Option<String> {
-        let url = self.apps_url.trim_end_matches('/');
-        let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
-        let is_legal = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
-        let is_origin = host.is_some_and(|host| host.chars().all(is_legal));
-        (!self.apps_url.is_empty() && !is_origin).then(|| {
-            format!(
-                "http.apps_url = {:?}: expected an address without a path, such as \"https://apps.example.org\"",
-                self.apps_url
-            )
-        })
-    }
-}
-
-impl Default for HttpSection {
-    fn default() -> Self {
-        let (hosts, apps_port, apps_url) = Default::default();
-        Self { listen: loopback(7080), wait: Span::seconds(30), hosts, apps_port, apps_url }
-    }
 }
 
 /// The feature store.
@@ -609,6 +203,9 @@ impl ClusterConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::NodeId;
+    use crate::price::Market;
+    use crate::units::{ByteSize, Span};
 
     #[test]
     fn the_shipped_file_parses_to_the_defaults() {

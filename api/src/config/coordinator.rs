@@ -1,0 +1,110 @@
+//! The section `[coordinator]` of cluster.toml.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigError, loopback};
+use crate::address::Address;
+use crate::ids::NodeId;
+use crate::units::Span;
+
+/// The coordinators.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct CoordinatorSection {
+    /// Id of this coordinator in `members`. If its folder was lost, never use the id again.
+    pub node: NodeId,
+    /// All coordinators with id and address: one, three or five. The address is an IP address or a DNS name, with a
+    /// port.
+    pub members: Vec<Member>,
+    /// Time without a heartbeat from the leader after which the others elect a new one.
+    pub election_timeout: Span,
+    /// Time between two heartbeats of the leader.
+    pub heartbeat_interval: Span,
+    /// Time without a message from a worker after which its tasks count as lost.
+    pub worker_lease: Span,
+    /// Time that a new leader waits for workers to connect before it counts them as lost.
+    pub grace_period: Span,
+    /// Number of log entries after which a snapshot replaces the older ones.
+    pub snapshot_entries: u64,
+    /// Time after which jobs and endpoints that have ended are deleted with their checkpoints and
+    /// logs, such as "90d". Models are kept. "0s": never; delete them with `cluster delete`.
+    pub retention: Span,
+    /// Time after which the records of what has ended move from the coordinators' log to the store. They move sooner if
+    /// there are thousands. Commands find them as before.
+    pub archive_after: Span,
+}
+
+/// One coordinator's id and address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Member {
+    /// Its id, never 0.
+    pub node: NodeId,
+    /// Where it listens for clients, workers and the other coordinators: an IP address or a DNS name, with a port.
+    pub address: Address,
+}
+
+impl CoordinatorSection {
+    /// The addresses of all coordinators.
+    pub fn addresses(&self) -> Vec<Address> {
+        self.members.iter().map(|member| member.address.clone()).collect()
+    }
+}
+
+impl Default for CoordinatorSection {
+    fn default() -> Self {
+        Self {
+            node: NodeId(1),
+            members: vec![Member { node: NodeId(1), address: loopback(7070).into() }],
+            election_timeout: Span::seconds(1),
+            heartbeat_interval: Span::millis(100),
+            worker_lease: Span::millis(2_500),
+            grace_period: Span::seconds(10),
+            snapshot_entries: 10_000,
+            retention: Span::seconds(0),
+            archive_after: Span::seconds(300),
+        }
+    }
+}
+
+impl CoordinatorSection {
+    /// Checks the values of this section.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let fail = |message: String| Err(ConfigError::Disagreement(message));
+        let mut nodes: Vec<NodeId> = self.members.iter().map(|m| m.node).collect();
+        nodes.sort();
+        nodes.dedup();
+        if nodes.len() != self.members.len() || nodes.first() == Some(&NodeId(0)) {
+            return fail("coordinator.members: every id must be different and not 0".into());
+        }
+        if !nodes.contains(&self.node) {
+            let node = self.node.0;
+            return fail(format!("coordinator.node = {node} is missing in coordinator.members"));
+        }
+        if nodes.len().is_multiple_of(2) {
+            return fail(format!(
+                "coordinator.members has {} entries: expected an odd number, because one more \
+                 coordinator would not protect against more failures",
+                nodes.len()
+            ));
+        }
+        let heartbeat = self.heartbeat_interval;
+        if heartbeat.0.is_zero() || heartbeat.0.saturating_mul(4) > self.election_timeout.0 {
+            return fail(format!(
+                "coordinator.heartbeat_interval = {heartbeat} must be more than 0 and at most a \
+                 quarter of coordinator.election_timeout = {}",
+                self.election_timeout
+            ));
+        }
+        if self.snapshot_entries < SNAPSHOT_ENTRIES_MIN {
+            return fail(format!(
+                "coordinator.snapshot_entries = {}: expected at least {SNAPSHOT_ENTRIES_MIN}",
+                self.snapshot_entries
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Smallest `coordinator.snapshot_entries`.
+const SNAPSHOT_ENTRIES_MIN: u64 = 2;

@@ -1,0 +1,97 @@
+//! The section `[worker.notices]` of cluster.toml.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::units::Span;
+
+/// How the worker learns that its host will be taken back; see docs/guides/spot.md.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct NoticesSection {
+    /// Where to look for notices: any of "aws", "gcp", "azure" and "file". SIGTERM always counts as
+    /// a notice.
+    pub sources: Vec<NoticeSource>,
+    /// For the source "file": the worker leaves when this file appears. The file may be empty or
+    /// contain JSON, such as {"deadline_seconds": 120, "reason": "maintenance"}.
+    pub file: PathBuf,
+    /// Metadata server to ask, such as "http://127.0.0.1:8099"; empty: the provider's own.
+    pub endpoint: String,
+    /// Time between two looks.
+    pub interval: Span,
+    /// Whether the worker leaves after a rebalance recommendation from AWS; false: it only gets no
+    /// new tasks.
+    pub act_on_rebalance: bool,
+}
+
+/// Where to learn that the host will be taken back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NoticeSource {
+    /// Amazon EC2: spot interruptions and rebalance recommendations.
+    Aws,
+    /// Google Compute Engine: preemption and host maintenance.
+    Gcp,
+    /// Azure: scheduled events.
+    Azure,
+    /// A file on the host.
+    File,
+}
+
+impl Default for NoticesSection {
+    fn default() -> Self {
+        Self {
+            sources: Vec::new(),
+            file: PathBuf::new(),
+            endpoint: String::new(),
+            interval: Span::seconds(1),
+            act_on_rebalance: false,
+        }
+    }
+}
+
+impl NoticesSection {
+    /// A mistake in this section.
+    pub(super) fn mistake(&self) -> Option<String> {
+        let asks_file = self.sources.contains(&NoticeSource::File);
+        let has_file = !self.file.as_os_str().is_empty();
+        let clouds = self.sources.iter().filter(|source| **source != NoticeSource::File).count();
+        if asks_file && !has_file {
+            Some(
+                "worker.notices.sources contains \"file\", but worker.notices.file is empty: set it \
+                 to the path of the file"
+                    .into(),
+            )
+        } else if has_file && !asks_file {
+            Some(format!(
+                "worker.notices.file = \"{}\" is set, but worker.notices.sources does not contain \
+                 \"file\": add it, or remove worker.notices.file",
+                self.file.display()
+            ))
+        } else if !self.endpoint.is_empty() && clouds == 0 {
+            Some(format!(
+                "worker.notices.endpoint = \"{}\" is set, but worker.notices.sources contains none of \
+                 \"aws\", \"gcp\" and \"azure\": add one, or remove worker.notices.endpoint",
+                self.endpoint
+            ))
+        } else if !self.endpoint.is_empty() && !self.endpoint.starts_with("http://") {
+            Some(format!(
+                "worker.notices.endpoint = \"{}\": expected http://HOST or http://HOST:PORT, because \
+                 metadata servers do not use TLS",
+                self.endpoint
+            ))
+        } else if self.interval < NOTICE_INTERVAL_MIN {
+            Some(format!(
+                "worker.notices.interval = {}: expected at least {NOTICE_INTERVAL_MIN}, because \
+                 metadata servers refuse too many requests",
+                self.interval
+            ))
+        } else {
+            None
+        }
+    }
+}
+
+/// Shortest time between two requests to a metadata server.
+const NOTICE_INTERVAL_MIN: Span = Span::millis(10);

@@ -1,0 +1,127 @@
+//! The section `[worker]` of cluster.toml.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::NoticesSection;
+use crate::price::{HostPrice, Market};
+use crate::resources::GpuList;
+use crate::retired::Retired;
+use crate::units::{ByteSize, Span};
+
+/// The worker of this host.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct WorkerSection {
+    /// Name of the worker; empty: the name of the host.
+    pub name: String,
+    /// Number of tasks that can run at the same time; 0: one per processor core.
+    pub slots: u32,
+    /// GPUs of this host: a number, or a list such as ["H200:141GiB", "H200:141GiB"]. Without this
+    /// line, they are detected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gpus: Option<GpuList>,
+    /// Address of this host at which ranks on other hosts reach its ranks. Default: the address from
+    /// which this host connects to the first coordinator.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_address: Option<IpAddr>,
+    /// Turn off the encryption between ranks, on a network that you trust. Required if data_address
+    /// is not a loopback address and `[tls]` is empty. Ranks always authenticate each other. The
+    /// same on all workers.
+    pub plaintext_data: bool,
+    /// TCP connections between two ranks, 1 to 8. Use more than one if a single connection does not
+    /// use the full network. The same on all workers.
+    pub data_streams: u32,
+    /// Whether ranks on one host exchange data through shared memory; false: through TCP. The same
+    /// on all workers.
+    pub shared_memory: bool,
+    /// Size of the logs that are kept on disk per task. Older lines are deleted, and the log says
+    /// so.
+    pub log_bytes: ByteSize,
+    /// Time that tasks have to save their state and end when they are asked to stop. Then they are
+    /// killed.
+    pub stop_timeout: Span,
+    /// Time after which a task that was stopped by a signal (SIGSTOP) is killed and replaced; "0s":
+    /// never.
+    pub stopped_rank_timeout: Span,
+    /// How this host is paid for: "on-demand" or "spot". `cluster job` shows the time on each.
+    pub market: Market,
+    /// Price of this host per hour, in any currency that is the same on all workers; 0: unknown.
+    pub price_per_hour: f64,
+    /// Price of the same host per hour on demand, to calculate the savings; 0: the same price.
+    /// Required for a spot host with a price.
+    pub on_demand_price_per_hour: f64,
+    /// Address at which the worker answers /metrics for Prometheus. If the port is in use, it takes the
+    /// next free one. Other hosts need `[tls]` and the token, as for http.listen. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics_listen: Option<SocketAddr>,
+    /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
+    pub notices: NoticesSection,
+    /// No effect; see [`crate::retired`].
+    #[serde(skip_serializing)]
+    pub algorithms: Retired,
+}
+
+impl Default for WorkerSection {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            slots: 0,
+            gpus: None,
+            data_address: None,
+            plaintext_data: false,
+            data_streams: 1,
+            shared_memory: true,
+            log_bytes: ByteSize(16 << 20),
+            stop_timeout: Span::seconds(60),
+            stopped_rank_timeout: Span::seconds(2),
+            market: Market::OnDemand,
+            price_per_hour: 0.0,
+            on_demand_price_per_hour: 0.0,
+            metrics_listen: None,
+            notices: NoticesSection::default(),
+            algorithms: Retired,
+        }
+    }
+}
+
+impl WorkerSection {
+    /// `data_address`, or 127.0.0.1 if it is not set.
+    pub fn address(&self) -> IpAddr {
+        self.data_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    }
+
+    /// The market and the prices that the worker reports to the coordinator.
+    pub fn host_price(&self) -> HostPrice {
+        let known = |price: f64| (price > 0.0).then_some(price);
+        let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
+        HostPrice { market: self.market, price: known(price), on_demand: known(on_demand) }
+    }
+
+    /// A mistake in the prices.
+    pub(super) fn price_mistake(&self) -> Option<String> {
+        let (price, on_demand) = (self.price_per_hour, self.on_demand_price_per_hour);
+        let is_amount = |price: f64| price.is_finite() && price >= 0.0;
+        for (key, price) in [("price_per_hour", price), ("on_demand_price_per_hour", on_demand)] {
+            if !is_amount(price) {
+                return Some(format!(
+                    "worker.{key} = {price}: expected an amount such as 0.35, or 0 if it is not known"
+                ));
+            }
+        }
+        if on_demand > 0.0 && price == 0.0 {
+            return Some(format!(
+                "worker.on_demand_price_per_hour = {on_demand} is set, but worker.price_per_hour is \
+                 not: set both or neither"
+            ));
+        }
+        if self.market == Market::Spot && price > 0.0 && on_demand == 0.0 {
+            return Some(format!(
+                "worker.market = \"spot\" and worker.price_per_hour = {price}, but \
+                 worker.on_demand_price_per_hour is not set: set both or neither"
+            ));
+        }
+        None
+    }
+}
