@@ -62,7 +62,8 @@ impl<'a> Manifest<'a> {
     /// # Errors
     /// When it is no JSON object.
     pub fn parse(line: &str) -> Result<ManifestLine, String> {
-        serde_json::from_str(line).map_err(|error| format!("is not JSON: {error}"))
+        serde_json::from_str(line)
+            .map_err(|error| format!("is not JSON: {error}; expected one object on each line"))
     }
 
     /// The text of a line, or that in its file.

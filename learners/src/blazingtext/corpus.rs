@@ -49,7 +49,9 @@ pub(super) fn read(
             return Err(file.malformed("is Parquet, expected a sentence on each line").into());
         }
         let mut reader = file.decoded()?;
-        let mut is_manifest = kind.starts_with("application/jsonlines").then_some(true);
+        let is_named = path.extension().is_some_and(|it| it == "manifest");
+        let mut is_manifest =
+            (is_named || kind.starts_with("application/jsonlines")).then_some(true);
         let (mut bytes, mut line, mut starts_line, mut damaged) = (Vec::new(), 1_u64, true, None);
         loop {
             let mut limited = reader.by_ref().take((LINE_BYTES_MAX - bytes.len()) as u64);

@@ -50,7 +50,9 @@ impl Sentences {
                 }
             }
             if own.is_empty() {
-                return Ok(Err(format!("has no label, expected a word such as `{LABEL}spam`")));
+                return Ok(Err(format!(
+                    "has no label, expected a word such as `{LABEL}spam`, or `label` in a manifest"
+                )));
             }
             if words == 0 {
                 return Ok(Err("has no words, expected a space after each label".into()));

@@ -97,6 +97,13 @@ fn a_manifest_and_other_line_ends_give_the_same_model_with_several_labels() {
 }
 
 #[test]
+fn an_indented_manifest_is_not_taken_for_words() {
+    let indented = serde_json::to_vec_pretty(&vec![json!({ "source": "a b c" }); 50]).unwrap();
+    let refusal = train(&BlazingText, "", &[("train.manifest", &indented)]).err().unwrap();
+    assert!(refusal.contains("one object on each line"), "{refusal}");
+}
+
+#[test]
 fn words_of_one_topic_get_similar_vectors() {
     let text = lines(1500, 4, |_, text| text);
     let pairs =
