@@ -162,8 +162,10 @@ impl Schema {
 
     fn check_options(&self, writes: &Writes) -> Result<()> {
         if self.group.desired == Desired::Stopped {
-            let text = format!("feature group `{}` is stopped, and takes no writes", self.title());
-            return Err(Error::Conflict(text));
+            return Err(Error::Conflict(format!(
+                "feature group `{0}` is stopped, and takes no writes: `cluster features change {0}` starts it again",
+                self.title()
+            )));
         }
         if let Some(target) = writes.only {
             self.needs(target)?;

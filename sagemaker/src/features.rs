@@ -2,6 +2,7 @@
 
 pub(crate) mod athena;
 pub(crate) mod records;
+mod rows;
 
 use api::protocol::command::Expected;
 use api::records::Desired;

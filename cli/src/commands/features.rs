@@ -5,6 +5,7 @@ mod work;
 
 use api::ExitClass;
 use api::protocol::command::Expected;
+use api::records::Desired;
 use api::units::Span;
 use clap::{Args, Subcommand};
 use coordinator_core::kinds::Kind;
@@ -36,7 +37,7 @@ pub enum FeaturesCommand {
     Show(Named),
     /// Find features by words in their names, descriptions and parameters, and in those of their groups.
     Search(Search),
-    /// Add features to a group, or change its descriptions or its expiry.
+    /// Add features to a group, or change its descriptions or its expiry. A stopped group then takes writes again.
     Change(Change),
     /// Write the rows of a table to a group. If one of them is wrong, nothing is written.
     Load(Load),
@@ -204,6 +205,17 @@ pub async fn execute(global: &Global, command: FeaturesCommand) -> Result<()> {
 }
 
 async fn create(global: &Global, args: &Create) -> Result<()> {
+    let (has_online, has_offline) =
+        (args.only.as_deref() != Some("offline"), args.only.as_deref() != Some("online"));
+    for (is_useless, text) in [
+        (args.from.is_none() && args.reading.is_given(), "--without and --read need --from"),
+        (args.offline.is_some() && !has_offline, "--offline cannot be used with --only online"),
+        (args.ttl.is_some() && !has_online, "--ttl cannot be used with --only offline"),
+    ] {
+        if is_useless {
+            return Err(CliError::usage(text));
+        }
+    }
     let (access, store) = Access::find(global)?;
     let (client, name) = (access.connect().await?, name_of(&args.group));
     let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
@@ -221,8 +233,8 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
         identifier: args.id.clone(),
         event_time: args.time.clone(),
         features: args.feature.clone(),
-        online: args.only.as_deref() != Some("offline"),
-        offline: Some(uri).filter(|_| args.only.as_deref() != Some("online")),
+        online: has_online,
+        offline: has_offline.then_some(uri),
         ttl_seconds: args.ttl.and_then(seconds),
         request: None,
     };
@@ -280,6 +292,7 @@ fn show(global: &Global, group: &FeatureGroupRecord) {
     let spec = &group.spec;
     let facts = [
         ("feature group", Some(title(group).to_owned())),
+        ("state", (group.desired == Desired::Stopped).then(|| "stopped: no writes".to_owned())),
         ("description", Some(spec.description.clone()).filter(|text| !text.is_empty())),
         ("id", Some(spec.identifier.clone())),
         ("event time", Some(spec.event_time.clone())),
@@ -379,24 +392,45 @@ fn now(spec: &FeatureGroupSpec) -> String {
     }
 }
 
-async fn remove(global: &Global, Remove { group, ids, time }: Remove) -> Result<()> {
+/// Whether a deletion at this time would leave the record. The feature store refuses what is no time.
+fn is_too_early(deletion: &str, record: &str) -> bool {
+    fn at_most<T: std::str::FromStr + PartialOrd>(first: &str, second: &str) -> bool {
+        matches!((first.parse::<T>(), second.parse::<T>()), (Ok(first), Ok(second)) if first <= second)
+    }
+    at_most::<f64>(deletion, record) || at_most::<jiff::Timestamp>(deletion, record)
+}
+
+async fn remove(global: &Global, Remove { group, mut ids, time }: Remove) -> Result<()> {
+    // A second deletion would count as one that came too early.
+    ids.sort();
+    ids.dedup();
     let client = connect(global).await?;
     let spec = client.feature_group(&group).await?.spec;
-    if spec.online {
-        let found = client.read_features(&group, ids.clone(), Vec::new()).await?;
-        check_found(&group, &ids, &found)?;
-    }
     let event_time = time.unwrap_or_else(|| now(&spec));
+    if spec.online {
+        let all = client.read_features(&group, ids.clone(), vec![spec.event_time.clone()]).await?;
+        check_found(&group, &ids, &all)?;
+        // Before the write, because the offline store would note the deletion.
+        for (id, found) in ids.iter().zip(all.iter().flatten()) {
+            let own = shown(found.values.get(&spec.event_time));
+            if is_too_early(&event_time, &own) {
+                let text = format!(
+                    "record `{id}` has the event time {own}, and the deletion at {event_time} is not later"
+                );
+                return Err(CliError::new(ExitClass::Conflict, text)
+                    .with_hint("nothing was removed; give a later --time"));
+            }
+        }
+    }
     let deletion = |id| Deletion { id, event_time: event_time.clone(), hard: false };
     let writes = Writes { delete: ids.into_iter().map(deletion).collect(), ..Writes::default() };
     let written = client.write_features(&group, writes).await?;
+    let records = written.records - written.historic;
+    let mut text = format!("removed {} from `{group}`", api::count(records, "record"));
     if written.historic > 0 {
         let count = api::count(written.historic, "record");
-        let text = format!("{count} stayed, because the deletion at {event_time} is not later");
-        return Err(CliError::new(ExitClass::Conflict, text)
-            .with_hint("the offline store has noted the deletion; give a later --time"));
+        text += &format!("; {count} got a later event meanwhile, which holds after the deletion");
     }
-    let text = format!("removed {} from `{group}`", api::count(written.records, "record"));
-    output::result(global, &json!({ "group": group, "records": written.records }), &text);
+    output::result(global, &json!({ "group": group, "records": records }), &text);
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use rusqlite::{Connection, OptionalExtension, Row};
+use tokio::sync::RwLock;
 
 use super::Page;
 use crate::error::{Error, Result, compute};
@@ -18,7 +19,8 @@ const SETUP: &str = "
     PRAGMA cache_size = -16384;
     CREATE TABLE records (id TEXT PRIMARY KEY, entry BLOB NOT NULL) WITHOUT ROWID;";
 
-pub(crate) struct Embedded(Arc<Mutex<Connection>>);
+/// Long work holds the outer lock alone, so the inner one never blocks a thread of the runtime for long.
+pub(crate) struct Embedded(Arc<RwLock<Mutex<Connection>>>);
 
 fn failed(error: impl std::fmt::Display) -> Error {
     Error::Lost(format!("the online store on the leader's disk has failed: {error}"))
@@ -33,7 +35,7 @@ impl Embedded {
             let removed = std::fs::remove_file(&path);
             let db = opened.map_err(failed)?;
             removed.map_err(failed)?;
-            Ok(Self(Arc::new(Mutex::new(db))))
+            Ok(Self(Arc::new(RwLock::new(Mutex::new(db)))))
         })
         .await
     }
@@ -44,12 +46,11 @@ impl Embedded {
         records: usize,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
-        if records <= SHORT_RECORDS
-            && let Ok(mut db) = self.0.try_lock()
-        {
-            return work(&mut db).map_err(failed);
+        if records <= SHORT_RECORDS {
+            let db = self.0.read().await;
+            return work(&mut lock(&db)).map_err(failed);
         }
-        let db = Arc::clone(&self.0);
+        let db = Arc::clone(&self.0).write_owned().await;
         compute(true, move || work(&mut lock(&db)).map_err(failed)).await
     }
 

@@ -1,4 +1,4 @@
-//! Athena, as far as the SDK's `athena_query()` and `create_dataset()` need it. A query is a command, and its result is a CSV
+//! Athena, as far as queries of the feature store need it. A query is a command, and its result is a CSV
 //! file in a bucket. The tables are the feature groups, and those that earlier commands have defined.
 //!
 //! Source: the service model `athena` of botocore.
@@ -14,12 +14,13 @@ use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use axum::http::request::Parts;
 use client::ClientError;
-use client::offline::{self, SQL_BYTES_MAX, Work, WorkError, named_in};
+use client::offline::{self, RESULT, SQL_BYTES_MAX, Work, WorkError, named_in};
 use regex::Regex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use store::Tree;
 
+use super::rows;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::jobs;
@@ -31,6 +32,9 @@ const TABLE_TAG: &str = "athena-table";
 const HOLD: Duration = Duration::from_secs(5);
 /// Most names of tables that are looked for.
 const TABLES_MAX: usize = 200;
+/// The most rows of a page of results, as in Athena, and its most bytes.
+const PAGE_ROWS: u64 = 1_000;
+const PAGE_BYTES: u64 = 4 << 20;
 
 /// The name and the location of a new table. Python checks the rest.
 static DEFINITION: LazyLock<Regex> = LazyLock::new(|| {
@@ -60,10 +64,14 @@ pub(crate) fn routed(head: &Parts, (operation, request): (String, Value)) -> (St
         (_, [""]) => return (operation, request),
         ("POST", ["query-executions"]) => return ("StartQueryExecution".into(), request),
         ("GET", ["query-executions", id]) => ("GetQueryExecution", id),
+        ("GET", ["query-executions", id, "results"]) => ("GetQueryResults", id),
         ("POST", ["query-executions", id, "stop"]) => ("StopQueryExecution", id),
         _ => return (format!("{method} {path}"), request),
     };
-    (operation.into(), json!({ "QueryExecutionId": id }))
+    let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let mut request: Value = query.into_owned().collect();
+    request["QueryExecutionId"] = json!(id);
+    (operation.into(), request)
 }
 
 pub(crate) async fn answer(
@@ -76,12 +84,13 @@ pub(crate) async fn answer(
     let answer = match operation {
         "StartQueryExecution" => start(api, caller, request).await,
         "GetQueryExecution" => describe(api, id).await,
+        "GetQueryResults" => results(api, id, request).await,
         "StopQueryExecution" => stop(api, id).await,
         _ => Err(ApiError::new(
             "UnknownOperationException",
             format!(
                 "the operation `{operation:.80}` of Athena is not available here: there are StartQueryExecution, \
-                 GetQueryExecution and StopQueryExecution, and the result is the CSV file at the OutputLocation"
+                 GetQueryExecution, GetQueryResults and StopQueryExecution"
             ),
         )),
     };
@@ -193,6 +202,63 @@ async fn stop(api: &Api, id: &str) -> Result<Value, ApiError> {
     Ok(json!({}))
 }
 
+fn state_of(query: &Workload<Spec>) -> &'static str {
+    match jobs::phase(query) {
+        Phase::Queued => "QUEUED",
+        Phase::Succeeded => "SUCCEEDED",
+        Phase::Failed => "FAILED",
+        Phase::Stopped => "CANCELLED",
+        _ => "RUNNING",
+    }
+}
+
+/// A page of the command's own copy of the result. The first row has the names, and a token is a place in the file.
+async fn results(api: &Api, id: &str, request: &Value) -> Result<Value, ApiError> {
+    let query = find(api, id).await?;
+    let state = state_of(&query);
+    if state != "SUCCEEDED" {
+        return Err(ApiError::validation(format!("The query has no results: it is {state}.")));
+    }
+    if request["QueryResultType"].as_str().is_some_and(|it| it != "DATA_ROWS") {
+        return Err(ApiError::validation("The only QueryResultType here is DATA_ROWS."));
+    }
+    let store = api.store()?;
+    let (saved, path) = (Tree::of_saved(&store, &query.id).await?, format!("{RESULT}/{id}.csv"));
+    let file = saved.files().find(|(known, _)| **known == path).map(|(_, file)| file.clone());
+    let (Some(file), Some(summary)) = (file, offline::summary_of(&store, &saved).await?) else {
+        return Err(ApiError::validation("The result is only at the OutputLocation now."));
+    };
+    let number = |name: &str, usual: u64, max: u64| {
+        let given = &request[name];
+        let found = given.as_u64().or_else(|| given.as_str()?.parse().ok());
+        match found.filter(|number| (1..=max).contains(number)) {
+            None if !given.is_null() => Err(ApiError::validation(format!(
+                "{name} is {:.80}: expected 1 to {max}.",
+                given.to_string()
+            ))),
+            found => Ok(found.unwrap_or(usual)),
+        }
+    };
+    let count = number("MaxResults", PAGE_ROWS, PAGE_ROWS)?;
+    let start = number("NextToken", 0, file.bytes.saturating_sub(1))?;
+    let range = start..file.bytes.min(start + PAGE_BYTES);
+    let (rows, bytes) = match range.is_empty() {
+        true => (Vec::new(), 0),
+        false => rows::page(&store.get_range(&file.key, range, file.bytes).await?, count as usize),
+    };
+    let (next, columns) = (start + bytes as u64, super::items(&summary.details["columns"]));
+    let set = json!({ "Rows": rows, "ResultSetMetadata": { "ColumnInfo": columns } });
+    let mut reply = json!({ "UpdateCount": 0, "ResultSet": set });
+    if next < file.bytes {
+        if bytes == 0 {
+            let text = "A row has more than 4 MiB: read the file at the OutputLocation.";
+            return Err(ApiError::validation(text));
+        }
+        reply["NextToken"] = next.to_string().into();
+    }
+    Ok(reply)
+}
+
 async fn describe(api: &Api, id: &str) -> Result<Value, ApiError> {
     let mut query = find(api, id).await?;
     let has_ended = |query: &Workload<Spec>| jobs::phase(query).is_terminal();
@@ -209,13 +275,7 @@ async fn describe(api: &Api, id: &str) -> Result<Value, ApiError> {
         Spec::Command(command) => offline::task_of(&store, command).await?,
         _ => Value::Null,
     };
-    let name = match jobs::phase(&query) {
-        Phase::Queued => "QUEUED",
-        Phase::Succeeded => "SUCCEEDED",
-        Phase::Failed => "FAILED",
-        Phase::Stopped => "CANCELLED",
-        _ => "RUNNING",
-    };
+    let name = state_of(&query);
     let mut status = json!({ "State": name, "SubmissionDateTime": seconds(state.submitted_ms) });
     let mut statistics = json!({});
     if let Some(end) = state.ended_ms.filter(|_| has_ended(&query)) {

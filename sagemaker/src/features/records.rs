@@ -197,12 +197,17 @@ async fn batch_get(api: &Api, request: &Value) -> Answer {
             entry["RecordIdentifierValueAsString"] = json!(id);
             entry
         };
-        match read(api, group, ids.clone(), texts(&one["FeatureNames"]), with_expiry).await {
-            Ok(all) => {
-                records.extend(ids.iter().zip(all).filter_map(|(id, it)| Some(named(id, it?))))
+        let mut parts = vec![ids.as_slice()];
+        while let Some(ids) = parts.pop() {
+            match read(api, group, ids.to_vec(), texts(&one["FeatureNames"]), with_expiry).await {
+                Ok(all) => {
+                    records.extend(ids.iter().zip(all).filter_map(|(id, it)| Some(named(id, it?))));
+                }
+                Err(error) if error.is_temporary() => return Err(error),
+                // An id of the wrong type must not fail the others.
+                Err(_) if ids.len() > 1 => parts.extend(ids.chunks(1).rev()),
+                Err(error) => errors.extend(ids.iter().map(|id| named(id, failure(error.clone())))),
             }
-            Err(error) if error.is_temporary() => return Err(error),
-            Err(error) => errors.extend(ids.iter().map(|id| named(id, failure(error.clone())))),
         }
     }
     Ok(json!({ "Records": records, "Errors": errors, "UnprocessedIdentifiers": [] }))

@@ -77,7 +77,7 @@ const S3: [&str; 6] = [
 ];
 /// The operations of other services than SageMaker, whose model lists its own.
 const AWS: [(&str, &str); 7] = [
-    ("athena", "GetQueryExecution StartQueryExecution StopQueryExecution"),
+    ("athena", "GetQueryExecution GetQueryResults StartQueryExecution StopQueryExecution"),
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
     ("monitoring", "GetMetricData GetMetricStatistics ListMetrics"),
     (

@@ -41,6 +41,10 @@ asked = [{"FeatureGroupName": it, "RecordIdentifiersValueAsString": ["007"]} for
 found = runtime.batch_get_record(Identifiers=asked)
 same((len(found["Records"]), found["Errors"][0]["ErrorCode"]), (1, "ResourceNotFound"))
 
+cluster("stop", cluster("features", "show", NAME)[0]["name"], "--kind", "feature-group")
+refused("starts it again", group.delete_record, "y", "12")
+cluster("features", "change", NAME)
+group.delete_record("y", "12")
 group.update([FractionalFeatureDefinition("score")])
 group.update_feature_metadata("score", "how loyal", [FeatureParameter("owner", "ann")])
 where = {"Filters": [{"Name": "Parameters.owner", "Operator": "Equals", "Value": "ann"}]}
@@ -55,6 +59,15 @@ sql = f'SELECT count(*) / 4 AS n, max(Orders) FROM "{query.table_name}"'
 query.run(sql, "s3://mine/answers")
 query.wait()
 same(query.as_dataframe().to_dict("list"), {"n": [1], "_col1": [BIG]})
+athena, odd = boto3.client("athena"), 'a,"\nb'
+query.run(f"SELECT * FROM (VALUES ('{odd}'), (NULL), ('')) AS t (text)", "s3://mine/answers")
+query.wait()
+asked = {"QueryExecutionId": query.get_query_execution()["QueryExecution"]["QueryExecutionId"]}
+pages = athena.get_paginator("get_query_results")
+pages = [it["ResultSet"] for it in pages.paginate(**asked, PaginationConfig={"PageSize": 3})]
+found = [[row["Data"][0].get("VarCharValue") for row in it["Rows"]] for it in pages]
+same(found, [["text", odd, None], [""]])
+same(pages[0]["ResultSetMetadata"]["ColumnInfo"][0]["Type"], "varchar")
 base = pandas.DataFrame({"who": ["007", "x"], "moment": [16.0, 16.0], "note": ["a,b", "c"]})
 builder = FeatureStore(session).create_dataset(base, "s3://mine/sets", "who", "moment")
 builder.with_feature_group(group, "who", ["Orders"]).point_in_time_accurate_join()
@@ -66,6 +79,10 @@ people = "".join(f"{n:03};2024-01-0{1 + n % 2};{n % 2},5\n" for n in range(40))
 pathlib.Path("people.csv").write_text(f"id;at;size\n{people}")
 cluster("features", "create", "people", "--id", "id", "--time", "at", "--from", "people.csv")
 same(len(sagemaker.list_feature_groups()["FeatureGroupSummaries"]), 2)
+early = ["people", "007", "--time", "2024-01-01T12:00:00Z"]
+cluster("features", "remove", *early, fails_with="is not later")
+deleted = cluster("features", "sql", "SELECT count(*) AS n FROM people WHERE is_deleted")
+same(deleted[0]["values"], {"n": 0})
 labels = "".join(f"{n % 2},{n:03},2024-02-01\n" for n in range(40))
 pathlib.Path("labels.csv").write_text(f"label,buyer,day\n{labels}")
 join = "labels.csv --features people=buyer --time day --without buyer --without day"
@@ -81,5 +98,12 @@ invoke = boto3.client("sagemaker-runtime").invoke_endpoint
 request = {"EndpointName": "odd", "ContentType": "application/json", "Accept": "text/csv"}
 answer = invoke(Body='[{"buyer": "007"}, {"buyer": "008"}]', **request)["Body"].read()
 same([float(it) for it in answer.split()], [1, 0])
+numbered = "numbered --id id --time at --feature id:integer --feature at:float"
+cluster("features", "create", *numbered.split())
+values = [{"FeatureName": name, "ValueAsString": "7"} for name in ("id", "at")]
+runtime.put_record(FeatureGroupName="numbered", Record=values)
+asked = [{"FeatureGroupName": "numbered", "RecordIdentifiersValueAsString": ["x", "7"]}]
+found = runtime.batch_get_record(Identifiers=asked)
+same([found[it][0]["RecordIdentifierValueAsString"] for it in ("Errors", "Records")], ["x", "7"])
 refused("has no record `7`", invoke, Body='{"buyer": 7}', **request)
 group.delete()

@@ -85,6 +85,10 @@ pub struct Join {
 }
 
 impl Reading {
+    pub(super) fn is_given(&self) -> bool {
+        !self.without.is_empty() || !self.read.is_empty()
+    }
+
     /// Work on this table.
     fn work<'a>(&self, table: &str, mut task: Value) -> Result<Work<'a>> {
         let uri = address(TABLE, table)?;
@@ -147,7 +151,10 @@ fn in_table(error: ClientError, rows: &[u64]) -> CliError {
     CliError::from(error).reworded(|text| {
         let named = text.strip_prefix("row ").and_then(|rest| {
             let (number, rest) = rest.split_once(':')?;
-            Some(format!("row {}:{rest}", rows.get(number.parse::<usize>().ok()?.checked_sub(1)?)?))
+            let row = rows.get(number.parse::<usize>().ok()?.checked_sub(1)?)?;
+            Some(format!(
+                "row {row}:{rest} (rows are counted without the header and the lines above it)"
+            ))
         });
         named.unwrap_or_else(|| text.to_owned())
     })
