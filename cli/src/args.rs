@@ -16,6 +16,7 @@ mod install;
 mod launch;
 mod plan;
 mod replay;
+mod resources;
 mod run;
 
 pub use bench::{
@@ -29,6 +30,7 @@ pub use install::{Completions, Example, Manual};
 pub use launch::{Launch, LaunchPlace};
 pub use plan::Plan;
 pub use replay::{ChaosReplay, ChaosSample, Costs, Scale};
+pub use resources::Resources;
 pub use run::Run;
 
 /// Options that every command accepts.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use api::protocol::command::Expected;
 use api::records::Phase;
-use api::units::{ByteSize, Span};
+use api::units::Span;
 use api::{ExitClass, Name};
 use clap::Args;
 use client::{ClientError, ClusterClient};
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::console::browse;
 use super::run::{encrypt, secret, variable};
-use crate::args::Global;
+use crate::args::{Global, Resources};
 use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::{follow, http, output};
@@ -28,15 +28,8 @@ const VERBS: [&str; 8] = ["create", "delete", "list", "ls", "open", "show", "sta
 pub struct Notebook {
     /// The notebook, which is created if necessary [default: USER-notebook].
     name: Option<Name>,
-    /// Processor cores [default: no limit].
-    #[arg(long)]
-    cpus: Option<f64>,
-    /// Memory, such as 8GiB [default: no limit].
-    #[arg(long)]
-    memory: Option<ByteSize>,
-    /// GPUs [default: 0].
-    #[arg(long)]
-    gpus: Option<u32>,
+    #[command(flatten)]
+    resources: Resources,
     /// Stop it after this time without activity; 0s never stops it [default: 1h].
     #[arg(long, value_name = "TIME")]
     idle: Option<Span>,
@@ -81,10 +74,8 @@ impl Notebook {
     fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
         let starts = former.starts.wrapping_add(1);
         let kept = if self.defaults { NotebookSpec::default() } else { former };
-        let mut spec = NotebookSpec { starts, idle: self.idle.or(kept.idle), ..kept };
-        spec.resources.cpus = self.cpus.or(spec.resources.cpus);
-        spec.resources.memory = self.memory.or(spec.resources.memory);
-        spec.resources.gpus = self.gpus.unwrap_or(spec.resources.gpus);
+        let resources = self.resources.over(&kept.resources);
+        let mut spec = NotebookSpec { starts, resources, idle: self.idle.or(kept.idle), ..kept };
         if let Some(file) = &self.start_script {
             spec.start_script = Some(api::document::read_text(file)?);
         }

@@ -21,14 +21,17 @@ use serde_json::json;
 use super::run::{tag, variable};
 use super::table::one_of;
 use super::{models, table};
-use crate::args::{Global, Submit};
+use crate::args::{Global, Resources, Submit};
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, output};
 
+const GPUS_HELP: &str = "GPUs of each instance [default: as for a replica of the model, unless --cpus or --memory is given]";
+
 /// A batch transform.
 #[derive(Clone, Debug, Args)]
+#[command(mut_arg("gpus", |gpus| gpus.help(GPUS_HELP)))]
 pub struct Transform {
     /// The model: NAME, NAME:VERSION or NAME@ALIAS.
     model: String,
@@ -85,15 +88,8 @@ pub struct Transform {
     /// How often a request is repeated after a time-out or an error of the server [default: 3].
     #[arg(long, value_name = "N")]
     retries: Option<u32>,
-    /// Processors of each process.
-    #[arg(long)]
-    cpus: Option<f64>,
-    /// Memory of each process, such as 2GiB.
-    #[arg(long)]
-    memory: Option<ByteSize>,
-    /// GPUs of each process [default: as for a replica of the model, unless --cpus or --memory is given].
-    #[arg(long)]
-    gpus: Option<u32>,
+    #[command(flatten)]
+    resources: Resources,
     /// Stop it when it has run for so long.
     #[arg(long, value_name = "TIME")]
     max_time: Option<Span>,
@@ -159,14 +155,15 @@ fn apply(args: Transform) -> Result<Apply> {
         assemble: args.assemble,
         ..Batch::default()
     };
-    let Transform { cpus, memory, gpus, .. } = args;
-    let is_sized = cpus.is_some() || memory.is_some() || gpus.is_some();
     let spec = TransformSpec {
         model: args.model,
         batch,
         instances: args.instances,
         capture: args.capture,
-        resources: is_sized.then(|| TaskResources { cpus, memory, gpus: gpus.unwrap_or(0) }),
+        resources: args
+            .resources
+            .is_given()
+            .then(|| args.resources.over(&TaskResources::default())),
         environment: args.env.iter().map(|text| variable(text)).collect::<Result<_>>()?,
         limits: args.max_time.map(|time| (Limit::Running, time)).into_iter().collect(),
         ..TransformSpec::default()
