@@ -16,7 +16,10 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         serde_json::from_str(entry.json.get())?;
     let is_open = status.has_editor && matches!(status.phase, Phase::Starting | Phase::Running);
     let mut facts = vec![
-        ("Classes", html! { @for class in &spec.classes { code { (class) } " " } }),
+        (
+            "Classes",
+            html! { @for (at, class) in spec.classes.iter().enumerate() { @if at > 0 { ", " } code { (class) } } },
+        ),
         ("People for each item", html! { (spec.people) }),
         ("Data", html! { (spec.data) }),
         ("Output", html! { (spec.manifest(&name)) }),

@@ -75,6 +75,7 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/records/{kind}/{id}", get(records::show))
         .route("/records/{kind}/{id}/{action}", get(actions::ask).post(actions::carry_out))
         .route("/reports/{id}", get(monitor::report))
+        .route("/notebooks", get(notebook::ask_new).post(notebook::create))
         .route("/notebook-runs/{id}", get(notebook_run::show))
         .route("/flows", get(flow::ask_new).post(flow::create))
         .route("/flows/{name}", get(flow::show).post(flow::change))

@@ -4,7 +4,7 @@ use api::Spec;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_ENDPOINT, KIND_MODEL, KIND_REPLICAS, Record};
 use api::shown::clip;
-use api::tracking::{KIND_EXPERIMENT, KIND_LOGGED_MODEL, KIND_RUN, RUN_KINDS};
+use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, KIND_LOGGED_MODEL, KIND_RUN, RUN_KINDS};
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use client::Entry;
@@ -176,10 +176,15 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
     let command = ["get".to_owned(), kind.clone()].into_iter().chain(list.flags());
     let page =
         Page { is_live: found.is_ok(), ..Page::new(plural(&kind), body) }.placed(&path, command);
-    let actions = html! { @if kind == KIND_MODEL { a.button href="/records/model-group" { "Groups" } a.button href="/records/optimization" { "Optimizations" } } };
-    let actions =
-        html! { (actions) @if kind == "flow" { a.button.primary href="/flows" { "New flow" } } };
-    let actions = html! { (actions) @if kind == "feature-group" { a.button href="/feature-search" { "Search features" } } };
+    let actions = html! {
+        @match kind.as_str() {
+            KIND_MODEL => { a.button href="/records/model-group" { "Groups" } a.button href="/records/optimization" { "Optimizations" } },
+            "flow" => a.button.primary href="/flows" { "New flow" },
+            "notebook" => a.button.primary href="/notebooks" { "New notebook" },
+            "feature-group" => a.button href="/feature-search" { "Search features" },
+            _ => {},
+        }
+    };
     Ok(Page { actions, status: found.err().map_or(page.status, |problem| problem.status), ..page })
 }
 
@@ -205,6 +210,10 @@ fn cell(entry: &Entry, column: &str) -> Markup {
         ("bytes", Some(bytes)) => html! { (api::shown::bytes(bytes)) },
         ("alarm", _) if entry.kind == "alarm" => crate::alarm::badge(&text),
         ("updated", Some(time)) => parts::ago(time),
+        ("duration", Some(ms)) => html! { (parts::span(ms)) },
+        ("experiment", _) if text == DEFAULT_EXPERIMENT => {
+            html! { a href=(path_of(column, &text)) { "Default" } }
+        }
         ("experiment" | "run" | "job" | "model", _)
             if value.is_some() && entry.kind != KIND_REPLICAS =>
         {
@@ -301,7 +310,7 @@ async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
     // Its own table has them.
     if ["monitor", "analysis", "tuning", "transform", "optimization", "schedule", KIND_PIPELINE_RUN]
         .contains(&entry.kind.as_str())
-        || entry.kind == "notebook"
+        || ["notebook", "labeling"].contains(&entry.kind.as_str())
     {
         return Ok(html! {});
     }

@@ -180,6 +180,18 @@ fn only_its_own_pages_with_a_session_change_anything() {
     assert_eq!(status(&dir, "small")["phase"], "stopped");
     assert!(send(address, "GET /", &[host, cookie]).contains("1 run that ended"));
 
+    // The notebook waits for a GPU that never comes.
+    let create = |form| send_body(address, "POST /notebooks", &[host, cookie, origin], form);
+    let refused = create("name=lab&memory=much");
+    assert!(refused.starts_with("HTTP/1.1 400") && refused.contains("is not a size"), "{refused}");
+    for expected in ["HTTP/1.1 303", "HTTP/1.1 409"] {
+        let answer = create("name=lab&cpus=0.5&memory=&gpus=9&script=a%0D%0Ab");
+        assert!(answer.starts_with(expected), "{answer}");
+    }
+    let spec = &ask_json(&dir, &["get", "notebook", "lab"]).expect_code(0).last_json()["spec"];
+    assert_eq!(spec["resources"], serde_json::json!({ "cpus": 0.5, "gpus": 9 }));
+    assert_eq!(spec["start_script"], "a\nb");
+
     // What a model answers has the console's origin.
     let answer = send(address, "GET /endpoints/none/ping", &[host]);
     assert!(answer.contains("content-security-policy: sandbox"), "{answer}");
