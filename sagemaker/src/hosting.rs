@@ -108,14 +108,18 @@ async fn import(
     let fingerprint = fingerprint(&options.buckets, &request).await?.unwrap_or_default();
     let (name, all) = (name_of(text(&request, "ModelName"))?, containers(&request)?);
     let is_direct = is_direct(&request);
+    let is_isolated = request["EnableNetworkIsolation"] == true;
     if let ([only], false) = (&all[..], is_direct) {
-        let files = import_container(options, &name, only, has_plain_handlers, key).await?;
+        let files =
+            import_container(options, &name, (only, is_isolated), has_plain_handlers, key).await?;
         return Ok(Imported { files, fingerprint });
     }
     let mut chain = Chain { is_direct, containers: Vec::new() };
     for (index, container) in all.into_iter().enumerate() {
         let (own, key) = (hostname(container, index), Chain::key(&key, index));
-        let files = import_container(options, &name, container, has_plain_handlers, key).await;
+        let files =
+            import_container(options, &name, (container, is_isolated), has_plain_handlers, key)
+                .await;
         let files = files.map_err(|error| ApiError {
             message: format!("container `{own}`: {}", error.message),
             ..error
@@ -130,7 +134,7 @@ async fn import(
 async fn import_container(
     options: &ApiOptions,
     name: &Name,
-    container: &Value,
+    (container, network_isolation): (&Value, bool),
     has_plain_handlers: bool,
     key: String,
 ) -> Result<Files, ApiError> {
@@ -188,6 +192,7 @@ async fn import_container(
     let script = environment.get(PROGRAM_VARIABLE).cloned().unwrap_or_default();
     let program = CommandSpec {
         environment,
+        network_isolation,
         ..images::command(image, runtime.as_ref(), name.clone(), Vec::new())
     };
     if let Some(runtime) = &runtime {

@@ -61,6 +61,8 @@ impl Many {
     ) -> Result<Self, ServeError> {
         // A server sees it as `/opt/ml/models`.
         let folder = exec["opt_ml"]["folder"].as_str().map(|own| Path::new(own).join("models"));
+        // If the program has a user of its own, they are where it cannot write.
+        let folder = exec["models"].as_str().map(PathBuf::from).or(folder);
         let folder = folder.ok_or_else(|| ServeError::Program("it has no /opt/ml".into()))?;
         let (folder, free) = prepare(&folder).map_err(|error| {
             ServeError::Server(format!("cannot create {}: {error}", folder.display()))

@@ -163,7 +163,9 @@ pub(crate) fn run(
 ) -> impl FnOnce() {
     move || {
         let ended = || {
-            let own = exec["environment"].as_object().into_iter().flatten();
+            // With a confinement, it sets them itself when it no longer has the rights of the worker.
+            let own = exec["environment"].as_object().filter(|_| exec["confinement"].is_null());
+            let own = own.into_iter().flatten();
             let own = own.filter_map(|(name, value)| Some((name, value.as_str()?)));
             let mut command = Command::new(std::env::current_exe()?);
             command.arg("exec").envs(own).envs(variables).stdin(Stdio::piped());

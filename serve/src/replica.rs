@@ -110,13 +110,17 @@ fn listener(
 }
 
 async fn serve(control: &Control, order: RankOrder) -> Result<(), ServeError> {
-    let RankOrder::Assignment { assignment, store, serve: section, data, exec, secret } = order
+    let RankOrder::Assignment { assignment, store, serve: section, data, exec, secret, reach } =
+        order
     else {
         return Err(ServeError::Server("the first order is not an assignment".into()));
     };
     let Assignment::Serve(assignment) = *assignment else {
         return Err(ServeError::Server("this assignment is not for a replica".into()));
     };
+    if let Some(reach) = reach {
+        store::reach::limit(*reach);
+    }
     let (serving, chain) = (&assignment.serving, assignment.model.chain.as_deref());
     let section = ServeSection {
         threads: serving.threads.unwrap_or(section.threads),

@@ -77,13 +77,17 @@ fn run(
     orders: Orders,
     recorder: &mut Option<FlightRecorder>,
 ) -> Result<(), TrainError> {
-    let RankOrder::Assignment { assignment, store, data, .. } = orders.next(ASSIGNMENT_DEADLINE)?
+    let RankOrder::Assignment { assignment, store, data, reach, .. } =
+        orders.next(ASSIGNMENT_DEADLINE)?
     else {
         return Err(unexpected("the first order is not an assignment"));
     };
     let Assignment::Train(assignment) = *assignment else {
         return Err(unexpected("this assignment is not for a rank"));
     };
+    if let Some(reach) = reach {
+        store::reach::limit(*reach);
+    }
     let spec = &assignment.spec;
     let now = recorder.insert(recorder_of(&assignment)).clone();
     let recorded = now.clone();

@@ -4,13 +4,15 @@
 
 mod arguments;
 mod cache;
+mod confinement;
 mod container;
 mod driver;
 mod image;
 mod model;
 mod module;
 mod mpi;
-mod namespace;
+pub(crate) mod namespace;
+mod network;
 mod notebook;
 mod opt_ml;
 mod python;
@@ -20,6 +22,7 @@ mod start;
 mod user;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -36,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use store::{Identity, Store, StoreError, read_packages};
 
 pub(crate) use cache::HostCache;
+pub(crate) use confinement::{Client, Confinement};
 pub(crate) use container::{Container, delete_changes};
 pub(crate) use image::Image;
 pub(crate) use model::StoredModel;
@@ -43,6 +47,7 @@ pub(crate) use module::Module;
 pub(crate) use mpi::Mpi;
 pub use mpi::is_mpi;
 pub use mpi::start_on_host;
+pub(crate) use network::Network;
 pub(crate) use notebook::Notebook;
 pub(crate) use opt_ml::{OPT_ML, OptMl};
 pub use python::requirements;
@@ -109,6 +114,46 @@ pub struct ExecPlan {
     /// The file in which it tells the worker what it has [`Prepared`].
     #[serde(default)]
     pub(crate) prepared: Option<PathBuf>,
+    /// How it gives up the rights of the worker, if roles are on.
+    #[serde(default)]
+    pub(crate) confinement: Option<Confinement>,
+    /// The variables that it sets then.
+    #[serde(default)]
+    pub(crate) environment: BTreeMap<String, String>,
+    /// What it has fetched before.
+    #[serde(default)]
+    pub(crate) fetched: Option<Fetched>,
+    /// The credentials of its task.
+    #[serde(default)]
+    pub(crate) client: Option<Client>,
+    /// The packages that it copies for its model.
+    #[serde(default)]
+    pub(crate) kept: Option<Kept>,
+    /// The folder with the many models of its replica, unless that is in its `/opt/ml`.
+    #[serde(default)]
+    pub(crate) models: Option<PathBuf>,
+    /// The processes that it reaches, if it is isolated.
+    #[serde(default)]
+    pub(crate) network: Option<Network>,
+}
+
+/// What a program needs from the store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Fetched {
+    /// Where the data are.
+    channels: BTreeMap<String, PathBuf>,
+    /// The folder with the files of its model.
+    model: Option<PathBuf>,
+    /// The packages of the run that it repeats.
+    former: Option<Packages>,
+}
+
+/// The arguments of [`keep_requirements`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Kept {
+    pub(crate) requirements: PathBuf,
+    pub(crate) to: PathBuf,
+    pub(crate) cache: HostCache,
 }
 
 /// Why a program did not start.
@@ -128,6 +173,12 @@ pub enum ExecError {
     /// `mpirun` cannot use the other hosts.
     #[error("cannot use the other hosts for `mpirun`: {0}")]
     Mpi(io::Error),
+    /// It cannot become a program of its project.
+    #[error("cannot start the program for its project: {0}")]
+    Confinement(io::Error),
+    /// It cannot be cut off from the network.
+    #[error("network isolation: {0}")]
+    Network(io::Error),
     /// The program cannot run in its image.
     #[error("image `{image}`: {problem}")]
     Image {
@@ -191,30 +242,47 @@ impl ExecPlan {
     pub fn read() -> Result<Self, ExecError> {
         // Fails only for an invalid signal.
         let _ = set_pdeathsig(Signal::SIGKILL);
-        Ok(serde_json::from_reader(io::stdin())?)
+        let plan: Self = serde_json::from_reader(io::stdin())?;
+        if let Some(confinement) = &plan.confinement {
+            confinement.limit(&plan)?;
+        }
+        Ok(plan)
     }
 
     /// Replaces this process by the program. `channels`: where the data are. Returns the error if that fails. If
     /// another process runs `mpirun`, or the program is a server, this one waits for its end and exits.
     pub fn exec(&self, channels: &BTreeMap<String, PathBuf>) -> ExecError {
-        let prepared = match &self.model {
-            Some(model) => model.fetch(&self.store).and_then(|folder| {
-                std::env::set_current_dir(&folder).map_err(file_error(&folder))?;
-                let own = [(MODEL.to_owned(), folder)];
-                self.prepare(&channels.clone().into_iter().chain(own).collect())
-            }),
-            None => self.prepare(channels),
-        };
-        match prepared {
-            Ok((program, mut command)) => {
-                let error = match &self.replica {
-                    Some(replica) => replica.run(command),
-                    None => command.exec(),
-                };
-                ExecError::Program { program, error }
-            }
-            Err(error) => error,
+        let Err(error) = self.start(channels);
+        error
+    }
+
+    fn start(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Infallible, ExecError> {
+        let fetched = self.fetched.clone().map_or_else(|| self.fetch(channels), Ok)?;
+        if let Some(confinement) = &self.confinement {
+            return confinement.hand_over(self, fetched).map_err(ExecError::Confinement);
         }
+        let Fetched { mut channels, model, former } = fetched;
+        if let Some(folder) = model {
+            std::env::set_current_dir(&folder).map_err(file_error(&folder))?;
+            channels.insert(MODEL.to_owned(), folder);
+        }
+        if let Some(client) = &self.client {
+            client.write().map_err(file_error(&client.folder))?;
+        }
+        let isolated = self.replica.as_ref().filter(|_| self.network.is_some());
+        let door = isolated.and_then(Replica::door).transpose().map_err(ExecError::Network)?;
+        let (program, mut command) = self.prepare(&channels, former)?;
+        let error = match &self.replica {
+            Some(replica) => replica.run(command, door),
+            None => command.exec(),
+        };
+        Err(ExecError::Program { program, error })
+    }
+
+    fn fetch(&self, channels: &BTreeMap<String, PathBuf>) -> Result<Fetched, ExecError> {
+        let jail = self.confinement.as_ref().and_then(|it| it.jail.as_ref());
+        let model = self.model.as_ref().map(|model| model.fetch(&self.store, jail)).transpose()?;
+        Ok(Fetched { channels: channels.clone(), model, former: self.read_former_packages() })
     }
 
     /// The packages of the run that it repeats.
@@ -239,6 +307,7 @@ impl ExecPlan {
     fn prepare(
         &self,
         channels: &BTreeMap<String, PathBuf>,
+        former: Option<Packages>,
     ) -> Result<(String, Command), ExecError> {
         let mut environment = BTreeMap::new();
         let mut argv = match self.expands_arguments {
@@ -254,6 +323,10 @@ impl ExecPlan {
             secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET));
         let opt_ml =
             self.opt_ml.as_ref().map(|opt_ml| opt_ml.write(&argv, channels)).transpose()?;
+        if let Some((models, opt_ml)) = self.models.as_ref().zip(self.opt_ml.as_ref()) {
+            let link = opt_ml.folder.join("models");
+            std::os::unix::fs::symlink(models, &link).map_err(file_error(&link))?;
+        }
         let is_notebook = || argv.first().is_some_and(|path| notebook::is_notebook(path));
         let (own_module, added) = match self.notebook.as_ref().filter(|_| is_notebook()) {
             Some(notebook) => {
@@ -268,18 +341,20 @@ impl ExecPlan {
         let python = self.python.as_ref().or(of_module.and_then(|it| it.python.as_ref()));
         let python = python.map(|python| python.locate(channels)).transpose()?;
         let (mut own_folder, mut image) = (None, None);
-        let former = self.read_former_packages();
         // Now, because the paths are others in an image.
         let prepared = self.prepared.as_deref().and_then(|path| {
             std::fs::create_dir_all(path.parent()?).and_then(|()| File::create(path)).ok()
         });
         if let Some(container) = &self.container {
-            let entered = container.enter(&argv, channels)?;
+            let entered = container.enter(&argv, channels.values().chain(&self.models))?;
             (argv, environment, own_folder) = (entered.argv, entered.environment, entered.folder);
             image = Some(entered.image);
         }
         if let Some(python) = python.as_ref().filter(|_| self.container.is_none()) {
             environment.extend(python.prepare(&git, former.as_ref())?);
+        }
+        if let Some(Kept { requirements, to, cache }) = &self.kept {
+            keep_requirements(requirements, to, cache).map_err(file_error(requirements))?;
         }
         if let Some(added) = added.filter(|_| self.container.is_none()) {
             let found = match own_module {
@@ -334,6 +409,9 @@ impl ExecPlan {
             let _ = file.write_all(&serde_json::to_vec(&Prepared { image, packages })?);
         }
         offer_view();
+        if let Some(network) = &self.network {
+            network.enter().map_err(ExecError::Network)?;
+        }
         if let Some(mpi) = &self.mpi {
             if mpi.has_hosts() && self.container.is_some() {
                 let text =
@@ -362,7 +440,7 @@ fn variable(name: &str) -> String {
 }
 
 /// Runs a command and passes its output on to standard error. Returns the last line if it fails.
-fn run(mut command: Command) -> Result<(), String> {
+pub(crate) fn run(mut command: Command) -> Result<(), String> {
     let name = command.get_program().to_owned();
     let failed = |error: io::Error| format!("{}: {error}", name.display());
     let mut child = command

@@ -15,6 +15,7 @@ mod provenance;
 mod rules;
 mod session;
 mod tasks;
+mod tenant;
 mod tracking;
 mod worker;
 

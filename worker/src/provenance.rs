@@ -28,6 +28,7 @@ use tracing::warn;
 
 use crate::output::metrics::open_regular;
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::Acting;
 
 /// What is found within this time is one report, and so one write of the record.
 const GATHERING: Duration = Duration::from_millis(500);
@@ -82,10 +83,15 @@ impl Inquiry {
         Self { channels: spec.channel_uris(), selections: spec.selections(), ..Self::default() }
     }
 
-    pub(crate) fn of_command(spec: &CommandSpec, prepared: PathBuf, is_alone: bool) -> Self {
+    /// `folder`: where it runs.
+    pub(crate) fn of_command(
+        spec: &CommandSpec,
+        folder: Option<&Path>,
+        prepared: PathBuf,
+        is_alone: bool,
+    ) -> Self {
         let in_place =
-            |folder: &PathBuf| Source::InPlace(folder.clone(), code::named(spec, folder));
-        let folder = spec.folder.as_ref().filter(|folder| folder.is_dir());
+            |folder: &Path| Source::InPlace(folder.to_owned(), code::named(spec, folder));
         Self {
             channels: spec.channels.clone(),
             selections: spec.selections.clone(),
@@ -99,11 +105,12 @@ impl Inquiry {
     pub(crate) fn start(
         self,
         shared: Arc<Surroundings>,
+        acting: Acting,
         report: impl Fn(RankReport) + Send + 'static,
     ) -> Inquiring {
         let (has_ended, gives_up) = (CancellationToken::new(), CancellationToken::new());
         let is_alone = self.is_alone;
-        let work = self.run(shared, has_ended.clone(), gives_up.clone(), report);
+        let work = self.run(shared, acting, has_ended.clone(), gives_up.clone(), report);
         Inquiring {
             work: AbortOnDropHandle::new(tokio::spawn(work)),
             has_ended,
@@ -115,6 +122,7 @@ impl Inquiry {
     async fn run(
         self,
         shared: Arc<Surroundings>,
+        acting: Acting,
         has_ended: CancellationToken,
         gives_up: CancellationToken,
         report: impl Fn(RankReport),
@@ -132,7 +140,8 @@ impl Inquiry {
             parts.push(data.map(Part::Data).boxed());
         }
         let source = source.map(|it| of_source(store.clone(), it, shared.folders.root()).boxed());
-        let prepared = prepared.map(|file| of_program(store.clone(), file, has_ended).boxed());
+        let prepared = prepared.map(|file| of_program(acting.store(store), file, has_ended));
+        let prepared = prepared.map(|found| async move { acting.run(found).await }.boxed());
         for other in source.into_iter().chain(prepared) {
             let other = gives_up.clone().run_until_cancelled_owned(other);
             parts.push(other.map(|found| Part::Other(found.unwrap_or_default())).boxed());

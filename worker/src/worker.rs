@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use api::config::ClusterConfig;
 use api::protocol::data_plane::DataPlane;
+use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, LeaveScope, WorkerHello};
 use api::random::random_u64;
 use api::resources::HostResources;
@@ -62,6 +63,8 @@ const TOLD_TO_END: &str = "its process was told to end";
 pub struct WorkerOptions {
     /// The whole cluster.toml.
     pub config: ClusterConfig,
+    /// The file that it was read from, which can contain keys.
+    pub config_file: Option<PathBuf>,
     /// The worker's name, unique in the cluster.
     pub name: Name,
     /// Number of tasks that it can run at once, at least 1.
@@ -117,7 +120,8 @@ impl Worker {
             Arc::new(RunFolders::new(options.dir.join("runs"), store, options.name.clone()));
         let ledger = Arc::new(Ledger::new());
         let found = resources::detect(&Sources::of_host(), config.worker.gpus.as_ref()).await;
-        let resources = HostResources { address: Some(config.worker.address()), ..found };
+        let (address, labels) = (Some(config.worker.address()), config.worker.labels.clone());
+        let resources = HostResources { address, labels, ..found };
         let hello = session_options(&options, resources.clone())?;
         let (at_checks, at_first_use) = match options.is_temporary {
             true => (HostResources::default(), resources.clone()),
@@ -144,7 +148,7 @@ impl Worker {
             store: store_for_ranks(config.store.clone(), uri),
             serve: config.serve.clone(),
             token: options.token.clone(),
-            access: Access::new(config, &options.coordinators),
+            access: Access::new(&options),
             tracking_url: relay.url.clone(),
             tracking_secret: relay.secret.clone(),
             watched: relay.watched.clone(),
@@ -220,8 +224,8 @@ fn session_options(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tasks: Vec::new(),
     };
-    let (coordinators, tls) = (options.coordinators.clone(), options.config.tls.clone());
-    Ok(SessionOptions { hello, coordinators, tls })
+    let coordinators = AddressBook::new(&options.config.cluster.dir, &options.coordinators);
+    Ok(SessionOptions { hello, coordinators, tls: options.config.tls.clone() })
 }
 
 /// A started worker.

@@ -20,6 +20,7 @@ use crate::price::HostPrice;
 use crate::protocol::data_plane::DataPlane;
 use crate::protocol::events::{CheckpointFact, Evaluation, ModelFact, StepMetrics};
 pub use crate::protocol::exit_cause::ExitCause;
+use crate::protocol::tenant::{Reach, Tenant};
 use crate::provenance::Provenance;
 use crate::resources::{GrantedResources, HostResources};
 use crate::rules::{Mark, Verdict, Watch};
@@ -254,6 +255,9 @@ pub enum CoordinatorMessage {
         /// The resources that it may use.
         #[serde(default)]
         resources: GrantedResources,
+        /// Its project, if roles are on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        tenant: Option<Box<Tenant>>,
     },
     /// Pass an order to a running task.
     Deliver {
@@ -453,6 +457,9 @@ pub enum RankOrder {
         exec: Option<serde_json::Value>,
         /// Only replicas of the same endpoint know it.
         secret: Secret,
+        /// What its manifests may name; absent: anything.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        reach: Option<Box<Reach>>,
     },
     /// Every rank listens: connect to the others and form the group.
     Peers {

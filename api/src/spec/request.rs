@@ -61,6 +61,9 @@ impl CommandSpec {
                 true => of_processing(&request),
                 false => of_training(&request),
             },
+            network_isolation: [&request, &request["NetworkConfig"]]
+                .iter()
+                .any(|part| part["EnableNetworkIsolation"] == true),
             request: Some(request),
             ..self
         }

@@ -170,11 +170,7 @@ fn sharded(request: &Value) -> BTreeSet<String> {
 
 /// The settings that have no effect, but do not change the result.
 pub(crate) fn ignored(request: &Value) -> Vec<&str> {
-    let names = [
-        "TensorBoardOutputConfig",
-        "EnableNetworkIsolation",
-        "EnableInterContainerTrafficEncryption",
-    ];
+    let names = ["TensorBoardOutputConfig", "EnableInterContainerTrafficEncryption"];
     let is_used = |name: &&str| request[name] == true || request[name].is_object();
     names.into_iter().filter(is_used).collect()
 }

@@ -171,6 +171,12 @@ impl Source {
         };
         // There is none if the buckets are folders.
         let _ = tokio::fs::remove_dir_all(copy).await;
+        if store::reach::is_limited() {
+            // The program may have another user. If this fails, it says what it cannot read.
+            let mut open = std::process::Command::new("chmod");
+            open.args(["-R", "a+rX"]).arg(folder);
+            let _ = spawn_blocking(move || open.status()).await;
+        }
         placed.map_err(|error| {
             let text = format!("Failed to extract model data archive `{name}`: {error}");
             match error.kind() {

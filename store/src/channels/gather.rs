@@ -39,6 +39,7 @@ pub async fn gather(
     }
     let uris: BTreeMap<String, String> =
         written.into_iter().map(|it| (it.clone(), absolute(&it, uri))).collect();
+    uris.values().map(String::as_str).chain([uri]).try_for_each(crate::reach::check_named)?;
     let local =
         fetch(uri, uris.values().map(String::as_str).collect(), store, scratch, tell).await?;
 

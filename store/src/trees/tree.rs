@@ -411,9 +411,9 @@ impl Tree {
         };
         let fetches: Vec<_> = files.into_iter().enumerate().map(fetch).collect();
         stream::iter(fetches).buffer_unordered(FILES_AT_ONCE).try_collect::<()>().await?;
-        // They come last: nothing may be written through them.
+        // They come last, also after each other's folders: nothing may be written through them.
+        links.iter().try_for_each(|(path, _)| create_parent(path))?;
         for (path, target) in links {
-            create_parent(&path)?;
             symlink(target, &path).map_err(failed(&path))?;
         }
         Ok(())
@@ -493,7 +493,7 @@ async fn fetch(
         return Err(StoreError::corrupt(&file.key, "its content has another hash than its name"));
     }
     output
-        .set_permissions(Permissions::from_mode(file.mode))
+        .set_permissions(Permissions::from_mode(file.mode & 0o777))
         .and_then(|()| output.set_modified(file.modified()))
         .and_then(|()| fs::rename(&part, &path))
         .map_err(failed)

@@ -55,11 +55,11 @@ pub(super) struct Entered {
 }
 
 impl Container {
-    /// Replaces the files that this process sees by those of the image.
-    pub(super) fn enter(
-        &self,
+    /// Replaces the files that this process sees by those of the image. It still sees `data`.
+    pub(super) fn enter<'a>(
+        &'a self,
         argv: &[String],
-        channels: &BTreeMap<String, PathBuf>,
+        data: impl Iterator<Item = &'a PathBuf>,
     ) -> Result<Entered, ExecError> {
         let here = std::env::current_dir().map_err(file_error(Path::new(".")))?;
         let image = self.image.unpack()?;
@@ -75,8 +75,8 @@ impl Container {
         let host_paths = HOST_PATHS.map(PathBuf::from);
         // Otherwise it is the worker's folder, which would hide what the image has there.
         let has_folder = matches!(self.start, Start::Command | Start::Implied | Start::Script);
-        let folders = self.folders.iter().chain(channels.values());
-        let folders = folders.chain(has_folder.then_some(&here)).chain(&host_paths);
+        let folders: Vec<&PathBuf> = self.folders.iter().chain(data).collect();
+        let folders = folders.into_iter().chain(has_folder.then_some(&here)).chain(&host_paths);
         let seen = folders.map(same).chain(driver.iter().flat_map(Driver::mounts));
         // Links are followed now, because they lead elsewhere in the image.
         let seen = seen.filter_map(|(from, to)| Some((from.canonicalize().ok()?, to)));

@@ -9,6 +9,7 @@ use store::{Store, Tree, keys};
 
 use super::cache::HostCache;
 use super::{ExecError, file_error};
+use crate::tenant::{Jail, give};
 
 /// The files of the model, in its folder in the cache.
 const FILES: &str = "files";
@@ -28,11 +29,16 @@ pub(crate) struct StoredModel {
 }
 
 impl StoredModel {
-    /// The folder with its files, for as long as this process and the program that replaces it run.
-    pub(super) fn fetch(&self, store: &StoreSection) -> Result<PathBuf, ExecError> {
+    /// The folder with its files, for as long as this process and the program that replaces it run. They belong to
+    /// the user of `jail`, if there is one.
+    pub(super) fn fetch(
+        &self,
+        store: &StoreSection,
+        jail: Option<&Jail>,
+    ) -> Result<PathBuf, ExecError> {
         let is_whole = |_: &std::path::Path| true;
         // The hash leaves out links, and with several hosts most of their files. Clusters can share the cache.
-        let name = format!("{}-{}", self.key.replace('/', "-"), self.sha256);
+        let name = format!("{}-{}", self.key, self.sha256).replace('/', "-");
         let folder = self.cache.hold(&name, is_whole, |folder| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.map_err(file_error(folder))?.block_on(async {
@@ -44,11 +50,13 @@ impl StoredModel {
                         fs::write(folder.join(FILES).join(name), content)
                             .map_err(file_error(folder))?;
                     }
-                    return Ok(());
+                    return Ok::<_, ExecError>(());
                 }
                 let tree = Tree::of_model(&store, &self.key).await?;
                 Ok(tree.restore(&store, &folder.join(FILES), false).await?)
-            })
+            })?;
+            let given = jail.map(|jail| give(&folder.join(FILES), &jail.user));
+            given.unwrap_or(Ok(())).map_err(file_error(folder))
         })?;
         Ok(folder.join(FILES))
     }

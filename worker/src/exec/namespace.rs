@@ -32,7 +32,7 @@ pub(super) fn enter(seen: Option<(u32, u32)>) -> Result<(), Errno> {
 }
 
 /// Shows a file or folder at another path.
-pub(super) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
+pub(crate) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
     let nothing = None::<&str>;
     mount(Some(from), to, nothing, MsFlags::MS_BIND | MsFlags::MS_REC, nothing)
 }
@@ -76,7 +76,7 @@ fn escape(path: &Path) -> String {
 }
 
 /// Makes a file or folder read-only.
-pub(super) fn protect(path: &Path) -> Result<(), Errno> {
+pub(crate) fn protect(path: &Path) -> Result<(), Errno> {
     // Something is mounted at the root folder already.
     if path.parent().is_some() {
         bind(path, path)?;

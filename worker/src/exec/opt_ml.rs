@@ -58,6 +58,9 @@ pub(crate) struct OptMl {
     pub(crate) rank: u32,
     /// The address of each process.
     pub(crate) addresses: Vec<IpAddr>,
+    /// The network interface with its address, if that does not exist yet.
+    #[serde(default)]
+    pub(crate) interface: Option<String>,
     /// Such as `ml.m5.large`.
     pub(crate) instance_type: String,
     /// Number of GPUs of this process.

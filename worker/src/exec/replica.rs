@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener};
@@ -37,19 +37,24 @@ const PORT_VARIABLES: [&str; 2] = ["SAGEMAKER_BIND_TO_PORT", "PORT"];
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Replica {
     /// An inherited pipe. When the program starts, it gets two bytes: the port of a server, or 0.
-    pipe: RawFd,
+    pub(super) pipe: RawFd,
     /// Whether the program answers HTTP requests itself.
     is_server: bool,
 }
 
 impl Replica {
+    /// For a server that will be isolated: the port of the host at which its replica reaches it.
+    pub(super) fn door(&self) -> Option<io::Result<TcpListener>> {
+        self.is_server.then(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+    }
+
     /// Runs the program, and ends as it does. Returns why it cannot be started.
-    pub(super) fn run(&self, mut command: Command) -> io::Error {
+    pub(super) fn run(&self, mut command: Command, door: Option<TcpListener>) -> io::Error {
         if !self.is_server {
             self.report(0);
             return command.exec();
         }
-        let mut serve = || {
+        let serve = || {
             let (seen, port, _claimed) = match redirect() {
                 Ok(port) => (USUAL_PORT, port, None),
                 Err(error) => {
@@ -62,7 +67,7 @@ impl Replica {
                 }
             };
             end_with_parent(command.envs(PORT_VARIABLES.map(|name| (name, seen.to_string()))));
-            self.report(port);
+            self.report(door.map_or(Ok(port), |door| pass_on(door, port))?);
             command.status()
         };
         let status = match serve() {
@@ -80,6 +85,27 @@ impl Replica {
         let _ = fs::write(format!("/proc/self/fd/{}", self.pipe), port.to_be_bytes());
         let _ = nix::unistd::close(self.pipe);
     }
+}
+
+/// Joins each connection to `door` with one to a port in the network of this process. Returns the number of `door`.
+fn pass_on(door: TcpListener, port: u16) -> io::Result<u16> {
+    let number = door.local_addr()?.port();
+    let copy = |from: &TcpStream, to: &TcpStream| {
+        let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+        to.set_nodelay(true)?;
+        thread::Builder::new().spawn(move || {
+            let _ = io::copy(&mut from, &mut to);
+            let _ = to.shutdown(Shutdown::Write);
+        })
+    };
+    thread::Builder::new().name("door".into()).spawn(move || {
+        for outer in door.incoming().flatten() {
+            // If the server does not listen yet, the replica sees that its connection is closed.
+            let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+                .and_then(|inner| copy(&outer, &inner).and_then(|_| copy(&inner, &outer)));
+        }
+    })?;
+    Ok(number)
 }
 
 /// Chooses a port of the host for a program. Other replicas do not choose it while the socket is open.

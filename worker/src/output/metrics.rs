@@ -27,6 +27,7 @@ use self::tensorboard::TensorBoard;
 use crate::host::procfs::descendants;
 use crate::host::usage::{GpuMeter, USAGE_INTERVAL, Usage};
 use crate::tasks::run_folder::View;
+use crate::tenant::Acting;
 
 /// How often files are read, and points are written to the disk.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -68,6 +69,7 @@ impl Meter {
         gpus: (GpuMeter, Vec<u32>),
         place: impl Fn() -> (Generation, Rank) + Clone + Send + 'static,
         view: impl Fn() -> Option<Arc<View>>,
+        acting: Acting,
         ended: CancellationToken,
     ) {
         // By itself, because `nvidia-smi` can hang.
@@ -81,11 +83,11 @@ impl Meter {
                 return;
             }
             let (place, view) = (place(), view());
-            let looked = tokio::task::spawn_blocking(move || {
+            let look = move || {
                 self.look(place, view.as_deref(), is_last);
                 self
-            });
-            match looked.await {
+            };
+            match acting.run(async move { tokio::task::spawn_blocking(look).await }).await {
                 Ok(meter) if !is_last => self = meter,
                 _ => return,
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder, WorkerMessage};
+use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
 use api::{Generation, TaskId};
 use tokio::task::JoinSet;
@@ -23,6 +24,7 @@ struct Start {
     task: TaskId,
     assignment: Box<Assignment>,
     resources: GrantedResources,
+    tenant: Option<Box<Tenant>>,
 }
 
 /// The tasks of a worker.
@@ -84,8 +86,8 @@ impl Agent {
     pub(crate) fn order(&mut self, message: CoordinatorMessage) {
         match message {
             CoordinatorMessage::Welcome { .. } => {}
-            CoordinatorMessage::Start { task, assignment, resources } => {
-                self.start(Start { task, assignment, resources });
+            CoordinatorMessage::Start { task, assignment, resources, tenant } => {
+                self.start(Start { task, assignment, resources, tenant });
             }
             CoordinatorMessage::Deliver { task, order } => self.deliver(task, order),
             CoordinatorMessage::Kill { task, reason } => self.kill(task, &reason),
@@ -100,7 +102,7 @@ impl Agent {
     }
 
     fn start(&mut self, start: Start) {
-        let Start { task, assignment, resources } = &start;
+        let Start { task, assignment, resources, .. } = &start;
         // It is known if it runs or waits, or if the leader has not acknowledged its exit yet.
         if !self.shared.ledger.accept(task, resources) {
             return;
@@ -172,9 +174,9 @@ impl Agent {
                 still.push(start);
                 continue;
             }
-            let Start { task, assignment, resources } = start;
+            let Start { task, assignment, resources, tenant } = start;
             let record = self.folder.rank_record(&task);
-            let program = Program::of(&task, assignment, &self.shared);
+            let program = Program::of(&task, assignment, tenant.map(|it| *it), &self.shared);
             let (run, handle) =
                 Task::new(task.clone(), program, resources, record, self.shared.clone());
             self.ends.spawn(run.run());

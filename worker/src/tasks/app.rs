@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use api::config::{ClusterConfig, TlsSection};
 use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, prefix};
+use api::protocol::members::AddressBook;
 use api::protocol::session::{RankLine, RankReport};
 use api::{Address, Name, TaskId};
 use axum::Router;
@@ -24,7 +25,10 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::WorkerOptions;
+use crate::output::metrics::open_regular;
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::Acting;
 
 /// Requests of coordinators at the same time.
 const CONNECTIONS_MAX: usize = 256;
@@ -36,21 +40,36 @@ const PORT_FILE: &str = "port";
 #[derive(Default)]
 pub(crate) struct Access {
     coordinators: Vec<Address>,
-    tls: TlsSection,
+    /// The cluster's folder on this host.
+    dir: PathBuf,
+    pub(crate) tls: TlsSection,
     token_file: PathBuf,
+    /// The files and folders that the programs of a project must not see.
+    pub(crate) secrets: Vec<PathBuf>,
 }
 
 impl Access {
-    pub(crate) fn new(config: &ClusterConfig, coordinators: &[Address]) -> Self {
+    pub(crate) fn new(options: &WorkerOptions) -> Self {
+        let WorkerOptions { config, config_file, coordinators, dir, .. } = options;
         // An empty path stays empty.
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_default();
         let TlsSection { ca, certificate, key } = &config.tls;
         let (ca, certificate, key) = (absolute(ca), absolute(certificate), absolute(key));
+        let (token_file, own) = (&config.cluster.token_file, &config.cluster.dir);
+        let secrets = [dir, own, token_file, &key, &config.store.encryption.key_file];
+        let secrets = secrets.into_iter().chain(config_file).map(|path| absolute(path));
         Self {
-            coordinators: coordinators.to_vec(),
+            secrets: secrets.filter(|path| path.parent().is_some()).collect(),
+            coordinators: coordinators.clone(),
+            dir: absolute(own),
+            token_file: absolute(token_file),
             tls: TlsSection { ca, certificate, key },
-            token_file: absolute(&config.cluster.token_file),
         }
+    }
+
+    /// Those that the worker knows now.
+    pub(crate) fn coordinators(&self) -> Vec<Address> {
+        AddressBook::new(&self.dir, &self.coordinators).addresses()
     }
 }
 
@@ -80,13 +99,16 @@ impl App {
     }
 
     /// Writes the folder and opens the port. The leader hears of the port when the program is ready. It closes when the
-    /// result is dropped.
+    /// result is dropped. `tenant`: who reads its files if it works for a project; then `cluster exec` writes the folder.
     pub(crate) async fn open(
         self,
         task: TaskId,
         shared: Arc<Surroundings>,
+        tenant: Option<Acting>,
     ) -> io::Result<AbortOnDropHandle<()>> {
-        self.write(&shared)?;
+        if tenant.is_none() {
+            self.write(&shared)?;
+        }
         let mut limits = ConnectionLimits::new(CONNECTIONS_MAX, Duration::ZERO);
         let ip = shared.data.address;
         if !ip.is_loopback() {
@@ -99,7 +121,8 @@ impl App {
         let listener = TcpListener::bind((ip, 0)).await?;
         let address = listener.local_addr()?;
         Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-            let program = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port().await));
+            let port = tenant.unwrap_or_default().run(self.port()).await;
+            let program = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             let pass = move |request: Request| async move {
                 relay.pass(program, request).await.unwrap_or_else(|failure| {
                     (StatusCode::BAD_GATEWAY, format!("the program {failure}")).into_response()
@@ -120,7 +143,8 @@ impl App {
         symlink(&shared.program, bin.join("cluster"))?;
         let config = ClusterConfig { store: shared.store.clone(), ..ClusterConfig::default() };
         fs::write(&settings, config.to_toml().map_err(io::Error::other)?)?;
-        let Access { coordinators, tls, token_file } = &shared.access;
+        let Access { tls, token_file, .. } = &shared.access;
+        let coordinators = shared.access.coordinators();
         let client = json!({
             "coordinators": coordinators, "tls": tls, "token_file": token_file.to_string_lossy(),
             "store_uri": shared.store.uri, "config": settings.to_string_lossy(), "pid": 0,
@@ -129,9 +153,10 @@ impl App {
     }
 
     /// Waits until the program has written a whole line.
-    async fn port(&self) -> u16 {
+    async fn port(self) -> u16 {
         loop {
-            let text = tokio::fs::read_to_string(self.0.join(PORT_FILE)).await.unwrap_or_default();
+            let file = open_regular(&self.0.join(PORT_FILE)).map(|file| io::Read::take(file, 16));
+            let text = file.and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
             if let Some(port) = text.strip_suffix('\n').and_then(|port| port.parse().ok()) {
                 return port;
             }

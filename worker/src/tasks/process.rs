@@ -6,9 +6,10 @@
 //! (`PR_SET_PDEATHSIG`).
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
@@ -139,12 +140,13 @@ fn start(launch: &Launch) -> io::Result<Started> {
 }
 
 /// A standard input from which a process can read some bytes.
-fn input_of(text: &[u8]) -> io::Result<Stdio> {
+pub(crate) fn input_of(text: &[u8]) -> io::Result<Stdio> {
     if text.is_empty() {
         return Ok(Stdio::null());
     }
     // In memory, because it may contain secrets, and without a limit, as a pipe has.
     let mut file = File::from(memfd_create("input", MFdFlags::MFD_CLOEXEC)?);
+    file.set_permissions(Permissions::from_mode(0o600))?;
     file.write_all(text)?;
     file.rewind()?;
     Ok(file.into())

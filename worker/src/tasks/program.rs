@@ -13,9 +13,11 @@ mod shell;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use api::protocol::environment::{TaskPlace, task_environment};
 use api::protocol::session::{Assignment, RankOrder, ServeAssignment};
+use api::protocol::tenant::Tenant;
 use api::rules::Watch;
 use api::spec::command::{CommandSpec, SourceId};
 use api::spec::transform::{BatchWork, Share};
@@ -28,6 +30,7 @@ use crate::provenance::Inquiry;
 use crate::tasks::app::App;
 use crate::tasks::run_folder::Layout;
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::Tenancy;
 
 /// A program and its part in the cluster.
 pub(crate) struct Program {
@@ -51,6 +54,8 @@ pub(crate) struct Program {
     pub(crate) serving: Option<Serving>,
     /// Its private folder, if it is an app.
     pub(crate) app: Option<App>,
+    /// Its project, if roles are on.
+    pub(crate) tenancy: Option<Arc<Tenancy>>,
     /// Where its metrics are found; absent: it reports them.
     pub(crate) metrics: Option<Sources>,
     /// What to look for in its points.
@@ -77,6 +82,8 @@ pub(crate) struct Serving {
     pub(crate) program: CommandSpec,
     /// The file with the packages that it needs. It becomes a part of the model.
     pub(crate) requirements: Option<PathBuf>,
+    /// Whether `cluster exec` copies these packages, because the worker must not build them.
+    pub(crate) is_kept: bool,
 }
 
 /// How a task hears its orders.
@@ -121,8 +128,14 @@ fn as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assignment> {
 }
 
 impl Program {
-    pub(crate) fn of(task: &TaskId, assignment: Box<Assignment>, shared: &Surroundings) -> Self {
+    pub(crate) fn of(
+        task: &TaskId,
+        assignment: Box<Assignment>,
+        tenant: Option<Tenant>,
+        shared: &Surroundings,
+    ) -> Self {
         let mut assignment = as_replica(task, &assignment).map_or(assignment, Box::new);
+        let tenancy = tenant.map(|it| Arc::new(Tenancy::new(it, task, &assignment, shared)));
         if let Assignment::Serve(serve) = &mut *assignment {
             serve.serving.model_memory = replica::model_memory(serve, shared);
         }
@@ -155,13 +168,13 @@ impl Program {
                 ("replica", task.rank, TaskPlace { threads, ..alone })
             }
             Assignment::Command(command) => {
-                return command::program(task, command.clone(), None, shared);
+                return command::program(task, command.clone(), None, tenancy.as_ref(), shared);
             }
         };
         let own = task_environment(&place).into_iter().map(|(key, value)| (key.into(), value));
         let (mut environment, mut exec) = (own.collect::<BTreeMap<String, String>>(), None);
         if let Assignment::Serve(serve) = &*assignment
-            && let Some(programs) = replica::programs(task, serve, shared)
+            && let Some(programs) = replica::programs(task, serve, tenancy.as_ref(), shared)
         {
             (environment, note, exec) = (programs.environment, programs.note, Some(programs.exec));
         }
@@ -222,8 +235,10 @@ impl Program {
                     serve: shared.serve.clone(),
                     exec,
                     secret,
+                    reach: tenancy.as_ref().map(|it| Box::new(it.reach.clone())),
                 }),
             },
+            tenancy,
         }
     }
 }

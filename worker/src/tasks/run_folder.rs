@@ -47,6 +47,7 @@ pub(crate) use self::view::{METRICS_FILE, View};
 use crate::exec::{HostCache, OPT_ML, delete_changes, keep_requirements};
 use crate::host::procfs::{OpenFiles, Stat, processes, variable};
 use crate::tasks::saved_files::{Ends, SavedFiles};
+use crate::tenant::Acting;
 
 /// How often new files are looked for.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -106,15 +107,21 @@ impl HostRun {
 }
 
 /// One process that uses the folders.
+#[derive(Clone)]
 pub(crate) struct FolderUse {
     folders: Arc<RunFolders>,
+    /// Who reads and writes its files, and the store for that.
+    acting: Acting,
+    store: Store,
     task: TaskId,
     key: Key,
     run: Arc<HostRun>,
     /// Whether the last save waits for as long as the store is down. Nobody can compute a notebook's files again.
     pub(crate) is_patient: bool,
+    /// Whether `cluster exec` has copied the packages with which its model is served.
+    pub(crate) is_kept: bool,
     /// Waits for the view of the process.
-    _viewing: Option<AbortOnDropHandle<()>>,
+    _viewing: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -214,6 +221,7 @@ impl RunFolders {
         task: &TaskId,
         is_replica: bool,
         own: Option<&Layout>,
+        acting: Acting,
     ) -> FolderUse {
         let alone = (is_replica || own.is_some()).then_some(task.rank);
         let key = (task.workload.clone(), task.generation, alone);
@@ -239,7 +247,8 @@ impl RunFolders {
         counted.processes += 1;
         let run = Arc::clone(&counted.run);
         lock(&run.views).insert(task.rank, None);
-        let expected = (!is_replica).then(|| View::expect(&self.metrics(task), task.generation));
+        let expected = (!is_replica)
+            .then(|| View::expect(&self.metrics(task), task.generation, acting.user()));
         let _viewing = expected.map(|expected| {
             let (run, task) = (Arc::clone(&run), task.clone());
             AbortOnDropHandle::new(tokio::spawn(async move {
@@ -252,7 +261,18 @@ impl RunFolders {
             }))
         });
         let (folders, task) = (Arc::clone(self), task.clone());
-        FolderUse { folders, task, key, run, is_patient: false, _viewing }
+        let (store, _viewing) = (acting.store(&self.store), _viewing.map(Arc::new));
+        FolderUse {
+            folders,
+            acting,
+            store,
+            task,
+            key,
+            run,
+            is_patient: false,
+            is_kept: false,
+            _viewing,
+        }
     }
 
     fn run(&self, task: &TaskId) -> Option<Arc<HostRun>> {
@@ -377,6 +397,18 @@ impl FolderUse {
         source: Option<&SourceId>,
         checkpoints: Option<&SourceId>,
     ) -> Result<(), StoreError> {
+        let folders = Arc::clone(&self.folders);
+        // It cannot fail.
+        let _ = tokio::task::spawn_blocking(move || folders.remove_old()).await;
+        let (own, source, checkpoints) = (self.clone(), source.cloned(), checkpoints.cloned());
+        self.acting.run(async move { own.fill(source.as_ref(), checkpoints.as_ref()).await }).await
+    }
+
+    async fn fill(
+        &self,
+        source: Option<&SourceId>,
+        checkpoints: Option<&SourceId>,
+    ) -> Result<(), StoreError> {
         let mut files = self.run.files.lock().await;
         if files.is_none() {
             *files = Some(self.restore(source, checkpoints).await?);
@@ -388,7 +420,10 @@ impl FolderUse {
         if saving.is_none() {
             let (run, stop) = (Arc::clone(&self.run), CancellationToken::new());
             *saving = Some(stop.clone().drop_guard());
+            let acting = self.acting.clone();
             tokio::spawn(async move {
+                // Its threads must stay when this process ends before the others.
+                let _acting = acting;
                 while tokio::time::timeout(INTERVAL, stop.cancelled()).await.is_err() {
                     if let Some(files) = &mut *run.files.lock().await
                         && !stop.is_cancelled()
@@ -423,13 +458,10 @@ impl FolderUse {
                     .into(),
             );
         }
-        let (folders, own) = (Arc::clone(&self.folders), layout.clone());
-        let cleared = blocking(move || {
-            folders.remove_old();
-            own.clear()
-        });
+        let own = layout.clone();
+        let cleared = blocking(move || own.clear());
         cleared.await.map_err(|error| StoreError::host(&layout.root, &error))?;
-        let store = &self.folders.store;
+        let store = &self.store;
         let fetch = || async {
             let Some(source) = source else { return Ok(()) };
             let folder = self.folders.source(&task.workload);
@@ -469,6 +501,16 @@ impl FolderUse {
     /// The process has ended. If it was the last one to use the folders, returns when everything that they left is in the
     /// store: what they have saved, and the model if all have succeeded or a library was stopped.
     pub(crate) async fn leave(
+        self,
+        cause: &ExitCause,
+        requirements: Option<&Path>,
+    ) -> Result<Option<ModelFact>, StoreError> {
+        let (acting, cause) = (self.acting.clone(), cause.clone());
+        let requirements = requirements.map(Path::to_owned);
+        acting.run(async move { self.finish(&cause, requirements.as_deref()).await }).await
+    }
+
+    async fn finish(
         self,
         cause: &ExitCause,
         requirements: Option<&Path>,
@@ -570,7 +612,7 @@ impl FolderUse {
         view: Option<Arc<View>>,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
-        let (task, store, notes) = (&self.task, &self.folders.store, &self.run.notes);
+        let (task, store, notes) = (&self.task, &self.store, &self.run.notes);
         let mut listing = Listing::of(layout, view.clone(), notes).await?;
         if listing.tree.files().next().is_none() {
             return Ok(None);
@@ -578,9 +620,11 @@ impl FolderUse {
         if let Some(requirements) = requirements.map(Path::to_owned) {
             // The folder of the model may be a link.
             let to = self.folders.changes(task).join(ENVIRONMENT);
-            let (folder, cache) = (to.clone(), self.folders.cache("environments"));
-            let kept = blocking(move || keep_requirements(&requirements, &folder, &cache));
-            kept.await.map_err(|error| StoreError::host(&to, &error))?;
+            if !self.is_kept {
+                let (folder, cache) = (to.clone(), self.folders.cache("environments"));
+                let kept = blocking(move || keep_requirements(&requirements, &folder, &cache));
+                kept.await.map_err(|error| StoreError::host(&to, &error))?;
+            }
             let mut layout = layout.clone();
             layout.parts.push(Part::new(ENVIRONMENT, to));
             listing = Listing::of(&layout, view, notes).await?;

@@ -7,7 +7,7 @@ mod reports;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -51,6 +51,7 @@ use crate::tasks::stacks::{self};
 use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::Acting;
 
 /// Longest report. It must fit into one frame of the session.
 const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
@@ -69,6 +70,10 @@ const MESSAGE_CHARS_MAX: usize = 1_024;
 const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 /// The same for an app, in which `cluster` must not find the worker's own settings.
 const NOT_FOR_APPS: [&str; 3] = [SECRET_VARIABLES[0], SECRET_VARIABLES[1], "COHORT_CONFIG"];
+/// With roles on, these are the only variables of a program that a process with the worker's rights gets. The user chooses
+/// the others, and one such as `LD_PRELOAD` would run its code there.
+const HARMLESS: [&str; 5] =
+    [METRICS_FILE, "COHORT_JOB", "COHORT_GENERATION", "RANK", "RAYON_NUM_THREADS"];
 
 /// A task to be run.
 pub(crate) struct Task {
@@ -82,6 +87,8 @@ pub(crate) struct Task {
     own_orders: mpsc::Sender<RankOrder>,
     kill: watch::Receiver<Option<String>>,
     now: Arc<Now>,
+    /// Who reads and writes its files.
+    acting: Acting,
 }
 
 /// The settings of the store for ranks. Credentials that the configuration lacks come from the
@@ -119,7 +126,9 @@ impl Task {
         let (kill_sender, kill) = watch::channel(None);
         let (handle, now) =
             TaskHandle::new(&program, own_orders.clone(), kill_sender, shared.stop_timeout);
-        let task = Self { id, program, granted, record, shared, orders, own_orders, kill, now };
+        let acting = Acting::default();
+        let task =
+            Self { id, program, granted, record, shared, orders, own_orders, kill, now, acting };
         (task, handle)
     }
 
@@ -129,7 +138,12 @@ impl Task {
         // The log stays open until the files of the process are saved.
         let mut log: Option<Capture> = None;
         let is_ours = self.program.control.is_socket();
+        let many = self.program.tenancy.as_ref().and_then(|it| Some(it.jail.as_ref()?.many(&id)));
         let cause = self.live(&mut log).await.unwrap_or_else(not_started);
+        if let Some(many) = many {
+            // Most tasks have none.
+            let _ = tokio::fs::remove_dir_all(many).await;
+        }
         if let Some(mut log) = log {
             log.write_notes();
             shared.spooler.settle(&id, true).await;
@@ -145,6 +159,21 @@ impl Task {
     }
 
     async fn live(mut self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
+        if let Some(tenancy) = self.program.tenancy.clone() {
+            let mut kill = self.kill.clone();
+            self.acting = tokio::select! {
+                entered = tenancy.enter() => match entered {
+                    Ok(acting) => acting,
+                    Err(error) => {
+                        let message = clip(&error.to_string());
+                        return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged: None });
+                    }
+                },
+                Ok(()) = kill.changed() => {
+                    return Ok(ExitCause::Killed { reason: clip(kill.borrow().as_deref().unwrap_or_default()) });
+                }
+            };
+        }
         if self.program.control.is_socket() {
             // A replica that starts a program of the user has folders, too. They must stay while it runs.
             let has_folders = self.program.environment.contains_key(METRICS_FILE);
@@ -153,6 +182,7 @@ impl Task {
                     &self.id,
                     self.program.control.is_socket(),
                     self.program.layout.as_ref(),
+                    self.acting.clone(),
                 )
             });
             let ended = self.run_process(log).await;
@@ -179,7 +209,9 @@ impl Task {
             &id,
             self.program.control.is_socket(),
             self.program.layout.as_ref(),
+            self.acting.clone(),
         );
+        folders.is_kept = serving.as_ref().is_some_and(|serving| serving.is_kept);
         folders.is_patient = self.program.app.is_some();
         let Program { source, checkpoints, .. } = &self.program;
         let prepared = tokio::select! {
@@ -243,7 +275,10 @@ impl Task {
         let started_ms = api::now_ms();
         let launch = self.launch(limits.clone());
         let _port = match self.program.app.take() {
-            Some(app) => Some(app.open(id.clone(), shared.clone()).await?),
+            Some(app) => {
+                let tenant = self.program.tenancy.as_ref().map(|_| self.acting.clone());
+                Some(app.open(id.clone(), shared.clone(), tenant).await?)
+            }
             None => None,
         };
         let started = shared.spawner.spawn(launch).await?;
@@ -257,7 +292,7 @@ impl Task {
             let (id, ledger, now) = (id.clone(), shared.ledger.clone(), self.now.clone());
             let report =
                 move |report| ledger.report(&id, RankLine { generation: now.generation(), report });
-            inquiry.start(shared.clone(), report)
+            inquiry.start(shared.clone(), self.acting.clone(), report)
         });
 
         let give_up = CancellationToken::new();
@@ -415,17 +450,8 @@ impl Task {
         {
             return Ok(ExitCause::OutOfMemory { limit });
         }
-        // A link that was made in an image would lead to a file of the host.
-        let failure = self.program.failure.as_deref().filter(|path| !path.is_symlink());
-        let told = failure.and_then(open_regular).map(|file| {
-            let mut told = Vec::new();
-            // What cannot be read is no reason.
-            let _ = io::Read::read_to_end(
-                &mut io::Read::take(file, MESSAGE_CHARS_MAX as u64),
-                &mut told,
-            );
-            String::from_utf8_lossy(&told).into_owned()
-        });
+        let failure = self.program.failure.take();
+        let told = self.acting.run(async move { read_failure(&failure?) }).await;
         let last_error = last_error.ok().and_then(|last| last.reason(status, end));
         let last_error = told.filter(|told| !told.is_empty()).or(last_error);
         Ok(exit_cause(status, ordered, failed, &last_error.unwrap_or_default()))
@@ -446,7 +472,10 @@ impl Task {
         let (id, now, folders) = (self.id.clone(), self.now.clone(), self.shared.folders.clone());
         let gpus = (self.shared.gpu_meter.clone(), measurable(&self.granted.gpus));
         let place = move || (now.generation(), now.subject().rank);
-        let measuring = meter.run(gpus, place, move || folders.view(&id), has_ended);
+        // A replica is the worker's own process.
+        let acting =
+            if self.program.control.is_socket() { Acting::default() } else { self.acting.clone() };
+        let measuring = meter.run(gpus, place, move || folders.view(&id), acting, has_ended);
         AbortOnDropHandle::new(tokio::spawn(measuring))
     }
 
@@ -480,6 +509,9 @@ impl Task {
         let Program { path, arguments, folder, environment, gpus, control, input, .. } =
             &self.program;
         let mut environment = environment.clone();
+        // `cluster exec` sets the rest, and changes to the folder.
+        let is_confined = self.program.tenancy.is_some() && environment.contains_key(METRICS_FILE);
+        environment.retain(|name, _| !is_confined || HARMLESS.contains(&name.as_str()));
         let scratch = self.shared.scratch.to_string_lossy().into_owned();
         environment.insert(SCRATCH_VARIABLE.into(), scratch);
         let devices =
@@ -489,7 +521,7 @@ impl Task {
             task: self.id.clone(),
             program: path.clone(),
             arguments: arguments.clone(),
-            folder: folder.clone(),
+            folder: folder.clone().filter(|_| !is_confined),
             environment,
             without: if self.program.app.is_some() { &NOT_FOR_APPS } else { &SECRET_VARIABLES },
             is_controlled: control.is_socket(),
@@ -497,6 +529,16 @@ impl Task {
             limits,
         }
     }
+}
+
+/// What a program has said about its failure.
+fn read_failure(path: &Path) -> Option<String> {
+    // A link that was made in an image would lead to a file of the host.
+    let file = Some(path).filter(|path| !path.is_symlink()).and_then(open_regular)?;
+    let mut told = Vec::new();
+    // What cannot be read is no reason.
+    let _ = io::Read::read_to_end(&mut io::Read::take(file, MESSAGE_CHARS_MAX as u64), &mut told);
+    Some(String::from_utf8_lossy(&told).into_owned())
 }
 
 /// Writes orders until the rank closes its end of the socket.

@@ -53,7 +53,8 @@ impl OptMl {
     /// The network interface with the address of this process.
     fn interface(&self) -> String {
         let own = self.addresses.get(self.rank as usize);
-        own.and_then(|own| interface_of(*own)).unwrap_or_else(|| "lo".to_owned())
+        let found = self.interface.clone().or_else(|| interface_of(*own?));
+        found.unwrap_or_else(|| "lo".to_owned())
     }
 
     /// What `inputdataconfig.json` contains.

@@ -1,7 +1,9 @@
 //! A user's program: it knows nothing of this cluster but its environment.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use api::config::StoreSection;
 use api::protocol::app::SECRET_VARIABLE;
@@ -17,8 +19,8 @@ use super::machine::Machine;
 use super::ranks::{self, Launcher};
 use super::{Control, Program, Serving, mlflow, shell};
 use crate::exec::{
-    Added, Container, ExecPlan, Image, Module, Mpi, Notebook, OPT_ML, OptMl, PythonEnvironment,
-    Start, StoredModel, is_mpi,
+    Added, Container, ExecPlan, HostCache, Image, Kept, Module, Mpi, Network, Notebook, OPT_ML,
+    OptMl, PythonEnvironment, Start, StoredModel, is_mpi,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
@@ -27,22 +29,35 @@ use crate::provenance::Inquiry;
 use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders};
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::Tenancy;
 
 /// `replica`: its assignment as a replica, if it serves a model.
 pub(super) fn program(
     task: &TaskId,
-    assignment: CommandAssignment,
+    mut assignment: CommandAssignment,
     replica: Option<&ServeAssignment>,
+    tenancy: Option<&Arc<Tenancy>>,
     shared: &Surroundings,
 ) -> Program {
     let folders = &shared.folders;
+    let jail = tenancy.and_then(|it| it.jail.as_ref());
+    let cache =
+        |kind: &str| tenancy.and_then(|it| it.cache(kind)).unwrap_or_else(|| folders.cache(kind));
     let given = assignment.spec.model.as_ref().map(|given| given.fact.clone());
     let model = replica.map(|replica| &replica.model).or(given.as_ref());
     let machine = machine(&assignment, replica, shared);
     let (cpus, notes) = (machine.cpus(&assignment.spec), machine.notes(&assignment.spec));
+    let network = assignment
+        .spec
+        .network_isolation
+        .then(|| Network { rank: assignment.rank.0, peers: assignment.peers.clone() });
+    if let Some(network) = &network {
+        assignment.peers = network.inner_peers();
+    }
     let argv = ranks::argv(&assignment, &machine);
     let mut environment = shell::variables(&assignment.spec.shell, |name| std::env::var(name).ok());
     environment.extend(ranks::variables(task, &assignment, &machine));
+    environment.extend(network.iter().flat_map(|it| it.variables(task.workload.as_str())));
     let is_alone = assignment.local_world_size <= 1;
     let is_only = is_alone && assignment.group_world_size <= 1;
     let is_first_on_host = assignment.local_rank == 0;
@@ -66,15 +81,32 @@ pub(super) fn program(
     environment.insert("COHORT_PROGRAM".into(), shared.program.to_string_lossy().into_owned());
     // Python holds lines back if its output is no terminal.
     environment.insert("PYTHONUNBUFFERED".into(), "1".into());
+    let own_folder = folders.changes(task).join("app");
+    let client = tenancy.map(|it| it.client(own_folder.clone(), shared));
+    if client.is_some() {
+        environment.insert("COHORT_DIR".into(), own_folder.to_string_lossy().into_owned());
+    }
     environment.extend(spec.environment.clone());
-    let app = spec.app.then(|| App(folders.changes(task).join("app")));
+    let app = spec.app.then_some(App(own_folder));
     if let Some(app) = &app {
         app.describe(&spec.name, &identity.user, &mut environment);
     }
+    let is_foreign = |folder: &Path| tenancy.is_some_and(|it| !it.has_folder(folder));
     let folder = match spec.source {
         Some(_) => Some(folders.source(&task.workload)),
-        None => spec.folder.clone().filter(|folder| folder.is_dir()),
+        None => spec.folder.clone().filter(|folder| folder.is_dir() && !is_foreign(folder)),
     };
+    let open = |(name, sealed): (&String, &String)| {
+        let value = open_secret(&shared.token, name, sealed).ok_or(name.clone())?;
+        Ok((name.clone(), value.reveal().to_owned()))
+    };
+    let of_app = spec.app.then(|| app_secret(&shared.token, &task.workload, generation));
+    let of_app = of_app.map(|secret| Ok((SECRET_VARIABLE.to_owned(), secret.reveal().to_owned())));
+    let mut secrets: Result<BTreeMap<String, String>, String> =
+        spec.secrets.iter().map(open).chain(of_app).collect();
+    if let (Some(tenancy), Some(client), Ok(secrets)) = (tenancy, &client, &mut secrets) {
+        tenancy.add_credentials(&spec, client, secrets);
+    }
     let events = EventFolders {
         claims: (!is_alone).then(|| folders.events(task).join("claims")),
         is_first_on_host,
@@ -85,32 +117,45 @@ pub(super) fn program(
     let start = Start::of(&spec);
     let is_first = rank == Rank(0) && replica.is_none();
     let prepared = is_first.then(|| folders.changes(task).join("prepared.json"));
-    let inquiry = prepared.clone().map(|file| Inquiry::of_command(&spec, file, is_only));
+    let inquiry =
+        prepared.clone().map(|file| Inquiry::of_command(&spec, folder.as_deref(), file, is_only));
     let repeats = spec.origin.repeats.as_ref().filter(|_| spec.python.is_some());
     let former_packages = repeats.and_then(|repeats| repeats.packages.clone());
-    let serving = serving(&spec, folder.as_deref());
+    let is_kept = tenancy.is_some() || network.is_some();
+    let serving = serving(&spec, folder.as_deref(), is_kept);
+    let kept = serving
+        .as_ref()
+        .filter(|_| is_kept && replica.is_none())
+        .and_then(|it| it.requirements.clone());
+    let kept = kept.map(|requirements| Kept {
+        requirements,
+        to: folders.changes(task).join(ENVIRONMENT),
+        cache: cache("environments"),
+    });
     let module_of = |name: &str| Module {
         name: name.to_owned(),
-        copies: folders.cache("modules"),
-        environments: folders.cache("environments"),
+        copies: cache("modules"),
+        environments: cache("environments"),
     };
-    let added =
-        || Added { cache: folders.cache("added"), environments: folders.cache("environments") };
+    let added = || Added { cache: cache("added"), environments: cache("environments") };
     let module = spec.module().map(module_of);
     let notebook =
         spec.notebook().map(|_| Notebook { module: module_of(Notebook::MODULE), added: added() });
     let missing = spec.folder.filter(|_| folder.is_none());
     let missing = missing.map(|folder| {
-        format!(
-            "the folder {} does not exist on this host; the command runs in the worker's folder",
-            folder.display()
-        )
+        let why = if is_foreign(&folder) {
+            "is not a folder of the project"
+        } else {
+            "does not exist on this host"
+        };
+        let instead = if jail.is_some() { "project's home" } else { "worker's" };
+        format!("the folder {} {why}; the command runs in the {instead} folder", folder.display())
     });
     let notes = notes.into_iter().chain(spec.note).chain(missing);
     let note =
         notes.reduce(|all, one| format!("{all}; {one}")).map(|all| format!("cluster: {all}"));
     let python = spec.python.map(|PythonSpec { requirements, is_fresh }| PythonEnvironment {
-        cache: folders.cache("environments"),
+        cache: cache("environments"),
         requirements,
         command: task.workload.to_string(),
         is_fresh,
@@ -131,12 +176,15 @@ pub(super) fn program(
         instance_type: spec.instance.as_ref().map_or("local", |instance| &instance.name).to_owned(),
         rank: rank.0,
         addresses: peers.iter().map(SocketAddr::ip).collect(),
+        interface: network.as_ref().map(|network| network.interface().to_owned()),
         gpus: machine.gpus,
         cpus,
     });
     let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
+    let has_many = replica.is_some_and(|replica| replica.model.many.is_some());
+    let models = jail.filter(|_| has_many).map(|jail| jail.many(task).join("models"));
     let model = model.map(|model| StoredModel {
-        cache: folders.cache("models"),
+        cache: jail.map_or_else(|| folders.cache("models"), |jail| HostCache(jail.models())),
         key: model.key.clone(),
         sha256: model.sha256.clone(),
         is_built_in: model.program.is_none(),
@@ -146,17 +194,10 @@ pub(super) fn program(
         true => StoreSection::default(),
         false => shared.store.clone(),
     };
-    let open = |(name, sealed): (String, String)| {
-        let value = open_secret(&shared.token, &name, &sealed).ok_or(name.clone())?;
-        Ok((name, value.reveal().to_owned()))
-    };
-    let of_app = spec.app.then(|| app_secret(&shared.token, &task.workload, generation));
-    let of_app = of_app.map(|secret| Ok((SECRET_VARIABLE.to_owned(), secret.reveal().to_owned())));
-    let secrets = spec.secrets.into_iter().map(open).chain(of_app).collect();
     let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
         is_read_only,
         start,
-        image: Image { cache: folders.cache("images"), name, is_fresh },
+        image: Image { cache: cache("images"), name, is_fresh },
         changes: changes.join("image"),
         folders: [folders.folder(&task.workload)]
             .into_iter()
@@ -184,6 +225,13 @@ pub(super) fn program(
         replica: None,
         former_packages,
         prepared,
+        confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
+        environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),
+        client,
+        kept,
+        models,
+        network,
+        fetched: None,
     };
     Program {
         path: shared.program.clone(),
@@ -201,6 +249,7 @@ pub(super) fn program(
         failure,
         serving,
         app,
+        tenancy: tenancy.cloned(),
         environment,
         // The processes of two launchers would select the same GPU.
         gpus: Some(gpus)
@@ -276,7 +325,7 @@ fn machine<'a>(
 }
 
 /// How the model of a command is served: with the same packages. `folder`: where the command runs.
-fn serving(spec: &CommandSpec, folder: Option<&Path>) -> Option<Serving> {
+fn serving(spec: &CommandSpec, folder: Option<&Path>, is_kept: bool) -> Option<Serving> {
     // SageMaker's API describes this itself, and the program of an image may be anything.
     if spec.request.is_some() || spec.image.is_some() || spec.model.is_some() {
         return None;
@@ -301,5 +350,5 @@ fn serving(spec: &CommandSpec, folder: Option<&Path>) -> Option<Serving> {
     // As for rsync, `/./` marks the folder in which the command runs: local packages are relative to it.
     let requirements =
         requirements.map(|path| folder.unwrap_or(Path::new(".")).join(".").join(path));
-    Some(Serving { program, requirements })
+    Some(Serving { program, requirements, is_kept })
 }

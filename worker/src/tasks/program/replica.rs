@@ -1,6 +1,7 @@
 //! The programs that a replica starts for its model.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api::protocol::session::ServeAssignment;
 use api::rules::Watch;
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use super::ranks::SERVER_PROCESSES;
 use super::{Program, command};
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::Tenancy;
 
 /// The variables in which BLAS, OpenMP, PyTorch, TensorFlow and our own code find their number of threads.
 const THREADS: [&str; 5] = [
@@ -47,14 +49,15 @@ pub(super) fn model_memory(serve: &ServeAssignment, shared: &Surroundings) -> Op
 pub(super) fn programs(
     task: &TaskId,
     serve: &ServeAssignment,
+    tenancy: Option<&Arc<Tenancy>>,
     shared: &Surroundings,
 ) -> Option<Programs> {
     let whole = serve.model.program.as_deref()?;
-    let program = program(task, whole.clone(), serve, shared);
+    let program = program(task, whole.clone(), serve, tenancy, shared);
     let exec = match &serve.model.chain {
         Some(chain) => {
             let members = chain.containers.iter().enumerate();
-            members.map(|member| container(task, member, whole, serve, shared)).collect()
+            members.map(|member| container(task, member, whole, serve, tenancy, shared)).collect()
         }
         None => serde_json::from_slice(&program.input).ok()?,
     };
@@ -67,6 +70,7 @@ fn container(
     (index, member): (usize, &Member),
     whole: &CommandSpec,
     serve: &ServeAssignment,
+    tenancy: Option<&Arc<Tenancy>>,
     shared: &Surroundings,
 ) -> Value {
     let Some(mut spec) = member.fact.program.as_deref().cloned() else { return Value::Null };
@@ -74,9 +78,9 @@ fn container(
     (spec.instance, spec.resources) = (whole.instance.clone(), whole.resources.clone());
     let own = ServeAssignment { model: member.fact.clone(), ..serve.clone() };
     let note = spec.note.clone();
-    let program = program(task, spec, &own, shared);
+    let program = program(task, spec, &own, tenancy, shared);
     let mut exec: Value = serde_json::from_slice(&program.input).unwrap_or_default();
-    for place in ["/opt_ml/folder", "/opt_ml/changes", "/container/changes"] {
+    for place in ["/opt_ml/folder", "/opt_ml/changes", "/container/changes", "/models"] {
         if let Some(Value::String(folder)) = exec.pointer_mut(place) {
             *folder += &format!("-{index}");
         }
@@ -90,6 +94,7 @@ fn program(
     task: &TaskId,
     mut spec: CommandSpec,
     serve: &ServeAssignment,
+    tenancy: Option<&Arc<Tenancy>>,
     shared: &Surroundings,
 ) -> Program {
     if let Some(threads) = serve.serving.threads {
@@ -114,5 +119,5 @@ fn program(
         user: String::new(),
         watch: Watch::default(),
     };
-    command::program(task, command, Some(serve), shared)
+    command::program(task, command, Some(serve), tenancy, shared)
 }

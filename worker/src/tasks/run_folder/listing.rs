@@ -11,7 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use nix::unistd::{AccessFlags, access};
+use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::unistd::{AccessFlags, faccessat};
 use store::{Entry, Locate, StoreError, StoredFile, Tree};
 
 use super::layout::{Layout, Part};
@@ -273,7 +274,7 @@ impl Walk<'_> {
 fn check_readable(path: &Path, metadata: &Metadata) -> io::Result<()> {
     match metadata.mode() & 0o444 {
         0o444 => Ok(()),
-        _ => Ok(access(path, AccessFlags::R_OK)?),
+        _ => Ok(faccessat(AT_FDCWD, path, AccessFlags::R_OK, AtFlags::AT_EACCESS)?),
     }
 }
 

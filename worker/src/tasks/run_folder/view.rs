@@ -53,18 +53,21 @@ pub(crate) fn offer_view() {
 
 impl View {
     /// Begins to listen. The result waits for the offer of the process, which goes on when its connection is dropped.
+    /// `user`: that of the process, unless it is the worker's.
     pub(super) fn expect(
         metrics: &Path,
         generation: Generation,
+        user: Option<u32>,
     ) -> io::Result<impl Future<Output = io::Result<(Self, tokio::net::UnixStream)>> + use<>> {
         let listener = UnixListener::bind_addr(&address(metrics, &generation.0.to_string())?)?;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
+        let user = user.unwrap_or(geteuid().as_raw());
         Ok(async move {
             loop {
                 let (process, _) = listener.accept().await?;
                 let peer = process.peer_cred()?;
-                if let Some(pid) = peer.pid().filter(|_| peer.uid() == geteuid().as_raw()) {
+                if let Some(pid) = peer.pid().filter(|_| peer.uid() == user) {
                     let mounts = File::open(format!("/proc/{pid}/ns/mnt")).ok();
                     let root = File::open(format!("/proc/{pid}/root"))?;
                     return Ok((Self { root, _mounts: mounts }, process));

@@ -1,0 +1,33 @@
+//! What a worker must know of the project for which it starts a task.
+
+use api::Name;
+use api::protocol::tenant::Tenant;
+
+use crate::kinds::{Kind, team};
+use crate::records::Records;
+use crate::rights::{are_on, project_of, project_of_workload};
+
+/// For a workload that was deleted just now. No project has this name, so its task gets nothing.
+const NOBODY: &str = "_none";
+
+/// `None` while roles are off. `url` gives that of the HTTP port.
+pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> Option<Tenant> {
+    if !are_on(records) {
+        return None;
+    }
+    let project = project_of_workload(records, workload.as_str()).unwrap_or(NOBODY.to_owned());
+    let mut tenant = Tenant { project, url: url(), ..Tenant::default() };
+    for project in team::projects(records) {
+        match project.id == tenant.project {
+            true => tenant.folders = project.spec.folders,
+            false => tenant.other_folders.extend(project.spec.folders),
+        }
+    }
+    for (key, _) in records.live(team::Bucket::NAME, "") {
+        match project_of(records, team::Bucket::NAME, &key.id).as_ref() == Some(&tenant.project) {
+            true => tenant.buckets.push(key.id.clone()),
+            false => tenant.other_buckets.push(key.id.clone()),
+        }
+    }
+    Some(tenant)
+}

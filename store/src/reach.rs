@@ -1,0 +1,67 @@
+//! Keeps a process that reads for a project, with the rights of its worker, to the addresses of that project.
+//!
+//! The leader checks the addresses in a specification. Only the hosts see what manifests name, and where links lead.
+
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use api::protocol::tenant::Reach;
+
+use crate::error::StoreError;
+
+/// A rank, a replica and `cluster exec` each work for one project.
+static OF_PROCESS: OnceLock<Reach> = OnceLock::new();
+
+/// From now on, the manifests that this process reads may name only these addresses.
+pub fn limit(reach: Reach) {
+    OF_PROCESS.get_or_init(|| reach);
+}
+
+/// Whether this process works for a project.
+pub fn is_limited() -> bool {
+    OF_PROCESS.get().is_some()
+}
+
+/// Refuses an address in a manifest, if this process works for another project than that of the address.
+pub(crate) fn check_named(uri: &str) -> Result<(), StoreError> {
+    OF_PROCESS.get().map_or(Ok(()), |reach| check(reach, uri))
+}
+
+/// Refuses an object or a path that is not the project's.
+///
+/// # Errors
+/// Also if a link leads to one that is not.
+pub fn check(reach: &Reach, uri: &str) -> Result<(), StoreError> {
+    let project = &reach.project;
+    let text = match uri.strip_prefix("file://").map(Path::new) {
+        None if reach.contains(uri) || !uri.starts_with("s3://") => return Ok(()),
+        None => format!("{uri} is not in a bucket of project `{project}`"),
+        Some(path) => {
+            let real = without_links(path);
+            if reach.contains(&format!("file://{}", real.display())) {
+                return Ok(());
+            }
+            let link = if real == path {
+                String::new()
+            } else {
+                format!("leads to `{}`, which ", real.display())
+            };
+            format!(
+                "`{}` {link}is not in a folder of project `{project}`; an administrator adds one with \
+                 `cluster project set {project} --folder PATH`",
+                path.display()
+            )
+        }
+    };
+    Err(StoreError::Address(text))
+}
+
+/// The same path with all links followed. Its end need not exist.
+pub fn without_links(path: &Path) -> PathBuf {
+    let real = path.ancestors().find_map(|start| {
+        let (mut real, rest) = (start.canonicalize().ok()?, path.strip_prefix(start).ok()?);
+        real.extend(rest);
+        Some(real)
+    });
+    real.unwrap_or_else(|| path.to_owned())
+}

@@ -1,0 +1,192 @@
+//! What it means for a task that roles are on: it works for one project.
+//!
+//! - Ranks and replicas are our own code. They keep the rights of the worker, and their addresses are checked.
+//! - A program gets credentials of its own, and none of the worker's (`exec/confinement.rs`).
+//! - If the worker is root, a program runs as the user of its project (`jail.rs`), and so do the threads with which the
+//!   worker reads and writes its files (`acting.rs`).
+
+mod acting;
+mod jail;
+mod paths;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use api::TaskId;
+use api::protocol::session::Assignment;
+use api::protocol::tenant::{Reach, Tenant};
+use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, SEARCH_PATHS};
+use nix::unistd::geteuid;
+use store::{Credential, Identity};
+
+pub(crate) use self::acting::Acting;
+pub(crate) use self::jail::{Jail, give};
+pub(crate) use self::paths::is_stored_model;
+use crate::exec::{Client, Confinement, HostCache};
+use crate::tasks::surroundings::Surroundings;
+
+/// The variables of the worker that a program inherits, besides those of its Python environment. Any other could be a
+/// secret.
+const INHERITED: [&str; 24] = [
+    "LANG",
+    "LANGUAGE",
+    "TZ",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "REQUESTS_CA_BUNDLE",
+    "CURL_CA_BUNDLE",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "ALL_PROXY",
+    "NO_PROXY",
+    "PIP_INDEX_URL",
+    "PIP_EXTRA_INDEX_URL",
+    "PIP_TRUSTED_HOST",
+    "PIP_CERT",
+    "UV_INDEX",
+    "UV_INDEX_URL",
+    "UV_DEFAULT_INDEX",
+    "UV_EXTRA_INDEX_URL",
+    "HF_ENDPOINT",
+    "DO_NOT_TRACK",
+    "AWS_EC2_METADATA_DISABLED",
+    "COHORT_CUDA_LIBRARIES",
+    Identity::URI_VARIABLE,
+];
+const INHERITED_PREFIXES: [&str; 7] =
+    ["LC_", "CUDA_", "NVIDIA_", "NCCL_", "GLOO_", "ROCR_", "HIP_"];
+
+const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
+const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
+const ENDPOINT: &str = "AWS_ENDPOINT_URL";
+/// What SageMaker's API has given to jobs while roles were off: the keys of their user, or those of the store.
+const FORMER_SECRETS: [&str; 5] =
+    [KEY_ID, SECRET_KEY, "AWS_SESSION_TOKEN", ENDPOINT, "AWS_ENDPOINT_URL_S3"];
+
+/// The project of one task on this host.
+pub(crate) struct Tenancy {
+    pub(crate) reach: Reach,
+    /// Absent if the worker is not root, or the task is a rank.
+    pub(crate) jail: Option<Jail>,
+    /// The local paths that our own code reads and writes for it.
+    paths: Vec<PathBuf>,
+    credential: Credential,
+    url: String,
+}
+
+impl Tenancy {
+    pub(crate) fn new(
+        tenant: Tenant,
+        task: &TaskId,
+        assignment: &Assignment,
+        shared: &Surroundings,
+    ) -> Self {
+        let store = shared.store.uri.strip_prefix("file://").map(Path::new);
+        let mut secrets = shared.access.secrets.clone();
+        secrets.extend(store.map(Path::to_owned));
+        let has_program = match assignment {
+            Assignment::Train(_) => false,
+            Assignment::Serve(serve) => serve.model.program.is_some(),
+            Assignment::Command(_) => true,
+        };
+        let jail = (has_program && geteuid().is_root()).then(|| {
+            Jail::new(&tenant, shared.folders.folder(&task.workload), store, secrets.clone())
+        });
+        Self {
+            reach: paths::reach(&tenant, &shared.store.uri, &secrets),
+            jail,
+            paths: paths::of_assignment(assignment, store),
+            credential: Credential::of_task(&shared.token, task),
+            url: tenant.url,
+        }
+    }
+
+    /// Checks the paths of the task, and makes the folders of its user.
+    pub(crate) async fn enter(self: Arc<Self>) -> io::Result<Acting> {
+        let prepared = tokio::task::spawn_blocking(move || {
+            self.paths.iter().try_for_each(|path| paths::check_all(&self.reach, path))?;
+            self.jail.as_ref().map(Jail::prepare).transpose()?;
+            Ok::<_, io::Error>(self.jail.clone())
+        });
+        match prepared.await.map_err(io::Error::other)?? {
+            Some(jail) => Acting::start(jail).await,
+            None => Ok(Acting::default()),
+        }
+    }
+
+    /// Whether a program may run in a folder of this host.
+    pub(crate) fn has_folder(&self, folder: &Path) -> bool {
+        store::reach::check(&self.reach, &format!("file://{}", folder.display())).is_ok()
+    }
+
+    /// The project's own cache for `kind`, if it has a user.
+    pub(crate) fn cache(&self, kind: &str) -> Option<HostCache> {
+        Some(HostCache(self.jail.as_ref()?.home().join(".cache/cohort").join(kind)))
+    }
+
+    /// What `cluster exec` does before the program starts in `folder`.
+    pub(crate) fn confinement(
+        &self,
+        folder: Option<PathBuf>,
+        shared: &Surroundings,
+    ) -> Confinement {
+        let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+        Confinement {
+            program: shared.program.clone(),
+            reach: self.reach.clone(),
+            jail: self.jail.clone(),
+            withheld: names.filter(|name| !is_inherited(name)).collect(),
+            folder,
+        }
+    }
+
+    /// The folder with which the program uses `cluster` as this task.
+    pub(crate) fn client(&self, folder: PathBuf, shared: &Surroundings) -> Client {
+        let ca = std::fs::read_to_string(&shared.access.tls.ca).ok();
+        Client {
+            folder,
+            program: shared.program.clone(),
+            coordinators: shared.access.coordinators(),
+            url: self.url.clone(),
+            key: self.credential.text().reveal().to_owned(),
+            ca,
+        }
+    }
+
+    /// Puts the credentials of the task among the secret variables, unless the user has chosen others for AWS.
+    pub(crate) fn add_credentials(
+        &self,
+        spec: &CommandSpec,
+        client: &Client,
+        secrets: &mut BTreeMap<String, String>,
+    ) {
+        if spec.request.is_some() {
+            secrets.retain(|name, _| !FORMER_SECRETS.contains(&name.as_str()));
+        }
+        let is_set =
+            |name: &&str| secrets.contains_key(*name) || spec.environment.contains_key(*name);
+        if self.url.is_empty() || [KEY_ID, ENDPOINT, "AWS_PROFILE"].iter().any(is_set) {
+            return;
+        }
+        let has_region = ["AWS_DEFAULT_REGION", "AWS_REGION"].iter().any(is_set);
+        let region = (!has_region).then(|| ("AWS_DEFAULT_REGION", "us-east-1".to_owned()));
+        let ca = client.ca_file().filter(|_| self.url.starts_with("https:"));
+        let ca = ca.map(|file| ("AWS_CA_BUNDLE", file.to_string_lossy().into_owned()));
+        let own = [
+            (KEY_ID, self.credential.id.clone()),
+            (SECRET_KEY, self.credential.secret.reveal().to_owned()),
+            (ENDPOINT, self.url.clone()),
+        ];
+        let all = own.into_iter().chain(region).chain(ca);
+        secrets.extend(all.map(|(name, value)| (name.to_owned(), value)));
+    }
+}
+
+fn is_inherited(name: &str) -> bool {
+    let mut names = INHERITED.iter().chain(&SEARCH_PATHS).chain(&ACTIVE_ENVIRONMENT);
+    names.any(|known| known.eq_ignore_ascii_case(name))
+        || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || name.ends_with("_DISABLE_TELEMETRY")
+}
