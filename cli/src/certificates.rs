@@ -6,8 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api::ExitClass;
 use api::config::TlsSection;
 use api::protocol::connect::CERTIFICATE_NAME;
+use api::protocol::tls::Certificates;
 use api::random::{SECRET_BYTES, random_hex};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -19,7 +21,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use time::OffsetDateTime;
 
-use crate::error::{Context, Result};
+use crate::error::{CliError, Context, Result};
 
 /// A cluster's certificate authority. Its files are `ca.pem` and `ca.key`.
 pub struct Authority {
@@ -29,6 +31,7 @@ pub struct Authority {
 
 /// How far the clocks of two hosts may differ.
 const SKEW: Duration = Duration::from_secs(300);
+const PEM_END: &str = "-----END CERTIFICATE-----";
 const NO_KEY: &str = "cannot create a key";
 const NO_CERTIFICATE: &str = "cannot create a certificate";
 
@@ -44,23 +47,68 @@ impl Authority {
             return Ok(Self { folder: folder.to_owned(), issuer });
         }
         make_private_folder(folder)?;
+        Self::create(folder, "")
+    }
+
+    /// Creates another authority in a folder that has one. The former ones stay in `ca.pem`, behind it.
+    pub fn replace(folder: &Path) -> Result<Self> {
+        Self::create(folder, &read_authorities(folder)?)
+    }
+
+    /// Removes all but the newest authority from `ca.pem`, unless a certificate in the folder still needs another one.
+    pub fn drop_former(folder: &Path) -> Result<()> {
+        let all = read_authorities(folder)?;
+        let newest = all.split_inclusive(PEM_END).next().unwrap_or_default().to_owned() + "\n";
+        let mut late = Vec::new();
+        for entry in folder.read_dir().or_usage(folder.display())?.flatten() {
+            let (path, name) = (entry.path(), entry.file_name());
+            let host = name.to_str().and_then(|name| name.strip_suffix(".pem"));
+            let files = fs::read(&path).ok().zip(fs::read(path.with_extension("key")).ok());
+            let Some((host, (certificate, key))) = host.filter(|it| *it != "ca").zip(files) else {
+                continue;
+            };
+            let found = Certificates::from_pem(newest.as_bytes(), &certificate, &key);
+            late.extend(found.and_then(|it| it.check()).is_err().then(|| host.to_owned()));
+        }
+        if !late.is_empty() {
+            late.sort();
+            let hosts = late.join(",");
+            let text = format!("the newest authority has not signed the certificates of {hosts}");
+            return Err(CliError::new(ExitClass::Conflict, text).with_hint(format!(
+                "renew them with --renew --hosts {hosts}, or delete their files"
+            )));
+        }
+        write_private(&folder.join("ca.pem"), newest.as_bytes())
+    }
+
+    fn create(folder: &Path, former: &str) -> Result<Self> {
         let params = authority_params();
         let key_pair = KeyPair::generate().or_internal(NO_KEY)?;
         let certificate = params.self_signed(&key_pair).or_internal(NO_CERTIFICATE)?;
-        write_private(&key, key_pair.serialize_pem().as_bytes())?;
-        write_private(&pem, certificate.pem().as_bytes())?;
+        // In this order, `ca.pem` always has the certificate of the key.
+        write_private(&folder.join("ca.pem"), (certificate.pem() + former).as_bytes())?;
+        write_private(&folder.join("ca.key"), key_pair.serialize_pem().as_bytes())?;
         Ok(Self { folder: folder.to_owned(), issuer: Issuer::new(params, key_pair) })
     }
 
     /// Returns the certificate of a host, which it uses as a client and as a server. Creates one if there is none, or
     /// if it lacks one of the `names` by which HTTP clients reach the host.
     pub fn issue(&self, host: &str, names: &[String]) -> Result<TlsSection> {
+        self.write(host, names, true)
+    }
+
+    /// Gives a host a new key and a new certificate.
+    pub fn renew(&self, host: &str, names: &[String]) -> Result<TlsSection> {
+        self.write(host, names, false)
+    }
+
+    fn write(&self, host: &str, names: &[String], keeps: bool) -> Result<TlsSection> {
         let section = TlsSection {
             ca: self.folder.join("ca.pem"),
             certificate: self.folder.join(format!("{host}.pem")),
             key: self.folder.join(format!("{host}.key")),
         };
-        let mut is_complete = section.certificate.exists() && section.key.exists();
+        let mut is_complete = keeps && section.certificate.exists() && section.key.exists();
         for name in names {
             let parsed = ServerName::try_from(name.as_str());
             let parsed = parsed.or_usage(format!("`{name}` is no DNS name and no IP address"))?;
@@ -78,7 +126,7 @@ impl Authority {
         // Python 3.13 requires it.
         params.use_authority_key_identifier_extension = true;
         // With the same key, a host needs only the new certificate.
-        let key = fs::read_to_string(&section.key).ok();
+        let key = fs::read_to_string(&section.key).ok().filter(|_| keeps);
         let key = key.map_or_else(KeyPair::generate, |text| KeyPair::from_pem(&text));
         let key = key.or_usage(format!("cannot use `{}`", section.key.display()))?;
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
@@ -100,6 +148,16 @@ impl Authority {
         let certificate = params.signed_by(&key, &self.issuer).or_internal(NO_CERTIFICATE)?;
         Ok((certificate.pem(), key.serialize_pem()))
     }
+}
+
+/// The text of `ca.pem`, if the folder has the authority's key.
+pub fn read_authorities(folder: &Path) -> Result<String> {
+    let text =
+        fs::metadata(folder.join("ca.key")).and_then(|_| fs::read_to_string(folder.join("ca.pem")));
+    text.or_usage(format!(
+        "`{}` has no authority to renew with, in ca.pem and ca.key",
+        folder.display()
+    ))
 }
 
 fn is_valid_for(certificate: &Path, name: &ServerName<'_>) -> bool {

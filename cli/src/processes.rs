@@ -155,18 +155,14 @@ fn command_line(pid: Pid) -> Option<(String, Option<String>)> {
     Some((command?.to_owned(), config.map(str::to_owned)))
 }
 
-/// Whether the role's configuration names these coordinators.
+/// Whether the role's configuration names one of these coordinators.
 fn is_member(pid: Pid, config: Option<&str>, coordinators: &[Address]) -> bool {
     let default = || variable(pid.as_raw(), "COHORT_CONFIG").map(PathBuf::from);
     let Some(path) = config.map(PathBuf::from).or_else(default) else { return false };
     let folder = fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default();
     let Ok(config) = ClusterConfig::load(&folder.join(path)) else { return false };
-    let members = config.coordinator.members;
-    let mut theirs: Vec<Address> = members.into_iter().map(|member| member.address).collect();
-    let mut ours = coordinators.to_vec();
-    theirs.sort_unstable();
-    ours.sort_unstable();
-    theirs == ours
+    // Coordinators come and go, so the lists can differ.
+    config.coordinator.members.iter().any(|member| coordinators.contains(&member.address))
 }
 
 /// The processes of this user that listen on one of `addresses`. There may be several, as processes

@@ -3,21 +3,23 @@
 //! pause once.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::config::TlsSection;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::protocol::command::REPLY_BYTES_MAX;
-use api::protocol::connect::{TOKEN_KEY, endpoint, token_metadata};
-use api::{Address, Secret};
+use api::protocol::connect::{Link, TOKEN_KEY, token_metadata};
+use api::protocol::members::AddressBook;
+use api::{Address, Secret, pb};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use crate::client::STATUS_WAIT;
 use crate::error::{ClientError, is_no_majority, is_retryable, most_telling};
 
 /// If there is no answer after this time, the next coordinator is asked, too. Most answers take
@@ -33,11 +35,35 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// Longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The coordinators that a client knows.
+#[derive(Default)]
+struct Known {
+    /// They keep their places, and new ones are appended.
+    links: Vec<(Address, Link)>,
+    tls: TlsSection,
+    /// The members after so many changes.
+    changes: u64,
+    present: Vec<Address>,
+    book: AddressBook,
+}
+
+impl Known {
+    fn add(&mut self, addresses: &[Address]) -> Result<(), ClientError> {
+        for address in addresses {
+            if self.links.iter().all(|(known, _)| known != address) {
+                self.links.push((address.clone(), Link::new(address, &self.tls)?));
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Connections to coordinators; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Coordinators {
-    channels: Arc<Vec<(Address, Channel)>>,
+    known: Arc<Mutex<Known>>,
     token: MetadataValue<Ascii>,
+    pub(crate) caller: Arc<api::caller::Caller>,
     /// Index of the one that answered last.
     preferred: Arc<AtomicUsize>,
 }
@@ -57,11 +83,47 @@ impl Coordinators {
         let token = token_metadata(token).ok_or_else(|| {
             ClientError::Denied("the cluster token is not one line of printable ASCII".into())
         })?;
-        let mut channels = Vec::new();
-        for address in addresses {
-            channels.push((address.clone(), endpoint(address, tls)?.connect_lazy()));
+        let mut known = Known { tls: tls.clone(), ..Known::default() };
+        known.add(addresses)?;
+        Ok(Self {
+            known: Arc::new(Mutex::new(known)),
+            token,
+            caller: Arc::default(),
+            preferred: Arc::default(),
+        })
+    }
+
+    /// Asks a coordinator for the members. From then on they are asked, too.
+    pub(crate) async fn learn(&self) -> Result<(), ClientError> {
+        let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        let reply = self.call_once(pb::StatusRequest::default(), ask, STATUS_WAIT).await?;
+        let present: Vec<Address> =
+            reply.members.iter().flat_map(|it| it.address.parse()).collect();
+        let mut known = self.known();
+        // Behind a forwarded port, their own addresses are of no use.
+        let is_direct = known.links.iter().any(|(address, _)| present.contains(address));
+        if reply.changes > known.changes && is_direct {
+            known.add(&present)?;
+            known.book.note(reply.changes, &present);
+            (known.changes, known.present) = (reply.changes, present);
         }
-        Ok(Self { channels: Arc::new(channels), token, preferred: Arc::default() })
+        Ok(())
+    }
+
+    /// Notes what it has learned in the book, now and later.
+    pub(crate) fn keep(&self, book: AddressBook) {
+        let mut known = self.known();
+        book.note(known.changes, &known.present);
+        known.book = book;
+    }
+
+    /// Whether all its clones are gone.
+    pub(crate) fn is_last(&self) -> bool {
+        Arc::strong_count(&self.known) == 1
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The first answer. Coordinators that fail are asked again for a while, as there may be an
@@ -108,7 +170,7 @@ impl Coordinators {
             let answer = ask(self.rpc(index), self.request(request.clone()));
             async move { (index, answer.await) }
         };
-        let count = self.channels.len();
+        let count = self.known().links.len();
         let first = self.preferred.load(Ordering::Relaxed);
         let mut unasked = (0..count).map(|offset| (first + offset) % count).peekable();
         let mut next_at = Instant::now();
@@ -175,7 +237,8 @@ impl Coordinators {
         Fut: Future<Output = Result<Response<A>, Status>>,
     {
         let ask = |index| ask(self.rpc(index), self.request(request.clone()));
-        let mut asked: FuturesUnordered<_> = (0..self.channels.len()).map(ask).collect();
+        let count = self.known().links.len();
+        let mut asked: FuturesUnordered<_> = (0..count).map(ask).collect();
         let mut until = Instant::now() + wait;
         let (mut answers, mut failure) = (Vec::new(), late(wait));
         while let Ok(Some(answer)) = timeout_at(until, asked.next()).await {
@@ -194,18 +257,19 @@ impl Coordinators {
     }
 
     fn rpc(&self, index: usize) -> Rpc<Channel> {
-        let (_, channel) = &self.channels[index];
-        Rpc::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
+        let channel = self.known().links[index].1.channel();
+        Rpc::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(TOKEN_KEY, self.token.clone());
+        self.caller.attach(request.metadata_mut());
         request
     }
 
     pub(crate) fn addresses(&self) -> Vec<Address> {
-        self.channels.iter().map(|(address, _)| address.clone()).collect()
+        self.known().links.iter().map(|(address, _)| address.clone()).collect()
     }
 }
 

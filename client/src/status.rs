@@ -1,6 +1,5 @@
 //! The coordinators of a cluster and whether they can decide: what `cluster status` shows.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use api::{NodeId, pb};
@@ -16,6 +15,8 @@ pub enum CoordinatorState {
     Follower,
     /// It does not answer.
     Down,
+    /// It is being added, and does not vote yet.
+    Joining,
 }
 
 impl fmt::Display for CoordinatorState {
@@ -24,6 +25,7 @@ impl fmt::Display for CoordinatorState {
             Self::Leader => "leader",
             Self::Follower => "follower",
             Self::Down => "down (does not answer)",
+            Self::Joining => "joining (does not vote yet)",
         })
     }
 }
@@ -54,6 +56,9 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     /// All members, in order of their numbers.
     pub coordinators: Vec<CoordinatorView>,
+    /// The id of the backup from which the cluster was restored, or empty.
+    #[serde(skip)]
+    pub origin: String,
 }
 
 impl ClusterStatus {
@@ -61,26 +66,24 @@ impl ClusterStatus {
     pub(crate) fn of(replies: &[pb::StatusReply]) -> Self {
         let newest = replies.iter().max_by_key(|reply| (reply.term, reply.leader));
         let (term, leader) = newest.map_or((0, 0), |reply| (reply.term, reply.leader));
-        let mut members: BTreeMap<u64, (String, bool)> = BTreeMap::new();
-        for member in replies.iter().flat_map(|reply| &reply.members) {
-            let known = members.entry(member.node).or_default();
-            *known = (member.address.clone(), known.1 || member.answers);
-        }
-        let state = |node, answers| match answers {
-            false => CoordinatorState::Down,
-            true if node == leader => CoordinatorState::Leader,
-            true => CoordinatorState::Follower,
-        };
-        let view = |(node, (address, answers))| CoordinatorView {
-            node: NodeId(node),
+        let latest = replies.iter().max_by_key(|reply| (reply.changes, reply.members.len()));
+        let reports = || replies.iter().flat_map(|reply| &reply.members);
+        let view = |member: &pb::Member| CoordinatorView {
+            node: NodeId(member.node),
             http: replies
                 .iter()
-                .find(|reply| reply.node == node && !reply.http.is_empty())
+                .find(|reply| reply.node == member.node && !reply.http.is_empty())
                 .map(|reply| reply.http.clone()),
-            address,
-            state: state(node, answers),
+            address: member.address.clone(),
+            state: match reports().any(|it| it.node == member.node && it.answers) {
+                _ if member.is_joining => CoordinatorState::Joining,
+                false => CoordinatorState::Down,
+                true if member.node == leader => CoordinatorState::Leader,
+                true => CoordinatorState::Follower,
+            },
         };
-        let coordinators: Vec<CoordinatorView> = members.into_iter().map(view).collect();
+        let mut coordinators: Vec<_> = latest.iter().flat_map(|it| &it.members).map(view).collect();
+        coordinators.sort_by_key(|one| one.node);
         let leader = coordinators.iter().find(|one| one.state == CoordinatorState::Leader);
         Self {
             leader: leader.map(|leader| leader.node),
@@ -88,24 +91,29 @@ impl ClusterStatus {
             commit_index: replies.iter().map(|reply| reply.commit_index).max().unwrap_or(0),
             applied_index: replies.iter().map(|reply| reply.applied_index).max().unwrap_or(0),
             coordinators,
+            origin: latest.map(|reply| reply.origin.clone()).unwrap_or_default(),
         }
     }
 
-    /// How many coordinators answer.
+    fn voters(&self) -> impl Iterator<Item = &CoordinatorView> {
+        self.coordinators.iter().filter(|one| one.state != CoordinatorState::Joining)
+    }
+
+    /// How many of the coordinators that vote answer.
     pub fn answering(&self) -> usize {
-        self.coordinators.iter().filter(|one| one.state != CoordinatorState::Down).count()
+        self.voters().filter(|one| one.state != CoordinatorState::Down).count()
     }
 
     /// Whether enough coordinators answer to elect a leader and commit.
     pub fn has_majority(&self) -> bool {
-        self.answering() > self.coordinators.len() / 2
+        self.answering() > self.voters().count() / 2
     }
 }
 
 /// One line that says whether the cluster works, or else what to do.
 impl fmt::Display for ClusterStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (answering, all) = (self.answering(), self.coordinators.len());
+        let (answering, all) = (self.answering(), self.voters().count());
         write!(f, "{answering} of {all} coordinators answer, ")?;
         f.write_str(match (self.has_majority(), self.leader) {
             (true, Some(_)) => "a majority: the cluster works",
@@ -125,6 +133,7 @@ mod tests {
             node,
             address: format!("127.0.0.1:707{node}"),
             answers: answering.contains(&node),
+            is_joining: false,
         };
         let members = (1..=3).map(member).collect();
         pb::StatusReply { node, leader, term, members, ..pb::StatusReply::default() }

@@ -31,7 +31,7 @@ use crate::writer::SHORT_RECORDS;
 const ANSWER_WAIT: Duration = Duration::from_secs(8);
 
 /// Where a coordinator keeps features.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Options {
     /// For journals and checkpoints.
     pub store: Store,

@@ -11,7 +11,8 @@ use api::Address;
 use api::config::TlsSection;
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{CoordinatorFrame, WorkerFrame};
-use api::protocol::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::connect::{LEADER_KEY, Link, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -25,7 +26,7 @@ use tracing::{debug, error, info, warn};
 use crate::error::WorkerError;
 use crate::tasks::ledger::{Ledger, frame};
 use crate::tasks::run_folder::{RunFolders, free_deleted};
-use crate::tracking::{Leader, Relay};
+use crate::tracking::Relay;
 
 /// Time limit for a coordinator's answer to the first message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +58,7 @@ pub(crate) struct SessionOptions {
     /// The first message of each connection. The present tasks are added.
     pub(crate) hello: WorkerHello,
     /// The coordinators.
-    pub(crate) coordinators: Vec<Address>,
+    pub(crate) coordinators: AddressBook,
     pub(crate) tls: TlsSection,
 }
 
@@ -98,10 +99,10 @@ impl Session {
 
     /// Keeps the worker connected until `stop`. Fails only if the cluster refuses the worker.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), WorkerError> {
-        let coordinators = self.options.coordinators.clone();
         let mut backoff = BACKOFF_MIN;
         let (mut next, mut hint, mut hints, mut tried) = (0, None, 0, 0);
         loop {
+            let coordinators = self.options.coordinators.addresses();
             let address = hint.take().unwrap_or_else(|| {
                 next += 1;
                 tried += 1;
@@ -176,7 +177,7 @@ impl Session {
         self.ledger.attached(true);
         let (folders, token) = (Arc::clone(&self.folders), self.options.hello.token.clone());
         let _freeing = AbortOnDropHandle::new(tokio::spawn(free_deleted(folders, channel, token)));
-        self.relay.leader.send_replace(endpoint(address, &self.options.tls).ok().map(Leader::at));
+        self.relay.leader.send_replace(Link::new(address, &self.options.tls).ok());
         let ended = self.converse(inbound, frames, heartbeat, stop).await;
         self.relay.leader.send_replace(None);
         self.ledger.attached(false);
@@ -218,6 +219,7 @@ impl Session {
             let Some(frame) = frame else {
                 return Err(Ended::Lost("the coordinator closed the stream".into()));
             };
+            self.note_members(&frame);
             if frame.json.is_empty() {
                 continue;
             }
@@ -228,6 +230,13 @@ impl Session {
                 }
                 _ => Err(Ended::Lost("its first message has the wrong type".into())),
             };
+        }
+    }
+
+    fn note_members(&self, frame: &CoordinatorFrame) {
+        let present: Vec<Address> = frame.coordinators.iter().flat_map(|it| it.parse()).collect();
+        if !present.is_empty() {
+            self.options.coordinators.note(frame.changes, &present);
         }
     }
 
@@ -254,6 +263,7 @@ impl Session {
                     };
                     acknowledged = Instant::now();
                     self.ledger.acknowledge(frame.acknowledged);
+                    self.note_members(&frame);
                     if frame.json.is_empty() {
                         continue;
                     }

@@ -17,6 +17,7 @@ use api::random::random_hex;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, Version, header};
+use api::protocol::connect::Link;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use gateway::{ConnectionLimits, drop_hop_headers};
@@ -27,7 +28,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use self::logged::Watched;
 
@@ -36,27 +36,13 @@ const CONNECTIONS_MAX: usize = 256;
 /// How long a request waits for a leader. MLflow's clients then repeat it for some minutes.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
 
-/// The way to the leader. It is not the connection of the session, whose heartbeats must not wait.
-#[derive(Clone)]
-pub(crate) struct Leader {
-    endpoint: Endpoint,
-    channel: Channel,
-}
-
-impl Leader {
-    /// Connects when the first request comes.
-    pub(crate) fn at(endpoint: Endpoint) -> Self {
-        Self { channel: endpoint.connect_lazy(), endpoint }
-    }
-}
-
 /// The port. It closes when this is dropped.
 pub(crate) struct Relay {
     pub(crate) url: String,
     /// Signs the credentials of programs.
     pub(crate) secret: Secret,
-    /// The session names the leader here.
-    pub(crate) leader: watch::Sender<Option<Leader>>,
+    /// The session names the leader here. It is not the connection of the session, whose heartbeats must not wait.
+    pub(crate) leader: watch::Sender<Option<Link>>,
     pub(crate) watched: Watched,
     _serving: AbortOnDropHandle<()>,
 }
@@ -93,7 +79,7 @@ pub(crate) fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Option<Os
 
 #[derive(Clone)]
 struct Shared {
-    known: watch::Receiver<Option<Leader>>,
+    known: watch::Receiver<Option<Link>>,
     secret: Secret,
     /// The cluster's token.
     token: Secret,
@@ -122,12 +108,12 @@ async fn pass_on(State(mut shared): State<Shared>, mut request: Request) -> Resp
     let leader = tokio::time::timeout(LEADER_WAIT, async {
         shared.known.wait_for(Option::is_some).await.ok().and_then(|leader| leader.clone())
     });
-    let Ok(Some(Leader { endpoint, channel })) = leader.await else {
+    let Ok(Some(link)) = leader.await else {
         return unavailable("the worker of this job has no connection to a coordinator");
     };
     // A file that waits for the store would hold up all other requests on its connection.
     let is_file = request.uri().path().contains("/mlflow-artifacts/artifacts/");
-    let mut channel = if is_file { endpoint.connect_lazy() } else { channel };
+    let mut channel = if is_file { link.separate() } else { link.channel() };
     let mut logged = None;
     if let Some((credentials, identity)) = shared.exchange(&request) {
         request.headers_mut().insert(header::AUTHORIZATION, credentials);

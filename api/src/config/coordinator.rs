@@ -14,8 +14,11 @@ pub struct CoordinatorSection {
     /// Id of this coordinator in `members`. If its folder was lost, never use the id again.
     pub node: NodeId,
     /// All coordinators with id and address: one, three or five. The address is an IP address or a DNS name, with a
-    /// port.
+    /// port. After `cluster coordinator add` or `remove`, it needs only this coordinator.
     pub members: Vec<Member>,
+    /// With an empty folder, wait for `cluster coordinator add` instead of beginning a new cluster with `members`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub join: bool,
     /// Time without a heartbeat from the leader after which the others elect a new one.
     pub election_timeout: Span,
     /// Time between two heartbeats of the leader.
@@ -56,6 +59,7 @@ impl Default for CoordinatorSection {
         Self {
             node: NodeId(1),
             members: vec![Member { node: NodeId(1), address: loopback(7070).into() }],
+            join: false,
             election_timeout: Span::seconds(1),
             heartbeat_interval: Span::millis(100),
             worker_lease: Span::millis(2_500),
@@ -81,13 +85,6 @@ impl CoordinatorSection {
             let node = self.node.0;
             return fail(format!("coordinator.node = {node} is missing in coordinator.members"));
         }
-        if nodes.len().is_multiple_of(2) {
-            return fail(format!(
-                "coordinator.members has {} entries: expected an odd number, because one more \
-                 coordinator would not protect against more failures",
-                nodes.len()
-            ));
-        }
         let heartbeat = self.heartbeat_interval;
         if heartbeat.0.is_zero() || heartbeat.0.saturating_mul(4) > self.election_timeout.0 {
             return fail(format!(
@@ -103,6 +100,18 @@ impl CoordinatorSection {
             ));
         }
         Ok(())
+    }
+
+    /// Checks that the members can begin a new cluster. Later their number can be even, while one is replaced.
+    pub fn validate_first(&self) -> Result<(), ConfigError> {
+        if self.join || !self.members.len().is_multiple_of(2) {
+            return Ok(());
+        }
+        Err(ConfigError::Disagreement(format!(
+            "coordinator.members has {} entries: expected an odd number, because one more coordinator would not \
+             protect against more failures; to add this one to a running cluster, start it with --join",
+            self.members.len()
+        )))
     }
 }
 

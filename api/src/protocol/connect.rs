@@ -4,14 +4,16 @@
 //! address. With TLS, both sides must have a certificate of the cluster's authority.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use crate::address::Address;
 use crate::config::TlsSection;
 use crate::ids::Secret;
+use crate::protocol::renewed::Renewed;
 use crate::protocol::tls::{TlsError, read_file};
 
 /// The names of the cookies with sessions of the console begin with this.
@@ -50,11 +52,29 @@ pub enum ConnectError {
     },
 }
 
-fn identity(tls: &TlsSection) -> Result<(Certificate, Identity), ConnectError> {
-    let ca = Certificate::from_pem(read_file("tls.ca", &tls.ca)?);
-    let certificate = read_file("tls.certificate", &tls.certificate)?;
-    let key = read_file("tls.key", &tls.key)?;
-    Ok((ca, Identity::from_pem(certificate, key)))
+/// A connection that opens when it is first used, and again after a failure. It follows the files of `[tls]`; cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Link(Arc<Renewed<(Endpoint, Channel)>>);
+
+impl Link {
+    /// Must be called inside a tokio runtime.
+    pub fn new(address: &Address, tls: &TlsSection) -> Result<Self, ConnectError> {
+        let address = address.clone();
+        let open = move |tls: &TlsSection| {
+            endpoint(&address, tls).map(|endpoint| (endpoint.clone(), endpoint.connect_lazy()))
+        };
+        Ok(Self(Arc::new(Renewed::new(tls, open)?)))
+    }
+
+    /// The connection that all its users share.
+    pub fn channel(&self) -> Channel {
+        self.0.get().1
+    }
+
+    /// Another connection to the same address.
+    pub fn separate(&self) -> Channel {
+        self.0.get().0.connect_lazy()
+    }
 }
 
 /// The client's side of a connection. It uses TLS if there are certificates.
@@ -69,9 +89,13 @@ pub fn endpoint(address: &Address, tls: &TlsSection) -> Result<Endpoint, Connect
     if !tls.is_enabled() {
         return Ok(endpoint);
     }
-    let (ca, identity) = identity(tls)?;
-    let config =
-        ClientTlsConfig::new().ca_certificate(ca).identity(identity).domain_name(CERTIFICATE_NAME);
+    let ca = Certificate::from_pem(read_file("tls.ca", &tls.ca)?);
+    let mut config = ClientTlsConfig::new().ca_certificate(ca).domain_name(CERTIFICATE_NAME);
+    // A user with a key has no certificate.
+    if !tls.certificate.as_os_str().is_empty() {
+        let certificate = read_file("tls.certificate", &tls.certificate)?;
+        config = config.identity(Identity::from_pem(certificate, read_file("tls.key", &tls.key)?));
+    }
     Ok(endpoint.tls_config(config)?)
 }
 

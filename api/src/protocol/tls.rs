@@ -1,20 +1,28 @@
 //! The certificates of this host, for all connections that rustls encrypts.
 //!
 //! `cluster certs` makes them. Every host has a certificate of the cluster's authority. All of them
-//! have the same name, so a host can be reached by any address.
+//! have the same name, so a host can be reached by any address. New connections use the files as they are then.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
+    SignatureScheme,
+};
 
 use crate::config::TlsSection;
 use crate::protocol::connect::CERTIFICATE_NAME;
+use crate::protocol::renewed::Renewed;
 
 /// Larger files are not PEM files.
 const PEM_BYTES_MAX: u64 = 1 << 20;
@@ -41,66 +49,189 @@ fn unfit(error: impl std::fmt::Display) -> TlsError {
     TlsError::Identity(error.to_string())
 }
 
+/// The contents of the files at one time.
+struct Loaded {
+    /// A user with a key has none.
+    own: Option<Arc<CertifiedKey>>,
+    servers: Arc<WebPkiServerVerifier>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Loaded {
+    fn read(tls: &TlsSection) -> Result<Arc<Self>, TlsError> {
+        let ca = read_file("tls.ca", &tls.ca)?;
+        if tls.certificate.as_os_str().is_empty() {
+            return Self::parse(&ca, None);
+        }
+        let certificate = read_file("tls.certificate", &tls.certificate)?;
+        Self::parse(&ca, Some((&certificate, &read_file("tls.key", &tls.key)?)))
+    }
+
+    fn parse(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<Arc<Self>, TlsError> {
+        let (mut authorities, provider) = (RootCertStore::empty(), ring::default_provider());
+        for authority in certificates("tls.ca", ca)? {
+            authorities.add(authority).map_err(unfit)?;
+        }
+        let own = own.map(|(certificate, key)| {
+            let key = PrivateKeyDer::from_pem_slice(key)
+                .map_err(|error| unfit(format!("tls.key has no key: {error}")))?;
+            let chain = certificates("tls.certificate", certificate)?;
+            CertifiedKey::from_der(chain, key, &provider).map(Arc::new).map_err(unfit)
+        });
+        let (own, authorities, provider) =
+            (own.transpose()?, Arc::new(authorities), Arc::new(provider));
+        let servers =
+            WebPkiServerVerifier::builder_with_provider(authorities.clone(), provider.clone());
+        let clients = WebPkiClientVerifier::builder_with_provider(authorities, provider);
+        let (servers, clients) = (servers.build().map_err(unfit)?, clients.build().map_err(unfit)?);
+        Ok(Arc::new(Self { own, servers, clients }))
+    }
+}
+
 /// This host's certificate with its key, and the authority of the cluster.
+#[derive(Clone, Debug)]
 pub struct Certificates {
-    authorities: Arc<RootCertStore>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
+    loaded: Arc<Renewed<Arc<Loaded>>>,
+    /// Whether a listener refuses callers without a certificate.
+    is_mandatory: bool,
 }
 
 impl Certificates {
-    /// Reads the three files of `[tls]`.
+    /// Reads the three files of `[tls]`, and again when they change. A client needs only `tls.ca`.
     pub fn load(tls: &TlsSection) -> Result<Self, TlsError> {
-        Self::from_pem(
-            &read_file("tls.ca", &tls.ca)?,
-            &read_file("tls.certificate", &tls.certificate)?,
-            &read_file("tls.key", &tls.key)?,
-        )
+        Ok(Self { loaded: Arc::new(Renewed::new(tls, Loaded::read)?), is_mandatory: true })
     }
 
     /// The same from the contents of the files.
     pub fn from_pem(ca: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, TlsError> {
-        let mut authorities = RootCertStore::empty();
-        for authority in certificates("tls.ca", ca)? {
-            authorities.add(authority).map_err(unfit)?;
-        }
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|error| unfit(format!("tls.key has no key: {error}")))?;
-        let chain = certificates("tls.certificate", certificate)?;
-        Ok(Self { authorities: Arc::new(authorities), chain, key })
+        let loaded = Loaded::parse(ca, Some((certificate, key)))?;
+        let fixed = move |_: &TlsSection| Ok::<_, TlsError>(Arc::clone(&loaded));
+        let loaded = Arc::new(Renewed::new(&TlsSection::default(), fixed)?);
+        Ok(Self { loaded, is_mandatory: true })
     }
 
     /// For connections to other hosts of the cluster. Both sides show their certificates.
     pub fn client(&self) -> Result<ClientConfig, TlsError> {
-        ClientConfig::builder_with_provider(ring::default_provider().into())
+        Ok(ClientConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unfit)?
-            .with_root_certificates(self.authorities.clone())
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(unfit)
+            // The usual verifier, with the present authorities.
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self.clone()))
+            .with_client_cert_resolver(Arc::new(self.clone())))
     }
 
     /// For a listener that refuses callers without a certificate of the cluster's authority.
     pub fn server(&self) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::new(ring::default_provider());
-        let callers =
-            WebPkiClientVerifier::builder_with_provider(self.authorities.clone(), provider.clone());
-        ServerConfig::builder_with_provider(provider)
+        let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unfit)?
-            .with_client_cert_verifier(callers.build().map_err(unfit)?)
-            .with_single_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(unfit)
+            .with_client_cert_verifier(Arc::new(self.clone()))
+            .with_cert_resolver(self.own()?);
+        // A caller that resumes a session shows no certificate, and its authority may be gone.
+        config.send_tls13_tickets = 0;
+        Ok(config)
     }
 
-    /// For a listener that accepts callers without a certificate.
+    /// The same, but it also accepts callers that show no certificate.
+    pub fn server_for_all(&self) -> Result<ServerConfig, TlsError> {
+        Self { is_mandatory: false, ..self.clone() }.server()
+    }
+
+    /// For a listener that asks callers for no certificate.
     pub fn public_server(&self) -> Result<ServerConfig, TlsError> {
-        ServerConfig::builder_with_provider(ring::default_provider().into())
+        Ok(ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .map_err(unfit)?
             .with_no_client_auth()
-            .with_single_cert(self.chain.clone(), self.key.clone_key())
-            .map_err(unfit)
+            .with_cert_resolver(self.own()?))
+    }
+
+    /// Checks that the authority has signed this host's certificate, and that it has not expired.
+    pub fn check(&self) -> Result<(), TlsError> {
+        let loaded = self.loaded.get();
+        let chain = loaded.own.as_ref().and_then(|own| own.cert.split_first());
+        let (own, rest) = chain.ok_or_else(|| unfit("tls.certificate is not set"))?;
+        loaded.clients.verify_client_cert(own, rest, UnixTime::now()).map(drop).map_err(unfit)
+    }
+
+    fn own(&self) -> Result<Arc<Self>, TlsError> {
+        let own = self.has_certs().then(|| Arc::new(self.clone()));
+        own.ok_or_else(|| unfit("tls.certificate is not set"))
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.loaded.get().own.clone()
+    }
+}
+
+impl ResolvesClientCert for Certificates {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.loaded.get().own.clone()
+    }
+
+    fn has_certs(&self) -> bool {
+        self.loaded.get().own.is_some()
+    }
+}
+
+/// The methods that both verifiers have. They are those of the field `$verifier` of [`Loaded`].
+macro_rules! signatures_by {
+    ($verifier:ident) => {
+        signatures_by!($verifier, verify_tls12_signature);
+        signatures_by!($verifier, verify_tls13_signature);
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.loaded.get().$verifier.supported_verify_schemes()
+        }
+    };
+    ($verifier:ident, $method:ident) => {
+        fn $method(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            self.loaded.get().$verifier.$method(message, certificate, signed)
+        }
+    };
+}
+
+impl ServerCertVerifier for Certificates {
+    signatures_by!(servers);
+
+    fn verify_server_cert(
+        &self,
+        shown: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.loaded.get().servers.verify_server_cert(shown, chain, name, ocsp, now)
+    }
+}
+
+impl ClientCertVerifier for Certificates {
+    signatures_by!(clients);
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_mandatory
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        shown: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.loaded.get().clients.verify_client_cert(shown, chain, now)
     }
 }
 

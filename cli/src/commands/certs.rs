@@ -1,20 +1,30 @@
-//! `cluster certs`: creates certificates and a token for a cluster of several hosts.
+//! `cluster certs`: creates and renews certificates, and creates a token, for a cluster of several hosts.
 
 use api::Name;
 
 use crate::args::{Certs, Global};
-use crate::certificates::{Authority, ensure_token};
+use crate::certificates::{Authority, ensure_token, read_authorities};
 use crate::error::Result;
 use crate::output;
 
-/// Creates what is missing and keeps what exists.
+/// Creates what is missing and keeps what exists, unless it is asked to renew.
 pub fn create(global: &Global, args: &Certs) -> Result<()> {
     let hosts: Vec<Name> =
         args.hosts.iter().map(|host| host.parse()).collect::<std::result::Result<_, _>>()?;
+    if args.new_authority || args.drop_former_authorities {
+        return change_authority(global, args);
+    }
+    if args.renew {
+        // A new authority would sign certificates that no host accepts.
+        read_authorities(&args.output)?;
+    }
     let authority = Authority::open(&args.output)?;
     ensure_token(&args.output.join("token"))?;
     for host in &hosts {
-        let tls = authority.issue(host.as_str(), &args.names)?;
+        let tls = match args.renew {
+            true => authority.renew(host.as_str(), &args.names)?,
+            false => authority.issue(host.as_str(), &args.names)?,
+        };
         let document = serde_json::json!({ "host": host, "tls": tls });
         let text = format!("{host}: {} and {}", tls.certificate.display(), tls.key.display());
         output::result(global, &document, &text);
@@ -26,5 +36,16 @@ pub fn create(global: &Global, args: &Certs) -> Result<()> {
             args.output.join("ca.key").display()
         ));
     }
+    Ok(())
+}
+
+fn change_authority(global: &Global, args: &Certs) -> Result<()> {
+    let next = match args.new_authority {
+        true => Authority::replace(&args.output).map(|_| ", and then renew their certificates")?,
+        false => Authority::drop_former(&args.output).map(|()| "")?,
+    };
+    let ca = args.output.join("ca.pem");
+    let text = format!("copy `{}` to all hosts{next}", ca.display());
+    output::result(global, &serde_json::json!({ "ca": ca }), &text);
     Ok(())
 }

@@ -39,8 +39,6 @@ pub(crate) struct Archiver {
     pub(crate) loader: Arc<Loader>,
     /// `coordinator.archive_after`.
     pub(crate) after: Duration,
-    /// The other coordinators.
-    pub(crate) others: Vec<NodeId>,
 }
 
 impl Archiver {
@@ -93,7 +91,7 @@ impl Archiver {
             written.push(batch.iter().map(|it| (key(it), it.version)).collect());
             has_written |= self.append(leadership, batch).await?;
         }
-        if has_written && !self.others.is_empty() {
+        if has_written && !self.others().is_empty() {
             tokio::time::sleep(FOLLOWERS_WAIT).await;
         }
         for batch in written {
@@ -131,8 +129,8 @@ impl Archiver {
         if !self.loader.index.has_room() {
             return Err(ArchiveError::other("the disk has no room for the index"));
         }
-        for node in &self.others {
-            self.segments().check_witness(*node).await?;
+        for node in self.others() {
+            self.segments().check_witness(node).await?;
         }
         let keys = batch.iter().map(key).collect();
         let head = self.segments().append(&self.head(), batch).await?;
@@ -218,6 +216,10 @@ impl Archiver {
         }
         info!(records = deleted.len(), "removed deleted records from the archive");
         Ok(())
+    }
+
+    fn others(&self) -> Vec<NodeId> {
+        self.raft.members().others(self.raft.status().node)
     }
 
     fn head(&self) -> Head {

@@ -45,7 +45,7 @@ impl Loader {
         Arc::new(Self { index, segments, is_checked: Mutex::default(), failure: Mutex::default() })
     }
 
-    /// Runs until `shutdown`. `witnesses`: whether other coordinators need to know that it has their store.
+    /// Runs until `shutdown`. `witnesses`: whether it may tell other coordinators that it has their store.
     pub(crate) async fn run(
         self: Arc<Self>,
         raft: RaftHandle,
@@ -53,6 +53,8 @@ impl Loader {
         shutdown: CancellationToken,
     ) {
         let witness = async {
+            // A coordinator that waits to be added knows no members.
+            let _ = raft.watch_members().wait_for(|members| members.seats.len() != 1).await;
             // The leader reports it if this never succeeds.
             while witnesses && self.segments.witness(raft.status().node).await.is_err() {
                 tokio::time::sleep(10 * RETRY).await;

@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::NodeId;
+use coordinator_core::members::Members;
 use coordinator_core::{DecodeError, Outcome, Records, Transaction};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
@@ -18,11 +19,13 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use tokio::sync::oneshot;
 
 use super::folder::FolderError;
+use super::group;
 use super::handle::{Input, Proposal, ProposeError, RaftStatus, Shared};
 use super::options::RaftOptions;
-use super::outbox::{Outbox, Outgoing};
+use super::outbox::Outgoing;
 use super::snapshot;
 use super::storage::{Batch, LogStore, Position};
+use super::transport::Transport;
 
 /// Largest number of inputs that are written to the disk together.
 const INPUTS_PER_TURN: usize = 256;
@@ -45,7 +48,10 @@ pub(super) enum Fatal {
     /// A committed entry cannot be read.
     #[error("log entry {index}: {cause}")]
     Entry { index: u64, cause: DecodeError },
-    /// A committed entry changes the membership.
+    /// A peer knows that this node is no longer a member.
+    #[error("it was removed")]
+    Removed,
+    /// A committed entry names members that cannot be read.
     #[error("log entry {index} changes the members: run the version of `cluster` that wrote it")]
     MembershipChange { index: u64 },
     /// A snapshot cannot be read, although it was valid when it was received.
@@ -83,7 +89,7 @@ pub(super) struct DriverParts {
     pub(super) options: RaftOptions,
     pub(super) raw: RawNode<LogStore>,
     pub(super) shared: Arc<Shared>,
-    pub(super) outboxes: BTreeMap<u64, Arc<Outbox>>,
+    pub(super) transport: Transport,
     pub(super) inputs: Receiver<Input>,
 }
 
@@ -98,6 +104,12 @@ pub(super) struct Driver {
     received: Option<(Position, Records)>,
     /// The entry at which a failed snapshot is tried again.
     snapshot_retry: u64,
+    /// Whether the members have changed since the last snapshot, and since they were published.
+    needs_snapshot: bool,
+    has_regrouped: bool,
+    /// The calls of `confirm` that raft-rs knows, and those that it has confirmed.
+    asked: u64,
+    confirmed: u64,
 }
 
 impl Driver {
@@ -110,25 +122,33 @@ impl Driver {
             answers: Vec::new(),
             received: None,
             snapshot_retry: 0,
+            needs_snapshot: false,
+            has_regrouped: false,
+            asked: 0,
+            confirmed: 0,
         }
     }
 
     /// Runs until it is asked to stop.
     pub(super) fn run(mut self) -> Result<(), Fatal> {
-        if self.parts.options.section.members.len() == 1 {
+        // The log may have later members than the snapshot.
+        self.settle()?;
+        if self.parts.raw.store().conf_state().voters == [self.parts.options.section.node.0] {
             // No other node can win, so there is no reason to wait for an election timeout.
             self.parts.raw.campaign()?;
+            self.settle()?;
         }
-        self.settle()?;
         let interval = self.parts.options.section.heartbeat_interval.0;
         let mut next_tick = Instant::now() + interval;
         while !self.parts.shared.stopping.load(Ordering::Acquire) {
             self.take_inputs(next_tick.saturating_duration_since(Instant::now()))?;
             self.take_reports()?;
+            self.take_requests();
             let now = Instant::now();
             if now >= next_tick {
                 self.fix_election_timeout();
                 self.parts.raw.tick();
+                self.ask_whether_removed();
                 // After a pause (slow disk, stopped process) there is only one tick. Several would look
                 // like a lost leader before its messages are read.
                 next_tick = (next_tick + interval).max(now + interval / 2);
@@ -155,6 +175,37 @@ impl Driver {
             next = if taken < INPUTS_PER_TURN { self.parts.inputs.try_recv().ok() } else { None };
         }
         self.propose(proposals)
+    }
+
+    /// Does what `confirm` and `hand_over` ask for.
+    fn take_requests(&mut self) {
+        let DriverParts { raw, shared, .. } = &mut self.parts;
+        shared.is_woken.store(false, Ordering::SeqCst);
+        let asked = shared.asked.load(Ordering::SeqCst);
+        let successor = shared.successor.swap(raft::INVALID_ID, Ordering::SeqCst);
+        if raw.raft.state != StateRole::Leader || self.applied.term != raw.raft.term {
+            return;
+        }
+        if asked > self.asked {
+            self.asked = asked;
+            raw.read_index(asked.to_le_bytes().to_vec());
+        }
+        if successor != raft::INVALID_ID {
+            raw.transfer_leader(successor);
+        }
+    }
+
+    /// A node that does not vote begins no election, so it would never be told. It ends only when a peer has stored its
+    /// removal: until then the others may need its vote.
+    fn ask_whether_removed(&mut self) {
+        if self.parts.raw.raft.promotable() {
+            return;
+        }
+        let others = self.parts.shared.members.borrow().others(self.parts.options.section.node);
+        for peer in others {
+            let question = Outgoing { bytes: Vec::new(), is_snapshot: false };
+            self.parts.transport.outbox(peer.0).push(question);
+        }
     }
 
     /// Gives a message of a peer to raft-rs.
@@ -210,7 +261,6 @@ impl Driver {
     fn receive_snapshot(&mut self, message: &Message) -> Result<(), String> {
         let snapshot = message.get_snapshot();
         let metadata = snapshot.get_metadata();
-        self.parts.raw.store().check_members(metadata)?;
         let records = snapshot::unpack(snapshot.get_data()).map_err(|cause| cause.to_string())?;
         self.received = Some((Position { index: metadata.index, term: metadata.term }, records));
         Ok(())
@@ -218,18 +268,21 @@ impl Driver {
 
     /// Tells raft-rs which messages were sent or lost.
     fn take_reports(&mut self) -> Result<(), Fatal> {
-        for (peer, outbox) in &self.parts.outboxes {
+        for (peer, outbox) in self.parts.transport.outboxes() {
             let reports = outbox.reports();
+            if reports.is_removed {
+                return Err(Fatal::Removed);
+            }
             if let Some(message) = reports.folder_refused {
                 return Err(Fatal::LostFolder { node: self.parts.options.section.node, message });
             }
             if reports.unreachable {
-                self.parts.raw.report_unreachable(*peer);
+                self.parts.raw.report_unreachable(peer);
             }
             if reports.snapshot_lost {
-                self.parts.raw.report_snapshot(*peer, SnapshotStatus::Failure);
+                self.parts.raw.report_snapshot(peer, SnapshotStatus::Failure);
             } else if reports.snapshot_sent {
-                self.parts.raw.report_snapshot(*peer, SnapshotStatus::Finish);
+                self.parts.raw.report_snapshot(peer, SnapshotStatus::Finish);
             }
         }
         Ok(())
@@ -256,8 +309,7 @@ impl Driver {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.parts.options.section.node.0;
         let entry = |proposal: &mut Proposal| {
-            let data = std::mem::take(&mut proposal.data).into();
-            Entry { data, ..Entry::default() }
+            group::entry(std::mem::take(&mut proposal.data), proposal.regroups)
         };
         message.set_entries(batch.iter_mut().map(entry).collect::<Vec<_>>().into());
         let raw = &mut self.parts.raw;
@@ -293,6 +345,11 @@ impl Driver {
     fn handle_ready(&mut self) -> Result<(), Fatal> {
         let mut ready = self.parts.raw.ready();
         self.send(ready.take_messages());
+        // They are published after all committed entries are applied.
+        for read in ready.take_read_states() {
+            let ticket = <[u8; 8]>::try_from(read.request_ctx).map_or(0, u64::from_le_bytes);
+            self.confirmed = self.confirmed.max(ticket);
+        }
 
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
         let batch = Batch {
@@ -318,9 +375,9 @@ impl Driver {
         Ok(())
     }
 
-    fn send(&self, messages: Vec<Message>) {
+    fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
-            let Some(outbox) = self.parts.outboxes.get(&message.to) else { continue };
+            let outbox = self.parts.transport.outbox(message.to);
             match message.write_to_bytes() {
                 Ok(bytes) => {
                     let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
@@ -342,7 +399,7 @@ impl Driver {
         };
         *self.parts.shared.journal() = super::journal::Journal::after(records.applied());
         *self.records_mut() = Arc::new(records);
-        self.applied = position;
+        (self.applied, self.has_regrouped) = (position, true);
         tracing::info!(node = %self.parts.options.section.node, index = position.index, "received a snapshot");
         Ok(())
     }
@@ -352,12 +409,8 @@ impl Driver {
         let Some(last) = entries.last() else { return Ok(()) };
         let mut transactions = Vec::with_capacity(entries.len());
         for entry in entries {
-            let index = entry.index;
-            if entry.get_entry_type() != EntryType::EntryNormal {
-                return Err(Fatal::MembershipChange { index });
-            }
-            // The first entry of each leader is empty.
-            let decoded = (!entry.data.is_empty()).then(|| Transaction::decode(&entry.data));
+            let (index, payload) = (entry.index, group::payload(entry));
+            let decoded = (!payload.is_empty()).then(|| Transaction::decode(payload));
             transactions.push(decoded.transpose().map_err(|cause| Fatal::Entry { index, cause })?);
         }
         let mut outcomes = Vec::with_capacity(entries.len());
@@ -375,6 +428,14 @@ impl Driver {
         }
         self.applied = Position { index: last.index, term: last.term };
         for (entry, outcome) in entries.iter().zip(outcomes) {
+            if entry.get_entry_type() != EntryType::EntryNormal
+                && outcome == Some(Outcome::Committed)
+            {
+                let members = Members::of(&self.records_mut());
+                let members = members.ok_or(Fatal::MembershipChange { index: entry.index })?;
+                group::adopt(&mut self.parts.raw, &members)?;
+                (self.needs_snapshot, self.has_regrouped) = (true, true);
+            }
             let Some(pending) = self.pending.remove(&entry.index) else { continue };
             let result = match outcome {
                 Some(outcome) if entry.term == pending.term => Ok(outcome),
@@ -390,7 +451,8 @@ impl Driver {
         self.parts.shared.records.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the older half of a long log by a snapshot.
+    /// Replaces the older half of a long log by a snapshot. New members need one, too: raft-rs refuses a snapshot
+    /// that does not name its receiver.
     fn compact(&mut self) -> Result<(), Fatal> {
         let store = self.parts.raw.store();
         let keep = self.parts.options.section.snapshot_entries / 2;
@@ -399,7 +461,7 @@ impl Driver {
         let since_snapshot = self.applied.index - store.snapshot_position().index;
         let long = in_log >= self.parts.options.section.snapshot_entries && since_snapshot > 0;
         let heavy = store.log_bytes() >= LOG_BYTES_MAX && since_snapshot >= SNAPSHOT_WORTH;
-        if !(long || heavy) || self.applied.index < self.snapshot_retry {
+        if !(long || heavy || self.needs_snapshot) || self.applied.index < self.snapshot_retry {
             return Ok(());
         }
         let records = Arc::clone(&self.records_mut());
@@ -414,7 +476,9 @@ impl Driver {
             }
         };
         drop(records);
-        let keep_from = self.applied.index - keep.min(in_log / 2) + 1;
+        let keep = if long || heavy { keep.min(in_log / 2) } else { in_log };
+        let keep_from = self.applied.index - keep + 1;
+        self.needs_snapshot = false;
         self.parts.raw.mut_store().compact(self.applied, &data, keep_from)?;
         tracing::debug!(index = self.applied.index, bytes = data.len(), "created a snapshot");
         Ok(())
@@ -422,6 +486,12 @@ impl Driver {
 
     /// Publishes the status and the applied index, then answers proposals.
     fn publish(&mut self) {
+        if std::mem::take(&mut self.has_regrouped) {
+            let configured = &self.parts.options.section.members;
+            let members = group::view(&self.records_mut(), self.parts.raw.store(), configured);
+            members.removed.iter().for_each(|peer| self.parts.transport.close(*peer));
+            self.parts.shared.members.send_replace(members);
+        }
         let raft = &self.parts.raw.raft;
         let leads = raft.state == StateRole::Leader;
         let is_current = known(raft.leader_id).is_some()
@@ -435,6 +505,7 @@ impl Driver {
             commit_index: raft.raft_log.committed,
             applied_index: self.applied.index,
             first_index: self.parts.raw.store().first(),
+            voters: self.parts.raw.store().conf_state().voters.len(),
         };
         self.end_pending(leads.then_some(raft.term));
         let shared = &self.parts.shared;
@@ -452,6 +523,9 @@ impl Driver {
             *applied = self.applied.index;
             changed
         });
+        shared
+            .confirmed
+            .send_if_modified(|it| std::mem::replace(it, self.confirmed) != self.confirmed);
         for answer in self.answers.drain(..) {
             // The caller may have given up.
             let _ = answer.reply.send(answer.result);

@@ -1,8 +1,8 @@
 //! The folder of one Raft node: its lock, its database file and its owner.
 //!
 //! Invariants: at most one process uses a folder; a database file is either complete or does not exist
-//! (it is created under another name and renamed); only the node, cluster and members that created a
-//! folder can use it.
+//! (it is created under another name and renamed); only the node and cluster that created a
+//! folder can use it, and only with the same members, until Raft changes them.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::ErrorKind;
@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 
 use api::NodeId;
 use protobuf::Message as _;
-use raft::eraftpb::ConfState;
+use raft::eraftpb::{ConfState, SnapshotMetadata};
 use redb::{Database, ReadableDatabase, TableDefinition};
 
 use super::options::RaftOptions;
+use super::storage::KEY_SNAPSHOT;
 use super::upgrade;
 
 /// Single values, by name.
@@ -36,7 +37,7 @@ pub(super) const KEY_FORMAT: &str = "format";
 const KEY_NODE: &str = "node";
 const KEY_CLUSTER: &str = "cluster_id";
 const KEY_IDENTITY: &str = "identity";
-/// Key in [`META`] of the members.
+/// Key in [`META`] of the first members. Later ones are with the snapshot.
 pub(super) const KEY_CONF_STATE: &str = "conf_state";
 
 const LOCK_FILE: &str = "lock";
@@ -285,7 +286,8 @@ struct Stored {
     node: u64,
     cluster_id: String,
     identity: u64,
-    voters: Vec<u64>,
+    /// Absent if it has joined a group, or the members have changed.
+    voters: Option<Vec<u64>>,
 }
 
 fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
@@ -297,11 +299,15 @@ fn read_identity(database: &Database) -> Result<Stored, redb::Error> {
     let cluster_id = read(KEY_CLUSTER)?.unwrap_or_default();
     let members = read(KEY_CONF_STATE)?.unwrap_or_default();
     let members = ConfState::parse_from_bytes(&members).map_err(|e| damaged(KEY_CONF_STATE, &e))?;
+    let snapshot = SnapshotMetadata::parse_from_bytes(&read(KEY_SNAPSHOT)?.unwrap_or_default());
+    let mut later = snapshot.map_err(|e| damaged(KEY_SNAPSHOT, &e))?.take_conf_state();
+    later.voters.sort_unstable();
+    let is_first = later.voters.is_empty() || later == members;
     Ok(Stored {
         node: number(KEY_NODE, read(KEY_NODE)?.as_deref())?,
         cluster_id: String::from_utf8(cluster_id).map_err(|e| damaged(KEY_CLUSTER, &e))?,
         identity: number(KEY_IDENTITY, read(KEY_IDENTITY)?.as_deref())?,
-        voters: members.voters,
+        voters: Some(members.voters).filter(|voters| is_first && !voters.is_empty()),
     })
 }
 
@@ -328,16 +334,18 @@ pub(super) fn check_identity(
         let (found, expected) = (NodeId(stored.node), options.section.node);
         return Err(foreign("node", found.to_string(), expected.to_string(), help));
     }
-    if stored.voters != options.voters() {
-        let help = "restore `coordinator.members`, or `--coordinators` of `cluster up`: the ids can \
-                    never change after the first start, but the addresses can";
-        let (found, expected) = (list(&stored.voters), list(&options.voters()));
+    if let Some(voters) =
+        stored.voters.filter(|it| !options.section.join && *it != options.voters())
+    {
+        let help = "restore `coordinator.members`, or `--coordinators` of `cluster up`. Only `cluster coordinator \
+                    add` and `remove` change the members; if they have done so meanwhile, start with --join";
+        let (found, expected) = (list(&voters), list(&options.voters()));
         return Err(foreign("members", found, expected, help));
     }
     Ok(stored.identity)
 }
 
 /// The nodes as text: `n1, n2, n3`.
-pub(super) fn list(nodes: &[u64]) -> String {
+fn list(nodes: &[u64]) -> String {
     nodes.iter().map(|id| NodeId(*id).to_string()).collect::<Vec<_>>().join(", ")
 }

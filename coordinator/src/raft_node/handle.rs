@@ -5,12 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use api::NodeId;
+use api::config::Member;
+use api::{Address, NodeId};
+use coordinator_core::members::{KIND_MEMBERS, Members};
 use coordinator_core::records::Archive;
 use coordinator_core::transaction::TRANSACTION_BYTES_MAX;
 use coordinator_core::{Outcome, Records, Transaction};
@@ -46,7 +48,7 @@ pub(super) enum Input {
     },
     /// A transaction to commit.
     Propose(Proposal),
-    /// Check `stopping`.
+    /// Check `stopping`, `asked` and `successor`.
     Wake,
 }
 
@@ -57,6 +59,8 @@ pub(crate) type Applied = Result<Outcome, ProposeError>;
 pub(super) struct Proposal {
     /// The encoded transaction.
     pub(super) data: Vec<u8>,
+    /// Whether it changes the members.
+    pub(super) regroups: bool,
     /// Receives the result.
     pub(super) reply: oneshot::Sender<Applied>,
     /// Released when the result is known.
@@ -112,6 +116,8 @@ pub struct RaftStatus {
     pub applied_index: u64,
     /// The oldest entry in the log. Older ones are only in the snapshot.
     pub first_index: u64,
+    /// The number of members that vote.
+    pub voters: usize,
 }
 
 /// Why the Raft thread ended.
@@ -119,6 +125,8 @@ pub struct RaftStatus {
 pub enum StopReason {
     /// [`RaftHandle::stop`] was called.
     Requested,
+    /// The node is no longer a member.
+    Removed,
     /// The node cannot continue, and the process must end with an error.
     Failed(String),
     /// Its disk is full. The node can start again when there is room.
@@ -129,6 +137,7 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Requested => f.write_str("stopped on request"),
+            Self::Removed => f.write_str("was removed from the cluster"),
             Self::Failed(cause) | Self::DiskFull(cause) => write!(f, "failed: {cause}"),
         }
     }
@@ -147,6 +156,19 @@ pub(super) struct Shared {
     pub(super) status: watch::Sender<RaftStatus>,
     /// See [`RaftHandle::watch_applied`].
     pub(super) applied: watch::Sender<u64>,
+    /// See [`RaftHandle::watch_members`].
+    pub(super) members: watch::Sender<Members>,
+    /// The members in cluster.toml.
+    pub(super) configured: Vec<Member>,
+    /// The addresses that peers have named as their own.
+    pub(super) announced: Mutex<BTreeMap<NodeId, Address>>,
+    /// The number of calls of [`RaftHandle::confirm`], and how many of them a majority has confirmed.
+    pub(super) asked: AtomicU64,
+    pub(super) confirmed: watch::Sender<u64>,
+    /// The node that is to lead; 0: none.
+    pub(super) successor: AtomicU64,
+    /// Whether the thread will look at these soon.
+    pub(super) is_woken: AtomicBool,
     /// Asks the thread to end.
     pub(super) stopping: AtomicBool,
     /// Why it was asked to stop, if that is a failure.
@@ -166,6 +188,27 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn journal(&self) -> std::sync::MutexGuard<'_, Journal> {
         self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn announced(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Address>> {
+        self.announced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn configured(&self, node: NodeId) -> Option<Address> {
+        self.configured.iter().find(|it| it.node == node).map(|it| it.address.clone())
+    }
+
+    /// Where a node is reached.
+    pub(super) fn address(&self, node: NodeId) -> Option<Address> {
+        let seated = self.members.borrow().seat(node).map(|seat| seat.address.clone());
+        seated.or_else(|| self.configured(node)).or_else(|| self.announced().get(&node).cloned())
+    }
+
+    /// One input for any number of callers, so that they take no room from others.
+    fn wake(&self) {
+        if !self.is_woken.swap(true, Ordering::SeqCst) {
+            self.send(Input::Wake);
+        }
     }
 
     /// Sends an input to the thread; false if it has ended. There is always room, because every sender
@@ -264,10 +307,61 @@ impl RaftHandle {
             return Err(ProposeError::TooLarge { found: data.len() });
         }
         let (reply, applied) = oneshot::channel();
-        if !self.shared.send(Input::Propose(Proposal { data, reply, _room: room })) {
+        let regroups = transaction.writes.iter().any(|write| write.key().kind == KIND_MEMBERS);
+        if !self.shared.send(Input::Propose(Proposal { data, regroups, reply, _room: room })) {
             return Err(ProposeError::Stopped);
         }
         Ok(applied)
+    }
+
+    /// Waits until a majority has confirmed that this node still leads. Its records then have every change that was committed
+    /// before the call. Callers at the same time share one round of heartbeats.
+    ///
+    /// # Errors
+    /// `NotLeader`. A leader without a majority steps down within two election timeouts.
+    pub async fn confirm(&self) -> Result<(), ProposeError> {
+        let RaftStatus { is_leader, term, voters, .. } = self.status();
+        if is_leader && voters == 1 {
+            return Ok(());
+        }
+        let ticket = self.shared.asked.fetch_add(1, Ordering::SeqCst) + 1;
+        self.shared.wake();
+        let (mut status, mut confirmed) = (self.watch_status(), self.shared.confirmed.subscribe());
+        let is_confirmed = tokio::select! {
+            biased;
+            _ = status.wait_for(|now| !now.is_leader || now.term != term) => false,
+            done = confirmed.wait_for(|confirmed| *confirmed >= ticket) => done.is_ok(),
+        };
+        match is_confirmed {
+            true => Ok(()),
+            false => Err(ProposeError::NotLeader { leader: self.status().leader }),
+        }
+    }
+
+    /// Asks another member to take over the lead. Proposals are refused meanwhile.
+    pub(crate) fn hand_over(&self, successor: NodeId) {
+        self.shared.successor.store(successor.0, Ordering::SeqCst);
+        self.shared.wake();
+    }
+
+    /// The coordinators, as far as this node knows.
+    pub fn members(&self) -> Members {
+        self.shared.members.borrow().clone()
+    }
+
+    /// Follows [`RaftHandle::members`].
+    pub fn watch_members(&self) -> watch::Receiver<Members> {
+        self.shared.members.subscribe()
+    }
+
+    /// Where a node is reached.
+    pub(crate) fn address(&self, node: NodeId) -> Option<Address> {
+        self.shared.address(node)
+    }
+
+    /// Its address in this node's cluster.toml.
+    pub(crate) fn configured(&self, node: NodeId) -> Option<Address> {
+        self.shared.configured(node)
     }
 
     /// The newest records of this node. They are only guaranteed to be current on the leader, see

@@ -1,6 +1,6 @@
 //! The replicated log: Raft with redb, its connections and its snapshots.
 //!
-//! The coordinators in cluster.toml form one Raft group. A caller proposes a
+//! The coordinators form one Raft group. A caller proposes a
 //! [`coordinator_core::Transaction`] on the leader. When a majority has it on disk, every node applies it
 //! to its [`coordinator_core::Records`], in the same order. This module knows nothing about workers and
 //! jobs.
@@ -21,18 +21,20 @@
 //!  peers ── Step ──▶ RaftService ────┘ channel   RawNode + LogStore └─▶ Outbox ─▶ task ─▶ peer 3
 //! ```
 //!
-//! The members are those in cluster.toml at the first start, and never change. A coordinator whose folder
+//! The first members are those in cluster.toml. Later ones are in a record; see [`group`]. A coordinator whose folder
 //! was lost must not come back with its old id, because it could vote twice in one term. Therefore every
 //! folder has an identity that the other nodes remember; see [`folder`] and [`service`].
 
 mod driver;
 mod folder;
+mod group;
 mod handle;
 mod journal;
 mod logger;
 mod node;
 mod options;
 mod outbox;
+mod restore;
 mod service;
 mod snapshot;
 mod storage;
@@ -44,5 +46,7 @@ pub(crate) use handle::{Applied, PROPOSALS_MAX};
 pub use handle::{ProposeError, RaftHandle, RaftStatus, StopReason};
 pub use node::{RaftNode, StartError};
 pub use options::RaftOptions;
+pub use restore::unpack_records;
+pub(crate) use restore::{pack_records, restore};
 pub use service::RaftService;
 pub use upgrade::check_format;

@@ -2,9 +2,8 @@
 //! what the thread does.
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
@@ -13,19 +12,18 @@ use api::config::ConfigError;
 use coordinator_core::Records;
 use raft::RawNode;
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
 
 use super::driver::{Driver, DriverParts, Fatal};
-use super::folder::FolderError;
+use super::folder::{DATABASE_FILE, FolderError};
+use super::group;
 use super::handle::{
     INPUTS_MAX, Input, MESSAGE_UNITS, PROPOSALS_MAX, RaftHandle, RaftStatus, Shared, StopReason,
 };
 use super::logger::logger;
 use super::options::RaftOptions;
-use super::outbox::Outbox;
 use super::service::RaftService;
 use super::storage::LogStore;
-use super::transport::Peer;
+use super::transport::Transport;
 
 /// Largest message with several entries. A larger entry is sent alone.
 const APPEND_BYTES_MAX: u64 = 1 << 20;
@@ -64,7 +62,7 @@ pub enum StartError {
 pub struct RaftNode;
 
 impl RaftNode {
-    /// Opens the folder and starts the Raft thread and one task per peer.
+    /// Opens the folder and starts the Raft thread.
     ///
     /// It blocks while the log is opened. At first the records are those of the last snapshot; the thread
     /// applies the entries after it.
@@ -74,42 +72,32 @@ impl RaftNode {
     /// runtime.
     pub fn start(options: RaftOptions) -> Result<(RaftHandle, RaftService), StartError> {
         options.section.validate()?;
+        if !options.dir.join(DATABASE_FILE).exists() {
+            options.section.validate_first()?;
+        }
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let (store, records) = LogStore::open(&options)?;
         let identity = store.identity();
         let (shared, inputs) = share(&options, &store, records);
         let raw = RawNode::new(&raft_config(&options, &store), store, &logger())?;
 
-        let mut outboxes = BTreeMap::new();
-        let mut senders = JoinSet::new();
-        for member in
-            options.section.members.iter().filter(|member| member.node != options.section.node)
-        {
-            let outbox = Arc::new(Outbox::default());
-            outboxes.insert(member.node.0, Arc::clone(&outbox));
-            let peer = Peer {
-                from: options.section.node,
-                to: member.node,
-                endpoint: api::protocol::connect::endpoint(&member.address, &options.tls)?,
-                outbox,
-                token: options.token.clone(),
-                cluster_id: options.cluster_id.clone(),
-                identity,
-            };
-            senders.spawn_on(peer.run(), &runtime);
+        // Later an error in the certificates would look as if the peers could not be reached.
+        for member in &options.section.members {
+            api::protocol::connect::endpoint(&member.address, &options.tls)?;
         }
+        let transport = Transport::new(options.clone(), Arc::clone(&shared), identity, runtime);
         let service = RaftService::new(Arc::clone(&shared), &options);
         let handle = RaftHandle::new(Arc::clone(&shared));
         let driver = Driver::new(DriverParts {
             options,
             raw,
             shared: Arc::clone(&shared),
-            outboxes,
+            transport,
             inputs,
         });
         std::thread::Builder::new()
             .name("raft".into())
-            .spawn(move || supervise(driver, &shared, senders))
+            .spawn(move || supervise(driver, &shared))
             .map_err(StartError::Thread)?;
         Ok((handle, service))
     }
@@ -130,9 +118,18 @@ fn share(
         commit_index: applied.index,
         applied_index: applied.index,
         first_index: store.first(),
+        voters: store.conf_state().voters.len(),
     };
     let (sender, inputs) = sync_channel(INPUTS_MAX);
+    let configured = options.section.members.clone();
     let shared = Shared {
+        members: watch::Sender::new(group::view(&records, store, &configured)),
+        configured,
+        announced: Mutex::default(),
+        asked: AtomicU64::new(0),
+        confirmed: watch::Sender::new(0),
+        successor: AtomicU64::new(0),
+        is_woken: AtomicBool::new(false),
         journal: Mutex::new(super::journal::Journal::after(records.applied())),
         records: RwLock::new(Arc::new(records)),
         status: watch::Sender::new(status),
@@ -170,17 +167,17 @@ fn raft_config(options: &RaftOptions, store: &LogStore) -> raft::Config {
 
 /// Runs the driver and reports why it ended. raft-rs panics about impossible input. This only ends the
 /// node, and the process can report the error.
-fn supervise(driver: Driver, shared: &Shared, mut senders: JoinSet<()>) {
+fn supervise(driver: Driver, shared: &Shared) {
     let node = shared.status.borrow().node;
     // The driver is dropped inside, so that the folder is free before the end is reported.
     let ended = catch_unwind(AssertUnwindSafe(move || driver.run()));
-    senders.abort_all();
     let reason = match ended {
         Ok(Ok(())) => {
             shared.failure.get().cloned().map_or(StopReason::Requested, StopReason::Failed)
         }
         Ok(Err(fatal)) => match &fatal {
             Fatal::Folder(error) if error.is_disk_full() => StopReason::DiskFull(fatal.to_string()),
+            Fatal::Removed => StopReason::Removed,
             _ => StopReason::Failed(fatal.to_string()),
         },
         Err(panic) => StopReason::Failed(panic_text(node, panic.as_ref())),

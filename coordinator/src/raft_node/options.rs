@@ -11,8 +11,7 @@ const ELECTION_TICKS_MAX: u128 = 1 << 20;
 /// How one coordinator takes part in the Raft group.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
-    /// This node, all members and the intervals. The ids of the members can never change, but their
-    /// addresses can.
+    /// This node, the first members and the intervals.
     pub section: CoordinatorSection,
     /// Folder of the log. It is created if it does not exist. Only one process can use it.
     pub dir: PathBuf,
@@ -27,8 +26,11 @@ pub struct RaftOptions {
 }
 
 impl RaftOptions {
-    /// The ids of the members, sorted.
+    /// The ids of the members with which a new folder begins, sorted.
     pub(super) fn voters(&self) -> Vec<u64> {
+        if self.section.join {
+            return Vec::new();
+        }
         let mut voters: Vec<u64> = self.section.members.iter().map(|m| m.node.0).collect();
         voters.sort_unstable();
         voters

@@ -37,6 +37,8 @@ pub(super) struct Reports {
     pub(super) snapshot_lost: bool,
     /// The peer refuses this node because it knows another folder.
     pub(super) folder_refused: Option<String>,
+    /// The peer refuses this node because it is no longer a member.
+    pub(super) is_removed: bool,
 }
 
 #[derive(Default)]
@@ -118,6 +120,11 @@ impl Outbox {
     /// Remembers that the peer refuses this node because of its folder.
     pub(super) fn refuse_folder(&self, message: String) {
         self.state().reports.folder_refused = Some(message);
+    }
+
+    /// Remembers that the peer knows of this node's removal.
+    pub(super) fn note_removal(&self) {
+        self.state().reports.is_removed = true;
     }
 
     /// Takes what raft-rs must be told.

@@ -1,25 +1,26 @@
 //! Receives messages from the peers, with a gRPC service.
 //!
 //! Invariant: a message is only read if its sender has shown the cluster token, has named this cluster, and
-//! is another member of the group.
+//! is another member of the group, or knows later members than this node.
 //!
 //! A node whose folder was lost no longer knows its votes. With its old id, it could help to elect two
 //! leaders in one term. Therefore every node remembers the folder identity of each peer and refuses any
 //! other, and the refused node stops.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Once};
 
-use api::NodeId;
 use api::pb::raft_server::{Raft, RaftServer};
 use api::pb::{RaftAck, RaftFrame};
 use api::protocol::connect::TOKEN_KEY;
+use api::{Address, NodeId};
 use coordinator_core::transaction::{VERSION, VERSIONS_READ};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::group::payload;
 use super::handle::{Input, MESSAGE_UNIT_BYTES, MESSAGE_UNITS, Shared};
 use super::options::RaftOptions;
 use super::snapshot::SNAPSHOT_BYTES_MAX;
@@ -27,6 +28,8 @@ use crate::rpc::token::{TokenCheck, refused};
 
 /// gRPC metadata key of the sender's folder identity.
 pub(super) const FOLDER_KEY: &str = "cohort-raft-folder";
+/// gRPC metadata key of the [`Sender`]. Earlier releases send none.
+pub(super) const SENDER_KEY: &str = "cohort-raft-sender-bin";
 /// Largest message: one with a snapshot.
 pub(super) const FRAME_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + (1 << 20);
 
@@ -39,12 +42,29 @@ const _: () = assert!(
     "the largest transaction must fit into a message"
 );
 
+/// What a node says about itself when it connects.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Sender {
+    /// For a receiver that does not know this node yet.
+    address: Option<Address>,
+    /// These two are as in its members. A node that has just joined knows no origin.
+    changes: u64,
+    origin: Option<String>,
+}
+
+impl Sender {
+    pub(super) fn of(shared: &Shared, node: NodeId) -> Self {
+        let (address, members) = (shared.address(node), shared.members.borrow().clone());
+        let origin = (!members.seats.is_empty()).then_some(members.origin);
+        Self { address, changes: members.changes, origin }
+    }
+}
+
 /// The service. Add it to the tonic server with [`RaftService::into_server`].
 #[derive(Clone)]
 pub struct RaftService {
     shared: Arc<Shared>,
     node: NodeId,
-    peers: Arc<BTreeSet<u64>>,
     cluster_id: Arc<str>,
     token: TokenCheck,
 }
@@ -57,11 +77,9 @@ impl fmt::Debug for RaftService {
 
 impl RaftService {
     pub(super) fn new(shared: Arc<Shared>, options: &RaftOptions) -> Self {
-        let peers = options.voters().into_iter().filter(|id| *id != options.section.node.0);
         Self {
             shared,
             node: options.section.node,
-            peers: Arc::new(peers.collect()),
             cluster_id: options.cluster_id.as_str().into(),
             token: TokenCheck::new(options.token.clone()),
         }
@@ -74,7 +92,12 @@ impl RaftService {
 
     /// Checks a frame before its message is read. The folder is checked last, because nodes of other clusters
     /// have other folders.
-    fn check_envelope(&self, frame: &RaftFrame, identity: u64) -> Result<(), Status> {
+    fn check_envelope(
+        &self,
+        frame: &RaftFrame,
+        identity: u64,
+        sender: &Sender,
+    ) -> Result<(), Status> {
         if frame.cluster_id != *self.cluster_id {
             return Err(Status::failed_precondition(format!(
                 "this coordinator belongs to cluster `{}`, but the sender to `{}`: check `cluster.id` \
@@ -82,8 +105,20 @@ impl RaftService {
                 self.cluster_id, frame.cluster_id
             )));
         }
-        let from = NodeId(frame.from);
-        if frame.to != self.node.0 || !self.peers.contains(&frame.from) {
+        let (from, members) = (NodeId(frame.from), self.shared.members.borrow());
+        let is_new = members.seats.is_empty();
+        if !is_new && sender.origin.as_ref().is_some_and(|origin| *origin != members.origin) {
+            return Err(Status::failed_precondition(format!(
+                "{from} and {} were not restored from the same backup: run `cluster restore` for each coordinator",
+                self.node
+            )));
+        }
+        if members.removed.contains(&from) {
+            return Err(Status::permission_denied(format!("{from} was removed")));
+        }
+        let is_known = is_new || members.seat(from).is_some() || sender.changes > members.changes;
+        drop(members);
+        if frame.to != self.node.0 || from == self.node || !(is_known || frame.message.is_empty()) {
             return Err(Status::failed_precondition(format!(
                 "{} received a message from {from} to {}: `coordinator.members` is not the same on both",
                 self.node,
@@ -113,7 +148,7 @@ fn open(frame: &RaftFrame) -> Result<Message, Status> {
         )));
     }
     // Once stored, an entry that this release cannot read would end the node at every start.
-    let mut versions = message.entries.iter().filter_map(|entry| entry.data.first());
+    let mut versions = message.entries.iter().filter_map(|entry| payload(entry).first());
     if let Some(found) = versions.find(|found| !VERSIONS_READ.contains(found)) {
         let (from, to) = (NodeId(message.from), NodeId(message.to));
         let text = format!(
@@ -141,6 +176,7 @@ fn is_exchanged(message: &Message) -> bool {
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse
             | MessageType::MsgSnapshot
+            | MessageType::MsgTimeoutNow
     )
 }
 
@@ -158,6 +194,9 @@ impl Raft for RaftService {
         let identity: u64 = identity
             .and_then(|text| text.parse().ok())
             .ok_or_else(|| Status::invalid_argument(format!("`{FOLDER_KEY}` is not a number")))?;
+        let sender = request.metadata().get_bin(SENDER_KEY).and_then(|it| it.to_bytes().ok());
+        let mut sender: Sender =
+            sender.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         let mut frames = request.into_inner();
         loop {
             let frame = tokio::select! {
@@ -168,7 +207,14 @@ impl Raft for RaftService {
                 }
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
-            self.check_envelope(&frame, identity)?;
+            self.check_envelope(&frame, identity, &sender)?;
+            // It only asks whether its sender was removed.
+            if frame.message.is_empty() {
+                continue;
+            }
+            if let Some(address) = sender.address.take() {
+                self.shared.announced().insert(NodeId(frame.from), address);
+            }
             let message = Box::new(open(&frame)?);
             // Only this peer has to wait if there is no room.
             let permit = self.shared.message_room(frame.message.len()).await;

@@ -17,14 +17,14 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::folder::{
-    Folder, FolderError, KEY_CONF_STATE, LOG, META, PEERS, SNAPSHOT, SNAPSHOT_ROW, damaged, list,
+    Folder, FolderError, KEY_CONF_STATE, LOG, META, PEERS, SNAPSHOT, SNAPSHOT_ROW, damaged,
 };
 use super::options::RaftOptions;
 use super::snapshot;
 
 const KEY_HARD_STATE: &str = "hard_state";
 pub(super) const KEY_TRUNCATED: &str = "truncated";
-const KEY_SNAPSHOT: &str = "snapshot";
+pub(super) const KEY_SNAPSHOT: &str = "snapshot";
 
 /// A place in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +56,7 @@ struct Slot {
 
 /// The part of the stored data that is also in memory.
 struct Mirror {
+    /// The members after the last applied entry. The disk has those at the snapshot.
     conf_state: ConfState,
     /// The commit index on disk can be older.
     hard_state: HardState,
@@ -110,15 +111,14 @@ impl LogStore {
         self.mirror.log_bytes
     }
 
-    /// Checks that a snapshot has the members of this group.
-    pub(super) fn check_members(&self, metadata: &SnapshotMetadata) -> Result<(), String> {
-        let mut found = metadata.get_conf_state().voters.clone();
-        found.sort_unstable();
-        if found == self.mirror.conf_state.voters {
-            return Ok(());
-        }
-        let expected = list(&self.mirror.conf_state.voters);
-        Err(format!("its members are {}, but this group has {expected}", list(&found)))
+    /// The members after the last applied entry.
+    pub(super) fn conf_state(&self) -> &ConfState {
+        &self.mirror.conf_state
+    }
+
+    /// Remembers new members for the next snapshot. Until then, they result from the log.
+    pub(super) fn note_conf_state(&mut self, conf_state: ConfState) {
+        self.mirror.conf_state = conf_state;
     }
 
     /// Stores the folder identity of a peer.
@@ -211,6 +211,7 @@ impl LogStore {
             let metadata = snapshot.get_metadata();
             mirror.truncated = Position { index: metadata.index, term: metadata.term };
             mirror.snapshot = metadata.clone();
+            mirror.conf_state = metadata.get_conf_state().clone();
             mirror.slots.clear();
         }
         if let Some(first) = batch.entries.first() {
@@ -417,9 +418,12 @@ fn load(database: &redb::Database) -> Result<(Mirror, Option<Vec<u8>>), redb::Er
     let read = |key| -> Result<Option<Vec<u8>>, redb::Error> {
         Ok(meta.get(key)?.map(|value| value.value().to_vec()))
     };
-    let conf_state = parse::<ConfState>(KEY_CONF_STATE, read(KEY_CONF_STATE)?)?;
     let hard_state = parse::<HardState>(KEY_HARD_STATE, read(KEY_HARD_STATE)?)?;
     let snapshot = parse::<SnapshotMetadata>(KEY_SNAPSHOT, read(KEY_SNAPSHOT)?)?;
+    let conf_state = match snapshot.get_conf_state() {
+        later if !later.voters.is_empty() => later.clone(),
+        _ => parse::<ConfState>(KEY_CONF_STATE, read(KEY_CONF_STATE)?)?,
+    };
     let truncated = match read(KEY_TRUNCATED)? {
         Some(bytes) => decode_position(KEY_TRUNCATED, &bytes)?,
         None => Position::default(),

@@ -142,8 +142,7 @@ fn a_received_snapshot_replaces_the_log_in_one_step() {
     received.set_data(snapshot::pack(&records).expect("small").into());
     received.mut_metadata().index = 40;
     received.mut_metadata().term = 3;
-    received.mut_metadata().mut_conf_state().voters = vec![1, 2, 3];
-    assert_eq!(store.check_members(received.get_metadata()), Ok(()));
+    received.mut_metadata().mut_conf_state().voters = vec![1, 2, 4];
     let batch = Batch {
         snapshot: Some(&received),
         entries: &[entry(41, 3)],
@@ -157,11 +156,12 @@ fn a_received_snapshot_replaces_the_log_in_one_step() {
     assert_eq!(restored.snapshot(), records.snapshot());
     assert_eq!(terms(&store), [(41, 3)]);
     assert_eq!(store.term(40), Ok(3));
+    assert_eq!(store.conf_state().voters, [1, 2, 4], "they come before those in cluster.toml");
     raft_accepts(store);
 }
 
 #[test]
-fn a_gap_is_refused_and_a_foreign_snapshot_is_named() {
+fn a_gap_is_refused() {
     let dir = tempfile::tempdir().expect("a folder");
     let (mut store, _) = open(dir.path());
     append(&mut store, &[entry(1, 1)], &hard_state(1, 1));
@@ -169,10 +169,6 @@ fn a_gap_is_refused_and_a_foreign_snapshot_is_named() {
         Batch { snapshot: None, entries: &[entry(3, 1)], hard_state: None, must_sync: true };
     let text = store.persist(&batch).expect_err("a gap").to_string();
     assert!(text.contains("at 3") && text.contains("from 1 to 1"), "{text}");
-    let mut metadata = SnapshotMetadata::default();
-    metadata.mut_conf_state().voters = vec![1, 2, 4];
-    let text = store.check_members(&metadata).expect_err("other members");
-    assert!(text.contains("n4") && text.contains("n3"), "{text}");
 }
 
 #[test]

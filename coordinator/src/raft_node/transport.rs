@@ -3,19 +3,23 @@
 //! Messages can be lost. raft-rs is told, and repeats them. The stream shows the cluster token and the
 //! identity of this node's folder.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::NodeId;
 use api::pb::RaftFrame;
 use api::pb::raft_client::RaftClient;
-use api::protocol::connect::TOKEN_KEY;
-use api::{NodeId, Secret};
+use api::protocol::connect::{TOKEN_KEY, endpoint, token_metadata};
 use tokio::time::Instant;
-use tonic::transport::Endpoint;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
+use super::handle::Shared;
+use super::options::RaftOptions;
 use super::outbox::Outbox;
-use super::service::{FOLDER_KEY, FRAME_BYTES_MAX};
+use super::service::{FOLDER_KEY, FRAME_BYTES_MAX, SENDER_KEY, Sender};
 
 /// Pause after the first failure.
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -24,27 +28,62 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// After a stream that lasted this long, the next pause is short again.
 const HEALTHY: Duration = Duration::from_secs(1);
 
+/// The connections to all peers. Each opens with the first message, and ends when it is dropped.
+pub(super) struct Transport {
+    own: Arc<Own>,
+    runtime: tokio::runtime::Handle,
+    peers: BTreeMap<u64, (Arc<Outbox>, AbortOnDropHandle<()>)>,
+}
+
+/// This node.
+struct Own {
+    options: RaftOptions,
+    shared: Arc<Shared>,
+    /// The identity of its folder.
+    identity: u64,
+}
+
+impl Transport {
+    pub(super) fn new(
+        options: RaftOptions,
+        shared: Arc<Shared>,
+        identity: u64,
+        runtime: tokio::runtime::Handle,
+    ) -> Self {
+        Self { own: Arc::new(Own { options, shared, identity }), runtime, peers: BTreeMap::new() }
+    }
+
+    /// The messages that wait for a peer.
+    pub(super) fn outbox(&mut self, to: u64) -> &Outbox {
+        let (outbox, _) = self.peers.entry(to).or_insert_with(|| {
+            let (own, outbox) = (Arc::clone(&self.own), Arc::new(Outbox::default()));
+            let from = own.options.section.node;
+            let peer = Peer { from, to: NodeId(to), outbox: Arc::clone(&outbox), own };
+            (outbox, AbortOnDropHandle::new(self.runtime.spawn(peer.run())))
+        });
+        outbox
+    }
+
+    pub(super) fn outboxes(&self) -> impl Iterator<Item = (u64, &Outbox)> {
+        self.peers.iter().map(|(peer, (outbox, _))| (*peer, &**outbox))
+    }
+
+    pub(super) fn close(&mut self, peer: NodeId) {
+        self.peers.remove(&peer.0);
+    }
+}
+
 /// One peer, and what is needed to send messages to it.
-pub(super) struct Peer {
-    /// This node.
-    pub(super) from: NodeId,
-    /// The peer.
-    pub(super) to: NodeId,
-    /// Its address, with certificates.
-    pub(super) endpoint: Endpoint,
-    /// The messages to send.
-    pub(super) outbox: Arc<Outbox>,
-    /// The cluster token.
-    pub(super) token: Secret,
-    /// The name of the cluster.
-    pub(super) cluster_id: String,
-    /// The identity of this node's folder.
-    pub(super) identity: u64,
+struct Peer {
+    from: NodeId,
+    to: NodeId,
+    outbox: Arc<Outbox>,
+    own: Arc<Own>,
 }
 
 impl Peer {
     /// Sends until the task is aborted.
-    pub(super) async fn run(self) {
+    async fn run(self) {
         let mut pause = RETRY_MIN;
         // The same failure is logged only once, because a peer may be down for days.
         let mut last_failure = String::new();
@@ -57,6 +96,9 @@ impl Peer {
             };
             if status.code() == Code::DataLoss {
                 self.outbox.refuse_folder(status.message().to_owned());
+            }
+            if status.code() == Code::PermissionDenied {
+                return self.outbox.note_removal();
             }
             self.outbox.clear();
             if started.elapsed() >= HEALTHY {
@@ -75,13 +117,21 @@ impl Peer {
 
     /// Sends messages until the connection fails. The result is `Ok` only if the peer closes the stream.
     async fn stream(&self) -> Result<(), Status> {
-        let channel = self.endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
+        let Own { options, shared, identity } = &*self.own;
+        // The address, its name and the certificates may all have changed since the last attempt.
+        let address = shared.address(self.to);
+        let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
+        let endpoint =
+            endpoint(&address, &options.tls).map_err(|e| Status::from_error(e.into()))?;
+        let channel = endpoint.connect().await.map_err(|e| Status::from_error(e.into()))?;
         let mut client = RaftClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
-        let token = api::protocol::connect::token_metadata(&self.token)
+        let token = token_metadata(&options.token)
             .ok_or_else(|| Status::internal("the cluster token cannot be sent"))?;
         let mut request = Request::new(self.frames());
         request.metadata_mut().insert(TOKEN_KEY, token);
-        request.metadata_mut().insert(FOLDER_KEY, self.identity.into());
+        request.metadata_mut().insert(FOLDER_KEY, (*identity).into());
+        let sender = serde_json::to_vec(&Sender::of(shared, self.from)).unwrap_or_default();
+        request.metadata_mut().insert_bin(SENDER_KEY, MetadataValue::from_bytes(&sender));
         client.step(request).await?;
         Ok(())
     }
@@ -92,7 +142,7 @@ impl Peer {
             from: self.from.0,
             to: self.to.0,
             message: Vec::new(),
-            cluster_id: self.cluster_id.clone(),
+            cluster_id: self.own.options.cluster_id.clone(),
         };
         futures::stream::unfold((outbox, empty), |(outbox, empty)| async move {
             let message = outbox.pop().await;

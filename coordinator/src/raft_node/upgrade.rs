@@ -23,6 +23,7 @@ use super::folder::{
     UNFINISHED_FILE, builder, check_identity, damaged, database_fault, io, number, open_database,
     sync_folder,
 };
+use super::group::payload;
 use super::options::RaftOptions;
 use super::snapshot;
 use super::storage::{KEY_TRUNCATED, Position, encode, position_bytes, read_log};
@@ -109,9 +110,9 @@ fn replay(database: &Database, path: &Path) -> Result<Records, FolderError> {
 
 fn apply(records: &mut Records, entries: &[Entry], path: &Path) -> Result<(), FolderError> {
     // The first entry of each leader is empty.
-    for entry in entries.iter().filter(|entry| !entry.data.is_empty()) {
+    for entry in entries.iter().filter(|entry| !payload(entry).is_empty()) {
         let fault = |cause| unreadable(path, format!("log entry {}: {cause}", entry.index));
-        records.apply(entry.index, &Transaction::decode(&entry.data).map_err(fault)?);
+        records.apply(entry.index, &Transaction::decode(payload(entry)).map_err(fault)?);
     }
     Ok(())
 }

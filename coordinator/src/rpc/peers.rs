@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use api::config::{Member, TlsSection};
+use api::config::{ClusterConfig, TlsSection};
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::command::REPLY_BYTES_MAX;
-use api::protocol::connect::{ConnectError, NO_MAJORITY_KEY, TOKEN_KEY, endpoint, token_metadata};
+use api::protocol::connect::{Link, NO_MAJORITY_KEY, TOKEN_KEY, token_metadata};
 use api::{Address, NodeId, Secret, pb};
+use coordinator_core::members::Seat;
 use futures::future::join_all;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
@@ -27,55 +28,48 @@ const PROBE_WAIT: Duration = Duration::from_secs(1);
 /// The coordinators of the cluster.
 pub(crate) struct Peers {
     pub(crate) node: NodeId,
-    pub(crate) members: Vec<Member>,
-    tls: TlsSection,
+    pub(crate) cluster_id: String,
+    pub(crate) tls: TlsSection,
     token: MetadataValue<Ascii>,
-    raft: RaftHandle,
-    channels: Mutex<HashMap<NodeId, Channel>>,
+    pub(crate) raft: RaftHandle,
+    links: Mutex<HashMap<Address, Link>>,
 }
 
 impl Peers {
     /// Opens no connection yet. `None` if the token is not printable ASCII.
-    pub(crate) fn new(
-        node: NodeId,
-        members: Vec<Member>,
-        tls: TlsSection,
-        token: &Secret,
-        raft: RaftHandle,
-    ) -> Option<Self> {
-        let token = token_metadata(token)?;
-        Some(Self { node, members, tls, token, raft, channels: Mutex::default() })
-    }
-
-    /// The address of a coordinator.
-    pub(crate) fn address(&self, node: NodeId) -> Option<&Address> {
-        self.members.iter().find(|member| member.node == node).map(|member| &member.address)
+    pub(crate) fn new(config: &ClusterConfig, token: &Secret, raft: RaftHandle) -> Option<Self> {
+        let (node, cluster_id) = (config.coordinator.node, config.cluster.id.clone());
+        let (tls, token) = (config.tls.clone(), token_metadata(token)?);
+        Some(Self { node, cluster_id, tls, token, raft, links: Mutex::default() })
     }
 
     /// The address of the leader, if it is known and another coordinator.
-    pub(crate) fn leader_address(&self) -> Option<&Address> {
+    pub(crate) fn leader_address(&self) -> Option<Address> {
         let leader = self.raft.status().leader.filter(|leader| *leader != self.node)?;
-        self.address(leader)
+        self.raft.address(leader)
     }
 
     /// A client for another coordinator. Its connection is used again.
     pub(crate) fn client(&self, node: NodeId) -> Result<ClusterClient<Channel>, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let channel = match channels.get(&node) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = self.open(node).map_err(|error| {
-                    Status::internal(format!("cannot reach coordinator {node}: {error}"))
-                })?;
-                channels.entry(node).or_insert(channel).clone()
-            }
-        };
-        Ok(ClusterClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
+        let unknown =
+            || Status::unavailable(format!("the address of {node} is not known: try again"));
+        self.client_at(self.raft.address(node).ok_or_else(unknown)?)
     }
 
-    fn open(&self, node: NodeId) -> Result<Channel, PeerError> {
-        let address = self.address(node).ok_or(PeerError::NotAMember)?;
-        Ok(endpoint(address, &self.tls)?.connect_lazy())
+    fn client_at(&self, address: Address) -> Result<ClusterClient<Channel>, Status> {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = match links.get(&address) {
+            Some(link) => link.clone(),
+            None => {
+                let link = Link::new(&address, &self.tls).map_err(|error| {
+                    Status::unavailable(format!(
+                        "cannot reach the coordinator at {address}: {error}"
+                    ))
+                })?;
+                links.entry(address).or_insert(link).clone()
+            }
+        };
+        Ok(ClusterClient::new(link.channel()).max_decoding_message_size(REPLY_BYTES_MAX))
     }
 
     /// A call to forward.
@@ -89,30 +83,45 @@ impl Peers {
 
     /// The coordinators that answer now, including this one.
     pub(crate) async fn answering(&self) -> Vec<NodeId> {
-        let answers = self.members.iter().map(|member| async {
-            let answers = member.node == self.node || self.probe(member.node).await;
-            answers.then_some(member.node)
-        });
+        let answers =
+            self.raft.members().seats.into_iter().map(|Seat { node, address, .. }| async move {
+                let answers =
+                    node == self.node || self.probe(node, address, PROBE_WAIT).await.is_some();
+                answers.then_some(node)
+            });
         join_all(answers).await.into_iter().flatten().collect()
     }
 
-    async fn probe(&self, node: NodeId) -> bool {
-        let Ok(mut rpc) = self.client(node) else { return false };
+    /// The status of a coordinator of this cluster, if it answers at this address in time.
+    pub(crate) async fn probe(
+        &self,
+        node: NodeId,
+        address: Address,
+        wait: Duration,
+    ) -> Option<pb::StatusReply> {
+        let mut rpc = self.client_at(address).ok()?;
         let asked = rpc.status(self.forwarded(pb::StatusRequest::default()));
-        matches!(tokio::time::timeout(PROBE_WAIT, asked).await, Ok(Ok(_)))
+        let reply = tokio::time::timeout(wait, asked).await.ok()?.ok()?.into_inner();
+        let is_ours = reply.cluster_id.is_empty() || reply.cluster_id == self.cluster_id;
+        (reply.node == node.0 && is_ours).then_some(reply)
     }
 
     /// Returns an error if no majority answers. It names the coordinators to start.
     pub(crate) async fn find_majority(&self) -> Result<(), Status> {
-        let answering = self.answering().await;
-        let (count, all) = (answering.len(), self.members.len());
+        let (members, answering) = (self.raft.members(), self.answering().await);
+        if members.seats.is_empty() {
+            let text = format!("coordinator {} waits for `cluster coordinator add`", self.node);
+            return Err(Status::unavailable(text));
+        }
+        let silent: Vec<_> = members.voters().filter(|it| !answering.contains(&it.node)).collect();
+        let all = members.voters().count();
+        let count = all - silent.len();
         let needed = all / 2 + 1;
         if count >= needed {
             return Ok(());
         }
-        let silent = self.members.iter().filter(|member| !answering.contains(&member.node));
         let silent: Vec<String> =
-            silent.map(|member| format!("{} at {}", member.node, member.address)).collect();
+            silent.iter().map(|member| format!("{} at {}", member.node, member.address)).collect();
         Err(no_majority(format!(
             "no majority: {count} of {all} coordinators answer, {needed} are needed; start the \
              others: {}",
@@ -126,13 +135,4 @@ pub(crate) fn no_majority(text: String) -> Status {
     let mut status = Status::unavailable(text);
     status.metadata_mut().insert(NO_MAJORITY_KEY, MetadataValue::from_static("1"));
     status
-}
-
-/// Why there is no connection to a coordinator.
-#[derive(Debug, thiserror::Error)]
-enum PeerError {
-    #[error("it is missing in coordinator.members")]
-    NotAMember,
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
 }

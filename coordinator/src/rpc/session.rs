@@ -14,6 +14,7 @@ use api::pb::worker_session_server::WorkerSession;
 use api::pb::{CoordinatorFrame, WorkerFrame};
 use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use coordinator_core::SessionId;
+use coordinator_core::members::Members;
 use futures::stream::{self, Stream};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -59,14 +60,14 @@ impl WorkerSession for SessionService {
     ) -> Result<Response<Frames>, Status> {
         let mut leaderships = self.leaderships.clone();
         // The only coordinator is about to lead. A refusal would make the worker pause.
-        if self.peers.members.len() == 1 {
+        if self.peers.raft.members().seats.len() == 1 {
             let _ = tokio::time::timeout(TERM_WAIT, leaderships.wait_for(Option::is_some)).await;
         }
         let leadership = leaderships.borrow().clone();
         let Some(leadership) = leadership else {
-            return Err(not_leading(self.peers.leader_address()));
+            return Err(not_leading(self.peers.leader_address().as_ref()));
         };
-        let (handle, writer) = open_session(&leadership.over);
+        let (handle, writer) = open_session(&leadership.over, self.peers.raft.watch_members());
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
@@ -75,19 +76,27 @@ impl WorkerSession for SessionService {
 }
 
 /// A new session, which ends with the term at the latest.
-fn open_session(over: &CancellationToken) -> (SessionHandle, Writer) {
+fn open_session(
+    over: &CancellationToken,
+    mut members: watch::Receiver<Members>,
+) -> (SessionHandle, Writer) {
+    // The first members are those in the worker's cluster.toml.
+    if members.borrow().changes > 0 {
+        members.mark_changed();
+    }
     let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
     let (acknowledgements, acknowledged) = Acknowledgements::new();
     let closing = Closing::new(over);
     let _guard = closing.token.clone().drop_guard();
     let handle = SessionHandle { outbox, acknowledgements, closing: closing.clone() };
-    (handle, Writer { messages, acknowledged, ended: false, _guard, closing })
+    (handle, Writer { messages, acknowledged, members, ended: false, _guard, closing })
 }
 
 /// Sends orders and acknowledgements to the worker.
 struct Writer {
     messages: mpsc::Receiver<CoordinatorMessage>,
     acknowledged: watch::Receiver<u64>,
+    members: watch::Receiver<Members>,
     closing: Closing,
     ended: bool,
     /// Ends the reader when the connection is closed.
@@ -99,8 +108,13 @@ impl Writer {
         if self.ended {
             return None;
         }
+        let mut are_news = false;
         let json = tokio::select! {
             biased;
+            Ok(()) = self.members.changed() => {
+                are_news = true;
+                Some(Ok(Vec::new()))
+            }
             // Orders from before the end of the session are still sent.
             Some(message) = self.messages.recv() => Some(serde_json::to_vec(&message)),
             () = self.closing.token.cancelled() => None,
@@ -110,7 +124,15 @@ impl Writer {
         let frame = match json {
             Some(Ok(json)) => {
                 let acknowledged = *self.acknowledged.borrow_and_update();
-                Ok(CoordinatorFrame { acknowledged, json })
+                let mut frame =
+                    CoordinatorFrame { acknowledged, json, ..CoordinatorFrame::default() };
+                if are_news {
+                    let members = self.members.borrow();
+                    frame.coordinators =
+                        members.seats.iter().map(|it| it.address.to_string()).collect();
+                    frame.changes = members.changes;
+                }
+                Ok(frame)
             }
             Some(Err(error)) => Err(Status::internal(format!("cannot encode an order: {error}"))),
             None => Err(self.closing.status()),
@@ -270,7 +292,7 @@ mod tests {
     use super::*;
 
     fn session() -> (SessionHandle, Writer) {
-        open_session(&CancellationToken::new())
+        open_session(&CancellationToken::new(), watch::channel(Members::default()).1)
     }
 
     fn order(node: u64) -> CoordinatorMessage {

@@ -146,7 +146,7 @@ impl Attachment {
 
     pub async fn order(&self, message: CoordinatorMessage) {
         let json = serde_json::to_vec(&message).expect("serialises");
-        let frame = CoordinatorFrame { acknowledged: 0, json };
+        let frame = CoordinatorFrame { acknowledged: 0, json, ..CoordinatorFrame::default() };
         self.orders.send(Ok(frame)).await.expect("the session is open");
     }
 
@@ -174,7 +174,7 @@ impl Attachment {
         resources: GrantedResources,
     ) {
         let task = task.clone();
-        self.order(CoordinatorMessage::Start { task, assignment, resources }).await;
+        self.order(CoordinatorMessage::Start { task, assignment, resources, tenant: None }).await;
     }
 
     pub async fn kill(&self, task: &TaskId, reason: &str) {
@@ -193,7 +193,7 @@ impl Attachment {
     }
 
     pub async fn acknowledge(&self, sequence: u64) {
-        let frame = CoordinatorFrame { acknowledged: sequence, json: Vec::new() };
+        let frame = CoordinatorFrame { acknowledged: sequence, ..CoordinatorFrame::default() };
         self.orders.send(Ok(frame)).await.expect("the session is open");
     }
 
@@ -380,6 +380,7 @@ pub fn options(folder: &Path, coordinators: &[SocketAddr]) -> WorkerOptions {
         coordinators: coordinators.iter().copied().map(Into::into).collect(),
         token: Secret::new(TOKEN),
         program: folder.join("program"),
+        config_file: None,
         dir: folder.join("worker"),
         is_temporary: false,
     }

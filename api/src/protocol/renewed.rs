@@ -1,0 +1,66 @@
+//! Follows the files of `[tls]`, so that certificates can be renewed while processes run.
+
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::config::TlsSection;
+use crate::protocol::tls::read_file;
+
+/// The files are read at most this often.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+type Make<T> = Box<dyn Fn(&TlsSection) -> Result<T, String> + Send + Sync>;
+
+/// Something that is made from the files, and made again when they have changed.
+pub(super) struct Renewed<T> {
+    tls: TlsSection,
+    make: Make<T>,
+    state: Mutex<State<T>>,
+}
+
+struct State<T> {
+    value: T,
+    files: [Vec<u8>; 3],
+    read: Instant,
+}
+
+fn contents(tls: &TlsSection) -> [Vec<u8>; 3] {
+    [&tls.ca, &tls.certificate, &tls.key].map(|path| read_file("", path).unwrap_or_default())
+}
+
+impl<T: Clone> Renewed<T> {
+    pub(super) fn new<E: fmt::Display>(
+        tls: &TlsSection,
+        make: impl Fn(&TlsSection) -> Result<T, E> + Send + Sync + 'static,
+    ) -> Result<Self, E> {
+        // They are read first, so that a change in between is noticed.
+        let files = contents(tls);
+        let state = Mutex::new(State { value: make(tls)?, files, read: Instant::now() });
+        let make = Box::new(move |tls: &TlsSection| make(tls).map_err(|error| error.to_string()));
+        Ok(Self { tls: tls.clone(), make, state })
+    }
+
+    /// Files that do not fit together, such as a new key without its certificate, change nothing.
+    pub(super) fn get(&self) -> T {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.tls.is_enabled() && state.read.elapsed() >= INTERVAL {
+            let files = contents(&self.tls);
+            if files != state.files {
+                match (self.make)(&self.tls) {
+                    Ok(value) => state.value = value,
+                    Err(error) => tracing::warn!("keeping the former certificates: {error}"),
+                }
+            }
+            (state.files, state.read) = (files, Instant::now());
+        }
+        state.value.clone()
+    }
+}
+
+impl<T> fmt::Debug for Renewed<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Without the key.
+        self.tls.fmt(f)
+    }
+}

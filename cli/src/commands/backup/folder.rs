@@ -1,0 +1,198 @@
+//! The layout of a backup: `records`, a copy of the store in `store/`, and `backup.json` with the checksums of all of them.
+//!
+//! `backup.json` is written last, so a backup without it is incomplete. Objects are copied as they are stored, encrypted or not.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use api::config::{EncryptionSection, StoreSection};
+use api::{Address, ExitClass, Secret};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+use store::{Store, StoreError, derive_secret};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
+
+use crate::error::{CliError, Context, Result};
+
+pub(super) const RECORDS: &str = "records";
+const MANIFEST: &str = "backup.json";
+const FORMAT: u32 = 1;
+/// Objects that are copied or checked at the same time.
+const AT_ONCE: usize = 8;
+
+/// What a backup has.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) created_ms: u64,
+    /// Raft's term at that time.
+    pub(super) term: u64,
+    /// Where the cluster ran.
+    pub(super) coordinators: Vec<Address>,
+    pub(super) store_uri: String,
+    /// See [`token_id`].
+    pub(super) token_id: String,
+    /// False: `objects` are only the archived records.
+    pub(super) has_store: bool,
+    pub(super) records: Sum,
+    pub(super) objects: BTreeMap<String, Sum>,
+    pub(super) buckets: super::buckets::Details,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope {
+    format: u32,
+    sha256: String,
+    content: Box<RawValue>,
+}
+
+/// The size and the checksum of an object.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sum {
+    pub(super) bytes: u64,
+    sha256: String,
+}
+
+impl Sum {
+    pub(super) fn of(content: &[u8]) -> Self {
+        Self { bytes: content.len() as u64, sha256: api::hex(Sha256::digest(content)) }
+    }
+}
+
+/// Tells tokens apart without revealing them.
+pub(super) fn token_id(token: &Secret) -> String {
+    derive_secret(token, "the id of the token in backups").reveal().chars().take(16).collect()
+}
+
+/// A store whose objects are read and written as they are.
+pub(super) fn open_raw(section: &StoreSection, uri: &str) -> Result<Store> {
+    let section = StoreSection { encryption: EncryptionSection::default(), ..section.clone() };
+    Ok(Store::open(&section, uri)?)
+}
+
+/// A backup in a folder or in S3.
+pub(super) struct Folder {
+    /// As the user has written it.
+    pub(super) name: String,
+    pub(super) top: Store,
+    pub(super) objects_uri: String,
+}
+
+impl Folder {
+    /// The path of a backup that is a folder.
+    pub(super) fn path(name: &str) -> Option<&Path> {
+        let plain = || (!name.contains("://")).then_some(name);
+        name.strip_prefix("file://").or_else(plain).map(Path::new)
+    }
+
+    pub(super) fn open(section: &StoreSection, name: &str) -> Result<Self> {
+        let uri = match Self::path(name) {
+            Some(path) => format!("file://{}", std::path::absolute(path).or_usage(name)?.display()),
+            None => name.to_owned(),
+        };
+        let objects_uri = format!("{}/store", uri.trim_end_matches('/'));
+        Ok(Self { name: name.to_owned(), top: open_raw(section, &uri)?, objects_uri })
+    }
+
+    /// Completes the backup, and returns its id.
+    pub(super) async fn write(&self, manifest: &Manifest) -> Result<String> {
+        let content = serde_json::value::to_raw_value(manifest).or_internal(MANIFEST)?;
+        let sha256 = Sum::of(content.get().as_bytes()).sha256;
+        let envelope = Envelope { format: FORMAT, sha256, content };
+        self.top.put(MANIFEST, serde_json::to_vec(&envelope).or_internal(MANIFEST)?.into()).await?;
+        Ok(envelope.id())
+    }
+
+    /// Its id and what it has.
+    pub(super) async fn read(&self) -> Result<(String, Manifest)> {
+        let json = self.get(MANIFEST).await?;
+        let unreadable = |error| self.damaged(&format!("`{MANIFEST}` cannot be read ({error})"));
+        let envelope: Envelope = serde_json::from_slice(&json).map_err(unreadable)?;
+        if envelope.format != FORMAT {
+            return Err(CliError::usage(format!(
+                "backup `{}` has format {}, expected {FORMAT}: run the release of `cluster` that wrote it",
+                self.name, envelope.format
+            )));
+        }
+        if Sum::of(envelope.content.get().as_bytes()).sha256 != envelope.sha256 {
+            return Err(self.damaged(&format!("`{MANIFEST}` has a wrong checksum")));
+        }
+        Ok((envelope.id(), serde_json::from_str(envelope.content.get()).map_err(unreadable)?))
+    }
+
+    pub(super) async fn get(&self, key: &str) -> Result<Vec<u8>> {
+        match self.top.get(key).await {
+            Err(error) if error.is_not_found() => Err(self.damaged(&format!("`{key}` is missing"))),
+            read => Ok(read?.to_vec()),
+        }
+    }
+
+    /// Returns an error unless an object is as the manifest says.
+    pub(super) fn compare(&self, key: &str, found: Option<&Sum>, expected: &Sum) -> Result<()> {
+        Err(self.damaged(&match found {
+            Some(found) if found == expected => return Ok(()),
+            Some(found) if found.bytes == expected.bytes => format!("`{key}` has a wrong checksum"),
+            Some(found) => {
+                format!("`{key}` has {} bytes, expected {}", found.bytes, expected.bytes)
+            }
+            None => format!("`{key}` is missing"),
+        }))
+    }
+
+    fn damaged(&self, what: &str) -> CliError {
+        let name = &self.name;
+        let text = format!("backup `{name}` is damaged or incomplete: {what}; use another copy");
+        CliError::new(ExitClass::Corrupt, text)
+    }
+}
+
+impl Envelope {
+    fn id(&self) -> String {
+        self.sha256.chars().take(16).collect()
+    }
+}
+
+/// Reads objects, and writes them to `to` if there is one. `None`: the object does not exist.
+pub(super) async fn copy_all(
+    from: &Store,
+    to: Option<&Store>,
+    keys: Vec<String>,
+) -> Result<BTreeMap<String, Option<Sum>>> {
+    let (mut keys, mut running, mut done) = (keys.into_iter(), JoinSet::new(), BTreeMap::new());
+    loop {
+        while running.len() < AT_ONCE
+            && let Some(key) = keys.next()
+        {
+            let (from, to) = (from.clone(), to.cloned());
+            running.spawn(async move {
+                let mut copied = copy(&from, to.as_ref(), &key).await;
+                // It may have been replaced while it was read.
+                for _ in 0..2 {
+                    if copied.as_ref().is_err_and(|error| !error.is_not_found()) {
+                        copied = copy(&from, to.as_ref(), &key).await;
+                    }
+                }
+                (key, copied)
+            });
+        }
+        let Some(ended) = running.join_next().await else { return Ok(done) };
+        match ended.or_internal("cannot copy an object")? {
+            (key, Err(error)) if error.is_not_found() => done.insert(key, None),
+            (key, copied) => done.insert(key, Some(copied?)),
+        };
+    }
+}
+
+async fn copy(from: &Store, to: Option<&Store>, key: &str) -> std::result::Result<Sum, StoreError> {
+    let (opened, mut hash) = (from.open_object(key).await?, Sha256::new());
+    let (bytes, parts) = (opened.bytes, opened.read(0..opened.bytes));
+    {
+        let mut parts = parts.map(|part| part.inspect(|part| hash.update(part)));
+        match to {
+            Some(to) => to.put_stream(key, Some(bytes), parts).await?,
+            None => while parts.try_next().await?.is_some() {},
+        }
+    }
+    Ok(Sum { bytes, sha256: api::hex(hash.finalize()) })
+}

@@ -1,0 +1,62 @@
+//! Keeps the configuration of raft-rs equal to the record of the members.
+//!
+//! A transaction that writes this record travels in the context of an empty change of the configuration. So raft-rs allows only
+//! one at a time, and a snapshot has the addresses.
+
+use api::config::Member;
+use coordinator_core::Records;
+use coordinator_core::members::Members;
+use raft::RawNode;
+use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
+
+use super::storage::LogStore;
+
+/// The entry for an encoded transaction.
+pub(super) fn entry(data: Vec<u8>, regroups: bool) -> Entry {
+    let mut entry = Entry::default();
+    if regroups {
+        entry.set_entry_type(EntryType::EntryConfChange);
+        entry.context = data.into();
+    } else {
+        entry.data = data.into();
+    }
+    entry
+}
+
+/// The encoded transaction of an entry. That of each leader's first one is empty.
+pub(super) fn payload(entry: &Entry) -> &[u8] {
+    match entry.get_entry_type() {
+        EntryType::EntryNormal => &entry.data,
+        _ => &entry.context,
+    }
+}
+
+/// The members as this node knows them. An address in its cluster.toml comes first, because hosts can move.
+pub(super) fn view(records: &Records, store: &LogStore, configured: &[Member]) -> Members {
+    let voters = &store.conf_state().voters;
+    let first = || Members::first(configured.iter().filter(|it| voters.contains(&it.node.0)));
+    let mut members = Members::of(records).unwrap_or_else(first);
+    for seat in &mut members.seats {
+        if let Some(member) = configured.iter().find(|member| member.node == seat.node) {
+            seat.address = member.address.clone();
+        }
+    }
+    members
+}
+
+/// Gives raft-rs these members. For a node that has just joined, they are the first that it knows.
+pub(super) fn adopt(raw: &mut RawNode<LogStore>, members: &Members) -> raft::Result<()> {
+    let voters = members.voters().map(|seat| (seat.node.0, ConfChangeType::AddNode));
+    let learners = members.seats.iter().filter(|seat| !seat.votes);
+    let learners = learners.map(|seat| (seat.node.0, ConfChangeType::AddLearnerNode));
+    let removed = members.removed.iter().filter(|node| raw.raft.prs().get(node.0).is_some());
+    let removed = removed.map(|node| (node.0, ConfChangeType::RemoveNode));
+    let changes: Vec<_> = voters.chain(learners).chain(removed).collect();
+    for (node_id, kind) in changes {
+        let mut change = ConfChange { node_id, ..ConfChange::default() };
+        change.set_change_type(kind);
+        let conf_state = raw.apply_conf_change(&change)?;
+        raw.mut_store().note_conf_state(conf_state);
+    }
+    Ok(())
+}
