@@ -1,0 +1,178 @@
+//! Collects the events of one coordinator until they go to the leader. Its memory is bounded, and so is what a flood of
+//! refusals adds to the log: events that get no entry of their own are counted.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::{Event, Outcome, Who};
+
+/// So many refusals in a row get their own entries. After that, one a second does.
+const BURST: u64 = 20_000;
+/// Events that wait, for example while there is no leader.
+const WAITING_MAX: usize = 100_000;
+/// A refusal is compared with so many of the events before it.
+const RECENT: usize = 16;
+/// Events are counted for so long.
+const COUNT_MS: u64 = 60_000;
+/// Counts of changes in that time. Further callers share one.
+const COUNTS_MAX: usize = 2_000;
+/// The same for refusals, which anybody can cause.
+const REFUSAL_COUNTS_MAX: usize = 100;
+/// The action of a count that stands for different ones.
+const MANY: &str = "many";
+
+/// Where fronts report changes and refusals. Clones share it. No method waits or fails.
+#[derive(Clone, Debug, Default)]
+pub struct Sink(Arc<Mutex<Buffer>>);
+
+impl Sink {
+    /// A caller had no valid credentials, lacked a right, or exceeded a limit.
+    pub fn refused(&self, who: impl Into<Who>, action: &str, target: &str, reason: &str) {
+        let event = Event::new(who.into(), Outcome::Refused, action, target, reason);
+        self.lock().add(event);
+    }
+
+    /// A change that is no command of the leader.
+    pub fn changed(&self, who: impl Into<Who>, action: &str, target: &str) {
+        let event = Event::new(who.into(), Outcome::Changed, action, target, "");
+        self.lock().add(event);
+    }
+
+    /// A frequent change. Equal ones get one entry a minute.
+    pub fn counted(&self, who: impl Into<Who>, action: &str, target: &str) {
+        let event = Event::new(who.into(), Outcome::Changed, action, target, "");
+        self.lock().count(event);
+    }
+
+    /// Ends the counts before their time.
+    pub fn end_counts(&self) {
+        self.lock().end_counts();
+    }
+
+    /// Removes the oldest events, with about so many bytes of JSON.
+    pub fn take(&self, now_ms: u64, bytes_max: usize) -> Vec<Event> {
+        let mut buffer = self.lock();
+        // The clock may have been set back.
+        if now_ms.abs_diff(buffer.counting_since_ms) >= COUNT_MS {
+            buffer.end_counts();
+        }
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while bytes < bytes_max
+            && let Some(event) = buffer.waiting.pop_front()
+        {
+            bytes += serde_json::to_vec(&event).map_or(0, |json| json.len());
+            taken.push(event);
+        }
+        taken
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Buffer> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Buffer {
+    waiting: VecDeque<Event>,
+    /// The first time and the count, by events that have neither.
+    counts: BTreeMap<Event, (u64, u64)>,
+    counting_since_ms: u64,
+    /// Each refusal with its own entry moves this second one further into the future. Unknown callers have their own, so
+    /// that they cannot hide the refusals of users.
+    paid_until: [u64; 2],
+}
+
+impl Buffer {
+    fn add(&mut self, event: Event) {
+        let mut has_room = self.waiting.len() < WAITING_MAX;
+        if event.outcome == Outcome::Refused {
+            let is_same = |it: &&mut Event| {
+                (&it.who, &it.action, &it.target, it.outcome, &it.detail)
+                    == (&event.who, &event.action, &event.target, event.outcome, &event.detail)
+            };
+            if let Some(same) = self.waiting.iter_mut().rev().take(RECENT).find(is_same) {
+                same.count += 1;
+                return;
+            }
+            let now = event.time_ms / 1_000;
+            let paid_until = &mut self.paid_until[usize::from(event.who.user.is_empty())];
+            *paid_until = (*paid_until).clamp(now, now + BURST);
+            has_room &= *paid_until < now + BURST;
+            *paid_until += u64::from(has_room);
+        }
+        match has_room {
+            true => self.waiting.push_back(event),
+            false => self.count(without_details(event)),
+        }
+    }
+
+    fn count(&mut self, event: Event) {
+        let time_ms = event.time_ms;
+        if self.counts.is_empty() {
+            self.counting_since_ms = time_ms;
+        }
+        let max = if event.outcome == Outcome::Refused { REFUSAL_COUNTS_MAX } else { COUNTS_MAX };
+        let mut key = Event { time_ms: 0, ..event };
+        if self.counts.len() >= max && !self.counts.contains_key(&key) {
+            key = Event { who: Who::default(), ..without_details(key) };
+        }
+        self.counts.entry(key).or_insert((time_ms, 0)).1 += 1;
+    }
+
+    fn end_counts(&mut self) {
+        if self.waiting.len() >= WAITING_MAX {
+            return;
+        }
+        for (event, (time_ms, count)) in std::mem::take(&mut self.counts) {
+            if event.action == MANY {
+                let (outcome, who) = (event.outcome.name(), event.who.shown());
+                tracing::warn!(
+                    count,
+                    outcome,
+                    who,
+                    "too many requests: the audit log only counts them"
+                );
+            }
+            self.waiting.push_back(Event { time_ms, count, ..event });
+        }
+    }
+}
+
+fn without_details(event: Event) -> Event {
+    let detail = "too many requests to list each one".to_owned();
+    Event { action: MANY.to_owned(), target: String::new(), detail, ..event }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_is_counted_completely_in_few_entries_and_hides_no_change() {
+        let (sink, requests) = (Sink::default(), BURST + 5_000);
+        let first = Event::new(Who::default(), Outcome::Refused, "get", "", "no key");
+        for number in 0..requests {
+            let who = Who::unknown("s3", number / 2);
+            sink.lock().add(Event { who, target: number.to_string(), ..first.clone() });
+        }
+        sink.changed(Who::default(), "PutObject", "s3://a/b");
+        (0..3).for_each(|_| sink.counted(Who::default(), "log-points", "run/a"));
+        let listed = sink.take(first.time_ms, usize::MAX);
+        assert_eq!(
+            (listed.len() as u64, listed[BURST as usize].target.as_str()),
+            (BURST + 1, "s3://a/b")
+        );
+        let counted = sink.take(first.time_ms + COUNT_MS, usize::MAX);
+        assert_eq!(counted.len(), REFUSAL_COUNTS_MAX + 2);
+        assert_eq!(counted.iter().map(|it| it.count).sum::<u64>(), 5_000 + 3);
+        // A second later there is room for one, and its repetitions.
+        for target in ["a", "a", "b"] {
+            let time_ms = first.time_ms + 1_000;
+            sink.lock().add(Event { time_ms, target: target.into(), ..first.clone() });
+        }
+        let later = sink.take(first.time_ms, usize::MAX);
+        assert_eq!(Vec::from_iter(later.iter().map(|it| (&*it.target, it.count))), [("a", 2)]);
+        sink.refused(Who { user: "ann".into(), ..Who::default() }, "get", "job/a", "no role");
+        assert_eq!(sink.take(first.time_ms, usize::MAX)[0].target, "job/a");
+    }
+}

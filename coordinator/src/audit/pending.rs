@@ -1,0 +1,158 @@
+//! The events that are in Raft, and not yet in the store.
+
+use api::audit::{Event, Outcome, Sink, Who};
+use api::caller::Caller;
+use api::protocol::command::Command;
+use coordinator_core::rights::project_of;
+use coordinator_core::{RecordKey, Records, Refusal, Transaction, Write};
+use serde::Deserialize;
+use tonic::Status;
+
+use crate::leader::commands::target;
+
+/// Each record has a list of events. Its id counts the events before it.
+const KIND: &str = "audit";
+/// While the store fails, so many events stay in Raft.
+const PENDING_MAX: u64 = 200_000;
+/// The kinds that give rights. Their specifications have no secrets, and are part of the entry.
+const OF_TEAM: [&str; 5] = ["user", "key", "project", "bucket", "roles"];
+
+/// The records with their events, the oldest first.
+pub(super) fn read(
+    records: &Records,
+) -> impl Iterator<Item = Result<(RecordKey, Vec<Event>), String>> {
+    records.live(KIND, "").map(|(key, found)| match serde_json::from_slice(&found.json) {
+        Ok(events) => Ok((key.clone(), events)),
+        Err(error) => Err(format!("cannot read record `{key}`: {error}")),
+    })
+}
+
+/// About how many events are pending.
+pub(super) fn count(records: &Records) -> u64 {
+    let last = records.live(KIND, "").last().and_then(|(key, _)| key.id.parse::<u64>().ok());
+    last.zip(first(records)).map_or(0, |(last, first)| last + 1 - first)
+}
+
+fn first(records: &Records) -> Option<u64> {
+    records.live(KIND, "").next()?.0.id.parse().ok()
+}
+
+/// Adds events during one term.
+pub(crate) struct Appender {
+    next: u64,
+}
+
+impl Appender {
+    pub(crate) fn new(records: &Records) -> Self {
+        let last = records.live(KIND, "").last();
+        let end = last.and_then(|(key, found)| {
+            let events = serde_json::from_slice::<Vec<Event>>(&found.json);
+            Some(key.id.parse::<u64>().ok()? + events.map_or(1, |events| events.len() as u64))
+        });
+        Self { next: end.unwrap_or(0) }
+    }
+
+    /// The writes that add events.
+    pub(crate) fn append(&mut self, records: &Records, events: &[Event]) -> Vec<Write> {
+        if events.is_empty() {
+            return Vec::new();
+        }
+        let key = RecordKey::new(KIND, format!("{:020}", self.next));
+        self.next += events.len() as u64;
+        let write = Write::Put { key, json: serde_json::to_vec(events).unwrap_or_default() };
+        [write].into_iter().chain(super::log::name_folder(records)).collect()
+    }
+
+    /// Refuses a command for whose events there is no room. What runs can always be stopped.
+    pub(crate) fn check(&self, records: &Records, command: &Command) -> Result<(), Status> {
+        let pending = first(records).map_or(0, |first| self.next.saturating_sub(first));
+        if pending < PENDING_MAX
+            || matches!(command, Command::Stop { .. } | Command::Measure { .. })
+        {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "{pending} entries of the audit log wait for the store, so nothing can be changed: the \
+             leader's log says why the store fails"
+        )))
+    }
+}
+
+/// What is noted of a command before it is decided. Nothing else of it is logged, because it may have secrets.
+pub(crate) struct Attempt {
+    who: Who,
+    action: &'static str,
+    target: String,
+    detail: String,
+}
+
+impl Attempt {
+    /// `None` for the leader's own bookkeeping.
+    pub(crate) fn of(caller: &Caller, command: &Command) -> Option<Self> {
+        let detail = match command {
+            Command::Measure { .. } => return None,
+            Command::Apply(apply) if OF_TEAM.contains(&apply.kind.as_str()) => {
+                apply.spec.to_string()
+            }
+            Command::Apply(apply) if apply.kind == api::records::KIND_MODEL => {
+                let edit = &apply.spec["edit"];
+                let aliases = edit["aliases"].as_object().into_iter().flatten();
+                let aliases = aliases.map(|(name, is_set)| {
+                    format!("{}@{name}", if *is_set == true { '+' } else { '-' })
+                });
+                let approval = edit["approval"].as_str().map(str::to_owned);
+                Vec::from_iter(approval.into_iter().chain(aliases)).join(" ")
+            }
+            Command::Tag { set, remove, .. } => {
+                let set = set.keys().map(|name| format!("+{name}"));
+                Vec::from_iter(set.chain(remove.iter().map(|name| format!("-{name}")))).join(" ")
+            }
+            _ => String::new(),
+        };
+        Some(Self { who: caller.into(), action: command.name(), target: target(command), detail })
+    }
+
+    /// The event for its transaction. `records`: those before it.
+    pub(crate) fn accepted(mut self, records: &Records, transaction: &Transaction) -> Event {
+        if let Some(subject) = &transaction.subject {
+            self.target = subject.to_string();
+            self.who.project = project(records, transaction, subject).unwrap_or_default();
+        }
+        Event::new(self.who, Outcome::Changed, self.action, &self.target, &self.detail)
+    }
+
+    pub(crate) fn refused(self, sink: &Sink, refusal: &Refusal) {
+        // The other messages may quote the specification.
+        let reason = match refusal {
+            Refusal::Denied(denied) => denied.message.as_str(),
+            Refusal::NotFound(_) => "not found",
+            Refusal::Conflict(_) => "not possible in the present state",
+            Refusal::Invalid(_) => "not valid",
+            Refusal::Unavailable(_) => return,
+        };
+        sink.refused(self.who, self.action, &self.target, reason);
+    }
+}
+
+/// The project of a record that a transaction writes or deletes.
+fn project(records: &Records, transaction: &Transaction, subject: &RecordKey) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Envelope {
+        #[serde(default)]
+        project: String,
+    }
+    match subject.kind.as_str() {
+        "project" => return Some(subject.id.clone()),
+        "user" | "key" | "roles" | api::records::KIND_WORKER => return None,
+        _ => {}
+    }
+    let written = transaction.writes.iter().find_map(|write| match write {
+        Write::Put { key, json } if key == subject => serde_json::from_slice::<Envelope>(json).ok(),
+        _ => None,
+    });
+    match written {
+        Some(envelope) => Some(api::records::project_name(&envelope.project).to_owned()),
+        // A clone, so that a fault of the archive does not count for the next decision.
+        None => project_of(&records.clone(), &subject.kind, &subject.id),
+    }
+}
