@@ -7,8 +7,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -316,9 +314,9 @@ impl Content {
             if !file.is_file() {
                 return Err(wrong(&"there is no such file"));
             }
-            let read =
-                File::open(file).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut json));
-            read.map_err(|error| wrong(&error))?;
+            let read = store::bucket_files::Reader::open(&file)
+                .and_then(|it| it.read(0..it.bytes.min(FILE_BYTES_MAX + 1)));
+            json = read.map_err(|error| wrong(&error))?.into();
         } else {
             let (bucket, key) =
                 split(uri).ok_or_else(|| wrong(&"expected the address of a file"))?;

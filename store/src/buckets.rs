@@ -10,6 +10,7 @@ use api::config::{S3Section, StoreSection};
 use api::spec::buckets::Selection;
 
 use crate::channels::bucket::{Bucket, Object};
+use crate::encryption::bucket_files::{self, Reader};
 use crate::error::StoreError;
 
 /// The error for a key that is the folder of another key.
@@ -32,7 +33,11 @@ impl Buckets {
     /// Those that belong to a store.
     pub fn of(store: &StoreSection) -> Self {
         match store.uri.strip_prefix("file://") {
-            Some(folder) => Self::Folder(Path::new(folder).join("buckets")),
+            Some(folder) => {
+                let all = Path::new(folder).join("buckets");
+                bucket_files::note(&all, &store.encryption);
+                Self::Folder(all)
+            }
             None => Self::Server(store.s3.clone()),
         }
     }
@@ -69,7 +74,15 @@ impl Buckets {
     pub async fn read(&self, uri: &str, copy: &Path) -> Result<Option<PathBuf>, StoreError> {
         let section = match self {
             Self::Folder(folder) => {
-                return Ok(path_of(folder, uri).filter(|path| path.is_file() || has_files(path)));
+                let found = path_of(folder, uri).filter(|path| path.is_file() || has_files(path));
+                let Some(path) = found.clone().filter(|path| bucket_files::is_encrypted(path))
+                else {
+                    return Ok(found);
+                };
+                let to = copy.join(path.file_name().unwrap_or_default());
+                let copying = tokio::task::spawn_blocking(move || decrypt(&path, &to).map(|()| to));
+                let copied = copying.await.map_err(io::Error::other).flatten();
+                return copied.map(Some).map_err(|error| StoreError::host(Path::new(uri), &error));
             }
             Self::Server(section) => section,
         };
@@ -92,6 +105,16 @@ impl Buckets {
     }
 }
 
+/// Copies the content of a file, or of the files below a folder.
+fn decrypt(from: &Path, to: &Path) -> io::Result<()> {
+    files(from, String::new()).iter().try_for_each(|Object { key, .. }| {
+        let [from, to] = [from, to]
+            .map(|root| key.split('/').skip(1).fold(root.to_owned(), |all, part| all.join(part)));
+        fs::create_dir_all(to.parent().unwrap_or(&to))?;
+        Reader::open(&from)?.copy_to(&to)
+    })
+}
+
 /// The files at or below a path, sorted. `key`: what the path is called.
 fn files(path: &Path, key: String) -> Vec<Object> {
     let Ok(found) = path.metadata() else { return Vec::new() };
@@ -99,7 +122,7 @@ fn files(path: &Path, key: String) -> Vec<Object> {
     if !found.is_dir() || (path.is_symlink() && !key.is_empty()) {
         // An upload replaces the file, perhaps within one tick of the clock.
         let etag = format!("{} {} {}", found.ino(), found.mtime(), found.mtime_nsec());
-        return vec![Object { key, bytes: found.len(), etag }];
+        return vec![Object { key, bytes: bucket_files::size(path, &found), etag }];
     }
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let below = |entry: fs::DirEntry| {
@@ -193,7 +216,11 @@ pub fn local_path(uri: &str, store: &StoreSection) -> Result<Option<PathBuf>, St
 
 /// A selection that finds the cluster's bucket, even if that was created after the request.
 pub(crate) fn located(selection: &Selection, uri: &str, store: &StoreSection) -> Selection {
-    let buckets = selection.buckets.clone().or_else(|| folder_of(uri, store));
+    // This notes whether the folder is encrypted.
+    Buckets::of(store);
+    // A member of a project could name any folder there.
+    let given = selection.buckets.clone().filter(|_| !crate::reach::is_limited());
+    let buckets = given.or_else(|| folder_of(uri, store));
     Selection { rule: selection.rule, buckets }
 }
 

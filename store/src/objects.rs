@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, ErrorKind, Read, Take, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,13 +10,14 @@ use std::time::SystemTime;
 
 use api::config::StoreSection;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
 use crate::buckets::{Buckets, CONFLICT, has_files, make_room, split};
+use crate::encryption::bucket_files::{Reader, Sealer};
 use crate::error::{Attempt, Place, StoreError};
 use crate::store::{Store, with_retries};
 
@@ -24,8 +25,6 @@ use crate::store::{Store, with_retries};
 pub const ATTRIBUTES: &str = ".attributes";
 /// Objects that nobody sees yet.
 pub const UPLOADS: &str = ".uploads";
-/// So much of a file is read at once.
-const READ_BYTES: u64 = 256 << 10;
 /// The smallest part that S3 takes.
 const PART_BYTES: usize = 5 << 20;
 
@@ -98,17 +97,12 @@ impl Objects {
             }
         };
         let open = move || {
-            let file = File::open(path)?;
-            let found = file.metadata()?;
-            if found.is_file() {
-                Ok(file.take(found.len()))
-            } else {
-                Err(ErrorKind::NotFound.into())
-            }
+            let file = Reader::open(&path)?;
+            if file.metadata.is_file() { Ok(file) } else { Err(ErrorKind::NotFound.into()) }
         };
         let file = blocking(open).await.map_err(|error| failed(&all, "read", uri, &error))?;
-        let (bytes, uri) = (file.limit(), uri.to_owned());
-        let parts = stream::try_unfold(file, next_part);
+        let (bytes, uri) = (file.bytes, uri.to_owned());
+        let parts = file.stream(0..bytes);
         Ok((bytes, parts.map_err(move |error| failed(&all, "read", &uri, &error)).boxed()))
     }
 
@@ -151,24 +145,19 @@ impl Objects {
             tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(uploads)
         };
         let mut draft = blocking(begin).await.map_err(failed)?;
+        let mut sealer = Sealer::new(&path).map_err(failed)?;
         while let Some(bytes) = content.try_next().await? {
+            let bytes = sealer.push(bytes).map_err(failed)?;
             draft =
                 blocking(move || draft.write_all(&bytes).map(|()| draft)).await.map_err(failed)?;
         }
         let content_type = content_type.map(str::to_owned);
-        blocking(move || commit(draft, &all, &path, content_type)).await.map_err(failed)
+        let end = move || {
+            draft.write_all(&sealer.finish()?)?;
+            commit(draft, &all, &path, content_type)
+        };
+        blocking(end).await.map_err(failed)
     }
-}
-
-/// The next part of a file, if there is one.
-async fn next_part(mut file: Take<File>) -> io::Result<Option<(Bytes, Take<File>)>> {
-    // Allocated here: each of the many threads that may block would keep megabytes of its own.
-    let mut part = Vec::with_capacity(READ_BYTES as usize);
-    blocking(move || {
-        (&mut file).take(READ_BYTES).read_to_end(&mut part)?;
-        Ok((!part.is_empty()).then(|| (Bytes::from(part), file)))
-    })
-    .await
 }
 
 fn commit(

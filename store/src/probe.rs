@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
 
+use crate::encryption::keyring::{FORMER_MAX, Keyring, MARK, Mark};
+use crate::encryption::sealing::SealError;
 use crate::error::StoreError;
 use crate::local;
 use crate::nonce::nonce;
@@ -15,34 +16,20 @@ const ROUNDS: usize = 3;
 /// Writers per race.
 const CONTENDERS: usize = 12;
 
-/// An object that is not encrypted and contains the id of the store's key.
-const MARK: &str = "encryption.json";
-/// Largest size of this object.
-const MARK_BYTES_MAX: u64 = 4096;
-/// The current version of its format.
-const MARK_VERSION: u32 = 1;
-
-/// The content of [`MARK`].
-#[derive(Serialize, Deserialize)]
-struct Mark {
-    version: u32,
-    key_id: String,
-}
+/// Largest size of [`MARK`].
+const MARK_BYTES_MAX: u64 = 4096 + 64 * FORMER_MAX as u64;
 
 impl Store {
     /// Checks that the configured key is the one that the store is encrypted under, or that there is
     /// neither. Must be called before anything is written, so that all hosts can read it.
     pub async fn check_key(&self) -> Result<(), StoreError> {
         let wrong = |problem: String| Err(self.attempt("read", MARK).encryption(problem));
-        match (self.mark().await?, self.key_id()) {
+        match (self.mark().await?, &self.keys) {
             (None, None) => Ok(()),
-            (Some(found), None) => {
-                wrong(format!("the store is encrypted under key `{found}`, no key is configured"))
+            (Some(Mark { key_id, .. }), None) => {
+                wrong(format!("the store is encrypted under key `{key_id}`, no key is configured"))
             }
-            (Some(found), Some(own)) if found == own => Ok(()),
-            (Some(found), Some(own)) => wrong(format!(
-                "the store is encrypted under key `{found}`, the configured key is `{own}`"
-            )),
+            (Some(mark), Some(own)) => own.follow(&mark).or_else(wrong),
             (None, Some(own)) => {
                 if self.list_any("jobs").await? {
                     return wrong(
@@ -74,7 +61,7 @@ impl Store {
         }
     }
 
-    async fn mark(&self) -> Result<Option<String>, StoreError> {
+    async fn mark(&self) -> Result<Option<Mark>, StoreError> {
         let bytes = match with_retries(|| self.get_bounded(MARK, MARK_BYTES_MAX)).await {
             Err(StoreError::NotFound { .. }) => return Ok(None),
             bytes => bytes?,
@@ -84,27 +71,28 @@ impl Store {
             unusable(format!("it does not contain the id of the store's key: {error}"))
         })?;
         match mark.version {
-            MARK_VERSION => Ok(Some(mark.key_id)),
+            1..=Mark::VERSION => Ok(Some(mark)),
             found => Err(unusable(format!(
-                "it has version {found}, this release knows version {MARK_VERSION}"
+                "it has version {found}, this release knows versions 1 to {}",
+                Mark::VERSION
             ))),
         }
     }
 
-    async fn make_mark(&self, key_id: &str) -> Result<(), StoreError> {
-        let mark = Mark { version: MARK_VERSION, key_id: key_id.to_owned() };
-        let bytes = serde_json::to_vec(&mark)
-            .map_err(|error| StoreError::Host { path: MARK.into(), problem: error.to_string() })?;
+    async fn make_mark(&self, keys: &Keyring) -> Result<(), StoreError> {
+        let bytes = self.encode(Mark::new(&keys.current(), &[]))?;
         // Another host may write the same bytes first, which counts as success.
-        let bytes = Bytes::from(bytes);
         if with_retries(|| self.put_if_absent(MARK, bytes.clone())).await? {
             return Ok(());
         }
-        let found = self.mark().await?.unwrap_or_default();
-        let problem = format!(
-            "the store has just been encrypted under key `{found}`, the configured key is `{key_id}`"
-        );
-        Err(self.attempt("read", MARK).encryption(problem))
+        let found = self.mark().await?.ok_or_else(|| "it was deleted".to_owned());
+        let followed = found.and_then(|mark| keys.follow(&mark));
+        followed.map_err(|problem| self.attempt("read", MARK).encryption(problem))
+    }
+
+    pub(crate) fn encode(&self, mark: Result<Mark, SealError>) -> Result<Bytes, StoreError> {
+        let mark = mark.map_err(|error| self.attempt("write", MARK).failed(error.into()))?;
+        Ok(serde_json::to_vec(&mark).unwrap_or_default().into())
     }
 
     /// Tests the store with objects under `probe/`, and checks the encryption key. Wrong credentials

@@ -18,6 +18,7 @@ use tempfile::TempDir;
 
 use crate::archive::{pack, unpack};
 use crate::buckets::{Buckets, CONFLICT, has_files, make_room, path_of, split};
+use crate::encryption::bucket_files::seal_for;
 use crate::error::StoreError;
 use crate::keys;
 use crate::nonce::nonce;
@@ -326,8 +327,9 @@ fn clear_way(root: &Path, file: &str, trash: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Readers never see a part of the file.
+/// Readers never see a part of the file. It is encrypted if its bucket is.
 pub(crate) fn move_file(from: &Path, to: &Path) -> io::Result<()> {
+    seal_for(from, to)?;
     File::open(from)?.sync_all()?;
     match fs::rename(from, to) {
         // A bucket can be a mount point.

@@ -21,6 +21,7 @@ use object_store::{
 };
 use tokio::sync::OnceCell;
 
+use crate::encryption::keyring::Keyring;
 use crate::encryption::sealed_store::SealedStore;
 use crate::encryption::sealing::is_encrypted;
 use crate::encryption::store_key::StoreKey;
@@ -50,8 +51,8 @@ pub struct Store {
     /// How long a failed write of a checkpoint is repeated. Training continues meanwhile, so an outage
     /// of some minutes need not end the job.
     pub patience: Duration,
-    /// The id of the encryption key, where checkpoints and models are encrypted.
-    key_id: Option<Arc<str>>,
+    /// Its keys, if it is encrypted.
+    pub(crate) keys: Option<Arc<Keyring>>,
     /// Set once the key was compared with the store's.
     pub(crate) key_checked: Arc<OnceCell<()>>,
     /// What S3 keeps with the objects that are written.
@@ -110,8 +111,8 @@ impl Store {
         place: Arc<Place>,
         patience: Duration,
     ) -> Self {
-        let (key_id, key_checked, attributes) = Default::default();
-        Self { inner, prefix, place, patience, key_id, key_checked, attributes }
+        let (keys, key_checked, attributes) = Default::default();
+        Self { inner, prefix, place, patience, keys, key_checked, attributes }
     }
 
     /// The same store, for objects that need not survive a crash: a folder does not wait for the disk.
@@ -120,6 +121,17 @@ impl Store {
             Some(Ok(inner)) => Self { inner: Arc::new(inner), ..self.clone() },
             _ => self.clone(),
         }
+    }
+
+    /// The same store, for threads that have no right to use it: its operations run on another runtime.
+    pub fn on_runtime(&self, runtime: tokio::runtime::Handle) -> Self {
+        let place = match &*self.place {
+            // Nobody must open its files directly.
+            Place::Folder(_) => Arc::new(Place::Other(self.place.to_string())),
+            _ => self.place.clone(),
+        };
+        let inner = Arc::new(crate::elsewhere::Elsewhere { inner: self.inner.clone(), runtime });
+        Self { inner, place, ..self.clone() }
     }
 
     /// The same bucket of S3, whose new objects get this content type.
@@ -142,16 +154,11 @@ impl Store {
         Self::plain(inner, Path::default(), place, Duration::ZERO)
     }
 
-    /// The same store, which encrypts checkpoints and models with `key`.
+    /// The same store, encrypted with `key`.
     pub fn encrypted(self, key: &StoreKey) -> Self {
-        let sealed = SealedStore::new(self.inner, self.prefix.clone(), key.0.clone());
-        let key_checked = Arc::default();
-        Self { inner: Arc::new(sealed), key_id: Some(key.id().into()), key_checked, ..self }
-    }
-
-    /// The id of the encryption key, if there is one.
-    pub(crate) fn key_id(&self) -> Option<&str> {
-        self.key_id.as_deref()
+        let keys = Arc::new(Keyring::new(key.clone()));
+        let sealed = SealedStore::new(self.inner, self.prefix.clone(), Arc::clone(&keys));
+        Self { inner: Arc::new(sealed), keys: Some(keys), key_checked: Arc::default(), ..self }
     }
 
     /// The store's name for messages.
@@ -161,7 +168,7 @@ impl Store {
 
     /// The folder, if the store is one and does not encrypt: its files can be used directly.
     pub(crate) fn plain_folder(&self) -> Option<&FsPath> {
-        self.folder().filter(|_| self.key_id.is_none())
+        self.folder().filter(|_| self.keys.is_none())
     }
 
     /// The folder, if the store is one.
@@ -323,6 +330,8 @@ impl Store {
             }
         }
         found.sort_by(|a, b| a.key.cmp(&b.key));
+        // An encrypted log may have replaced a plain one a moment ago.
+        found.dedup_by(|a, b| a.key == b.key);
         Ok(found)
     }
 

@@ -1,5 +1,5 @@
 //! The local paths of a job's data channels. Files, and buckets in the cluster's folder, are used in place;
-//! other `s3://` channels are downloaded once per host, and later only what has changed.
+//! encrypted buckets and other `s3://` channels are copied once per host, and later only what has changed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use api::protocol::environment::SCRATCH_VARIABLE;
 use api::spec::buckets::{Rule, Selection};
 use data::LocalChannels;
 use store::buckets::local_path;
-use store::{Bucket, Progress, StoreError, fetch_selection, gather};
+use store::{Bucket, Progress, StoreError, decrypted, fetch_selection, gather};
 use tokio::runtime::Runtime;
 
 use crate::error::TrainError;
@@ -42,6 +42,9 @@ pub fn localize_selected(
                 path.display()
             )));
         }
+        let mut tell = progress_printer(name, |line| eprintln!("{line}"));
+        path = decrypted(&path, section, &scratch(), &mut tell)
+            .map_err(|it| failure(name, uri, &it))?;
         if is_augmented {
             let gathered = download(name, |runtime, tell| {
                 runtime.block_on(gather(uri, &path, section, &scratch(), tell))

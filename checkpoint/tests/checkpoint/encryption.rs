@@ -94,7 +94,7 @@ fn the_store_contains_no_plaintext_of_checkpoints_and_models() {
     let descriptor = runtime.block_on(sealed.get(&format!("{model}/{}", keys::MODEL_DESCRIPTOR)));
     assert_eq!(descriptor.expect("reads"), r#"{"secret-layer": 1}"#);
     // Other objects are not encrypted.
-    let log = "jobs/digits/logs/g1/r0/0.log";
+    let log = "packages/0.txt";
     runtime.block_on(sealed.put(log, Bytes::from("a line"))).expect("writes");
     assert_eq!(runtime.block_on(plain.get(log)).expect("reads"), "a line");
 }
@@ -292,11 +292,11 @@ fn checkpoints_are_saved_although_the_key_cannot_be_checked() {
 #[test]
 fn another_version_of_the_key_s_id_is_refused() {
     let (plain, sealed) = memory();
-    let mark = format!("{{\"version\": 2, \"key_id\": \"{}\"}}", key(1).id());
+    let mark = format!("{{\"version\": 3, \"key_id\": \"{}\"}}", key(1).id());
     let runtime = runtime();
     runtime.block_on(plain.put("encryption.json", Bytes::from(mark))).expect("writes");
     let text = runtime.block_on(sealed.check_key()).expect_err("refused").to_string();
-    assert!(text.contains("version 2, this release knows version 1"), "{text}");
+    assert!(text.contains("version 3, this release knows versions 1 to 2"), "{text}");
 }
 
 #[test]

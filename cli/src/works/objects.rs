@@ -152,7 +152,7 @@ fn files(folder: &Path, prefix: &str) -> Result<Vec<Object>, StoreError> {
             // Without the inode, which a copy of the folder would change.
             Ok(found) if found.is_file() => {
                 let etag = format!("{} {}", found.mtime(), found.mtime_nsec());
-                files.push(Object { key, bytes: found.len(), etag });
+                files.push(Object { key, bytes: store::bucket_files::size(&path, &found), etag });
             }
             // A file that is left out would be new the next time.
             Err(error) if error.kind() != ErrorKind::NotFound => {

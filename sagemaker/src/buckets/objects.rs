@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -19,13 +19,13 @@ use s3s::path::check_bucket_name;
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use store::bucket_files::{Reader, Sealer};
 use store::buckets::{CONFLICT, find_keys, has_files, is_path, make_room, remove_empty};
 use store::objects::ATTRIBUTES;
 pub(super) use store::objects::UPLOADS;
 use tempfile::TempPath;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio_stream::StreamExt;
-use tokio_util::io::ReaderStream;
 
 use super::checksums::{self, Checksums, checksums_in};
 
@@ -41,8 +41,6 @@ const STORED: [&str; 6] = [
     "content-type",
     "expires",
 ];
-/// So much of a file is read at once.
-const READ_BYTES: usize = 256 << 10;
 
 /// The folder with the buckets.
 #[derive(Clone)]
@@ -83,7 +81,7 @@ pub(super) struct Conditions {
 
 /// An open object. It stays the same if somebody replaces it.
 pub(super) struct Object {
-    file: File,
+    file: Reader,
     pub(super) bytes: u64,
     pub(super) modified: Timestamp,
     pub(super) attributes: Attributes,
@@ -93,6 +91,7 @@ pub(super) struct Object {
 pub(super) struct Draft {
     file: tokio::fs::File,
     path: TempPath,
+    sealer: Sealer,
     pub(super) attributes: Attributes,
 }
 
@@ -163,11 +162,11 @@ impl Objects {
     }
 
     pub(super) fn open(&self, path: &Path) -> S3Result<Object> {
-        let file = File::open(path).map_err(|error| match error.kind() {
+        let file = Reader::open(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => s3_error!(NoSuchKey),
             _ => failed(error),
         })?;
-        let found = file.metadata().map_err(failed)?;
+        let found = file.metadata.clone();
         if !found.is_file() {
             return Err(s3_error!(NoSuchKey));
         }
@@ -178,7 +177,7 @@ impl Objects {
         let attributes = serde_json::from_slice(&stored).unwrap_or_else(of_job);
         let modified =
             UNIX_EPOCH + Duration::from_secs(u32::try_from(found.mtime()).map_or(0, u64::from));
-        Ok(Object { file, bytes: found.len(), modified: modified.into(), attributes })
+        Ok(Object { bytes: file.bytes, file, modified: modified.into(), attributes })
     }
 
     fn version(&self, path: &Path, found: &fs::Metadata) -> String {
@@ -195,7 +194,8 @@ impl Objects {
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(self.0.join(UPLOADS));
         let (file, path) = created.map_err(failed)?.into_parts();
-        Ok(Draft { file: file.into(), path, attributes })
+        let sealer = Sealer::new(&self.0.join(UPLOADS)).map_err(failed)?;
+        Ok(Draft { file: file.into(), path, sealer, attributes })
     }
 
     /// Writes the body of a request, and verifies its checksums. `also`: the header of one more that is computed.
@@ -237,13 +237,14 @@ impl Objects {
     /// Makes an object visible.
     pub(super) async fn commit(
         &self,
-        mut draft: Draft,
+        draft: Draft,
         to: &Path,
         conditions: Conditions,
     ) -> S3Result<Option<ETag>> {
-        draft.file.flush().await.map_err(failed)?;
-        draft.file.sync_all().await.map_err(failed)?;
-        let Draft { file, path, attributes } = draft;
+        let Draft { mut file, path, sealer, attributes } = draft;
+        file.write_all(&sealer.finish().map_err(failed)?).await.map_err(failed)?;
+        file.flush().await.map_err(failed)?;
+        file.sync_all().await.map_err(failed)?;
         let (file, to) = (file.into_std().await, to.to_owned());
         self.blocking(move |objects| {
             let _lock = match objects.lock(&to) {
@@ -366,11 +367,9 @@ impl Object {
     }
 
     /// Its content, or a part of it.
-    pub(super) fn read(mut self, range: Option<Range<u64>>) -> S3Result<StreamingBlob> {
+    pub(super) fn read(self, range: Option<Range<u64>>) -> S3Result<StreamingBlob> {
         let range = range.unwrap_or(0..self.bytes);
-        self.file.seek(SeekFrom::Start(range.start)).map_err(failed)?;
-        let part = tokio::fs::File::from(self.file).take(range.end - range.start);
-        Ok(StreamingBlob::wrap(ReaderStream::with_capacity(part, READ_BYTES)))
+        Ok(StreamingBlob::wrap(self.file.stream(range)))
     }
 }
 
@@ -383,6 +382,7 @@ impl Draft {
         while let Some(bytes) = body.next().await {
             let bytes = bytes.map_err(|error| s3_error!(IncompleteBody, "{error}"))?;
             hash(&bytes);
+            let bytes = self.sealer.push(bytes).map_err(failed)?;
             self.file.write_all(&bytes).await.map_err(failed)?;
         }
         Ok(())

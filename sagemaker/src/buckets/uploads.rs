@@ -325,6 +325,7 @@ fn declared(head: &Attributes) -> (Option<ChecksumAlgorithm>, Option<ChecksumTyp
 
 /// The key of the upload in a folder, if it is for this bucket.
 fn key_of(upload: &Path, bucket: &str) -> Option<String> {
-    let target = fs::read_to_string(upload.join(HEAD)).ok()?;
+    let head = store::bucket_files::Reader::open(&upload.join(HEAD)).ok()?;
+    let target = String::from_utf8(head.read(0..head.bytes).ok()?.into()).ok()?;
     Some(target.strip_prefix(bucket)?.strip_prefix('/')?.to_owned())
 }

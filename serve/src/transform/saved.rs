@@ -188,7 +188,10 @@ impl Saved {
     /// Whether the output of a mark is still there. Otherwise the mark is deleted.
     async fn holds(&self, mark: &str, output: &str) -> Result<bool, StoreError> {
         let size = match &self.outputs {
-            Outputs::Folder { root, .. } => root.join(output).metadata().ok().map(|it| it.len()),
+            Outputs::Folder { root, .. } => {
+                let path = root.join(output);
+                path.metadata().ok().map(|found| store::bucket_files::size(&path, &found))
+            }
             Outputs::Server(bucket, key) => {
                 match bucket.size(format!("{key}/{output}").trim_start_matches('/')).await {
                     // A policy may allow only writing.

@@ -3,8 +3,8 @@
 //! Reading terabytes would take longer than many jobs. So only small data are read, and the digest says what it covers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
+use std::fs::{self, Metadata};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -21,13 +21,14 @@ use crate::blocking::off_runtime;
 use crate::buckets::{local_path, located};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::select::{Selected, Source, in_place, select};
+use crate::encryption::bucket_files::{self, Reader};
 use crate::error::StoreError;
 
 /// Data up to both limits are read, which takes about a second.
 const READ_BYTES_MAX: u64 = 256 << 20;
 const READ_FILES_MAX: u64 = 10_000;
 /// So much of a file is read before the work can be cancelled.
-const PART_BYTES: u64 = 16 << 20;
+const PART_BYTES: u64 = 1 << 20;
 /// Most files whose hashes are remembered.
 const KNOWN_MAX: usize = 200_000;
 /// A file that has changed within so many seconds can change again without a new time.
@@ -157,11 +158,12 @@ struct Files {
 
 impl Files {
     fn add(&mut self, name: &Path, path: PathBuf, found: &Metadata) {
-        (self.count, self.bytes) = (self.count + 1, self.bytes.saturating_add(found.len()));
+        let bytes = bucket_files::size(&path, found);
+        (self.count, self.bytes) = (self.count + 1, self.bytes.saturating_add(bytes));
         let time = format!("{}.{}", found.mtime(), found.mtime_nsec());
-        add(&mut self.listing, name, found.len(), time.as_bytes());
+        add(&mut self.listing, name, bytes, time.as_bytes());
         if self.is_small() {
-            self.first.push((name.to_owned(), path, found.len()));
+            self.first.push((name.to_owned(), path, bytes));
         }
     }
 
@@ -198,16 +200,18 @@ impl Files {
 /// The hash of the first bytes of a file.
 async fn hash_of(path: &Path, bytes: u64, remembers: bool) -> io::Result<Hash> {
     let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    let file = File::open(path)?;
-    let found = file.metadata()?;
+    let file = Reader::open(path)?;
+    let found = &file.metadata;
     let stamp = (found.dev(), found.ino(), bytes, found.ctime(), found.ctime_nsec());
     if let Some(hash) = known().get(&stamp).copied() {
         return Ok(hash);
     }
     let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
     let mut hasher = Hasher::new();
+    // It may have become shorter.
+    let bytes = bytes.min(file.bytes);
     for begin in (0..bytes).step_by(PART_BYTES as usize) {
-        hasher.update_reader((&file).take(PART_BYTES.min(bytes - begin)))?;
+        hasher.update(&file.read(begin..bytes.min(begin + PART_BYTES))?);
         yield_now().await;
     }
     if remembers && now - found.ctime() > SETTLED_SECONDS {
@@ -270,7 +274,7 @@ mod tests {
     fn large_data_are_known_by_their_times() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("large");
-        let file = File::create(&path).expect("created");
+        let file = fs::File::create(&path).expect("created");
         file.set_len(READ_BYTES_MAX + 1).expect("grown");
         let first = digest(&path).expect("a digest");
         assert_eq!((first.of, &first), (DigestOf::Times, &digest(&path).expect("a digest")));

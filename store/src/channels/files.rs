@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
@@ -14,6 +13,7 @@ use futures::{Stream, TryStreamExt};
 use super::bucket::Object;
 use super::select::{Source, object_of, select};
 use crate::buckets::{find_keys, folder_of, make_room, path_of, split};
+use crate::encryption::bucket_files::Reader;
 use crate::error::{Place, StoreError};
 use crate::nonce::nonce;
 use crate::publish::{below, move_file};
@@ -87,13 +87,12 @@ impl Inputs {
             Source::Server(bucket) => return bucket.read(object, range).await,
         };
         let path = folder.join(&object.key);
-        let mut content = vec![0; (range.end - range.start) as usize];
-        let read = File::open(&path).and_then(|it| it.read_exact_at(&mut content, range.start));
+        let read = Reader::open(&path).and_then(|file| file.read(range));
         if object_of(folder, &object.key).as_ref() != Some(object) {
             let (key, place) = (object.key.clone(), Place::Folder(folder.clone()));
             return Err(StoreError::Changed { key, place });
         }
-        read.map(|()| content.into()).map_err(|error| StoreError::host(&path, &error))
+        read.map_err(|error| StoreError::host(&path, &error))
     }
 }
 

@@ -11,11 +11,12 @@ use api::spec::buckets::{Rule, Selection};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use crate::buckets::{find_keys, has_files, is_path, located, path_of};
+use crate::buckets::{Buckets, find_keys, has_files, is_path, located, path_of};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::copies::{Copies, keep_for_life};
 use crate::channels::download::{Copy, Progress, content_id, folder_name, version_name};
 use crate::channels::local_names::{LocalNames, parent};
+use crate::encryption::bucket_files::{self, Reader};
 use crate::error::StoreError;
 
 /// Largest manifest: about a million keys.
@@ -78,7 +79,46 @@ pub(super) fn in_place(uri: &str, selection: &Selection) -> Option<PathBuf> {
     (!has_more && (path.is_file() || has_files(&path))).then_some(path)
 }
 
-/// Puts objects of a folder among the copies of this host, as hard links if that is possible.
+/// A file or folder that programs can read: `path` itself, or a copy if it is in an encrypted bucket. The files must not be
+/// changed, and exist as long as this process runs. It blocks.
+pub fn decrypted(
+    path: &Path,
+    store: &StoreSection,
+    scratch: &Path,
+    tell: &mut dyn FnMut(Progress),
+) -> Result<PathBuf, StoreError> {
+    // This notes whether the folder is encrypted.
+    Buckets::of(store);
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name().and_then(|it| it.to_str()))
+    else {
+        return Ok(path.to_owned());
+    };
+    if !bucket_files::is_encrypted(path) {
+        return Ok(path.to_owned());
+    }
+    let mut keys = Vec::from_iter(path.is_file().then(|| name.to_owned()));
+    if path.is_dir() {
+        find_keys(path, &format!("{name}/"), "", &mut keys)
+            .map_err(|it| StoreError::host(path, &it))?;
+    }
+    keys.sort();
+    let mut objects: Vec<Object> = keys.iter().filter_map(|key| object_of(parent, key)).collect();
+    if !objects.iter().any(|it| is_sealed(parent, it)) {
+        return Ok(path.to_owned());
+    }
+    objects.retain(|object| parent.join(&object.key).is_file());
+    let copy =
+        |object| Copy { object, place: PathBuf::from(&object.key), id: Some(content_id(object)) };
+    let copies: Vec<Copy<'_>> = objects.iter().map(copy).collect();
+    Ok(link(parent, name, &copies, scratch, tell)?.join(name))
+}
+
+fn is_sealed(bucket: &Path, object: &Object) -> bool {
+    let path = bucket.join(&object.key);
+    path.metadata().is_ok_and(|found| bucket_files::size(&path, &found) != found.len())
+}
+
+/// Puts objects of a folder among the copies of this host, as hard links if that is possible, and decrypted.
 pub(super) fn link(
     bucket: &Path,
     key: &str,
@@ -95,11 +135,25 @@ pub(super) fn link(
             held.remove_old(&|_| false)?;
             let disk = |path: &Path| path.metadata().ok().map(|found| found.dev());
             let own = disk(scratch);
-            let is_copied = |copy: &&Copy<'_>| disk(&bucket.join(&copy.object.key)) != own;
+            let is_copied = |copy: &&Copy<'_>| {
+                disk(&bucket.join(&copy.object.key)) != own || is_sealed(bucket, copy.object)
+            };
             // Links need no room, but those of other sources may hold objects that were deleted.
             held.make_room(copies.iter().filter(is_copied).map(|it| it.object.bytes).chain([1]))?;
-            let file = |copy: &Copy<'_>| Some(bucket.join(&copy.object.key));
-            held.build(&name, copies.iter().map(|copy| (copy.place.as_path(), file(copy))))?
+            let mut files = Vec::new();
+            for Copy { object, place, .. } in copies {
+                let mut file = bucket.join(&object.key);
+                if is_sealed(bucket, object) {
+                    let plain = held.object(&content_id(object)).0;
+                    // Another version may have a link to a former copy.
+                    let _ = fs::remove_file(&plain);
+                    let copied = Reader::open(&file).and_then(|reader| reader.copy_to(&plain));
+                    copied.map_err(|error| StoreError::host(&file, &error))?;
+                    file = plain;
+                }
+                files.push((place.as_path(), Some(file)));
+            }
+            held.build(&name, files.into_iter())?
         }
     };
     keep_for_life(&version)?;
@@ -136,11 +190,12 @@ pub(super) async fn select(
             let wrong = |problem| StoreError::Address(format!("the manifest {uri}: {problem}"));
             let (prefix, mut names) = manifest(&source, &key).await?.map_err(wrong)?;
             names.truncate(enough);
-            let (source, key) = open(&prefix)?;
+            let ((source, key), (bucket, _)) = (open(&prefix)?, bucket_and_key(&prefix)?);
             let find = async |name: &String| {
                 let (place, key) = (name.trim_start_matches('/'), format!("{key}{name}"));
                 // The prefix can be a bucket without a slash.
                 let key = if prefix.matches('/').count() == 2 { place } else { &key };
+                crate::reach::check_named(&format!("s3://{bucket}/{key}"))?;
                 let found = if is_path(place) { source.find(key).await? } else { None };
                 let missing = || wrong(format!("there is no object {prefix}{name}"));
                 Ok::<_, StoreError>((PathBuf::from(place), found.ok_or_else(missing)?))
@@ -289,7 +344,8 @@ impl Source {
         match self {
             Self::Folder(bucket) => {
                 let path = bucket.join(&object.key);
-                fs::read(&path).map_err(|error| StoreError::host(&path, &error))
+                let read = Reader::open(&path).and_then(|file| file.read(0..file.bytes));
+                read.map(Vec::from).map_err(|error| StoreError::host(&path, &error))
             }
             Self::Server(_) if object.bytes == 0 => Ok(Vec::new()),
             Self::Server(bucket) => Ok(bucket.read(object, 0..object.bytes).await?.into()),
@@ -298,7 +354,8 @@ impl Source {
 }
 
 pub(super) fn object_of(bucket: &Path, key: &str) -> Option<Object> {
-    let found = bucket.join(key).metadata().ok().filter(|_| is_path(key))?;
+    let path = bucket.join(key);
+    let found = path.metadata().ok().filter(|_| is_path(key))?;
     let etag = format!("{} {} {}", found.ino(), found.mtime(), found.mtime_nsec());
-    Some(Object { key: key.to_owned(), bytes: found.len(), etag })
+    Some(Object { key: key.to_owned(), bytes: bucket_files::size(&path, &found), etag })
 }

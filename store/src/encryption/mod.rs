@@ -1,6 +1,10 @@
 //! Encryption of objects and of secrets.
 
+pub mod bucket_files;
+pub(crate) mod credentials;
 pub(crate) mod identity;
+pub(crate) mod keyring;
+pub(crate) mod renewal;
 pub(crate) mod sealed_store;
 pub(crate) mod sealing;
 pub(crate) mod secrets;

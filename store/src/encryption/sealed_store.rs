@@ -1,27 +1,28 @@
-//! A store that encrypts checkpoints, models and records when they are written, and decrypts them when they are
-//! read.
+//! A store that encrypts objects when they are written, and decrypts them when they are read.
 //!
-//! The rest of this crate uses it like any other store and sees only plaintext and its sizes. Logs,
-//! flight logs and other objects are not encrypted.
+//! The rest of this crate uses it like any other store and sees only plaintext and its sizes. Earlier releases did not
+//! encrypt logs and metrics. A listing must tell those from encrypted ones, so these have the suffix [`SEALED`].
 
 use std::collections::HashMap;
 use std::fmt;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use futures::future::try_join_all;
+use futures::future::{ready, try_join_all};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult,
-    MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload,
-    PutResult, Result, UploadPart,
+    MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutMultipartOptions,
+    PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
+use crate::encryption::keyring::{Keyring, MARK};
 use crate::encryption::sealing::{
     self, HEADER_BYTES, MasterKey, ObjectKey, SEALED_SEGMENT_BYTES, SEGMENT_BYTES, SealError,
 };
@@ -29,12 +30,16 @@ use crate::encryption::sealing::{
 /// Keys of objects that are kept in memory; when there are more, all are dropped. Each saves a request
 /// per range.
 const KEYS_MAX: usize = 4096;
+/// Ends the name of an encrypted object in a folder that may have plain ones.
+const SEALED: &str = ".sealed";
+/// A writer waits so long for the mark, and then uses the key that it has.
+const MARK_WAIT: Duration = Duration::from_secs(5);
 
 /// The store.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct SealedStore {
     inner: Arc<dyn ObjectStore>,
-    key: MasterKey,
+    keys: Arc<Keyring>,
     /// The prefix of every key.
     prefix: Path,
     /// Keys of objects that were read before.
@@ -54,8 +59,52 @@ impl From<SealError> for Error {
 }
 
 impl SealedStore {
-    pub fn new(inner: Arc<dyn ObjectStore>, prefix: Path, key: MasterKey) -> Self {
-        Self { inner, key, prefix, object_keys: Arc::default() }
+    pub fn new(inner: Arc<dyn ObjectStore>, prefix: Path, keys: Arc<Keyring>) -> Self {
+        Self { inner, keys, prefix, object_keys: Arc::default() }
+    }
+
+    async fn mark(&self) -> Result<Option<Bytes>> {
+        let location: Path = self.prefix.parts().chain([MARK.into()]).collect();
+        match self.inner.get(&location).await {
+            Err(Error::NotFound { .. }) => Ok(None),
+            found => found?.bytes().await.map(Some),
+        }
+    }
+
+    /// Begins an object under the current key.
+    async fn begin(&self, name: &str) -> Result<Sealing> {
+        if self.keys.is_stale() {
+            let mark = tokio::time::timeout(MARK_WAIT, self.mark()).await;
+            self.keys.refresh(mark.ok().and_then(Result::ok).flatten().as_deref());
+        }
+        Ok(Sealing::begin(&self.keys.current(), name)?)
+    }
+
+    /// The key of the object with this header. The store's key may have been renewed.
+    async fn open(&self, header: &[u8], name: &str) -> Result<ObjectKey> {
+        if let Err(SealError::OtherKey { .. }) = self.keys.open(header, name) {
+            self.keys.refresh(self.mark().await?.as_deref());
+        }
+        Ok(self.keys.open(header, name)?)
+    }
+
+    /// Reads an object that is encrypted.
+    async fn get_sealed(
+        &self,
+        location: &Path,
+        name: String,
+        mut options: GetOptions,
+    ) -> Result<GetResult> {
+        if options.head {
+            let found = self.inner.get_opts(location, options).await?;
+            let meta = plain_meta(&self.prefix, found.meta);
+            return Ok(GetResult { range: 0..meta.size, meta, ..found });
+        }
+        match options.range.take() {
+            None => self.get_whole(location, name, options).await,
+            Some(GetRange::Bounded(range)) => self.get_part(location, &name, options, range).await,
+            Some(_) => Err(unsupported("ranges without an end")),
+        }
     }
 
     /// The key of an existing object, from its header.
@@ -67,7 +116,7 @@ impl SealedStore {
         let range = GetRange::Bounded(0..HEADER_BYTES as u64);
         let options = GetOptions::new().with_range(Some(range));
         let header = content(self.inner.get_opts(location, options).await?).await?;
-        let key = self.key.open(&header, name)?;
+        let key = self.open(&header, name).await?;
         let mut keys = lock(&self.object_keys);
         if keys.len() >= KEYS_MAX {
             keys.clear();
@@ -90,18 +139,15 @@ impl SealedStore {
         }
         let is_known = lock(&self.object_keys).contains_key(location);
         let key = self.object_key(location, name).await?;
-        let segment = SEGMENT_BYTES as u64;
-        let first = range.start / segment;
-        let end = range.end.div_ceil(segment).max(first + 1);
-        let position = |segment: u64| HEADER_BYTES as u64 + segment * SEALED_SEGMENT_BYTES as u64;
-        let sealed = GetRange::Bounded(position(first)..position(end));
+        let (first, sealed) = sealed_range(&range);
+        let sealed = GetRange::Bounded(sealed);
         let found = self.inner.get_opts(location, options.with_range(Some(sealed))).await?;
         let plain = sealing::plain_bytes(found.meta.size).ok_or(SealError::Damaged)?;
         if range.start > plain {
             return Err(SealError::Short.into());
         }
         let range = range.start..range.end.min(plain);
-        let begin = first * segment;
+        let begin = first * SEGMENT_BYTES as u64;
         let part = (range.start - begin) as usize..(range.end - begin) as usize;
         let (keys, location) = (self.object_keys.clone(), location.clone());
         let open = move |sealed| {
@@ -110,10 +156,10 @@ impl SealedStore {
                 lock(&keys).remove(&location);
                 if is_known {
                     // It may have another key now. The next attempt reads its header again.
-                    return Err(SealError::Replaced);
+                    return ready(Err(SealError::Replaced.into()));
                 }
             }
-            Ok(opened?.slice(part))
+            ready(opened.map(|all| all.slice(part)).map_err(Error::from))
         };
         Ok(opened(found, plain, range, open))
     }
@@ -128,46 +174,81 @@ impl SealedStore {
         let found = self.inner.get_opts(location, options).await?;
         let plain = sealing::plain_bytes(found.meta.size);
         let size = plain.unwrap_or(found.meta.size);
-        let master = self.key.clone();
-        let open = move |sealed: Vec<u8>| {
+        let store = self.clone();
+        let open = move |sealed: Vec<u8>| async move {
             // The header comes first: it tells an object that is not encrypted from a damaged one.
-            let key = master.open(&sealed, &name)?;
+            let key = store.open(&sealed, &name).await?;
             open_all(&key, 0, plain.ok_or(SealError::Damaged)?, sealed, HEADER_BYTES)
+                .map_err(Error::from)
         };
         Ok(opened(found, size, 0..size, open))
     }
 }
 
-/// The name of an object that is encrypted, relative to the prefix. `None` for all others.
-fn name_of(prefix: &Path, location: &Path) -> Option<String> {
+/// The first of the segments that contain a range of plaintext, and where they are in the object.
+pub(super) fn sealed_range(range: &Range<u64>) -> (u64, Range<u64>) {
+    let segment = SEGMENT_BYTES as u64;
+    let first = range.start / segment;
+    let end = range.end.div_ceil(segment).max(first + 1);
+    let position = |segment: u64| HEADER_BYTES as u64 + segment * SEALED_SEGMENT_BYTES as u64;
+    (first, position(first)..position(end))
+}
+
+/// The name of an object that is encrypted, relative to the prefix, and where it is stored. `None` for all others.
+fn name_of(prefix: &Path, location: &Path) -> Option<(String, Path)> {
     let name: Path = location.prefix_match(prefix)?.collect();
     let mut parts = name.parts();
     let (first, kind) = (parts.next()?, parts.nth(1)?);
-    let is_ours = match first.as_ref() {
-        "jobs" => ["artifacts", "checkpoints", "files", "model"].contains(&kind.as_ref()),
-        "pipelines" => kind.as_ref() == "cache",
-        first => ["features", "logged-models", "queues", "source", "records", "triggers"]
-            .contains(&first),
+    let stored = match (first.as_ref(), kind.as_ref()) {
+        ("jobs", "artifacts" | "checkpoints" | "files" | "model")
+        | ("pipelines", "cache")
+        | ("features" | "logged-models" | "queues" | "source" | "records" | "triggers", _) => {
+            location.clone()
+        }
+        ("jobs", "logs" | "metrics" | "flight") | ("audit" | "journal" | "monitors", _) => {
+            Path::parse(format!("{location}{SEALED}")).ok()?
+        }
+        _ => return None,
     };
-    is_ours.then(|| name.to_string())
+    Some((name.to_string(), stored))
 }
 
-/// The same object with the size of its plaintext.
+/// An object with the name and the size of its plaintext.
 fn plain_meta(prefix: &Path, meta: ObjectMeta) -> ObjectMeta {
-    let plain = name_of(prefix, &meta.location).and(sealing::plain_bytes(meta.size));
-    ObjectMeta { size: plain.unwrap_or(meta.size), ..meta }
+    let stored = meta.location.clone();
+    let short = stored.as_ref().strip_suffix(SEALED).and_then(|it| Path::parse(it).ok());
+    let is_it = |location: &Path| name_of(prefix, location).is_some_and(|it| it.1 == stored);
+    match short.into_iter().chain([stored.clone()]).find(is_it) {
+        Some(location) => ObjectMeta {
+            location,
+            size: sealing::plain_bytes(meta.size).unwrap_or(meta.size),
+            ..meta
+        },
+        None => meta,
+    }
+}
+
+/// Deletes an object if it is there.
+async fn delete(store: &Arc<dyn ObjectStore>, location: &Path) -> Result<()> {
+    match store.delete(location).await {
+        Err(Error::NotFound { .. }) => Ok(()),
+        deleted => deleted,
+    }
 }
 
 /// An answer with decrypted content, which is read only when the caller asks for it.
-fn opened(
+fn opened<Plain: Future<Output = Result<Bytes>> + Send + 'static>(
     found: GetResult,
     size: u64,
     range: Range<u64>,
-    open: impl FnOnce(Vec<u8>) -> Result<Bytes, SealError> + Send + 'static,
+    open: impl FnOnce(Vec<u8>) -> Plain + Send + 'static,
 ) -> GetResult {
     let meta = ObjectMeta { size, ..found.meta.clone() };
     let (attributes, extensions) = (found.attributes.clone(), found.extensions.clone());
-    let opened = async move { Ok(open(content(found).await?)?) };
+    let opened = async move {
+        let sealed = content(found).await?;
+        open(sealed).await
+    };
     let payload = GetResultPayload::Stream(stream::once(opened).boxed());
     GetResult { payload, meta, range, attributes, extensions }
 }
@@ -189,7 +270,7 @@ fn lock(keys: &Mutex<HashMap<Path, ObjectKey>>) -> MutexGuard<'_, HashMap<Path, 
 
 /// Decrypts consecutive segments of an object with `plain` bytes of plaintext. `first` is the number of
 /// the first segment, which begins at `position` in `data`.
-fn open_all(
+pub(super) fn open_all(
     key: &ObjectKey,
     first: u64,
     plain: u64,
@@ -214,21 +295,21 @@ fn open_all(
 
 /// Encrypts a stream of bytes. Which segment is the last one is known only at the end.
 #[derive(Debug)]
-struct Sealing {
+pub(super) struct Sealing {
     key: ObjectKey,
     /// Bytes that are not encrypted yet, at most a segment.
     plain: BytesMut,
-    sealed: BytesMut,
+    pub(super) sealed: BytesMut,
     next: u64,
 }
 
 impl Sealing {
-    fn begin(master: &MasterKey, name: &str) -> Result<Self, SealError> {
+    pub(super) fn begin(master: &MasterKey, name: &str) -> Result<Self, SealError> {
         let (header, key) = master.seal(name)?;
         Ok(Self { key, plain: BytesMut::new(), sealed: BytesMut::from(&header[..]), next: 0 })
     }
 
-    fn push(&mut self, payload: &PutPayload) -> Result<(), SealError> {
+    pub(super) fn push(&mut self, payload: &PutPayload) -> Result<(), SealError> {
         self.sealed.reserve(payload.content_length() + SEALED_SEGMENT_BYTES);
         for bytes in payload {
             self.plain.extend_from_slice(bytes);
@@ -241,7 +322,7 @@ impl Sealing {
         Ok(())
     }
 
-    fn finish(&mut self) -> Result<(), SealError> {
+    pub(super) fn finish(&mut self) -> Result<(), SealError> {
         let segment = self.plain.split();
         self.seal(&segment, true)
     }
@@ -308,15 +389,25 @@ impl ObjectStore for SealedStore {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        let Some(name) = name_of(&self.prefix, location) else {
+        let Some((name, stored)) = name_of(&self.prefix, location) else {
             return self.inner.put_opts(location, payload, options).await;
         };
-        let mut sealing = Sealing::begin(&self.key, &name)?;
+        let (may_be_plain, is_new) = (stored != *location, matches!(options.mode, PutMode::Create));
+        if may_be_plain && is_new && self.inner.head(location).await.is_ok() {
+            let source = "it is not encrypted".into();
+            return Err(Error::AlreadyExists { path: location.to_string(), source });
+        }
+        let mut sealing = self.begin(&name).await?;
         sealing.push(&payload)?;
         drop(payload);
         sealing.finish()?;
-        lock(&self.object_keys).remove(location);
-        self.inner.put_opts(location, sealing.sealed.freeze().into(), options).await
+        lock(&self.object_keys).remove(&stored);
+        let written = self.inner.put_opts(&stored, sealing.sealed.freeze().into(), options).await?;
+        if may_be_plain && !is_new {
+            // Readers prefer the encrypted one.
+            let _ = self.inner.delete(location).await;
+        }
+        Ok(written)
     }
 
     async fn put_multipart_opts(
@@ -324,34 +415,41 @@ impl ObjectStore for SealedStore {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        let inner = self.inner.put_multipart_opts(location, options).await?;
-        let Some(name) = name_of(&self.prefix, location) else { return Ok(inner) };
-        let sealing = Sealing::begin(&self.key, &name)?;
-        lock(&self.object_keys).remove(location);
+        let Some((name, stored)) = name_of(&self.prefix, location) else {
+            return self.inner.put_multipart_opts(location, options).await;
+        };
+        let sealing = self.begin(&name).await?;
+        let inner = self.inner.put_multipart_opts(&stored, options).await?;
+        lock(&self.object_keys).remove(&stored);
         Ok(Box::new(SealedUpload { inner, sealing, part_bytes: None }))
     }
 
-    async fn get_opts(&self, location: &Path, mut options: GetOptions) -> Result<GetResult> {
-        let Some(name) = name_of(&self.prefix, location) else {
-            return self.inner.get_opts(location, options).await;
-        };
-        if options.head {
-            let found = self.inner.get_opts(location, options).await?;
-            let meta = plain_meta(&self.prefix, found.meta);
-            return Ok(GetResult { range: 0..meta.size, meta, ..found });
+    async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
+        if let Some((name, stored)) = name_of(&self.prefix, location) {
+            match self.get_sealed(&stored, name, options.clone()).await {
+                Err(Error::NotFound { .. }) if stored != *location => {}
+                found => return found,
+            }
         }
-        match options.range.take() {
-            None => self.get_whole(location, name, options).await,
-            Some(GetRange::Bounded(range)) => self.get_part(location, &name, options, range).await,
-            Some(_) => Err(unsupported("ranges without an end")),
-        }
+        self.inner.get_opts(location, options).await
     }
 
     fn delete_stream(
         &self,
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.inner.delete_stream(locations)
+        let (inner, prefix) = (Arc::clone(&self.inner), self.prefix.clone());
+        let delete_both = move |location: Path| {
+            let (inner, sealed) = (Arc::clone(&inner), name_of(&prefix, &location));
+            async move {
+                delete(&inner, &location).await?;
+                if let Some((_, stored)) = sealed.filter(|it| it.1 != location) {
+                    delete(&inner, &stored).await?;
+                }
+                Ok::<_, Error>(location)
+            }
+        };
+        locations.and_then(delete_both).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {

@@ -92,6 +92,10 @@ impl MasterKey {
         Self(bytes)
     }
 
+    pub fn bytes(&self) -> [u8; KEY_BYTES] {
+        self.0
+    }
+
     pub fn id(&self) -> KeyId {
         let prk = Salt::new(HKDF_SHA256, &[]).extract(&self.0);
         let mut id = KeyId::default();

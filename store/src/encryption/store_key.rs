@@ -12,12 +12,23 @@ use crate::error::StoreError;
 
 /// Time for the command, which has no terminal and so cannot ask for a passphrase.
 const COMMAND_WAIT: Duration = Duration::from_secs(30);
-/// Bytes that are read of a file or output. A key is much shorter.
-const OUTPUT_BYTES_MAX: u64 = 1024;
+/// Bytes that are read of a file or output. Enough for a thousand keys.
+const OUTPUT_BYTES_MAX: u64 = 80 << 10;
 
-/// The key that a store is encrypted under. `Debug` shows only its id.
-#[derive(Clone, Debug)]
-pub struct StoreKey(pub(crate) MasterKey);
+/// The key that a store is encrypted under, or several while it is renewed. `Debug` shows only their ids.
+#[derive(Clone)]
+pub struct StoreKey {
+    /// At least one.
+    pub(crate) keys: Vec<MasterKey>,
+    /// Where they come from.
+    pub(crate) section: EncryptionSection,
+}
+
+impl std::fmt::Debug for StoreKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("StoreKey").field(&self.keys).finish()
+    }
+}
 
 impl StoreKey {
     /// Loads the configured key. `None` if there is none.
@@ -53,10 +64,11 @@ impl StoreKey {
             }
             _ => return Ok(None),
         };
-        parse(&bytes).map(|key| Some(Self(MasterKey::new(key)))).ok_or_else(|| {
+        let section = section.clone();
+        parse_all(&bytes).map(|keys| Some(Self { keys, section })).ok_or_else(|| {
             StoreError::Settings(format!(
-                "{source} provides {} bytes that are not a key, expected {} hexadecimal digits or \
-                 {} raw bytes: `openssl rand -hex 32` makes one",
+                "{source} provides {} bytes that are not a key, expected {} hexadecimal digits in each \
+                 line, or {} raw bytes: `openssl rand -hex 32` makes one",
                 bytes.len(),
                 2 * KEY_BYTES,
                 KEY_BYTES
@@ -66,13 +78,22 @@ impl StoreKey {
 
     /// A key from its bytes.
     pub fn from_bytes(bytes: [u8; KEY_BYTES]) -> Self {
-        Self(MasterKey::new(bytes))
+        Self { keys: vec![MasterKey::new(bytes)], section: EncryptionSection::default() }
     }
 
-    /// Identifies the key without revealing it.
+    /// Identifies the first key without revealing it.
     pub fn id(&self) -> String {
-        id_text(&self.0.id())
+        id_text(&self.keys[0].id())
     }
+}
+
+fn parse_all(bytes: &[u8]) -> Option<Vec<MasterKey>> {
+    if let Some(key) = parse(bytes) {
+        return Some(vec![MasterKey::new(key)]);
+    }
+    let text = str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}');
+    let keys = text.split_whitespace().map(|line| parse(line.as_bytes()).map(MasterKey::new));
+    keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
 }
 
 fn parse(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
