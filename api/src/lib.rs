@@ -4,7 +4,11 @@
 #![forbid(unsafe_code)]
 
 pub mod address;
+pub mod audit;
+pub mod caller;
+pub mod budget;
 mod channel_uri;
+pub mod cleanup;
 pub mod config;
 pub mod cost;
 pub mod data_report;
@@ -21,6 +25,7 @@ pub mod picture;
 pub mod price;
 pub mod protocol;
 pub mod provenance;
+pub mod queue;
 pub mod random;
 pub mod records;
 pub mod resources;
@@ -31,6 +36,7 @@ pub mod schema;
 pub mod shown;
 pub mod space;
 pub mod spec;
+pub mod spending;
 pub mod terminal;
 pub mod tracking;
 pub mod units;

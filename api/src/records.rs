@@ -12,7 +12,9 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::envelope::{AnyRecord, Desired, Record, Reference};
+pub use self::envelope::{
+    AnyRecord, DEFAULT_PROJECT, Desired, Record, Reference, place, project_name, stored_project,
+};
 pub use self::timeline::{Incident, Timeline};
 use crate::cost::Cost;
 use crate::data_report::ChannelReport;
@@ -223,6 +225,15 @@ pub struct JobStatus {
     /// The error with which the job will fail as soon as its ranks have written a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fails_with: Option<String>,
+    /// Why it makes room for another workload, until its tasks have ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preempted: Option<String>,
+    /// How often it was preempted.
+    #[serde(skip_serializing_if = "envelope::is_default")]
+    pub preemptions: u32,
+    /// The queued workloads that it has started ahead of, with their generations. It gives way to them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub overtook: BTreeMap<Name, Generation>,
     /// Number of generations after the first.
     pub restarts: u64,
     /// How many of them continued from the state that ranks had in memory.

@@ -11,10 +11,12 @@ use clap::{Args, Subcommand, ValueEnum};
 mod bench;
 mod chaos;
 mod collective;
+mod cost;
 mod hosts;
 mod install;
 mod launch;
 mod plan;
+mod queue;
 mod replay;
 mod resources;
 mod run;
@@ -25,10 +27,12 @@ pub use bench::{
 };
 pub use chaos::{ChaosCommand, ChaosRun};
 pub use collective::{Calls, Pacing, RetiredFlags};
+pub use cost::{BudgetFlags, CleanupFlags, PriceFlags};
 pub use hosts::{Certs, CoordinatorArgs, Env, Invite, Join, WorkerArgs};
 pub use install::{Completions, Example, Manual};
 pub use launch::{Launch, LaunchPlace};
 pub use plan::Plan;
+pub use queue::{QuotaFlags, label};
 pub use replay::{ChaosReplay, ChaosSample, Costs, Scale};
 pub use resources::Resources;
 pub use run::Run;
@@ -45,6 +49,9 @@ pub struct Global {
     /// The cluster.toml of the cluster to use, or of the coordinator or worker to run.
     #[arg(long, global = true, env = "COHORT_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// The project for new work, and the only one that lists show [default: your only one, or `default`].
+    #[arg(long, global = true, env = "COHORT_PROJECT", value_name = "NAME")]
+    pub project: Option<Name>,
     /// Log more: -v info, -vv debug, -vvv trace. The variable COHORT_LOG sets a filter instead.
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,

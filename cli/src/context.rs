@@ -1,5 +1,5 @@
-//! Finds the cluster that a command uses, from `--config cluster.toml` or from the folder that
-//! `cluster up` wrote.
+//! Finds the cluster that a command uses, from `--config cluster.toml`, or from the folder that
+//! `cluster up` or `cluster login` wrote.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use api::config::{ClusterConfig, StoreSection, TlsSection};
 use api::protocol::connect::read_token;
+use api::protocol::members::AddressBook;
 use api::{Address, ExitClass, Secret};
 use client::ClusterClient;
 use serde::{Deserialize, Serialize};
+use store::Credential;
 
 use crate::args::Global;
 use crate::embedded::{Embedded, EmbeddedOptions};
@@ -18,17 +20,21 @@ use crate::error::{CliError, Result};
 /// File in a cluster's folder that tells clients how to connect. It has the paths of secrets, but
 /// no secrets.
 pub const CLIENT_FILE: &str = "client.json";
+/// The same for `cluster login`. It comes first.
+pub const LOGIN_FILE: &str = "login.json";
+/// The variable with a key that is used in place of the token or the login.
+pub const KEY_VARIABLE: &str = "COHORT_KEY";
 /// The cluster's folder if --dir is not given.
 pub const DIR_DEFAULT: &str = ".cohort";
 
 /// How to reach a cluster.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Access {
     /// Coordinators to try.
     pub coordinators: Vec<Address>,
     /// Certificates of this client.
     pub tls: TlsSection,
-    /// File with the cluster token.
+    /// File with the cluster token, a key, or the credentials of a job.
     pub token_file: PathBuf,
     /// The object store's URI.
     pub store_uri: String,
@@ -37,6 +43,53 @@ pub struct Access {
     pub config: Option<PathBuf>,
     /// Process that wrote this file.
     pub pid: u32,
+    /// The chosen project; empty: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
+    /// For a login: the URL of an HTTP port.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub http: String,
+    /// The key in [`KEY_VARIABLE`].
+    #[serde(skip)]
+    pub key: Option<Secret>,
+    /// Where it remembers new coordinators.
+    #[serde(skip)]
+    pub book: AddressBook,
+}
+
+/// Where a login is kept if --dir is not given.
+pub fn login_folder() -> Option<PathBuf> {
+    let folder = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+    Some(
+        folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?.join("cohort"),
+    )
+}
+
+/// Reads a key as people paste and save it. `origin`: where it was found.
+pub fn key(text: &str, origin: &str) -> Result<Credential> {
+    let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
+    Credential::parse(text.trim_matches(is_noise)).ok_or_else(|| {
+        CliError::usage(format!("{origin} is no key, or not a whole one"))
+            .with_hint("expected the line that `cluster key create` prints: key-ID.SECRET")
+    })
+}
+
+/// The address of the store as the hosts know it, and the project of new records. A file can be checked without a cluster.
+pub async fn store_and_project(global: &Global) -> (String, String) {
+    let access = Access::find(global).map(|found| found.0).unwrap_or_default();
+    if let Ok(Some(_)) = access.credential()
+        && let Ok(client) = access.connect().await
+        && let Ok(rights) = client.whoami().await
+    {
+        return (rights.store_uri.clone(), rights.project().to_owned());
+    }
+    (access.store_uri, access.project)
+}
+
+/// How the addresses of files begin for which the user names no place.
+pub async fn files(global: &Global) -> String {
+    let (store_uri, project) = store_and_project(global).await;
+    store::buckets::default_uri(&store_uri, &api::records::place(&project, ""))
 }
 
 /// The configuration that `--config` names, or the defaults.
@@ -89,8 +142,10 @@ impl Reader {
         loop {
             // The cluster may start or end just now, and others may read, too.
             let opened = match Embedded::is_running(&dir) {
-                true => Access::read(&dir)?.connect().await.map(|client| (client, None)),
-                false => Self::embed(&dir, access).await,
+                true => {
+                    Access::read(&dir)?.chosen(global)?.connect().await.map(|client| (client, None))
+                }
+                false => Self::embed(global, &dir, access).await,
             };
             match opened {
                 Ok((client, embedded)) => {
@@ -107,10 +162,14 @@ impl Reader {
         }
     }
 
-    async fn embed(dir: &Path, access: &Access) -> Result<(ClusterClient, Option<Embedded>)> {
+    async fn embed(
+        global: &Global,
+        dir: &Path,
+        access: &Access,
+    ) -> Result<(ClusterClient, Option<Embedded>)> {
         let mut embedded =
             Embedded::start(EmbeddedOptions::reader(dir.to_owned(), access)?).await?;
-        let access = embedded.access.clone();
+        let access = embedded.access.clone().chosen(global)?;
         let client = tokio::select! {
             client = access.connect() => client?,
             error = embedded.failed() => return Err(error),
@@ -141,12 +200,33 @@ impl Access {
                 store_uri: config.store_uri(),
                 config: Some(path.clone()),
                 pid: 0,
-            };
+                ..Self::default()
+            }
+            .remembering(&config.cluster.dir)
+            .chosen(global)?;
             let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
             return Ok((access, store));
         }
         let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
-        let access = Self::read(&dir)?;
+        let is_unknown = global.dir.is_none() && !dir.join(CLIENT_FILE).exists();
+        let logins = [Some(dir.clone()), login_folder().filter(|_| is_unknown)];
+        let access = match logins.into_iter().flatten().find(|it| it.join(LOGIN_FILE).exists()) {
+            Some(folder) => Self::read_file(&folder, LOGIN_FILE)?,
+            None => Self::read(&dir)?,
+        };
+        let access = access.chosen(global)?;
+        if access.store_uri.is_empty()
+            && let Some(credential) = access.credential()?
+        {
+            // Without an address, the store's clients would ask AWS.
+            let url = if access.http.is_empty() {
+                "(no coordinator served HTTP at the login)"
+            } else {
+                access.http.as_str()
+            };
+            let store = store::through_coordinator(url, &access.tls, &credential);
+            return Ok((access, store));
+        }
         let section = match &access.config {
             Some(path) => ClusterConfig::load(path)?.store,
             None => StoreSection::default(),
@@ -157,9 +237,25 @@ impl Access {
 
     /// Reads how to reach the cluster in a folder.
     pub fn read(dir: &Path) -> Result<Self> {
-        let path = dir.join(CLIENT_FILE);
+        Self::read_file(dir, CLIENT_FILE)
+    }
+
+    /// The same with the project and the key that the command line names.
+    fn chosen(mut self, global: &Global) -> Result<Self> {
+        if let Some(text) = std::env::var_os(KEY_VARIABLE).filter(|text| !text.is_empty()) {
+            let key = key(&text.to_string_lossy(), KEY_VARIABLE)?;
+            (self.project, self.key) = (key.caller().project, Some(key.text()));
+        }
+        if let Some(project) = &global.project {
+            self.project = project.to_string();
+        }
+        Ok(self)
+    }
+
+    fn read_file(dir: &Path, name: &str) -> Result<Self> {
+        let path = dir.join(name);
         let text = std::fs::read(&path).map_err(|error| {
-            let text = format!("no cluster in `{}`: `{CLIENT_FILE}`: {error}", dir.display());
+            let text = format!("no cluster in `{}`: `{name}`: {error}", dir.display());
             let hint = match dir.join("runs").is_dir() {
                 true => "the local runs are in the folder `runs` there: name one with --dir",
                 false => {
@@ -169,10 +265,24 @@ impl Access {
             };
             CliError::new(ExitClass::Unavailable, text).with_hint(hint)
         })?;
-        serde_json::from_slice(&text).map_err(|error| {
-            CliError::usage(format!("`{}` is damaged: {error}", path.display()))
-                .with_hint("`cluster up` with the same --dir writes the file again")
+        let access = serde_json::from_slice(&text).map(|access: Self| access.remembering(dir));
+        access.map_err(|error| {
+            CliError::usage(format!("`{}` is damaged: {error}", path.display())).with_hint(
+                match name {
+                    LOGIN_FILE => "`cluster login` writes the file again",
+                    _ => "`cluster up` with the same --dir writes the file again",
+                },
+            )
         })
+    }
+
+    /// The same with the coordinators that this host has learned of. Those of `cluster up` never change.
+    fn remembering(mut self, dir: &Path) -> Self {
+        if !self.is_here() {
+            self.book = AddressBook::new(dir, &self.coordinators);
+            self.coordinators = self.book.addresses();
+        }
+        self
     }
 
     /// Whether `cluster up` runs the cluster, on this machine.
@@ -180,13 +290,41 @@ impl Access {
         self.pid != 0
     }
 
-    /// The cluster's token.
+    /// The cluster's token, or the key that is used in its place.
     pub fn token(&self) -> Result<Secret> {
-        Ok(read_token(&self.token_file)?)
+        Ok(self.key.clone().map_or_else(|| read_token(&self.token_file), Ok)?)
+    }
+
+    /// The key or the credentials of a job, with the chosen project. `None`: it has the cluster's token.
+    pub fn credential(&self) -> Result<Option<Credential>> {
+        Ok(Credential::parse(self.token()?.reveal()).map(|key| key.in_project(&self.project)))
+    }
+
+    /// The cluster's token, for what no key can do.
+    pub fn cluster_token(&self) -> Result<Secret> {
+        match self.credential()? {
+            None => self.token(),
+            Some(_) => {
+                Err(CliError::new(ExitClass::Denied, "this needs the cluster's token, not a key")
+                    .with_hint("run it on the host of a coordinator, with --config cluster.toml"))
+            }
+        }
+    }
+
+    /// Encrypts a secret of a command or a webhook. Without the token, or for a project, the cluster does it.
+    pub async fn seal(&self, name: &str, value: &Secret) -> Result<String> {
+        if self.credential()?.is_some() || !self.project.is_empty() {
+            return Ok(self.connect().await?.seal(name, value).await?);
+        }
+        let too_long = || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
+        store::seal_secret(&self.token()?, name, value).ok_or_else(too_long)
     }
 
     /// Connects.
     pub async fn connect(&self) -> Result<ClusterClient> {
-        Ok(ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?)
+        let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
+        let client =
+            if self.is_here() { client } else { client.following_members(self.book.clone()) };
+        Ok(if self.project.is_empty() { client } else { client.in_project(&self.project) })
     }
 }

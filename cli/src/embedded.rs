@@ -220,6 +220,7 @@ impl Embedded {
             store_uri: config.store.uri.clone(),
             config: options.config_file.as_deref().map(absolute).transpose()?,
             pid: std::process::id(),
+            ..Access::default()
         };
         let mut embedded = Self {
             access,
@@ -290,6 +291,7 @@ impl Embedded {
                 coordinators: self.access.coordinators.clone(),
                 token: self.access.token()?,
                 program: program.clone(),
+                config_file: self.access.config.clone(),
                 is_temporary,
             };
             let shutdown = self.workers.shutdown.clone();

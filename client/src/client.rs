@@ -30,7 +30,7 @@ use crate::stream::{EventStream, LineStream, follow_events, follow_lines};
 
 /// Time for a coordinator to answer a question about its status. It asks the other coordinators,
 /// too.
-const STATUS_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const STATUS_WAIT: Duration = Duration::from_secs(2);
 /// Bytes of a request id. 128 random bits do not collide.
 const REQUEST_ID_BYTES: usize = 16;
 
@@ -39,7 +39,6 @@ const REQUEST_ID_BYTES: usize = 16;
 pub struct ClusterClient {
     pub(crate) coordinators: Coordinators,
     pub(crate) outbox: Arc<Mutex<Outbox>>,
-    user: String,
 }
 
 impl std::fmt::Debug for ClusterClient {
@@ -60,12 +59,11 @@ impl ClusterClient {
         token: Secret,
     ) -> Result<Self, ClientError> {
         let client = Self::new(addresses, tls, &token)?;
-        let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        client.coordinators.call_once(pb::StatusRequest::default(), ask, STATUS_WAIT).await?;
+        client.coordinators.learn().await?;
         Ok(client)
     }
 
-    /// A client that connects when it is first used. Must be called inside a tokio runtime.
+    /// A client that connects when it is first used. `token` may be a key. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// If the addresses, the certificates or the token cannot be used.
@@ -75,14 +73,11 @@ impl ClusterClient {
         token: &Secret,
     ) -> Result<Self, ClientError> {
         let coordinators = Coordinators::new(addresses, tls, token)?;
-        let user = std::env::var("USER").unwrap_or_default();
-        Ok(Self { coordinators, outbox: Arc::default(), user })
-    }
-
-    /// A client whose commands are those of a user whom the caller has authenticated.
-    #[must_use]
-    pub fn as_user(&self, user: &str) -> Self {
-        Self { user: user.to_owned(), ..self.clone() }
+        let client = Self { coordinators, outbox: Arc::default() };
+        Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
+            Some(key) => key.caller(),
+            None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
+        }))
     }
 
     /// Sends a command to the leader. `T` is the type of its answer.
@@ -94,7 +89,7 @@ impl ClusterClient {
         let command_json = command_json.map_err(|error| ClientError::Invalid(error.to_string()))?;
         let request_id = random_hex::<REQUEST_ID_BYTES>()?;
         let request =
-            pb::ExecuteRequest { request_id, command_json, user: Some(self.user.clone()) };
+            pb::ExecuteRequest { request_id, command_json, user: Some(self.caller().user.clone()) };
         let ask = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
         let reply = self.coordinators.call(request, ask).await?;
         serde_json::from_slice(&reply.json)
@@ -234,6 +229,14 @@ impl ClusterClient {
         self.execute(&Command::Workers).await
     }
 
+    /// What waits and why, and what the projects use.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn queue(&self) -> Result<api::queue::QueueView, ClientError> {
+        self.execute(&Command::Queue).await
+    }
+
     /// Moves the tasks off a worker, within `deadline` if one is given, and schedules no more on
     /// it. Returns the state of the worker.
     ///
@@ -244,7 +247,7 @@ impl ClusterClient {
         worker: &Name,
         deadline: Option<Span>,
     ) -> Result<WorkerView, ClientError> {
-        self.execute(&Command::Drain { worker: worker.clone(), deadline }).await
+        self.execute(&Command::Drain { worker: worker.clone(), deadline, if_idle: false }).await
     }
 
     /// Schedules tasks on a drained worker again. Returns the state of the worker.

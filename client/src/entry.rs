@@ -40,6 +40,7 @@ impl Entry {
         let Record { owner, parent, tags, .. } = &self.envelope;
         let text = match (field, self.row.columns.get(field)) {
             ("user", _) => Some(owner.clone()),
+            ("project", _) => Some(self.envelope.project().to_owned()),
             ("parent", _) => parent.as_ref().map(ToString::to_string),
             ("ended", _) => self.row.ended_ms.map(shown::ago),
             (_, None | Some(Value::Null)) => {

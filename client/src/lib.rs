@@ -3,13 +3,16 @@
 
 #![forbid(unsafe_code)]
 
+mod audit;
 mod client;
 mod coordinators;
+mod cost;
 mod entry;
 mod error;
 mod features;
 mod join;
 pub mod lineage;
+mod members;
 mod metrics;
 pub mod offline;
 mod points;
@@ -19,6 +22,7 @@ mod runs;
 pub mod statistics;
 mod status;
 mod stream;
+mod team;
 
 pub use client::ClusterClient;
 pub use coordinator_core::kinds::experiment::Experiment;

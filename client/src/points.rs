@@ -1,11 +1,12 @@
 //! The points that programs log for runs.
 //!
-//! A client sends one request at a time. Calls that come meanwhile share the next one, as they would share the leader's
+//! A client sends one request at a time for each caller. Calls that come meanwhile share the next one, as they would share the leader's
 //! next write anyway.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api::caller::Caller;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::tracking::{LoggedPoint, Measured, Number};
@@ -23,14 +24,10 @@ const BYTES_MAX: usize = 3 << 19;
 /// What a point or a run needs in a request at most, besides its name.
 const OVERHEAD_BYTES: usize = 40;
 
-/// The calls that wait for the next request. Clones of a client share it.
-#[derive(Default)]
-pub(crate) struct Outbox {
-    calls: VecDeque<Call>,
-    is_sending: bool,
-}
+/// The calls that wait, by the callers for whom a request is under way. Clones of a client share it.
+pub(crate) type Outbox = HashMap<Arc<Caller>, VecDeque<Call>>;
 
-struct Call {
+pub(crate) struct Call {
     points: pb::RunPoints,
     bytes: usize,
     reply: oneshot::Sender<Result<(), ClientError>>,
@@ -56,10 +53,11 @@ impl ClusterClient {
         let (reply, answer) = oneshot::channel();
         {
             let mut outbox = lock(&self.outbox);
-            outbox.calls.push_back(Call { points, bytes, reply });
-            if !std::mem::replace(&mut outbox.is_sending, true) {
+            let calls = outbox.entry(Arc::clone(&self.coordinators.caller)).or_insert_with(|| {
                 tokio::spawn(send(self.coordinators.clone(), Arc::clone(&self.outbox)));
-            }
+                VecDeque::new()
+            });
+            calls.push_back(Call { points, bytes, reply });
         }
         answer.await.unwrap_or_else(|_| Err(ClientError::Unavailable("the client stops".into())))
     }
@@ -99,19 +97,20 @@ fn lock(outbox: &Mutex<Outbox>) -> MutexGuard<'_, Outbox> {
 
 /// Sends requests until no call waits.
 async fn send(coordinators: Coordinators, outbox: Arc<Mutex<Outbox>>) {
+    let caller = &coordinators.caller;
     loop {
         let (mut runs, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
         {
             let mut outbox = lock(&outbox);
             while bytes < BYTES_MAX
-                && let Some(call) = outbox.calls.pop_front()
+                && let Some(call) = outbox.get_mut(caller).and_then(VecDeque::pop_front)
             {
                 bytes += call.bytes;
                 runs.push(call.points);
                 replies.push(call.reply);
             }
             if runs.is_empty() {
-                outbox.is_sending = false;
+                outbox.remove(caller);
                 return;
             }
         }
@@ -119,7 +118,8 @@ async fn send(coordinators: Coordinators, outbox: Arc<Mutex<Outbox>>) {
         let answer = coordinators.call(pb::LogPointsRequest { runs }, ask).await;
         if answer.is_err() {
             // It was tried for a long time. Calls must not pile up behind it.
-            replies.extend(lock(&outbox).calls.drain(..).map(|call| call.reply));
+            let waiting = lock(&outbox).get_mut(caller).map(std::mem::take).unwrap_or_default();
+            replies.extend(waiting.into_iter().map(|call| call.reply));
         }
         for (place, reply) in (0..).zip(replies) {
             let result = match &answer {

@@ -20,9 +20,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::archive::{Archiver, Loader, Segments, fill_archive};
+use crate::audit::{AuditLog, Witness};
 use crate::coordinator_error::CoordinatorError;
 use crate::flight::FlightDesk;
-use crate::http::HttpFront;
+use crate::http::{HttpFront, HttpUrl};
 use crate::index::Index;
 use crate::leader::commands::Validate;
 use crate::leader::leader_loop::LeaderLoop;
@@ -195,6 +196,23 @@ impl Coordinator {
         filled
     }
 
+    /// Creates the Raft folder of a coordinator from the records in a backup. `origin` is the id of the backup, and `term` that
+    /// in which it was made.
+    ///
+    /// # Errors
+    /// If the folder exists already, or cannot be written.
+    pub fn restore(
+        config: &ClusterConfig,
+        records: coordinator_core::Records,
+        term: u64,
+        origin: &str,
+    ) -> Result<(), CoordinatorError> {
+        let options = raft_options(config, &Secret::new("unused"))?;
+        crate::raft_node::restore(&options, records, term, origin).map_err(|error| {
+            CoordinatorError::Raft { dir: options.dir, source: Box::new(error.into()) }
+        })
+    }
+
     /// Takes over the HTTP port of a coordinator that has ended, if it starts.
     fn start_with(
         options: CoordinatorOptions,
@@ -224,18 +242,19 @@ impl Coordinator {
         let node = config.coordinator.node;
         let loader = Loader::new(index.clone(), Segments(store.clone()));
         raft.attach(loader.clone());
-        let members = config.coordinator.members.iter().map(|member| member.node);
-        let others: Vec<_> = members.filter(|other| *other != node).collect();
-        let witnesses = sweeps && !others.is_empty();
-        let loading = Arc::clone(&loader).run(raft.clone(), witnesses, shutdown.clone());
+        let loading = Arc::clone(&loader).run(raft.clone(), sweeps, shutdown.clone());
         let after = config.coordinator.archive_after.0;
-        let archiver = Archiver { raft: raft.clone(), loader, after, others };
+        let archiver = Archiver { raft: raft.clone(), loader, after };
         let sweeper = {
             let raft = raft.clone();
             Sweeper::new(store.clone(), move || raft.records())
         };
         let desk = Arc::new(FlightDesk { store: store.clone(), questions: Arc::default() });
+        let (audit, audit_log) =
+            (fronts.audit.clone(), AuditLog::new(store.clone(), raft.clone(), sweeps));
         let options = TermOptions {
+            audit: audit.clone(),
+            audit_log: audit_log.clone(),
             leader: leader_options(&config, sweeps),
             node,
             raft: raft.clone(),
@@ -244,16 +263,16 @@ impl Coordinator {
             sweeps,
             desk: Arc::clone(&desk),
             works,
+            http: HttpUrl::default(),
         };
-        let leader_loop = LeaderLoop {
+        let mut leader_loop = LeaderLoop {
             options,
             queues: queues.clone(),
+            store: api::config::StoreSection { uri: config.store_uri(), ..config.store.clone() },
             features,
             leaderships: leaderships_sender,
         };
-        let members = config.coordinator.members.clone();
-        let peers = Peers::new(node, members, config.tls.clone(), &token, raft.clone())
-            .ok_or(CoordinatorError::Token)?;
+        let peers = Peers::new(&config, &token, raft.clone()).ok_or(CoordinatorError::Token)?;
         let routed = fronts.routed.clone();
         let http = match http.take() {
             Some(http) => {
@@ -275,6 +294,8 @@ impl Coordinator {
         };
         let numbers =
             Numbers { raft: raft.clone(), leaderships: leaderships.clone(), index: index.clone() };
+        leader_loop.options.http =
+            HttpUrl { listen: Arc::clone(&http.address), own: config.own_address().cloned() };
         http.metrics.set(move || numbers.clone().collect());
         let peers = Arc::new(peers);
         let forwarder = Forwarder {
@@ -282,11 +303,16 @@ impl Coordinator {
             peers: Arc::clone(&peers),
             raft: raft.clone(),
         };
+        let witness = Witness::new(audit.clone(), forwarder.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(witness.clone().run()));
         http.features.follow(forwarder.clone());
         http.report_demands(forwarder, shutdown.clone());
         let services = Services {
+            audit,
+            audit_log,
+            witness: witness.clone(),
             http: Arc::clone(&http.address),
-            fronts: routed,
+            fronts: routed.layer(axum::Extension(http.gate.clone())),
             cluster_id: config.cluster.id.clone(),
             token: TokenCheck::new(token),
             index,
@@ -308,7 +334,15 @@ impl Coordinator {
             shutdown: shutdown.clone(),
         };
         let main = Some(tokio::spawn(parts.supervise()));
-        Ok(CoordinatorHandle { address, raft, leaderships, shutdown, http: Some(http), main })
+        Ok(CoordinatorHandle {
+            address,
+            raft,
+            leaderships,
+            shutdown,
+            witness,
+            http: Some(http),
+            main,
+        })
     }
 }
 
@@ -318,6 +352,7 @@ pub struct CoordinatorHandle {
     raft: RaftHandle,
     leaderships: Leaderships,
     shutdown: CancellationToken,
+    witness: Witness,
     /// Absent when it has stopped.
     http: Option<HttpFront>,
     /// Absent after its end.
@@ -387,6 +422,9 @@ impl CoordinatorHandle {
     /// # Errors
     /// If it had already ended with an error.
     pub async fn stop(&mut self) -> Result<(), CoordinatorError> {
+        if !self.shutdown.is_cancelled() {
+            self.witness.hurry().await;
+        }
         self.shutdown.cancel();
         self.http = None;
         joined(&mut self.main).await
@@ -437,7 +475,12 @@ impl Parts {
             }
             reason = self.raft.stopped() => {
                 let node = self.raft.status().node;
-                Err(CoordinatorError::RaftStopped { node, reason })
+                if reason == crate::StopReason::Removed {
+                    warn!("coordinator {node} {reason}, and ends; its folder is no longer needed");
+                    Ok(())
+                } else {
+                    Err(CoordinatorError::RaftStopped { node, reason })
+                }
             }
         };
         self.shutdown.cancel();
@@ -480,18 +523,22 @@ fn start_raft(
     config: &ClusterConfig,
     token: &Secret,
 ) -> Result<(RaftHandle, RaftService), CoordinatorError> {
+    let options = raft_options(config, token)?;
+    let dir = options.dir.clone();
+    RaftNode::start(options)
+        .map_err(|error| CoordinatorError::Raft { dir, source: Box::new(error) })
+}
+
+fn raft_options(config: &ClusterConfig, token: &Secret) -> Result<RaftOptions, CoordinatorError> {
     let section = &config.coordinator;
-    let dir = config.cluster.dir.join("raft").join(section.node.to_string());
-    let options = RaftOptions {
+    Ok(RaftOptions {
         section: section.clone(),
-        dir: dir.clone(),
+        dir: config.cluster.dir.join("raft").join(section.node.to_string()),
         cluster_id: config.cluster.id.clone(),
         seed: random_u64()?,
         tls: config.tls.clone(),
         token: token.clone(),
-    };
-    RaftNode::start(options)
-        .map_err(|error| CoordinatorError::Raft { dir, source: Box::new(error) })
+    })
 }
 
 fn leader_options(config: &ClusterConfig, reconciles: bool) -> LeaderOptions {
@@ -500,6 +547,7 @@ fn leader_options(config: &ClusterConfig, reconciles: bool) -> LeaderOptions {
         lease_ms: config.coordinator.worker_lease.as_millis(),
         grace_ms: config.coordinator.grace_period.as_millis(),
         reconciles,
+        store_uri: config.store_uri(),
         cluster_id: config.cluster.id.clone(),
         heartbeat: Span(lease / HEARTBEATS_PER_LEASE),
         retention_ms: Some(config.coordinator.retention.as_millis()).filter(|ms| *ms > 0),

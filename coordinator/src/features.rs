@@ -33,7 +33,8 @@ pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Option
         objects: Objects::of(&StoreSection { uri: config.store_uri(), ..config.store.clone() }),
         folder: config.cluster.dir.join("raft").join(config.coordinator.node.to_string()),
         valkey: valkey.transpose().map_err(wrong)?,
-        has_peers: config.coordinator.members.len() > 1,
+        // Each term sets it.
+        has_peers: true,
     }))
 }
 
@@ -61,10 +62,15 @@ async fn parse<T: DeserializeOwned + Send + 'static>(json: Vec<u8>) -> Result<T,
 
 /// The leader's answer to a call of gRPC.
 pub(crate) async fn answer_call(
+    entrance: &crate::rpc::entrance::Entrance,
+    caller: &api::caller::Caller,
     leadership: Leadership,
     request: pb::FeaturesRequest,
 ) -> Result<pb::ExecuteReply, Status> {
-    answer(leadership, &request.group, parse(request.json).await?).await
+    let rights = entrance.rights(caller, "features")?;
+    let (group, request) = (request.group, parse::<Request>(request.json).await?);
+    entrance.allow_features(&rights, &group, &request)?;
+    answer(leadership, &group, request).await
 }
 
 async fn answer(

@@ -185,7 +185,10 @@ impl Journal {
         });
         for runs in transactions {
             let id = format!("journal-{}", store::nonce());
-            match leadership.request(String::new(), Command::Measure { runs }, id).await {
+            match leadership
+                .request(api::caller::Caller::token(""), Command::Measure { runs }, id)
+                .await
+            {
                 // The runs may have been deleted meanwhile.
                 Err(status) if status.code() != Code::NotFound => return Err(status),
                 _ => {}

@@ -72,7 +72,8 @@ impl View {
     fn endpoint_of(&self, records: &Records, record: EndpointRecord) -> Option<Endpoint> {
         let routes = record.status.routes();
         let settings = routes.iter().find_map(|variant| variant.spec.serving.asynchronous.clone());
-        let settings = settings.map(|it| queue::filled(it, &self.store_uri, &record.name));
+        let settings =
+            settings.map(|it| queue::filled(it, &self.store_uri, record.project(), &record.name));
         let variant = |Variant { spec, workload, .. }: &Variant| {
             let found = find(records, KIND_REPLICAS, workload.as_str()).ok();
             let found = found.and_then(|key| records.get_live(KIND_REPLICAS, &key.id));

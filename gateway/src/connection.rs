@@ -174,6 +174,10 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
+/// An extension of a request whose sender has shown a certificate of the cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Certified;
+
 struct Connection {
     stream: TcpStream,
     peer: SocketAddr,
@@ -197,9 +201,14 @@ impl Connection {
             Ok(Err(error)) => return tracing::debug!(%error, "cannot open a connection"),
             Err(_) => return,
         };
+        let is_certified =
+            matches!(&stream, Either::Right(tls) if tls.get_ref().1.peer_certificates().is_some());
         let own_place = place.clone();
         let answer = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(ConnectInfo(peer));
+            if is_certified {
+                request.extensions_mut().insert(Certified);
+            }
             let (mut running, answer) = (place.request(), router.clone().oneshot(request));
             async move {
                 let answer = answer.await?;

@@ -27,11 +27,11 @@ mod shadow;
 mod tls;
 mod turns;
 
-pub use access::{Trusted, drop_sessions};
+pub use access::{Shown, Trusted, bearer, drop_sessions, unauthorized};
 pub use api::protocol::tls::TlsError;
 pub use body::{HeldBody, Intake, Unread};
 pub use breaks::explain_breaks;
-pub use connection::{ConnectionLimits, serve};
+pub use connection::{Certified, ConnectionLimits, serve};
 pub use demand::Demands;
 pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled};
 pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_hop_headers};

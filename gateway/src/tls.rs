@@ -18,12 +18,13 @@ pub fn replica_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
     Ok(Arc::new(Certificates::load(tls)?.server()?))
 }
 
-/// The same for a coordinator's gRPC listener.
+/// For a coordinator's gRPC listener. Users with a key have no certificate, so all others must be asked for
+/// [`Certified`](crate::Certified).
 ///
 /// # Errors
 /// [`TlsError`] if the files cannot be used.
 pub fn coordinator_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
-    let mut config = Certificates::load(tls)?.server()?;
+    let mut config = Certificates::load(tls)?.server_for_all()?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }

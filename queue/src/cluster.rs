@@ -113,9 +113,15 @@ impl Endpoint {
 }
 
 /// The settings of an endpoint with the default place of its outputs, which depends on the store.
-pub fn filled(mut settings: Asynchronous, store_uri: &str, endpoint: &Name) -> Asynchronous {
+pub fn filled(
+    mut settings: Asynchronous,
+    store_uri: &str,
+    project: &str,
+    endpoint: &Name,
+) -> Asynchronous {
     if settings.output.is_empty() {
-        settings.output = store::buckets::default_uri(store_uri, &format!("async/{endpoint}"));
+        let folder = api::records::place(project, &format!("async/{endpoint}"));
+        settings.output = store::buckets::default_uri(store_uri, &folder);
     }
     settings
 }

@@ -98,6 +98,9 @@ pub enum Command {
         worker: Name,
         /// Time that its tasks have to save their state; absent: `worker.stop_timeout` of the worker.
         deadline: Option<Span>,
+        /// The request is refused if the worker has a task.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        if_idle: bool,
     },
     /// Lets a drained worker take tasks again. The answer is the worker.
     Undrain {
@@ -127,8 +130,41 @@ pub enum Command {
     },
     /// Reads one page of a list. The answer is a [`Page`](crate::protocol::query::Page).
     Query(Query),
+    /// Asks what the caller may do. The answer is a `Rights` of `coordinator/core`.
+    Whoami,
+    /// Encrypts a secret of a command or a webhook, for a caller without the cluster's token. The answer is a text.
+    Seal {
+        /// The name for which it can be decrypted.
+        name: String,
+        /// The secret.
+        value: crate::ids::Secret,
+    },
+    /// Reads or verifies a part of the audit log. The answer is a [`Page`](crate::audit::Page).
+    Audit {
+        /// Which part.
+        request: crate::audit::Request,
+    },
+    /// Adds what a coordinator has seen to the audit log. The answer is `null`.
+    Witness {
+        /// Changes that were no commands, and refusals.
+        events: Vec<crate::audit::Event>,
+    },
+    /// Asks what was spent. The answer is a [`Report`](crate::spending::Report).
+    Cost {
+        /// When, and by whom.
+        #[serde(default)]
+        request: crate::spending::Request,
+    },
+    /// Asks what rules for old runs and models would do. The answer is a list of [`Item`](crate::cleanup::Item)s.
+    Cleanup {
+        /// Empty: those of the projects.
+        #[serde(default)]
+        rules: crate::cleanup::Rules,
+    },
     /// Lists the workers.
     Workers,
+    /// Says what waits and why. The answer is a [`QueueView`](crate::queue::QueueView).
+    Queue,
     /// Reads the last collective operations of a job's ranks.
     Flight {
         /// The name or id of the job.
@@ -161,7 +197,14 @@ impl Command {
             Self::Demand { .. } => "demand",
             Self::Get { .. } => "get",
             Self::List { .. } => "list",
+            Self::Whoami => "whoami",
+            Self::Seal { .. } => "seal",
+            Self::Audit { .. } => "audit",
+            Self::Witness { .. } => "witness",
+            Self::Cost { .. } => "cost",
+            Self::Cleanup { .. } => "cleanup",
             Self::Workers => "workers",
+            Self::Queue => "queue",
             Self::Flight { .. } => "flight",
         }
     }
@@ -223,6 +266,7 @@ mod tests {
         let command = Command::Drain {
             worker: "w1".parse().expect("a name"),
             deadline: Some(Span::seconds(90)),
+            if_idle: false,
         };
         let json = serde_json::to_string(&command).expect("JSON");
         assert_eq!(json, r#"{"command":"drain","worker":"w1","deadline":"90s"}"#);

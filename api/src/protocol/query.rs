@@ -10,7 +10,7 @@ pub const PAGE_BYTES_MAX: usize = 8 << 20;
 /// The fields that records of all kinds have. One that ends with a dot stands for all that begin with it.
 pub const FIELDS: &[&str] = &[
     "kind", "id", "name", "user", "parent", "state", "reason", "created", "ended", "text",
-    "inputs", "outputs", "tags.",
+    "inputs", "outputs", "project", "tags.",
 ];
 
 /// Whether a field is among `known`, which are written as in [`FIELDS`].

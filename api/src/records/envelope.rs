@@ -8,6 +8,27 @@ use serde_json::Value;
 
 use crate::ids::Name;
 
+/// The project of records that name none, such as those of earlier releases.
+pub const DEFAULT_PROJECT: &str = "default";
+
+/// The name of a project as an envelope has it.
+pub fn stored_project(name: &str) -> String {
+    if name == DEFAULT_PROJECT { String::new() } else { name.to_owned() }
+}
+
+/// The reverse.
+pub fn project_name(stored: &str) -> &str {
+    if stored.is_empty() { DEFAULT_PROJECT } else { stored }
+}
+
+/// The path of a project's `folder` among the files for which users name no place.
+pub fn place(project: &str, folder: &str) -> String {
+    match project_name(project) {
+        DEFAULT_PROJECT => folder.to_owned(),
+        project => format!("projects/{project}/{folder}"),
+    }
+}
+
 /// A record: what a user has asked for, and what has become of it. Its kind is a part of its key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record<Spec, Status, Id = String> {
@@ -22,6 +43,9 @@ pub struct Record<Spec, Status, Id = String> {
     /// The user who created it; empty: not known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
+    /// Its project; empty: [`DEFAULT_PROJECT`]. It never changes, and its children have the same.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
     /// Any key = value pairs of the user.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
@@ -50,7 +74,7 @@ fn first_format() -> u32 {
     1
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -62,6 +86,7 @@ impl<Spec, Status, Id> Record<Spec, Status, Id> {
             id,
             name,
             owner: String::new(),
+            project: String::new(),
             tags: BTreeMap::new(),
             parent: None,
             created_ms: 0,
@@ -70,6 +95,11 @@ impl<Spec, Status, Id> Record<Spec, Status, Id> {
             spec,
             status,
         }
+    }
+
+    /// The name of its project.
+    pub fn project(&self) -> &str {
+        project_name(&self.project)
     }
 }
 

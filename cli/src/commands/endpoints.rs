@@ -93,9 +93,8 @@ pub async fn child(global: &Global, args: &Deploy) -> Result<Child> {
         return Err(CliError::usage(text)
             .with_hint("`cluster deploy FOLDER --many` makes a model, which can be named here"));
     }
-    // A file can be checked without a cluster.
-    let store_uri = Access::find(global).map(|found| found.0.store_uri).unwrap_or_default();
-    Ok(Child::Record(edit(args, args.model.clone(), &store_uri).of(name(args)?)))
+    let files = crate::context::files(global).await;
+    Ok(Child::Record(edit(args, args.model.clone(), &files).of(name(args)?)))
 }
 
 fn name(args: &Deploy) -> Result<Name> {
@@ -110,9 +109,9 @@ fn name(args: &Deploy) -> Result<Name> {
     }
 }
 
-fn edit(args: &Deploy, model: String, store_uri: &str) -> Edit {
+fn edit(args: &Deploy, model: String, files: &str) -> Edit {
     let Deploy { replicas, target_requests, listen, gpus, .. } = *args;
-    let mut serving = args.settings.patch(store_uri);
+    let mut serving = args.settings.patch(files);
     serving.extend(args.many.patch());
     args.elasticity.patch(&mut serving);
     let targets = args.elasticity.targets();
@@ -143,9 +142,9 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     };
     // One that is stopping still has the name.
     wait(&client, &name, |endpoint| endpoint.desired == Desired::Running).await?;
-    let begun = client
-        .applied::<Endpoint>(edit(args, model.to_string(), &access.store_uri).of(name.clone()))
-        .await?;
+    let files = crate::context::files(global).await;
+    let begun =
+        client.applied::<Endpoint>(edit(args, model.to_string(), &files).of(name.clone())).await?;
     tokio::select! {
         ended = caution::follow(global, &client, &begun) => ended?,
         never = tell_waits(&client, &name), if !global.json => match never {},

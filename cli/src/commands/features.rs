@@ -15,7 +15,7 @@ use coordinator_core::kinds::feature_group::{
 };
 use serde_json::{Value, json};
 use store::Buckets;
-use store::buckets::{default_uri, folder_of};
+use store::buckets::folder_of;
 
 use self::tables::{Join, Load, Reading, Sql};
 use super::delete::{self, Delete};
@@ -219,7 +219,7 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
     let (access, store) = Access::find(global)?;
     let (client, name) = (access.connect().await?, name_of(&args.group));
     let tags = args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?;
-    let uri = args.offline.clone().unwrap_or_else(|| default_uri(&store.uri, "features"));
+    let uri = args.offline.clone().unwrap_or(crate::context::files(global).await + "features");
     // This creates the cluster's own bucket.
     folder_of(&uri, &store);
     if !Buckets::of(&store).accepts(&uri) {

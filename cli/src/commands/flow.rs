@@ -201,9 +201,9 @@ impl FlowRun {
 /// `cluster flow run`.
 pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
     let (Checked { command, secrets, .. }, mut signals) = (args.check()?, Signals::new()?);
-    let sealed = |access: &Access| {
+    let sealed = async |access: &Access| {
         Ok::<_, CliError>(CommandSpec {
-            secrets: run::encrypt(access, &secrets)?,
+            secrets: run::encrypt(access, &secrets).await?,
             ..command.clone()
         })
     };
@@ -213,7 +213,7 @@ pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
         let dir = global.dir.clone().unwrap_or_else(|| submit::free_run_folder(name));
         let options = EmbeddedOptions::local(global, dir.clone(), load_config(global)?, 1);
         let work = async |access: Access, client: ClusterClient, signals: &mut Signals| {
-            finish(global, &client, &sealed(&access)?, signals).await
+            finish(global, &client, &sealed(&access).await?, signals).await
         };
         let (id, model) = Embedded::run(options, &mut signals, work).await?;
         tell(global, &command, (id.as_str(), model), &format!(" --dir {}", dir.display()));
@@ -225,12 +225,12 @@ pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
     }
     let client = access.connect().await?;
     if args.detach {
-        let id = client.submit(&sealed(&access)?).await?.id;
+        let id = client.submit(&sealed(&access).await?).await?.id;
         let text = format!("started flow `{name}`; `cluster logs {name} -f` shows its progress");
         output::result(global, &json!({ "flow": name, "id": id, "state": "queued" }), &text);
         return Ok(());
     }
-    let (id, model) = finish(global, &client, &sealed(&access)?, &mut signals).await?;
+    let (id, model) = finish(global, &client, &sealed(&access).await?, &mut signals).await?;
     tell(global, &command, (id.as_str(), model), "");
     Ok(())
 }

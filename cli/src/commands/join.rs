@@ -5,6 +5,7 @@ use std::path::Path;
 
 use api::config::{TlsSection, WorkerSection};
 use api::protocol::invitation::{EXPIRY, Invitation};
+use api::units::Span;
 use api::{Address, ExitClass, Secret};
 use store::seal_secret;
 
@@ -15,11 +16,27 @@ use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
-/// Prints an invitation, with a certificate that expires, too.
+/// Prints an invitation.
 pub fn invite(global: &Global, args: &Invite) -> Result<()> {
     let (access, _) = Access::find(global)?;
-    let expires_ms = output::now_ms().saturating_add(args.valid.as_millis());
-    let pass = seal_secret(&access.token()?, EXPIRY, &Secret::new(expires_ms.to_string()));
+    let invitation = invitation(&access, args.valid)?;
+    let is_local = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
+    if invitation.coordinators.iter().all(is_local) {
+        eprintln!(
+            "only this machine can use the invitation: all coordinators have loopback addresses"
+        );
+    }
+    let document = serde_json::json!({
+        "invitation": invitation.to_string(), "expires_ms": invitation.expires_ms,
+    });
+    output::result(global, &document, &invitation.to_string());
+    Ok(())
+}
+
+/// An invitation, with a certificate that expires, too.
+pub(super) fn invitation(access: &Access, valid: Span) -> Result<Invitation> {
+    let expires_ms = output::now_ms().saturating_add(valid.as_millis());
+    let pass = seal_secret(&access.cluster_token()?, EXPIRY, &Secret::new(expires_ms.to_string()));
     let pass = pass.ok_or_else(|| CliError::internal("the system provides no random bytes"))?;
     let pass = Secret::new(pass);
     let ca = &access.tls.ca;
@@ -33,23 +50,12 @@ pub fn invite(global: &Global, args: &Invite) -> Result<()> {
                 ));
             }
             let text = fs::read_to_string(ca).or_usage(ca.display().to_string())?;
-            let (certificate, key) = Authority::open(folder)?.issue_for(args.valid.0)?;
+            let (certificate, key) = Authority::open(folder)?.issue_for(valid.0)?;
             Some([text, certificate, key].map(Secret::new))
         }
         false => None,
     };
-    let invitation = Invitation { coordinators: access.coordinators, tls, expires_ms, pass };
-    let is_local = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
-    if invitation.coordinators.iter().all(is_local) {
-        eprintln!(
-            "only this machine can use the invitation: all coordinators have loopback addresses"
-        );
-    }
-    let document = serde_json::json!({
-        "invitation": invitation.to_string(), "expires_ms": expires_ms,
-    });
-    output::result(global, &document, &invitation.to_string());
-    Ok(())
+    Ok(Invitation { coordinators: access.coordinators.clone(), tls, expires_ms, pass })
 }
 
 /// Fetches the settings of the cluster if this host does not have them, and runs a worker.
@@ -108,6 +114,7 @@ async fn enrol(invitation: &Invitation, dir: &Path, path: &Path) -> Result<()> {
         store_uri: config.store_uri(),
         config: Some(path.to_owned()),
         pid: 0,
+        ..Access::default()
     };
     let document = serde_json::to_vec_pretty(&access).or_internal("cannot describe the cluster")?;
     write_private(&dir.join(CLIENT_FILE), &document)?;

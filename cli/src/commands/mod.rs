@@ -2,7 +2,10 @@
 
 mod alarm;
 mod algorithms;
+mod audit;
+mod backup;
 pub mod bench;
+mod capacity;
 mod certs;
 mod chaos;
 mod check;
@@ -30,8 +33,10 @@ mod launch;
 mod library;
 mod lineage;
 mod listing;
+mod login;
 mod logs;
 mod manual;
+pub mod members;
 mod metrics;
 mod models;
 mod monitor;
@@ -42,6 +47,7 @@ mod offered;
 mod optimize;
 mod pipeline;
 mod plan;
+mod queue;
 mod recommend;
 mod registry;
 mod rerun;
@@ -51,11 +57,13 @@ mod runs;
 mod scale;
 mod schedule;
 mod source;
+mod spending;
 mod starter;
 mod stop;
 mod submit;
 mod table;
 mod tag;
+mod team;
 pub mod transform;
 mod trigger;
 pub mod tune;
@@ -151,6 +159,12 @@ pub enum Command {
     Tag(tag::Tag),
     /// List the records of any kind, or show one.
     Get(get::Get),
+    /// Show what waits and why, and what the projects use of their quotas.
+    Queue,
+    /// Show what the projects have spent, their budgets, and the endpoints and notebooks that are idle.
+    Cost(spending::Cost),
+    /// Show what the rules for old runs and models would delete or move. With flags, it tries other rules. It changes nothing.
+    Cleanup(args::CleanupFlags),
     /// List workers.
     Workers,
     /// Move tasks off a worker and schedule no new ones on it. A job for which no other worker has
@@ -223,11 +237,33 @@ pub enum Command {
     Data(DataCommand),
     /// List the built-in algorithms, or describe one.
     Algorithms(args::Algorithms),
+    /// Search the log of all changes and refusals, or verify it. Also works while the cluster is stopped.
+    Audit(audit::Audit),
+    /// Make the last key in the key file the one with which the store encrypts, while the cluster runs.
+    RenewKey,
     /// Show the coordinators and which one is the leader.
     Status,
     /// Print the variables with which MLflow, boto3, the aws command and the SageMaker SDK use this cluster, for
     /// `eval "$(cluster env)"`.
     Env(args::Env),
+    /// Use a cluster with a key, which is read from standard input.
+    Login(login::Login),
+    /// Forget the key of `cluster login`.
+    Logout,
+    /// Show who you are for the cluster, and your roles.
+    Whoami,
+    /// Add users and give them roles.
+    #[command(subcommand)]
+    User(team::user::UserCommand),
+    /// Add projects, and give them buckets, folders and limits.
+    #[command(subcommand)]
+    Project(team::project::ProjectCommand),
+    /// Create and revoke the keys of users and programs.
+    #[command(subcommand)]
+    Key(team::key::KeyCommand),
+    /// Turn the check of roles on or off.
+    #[command(subcommand)]
+    Roles(team::RolesCommand),
     /// Create certificates and a token for a cluster of several hosts.
     Certs(args::Certs),
     /// Print an invitation with which other hosts can join the cluster.
@@ -236,7 +272,13 @@ pub enum Command {
     Join(args::Join),
     /// Start a cluster with Slurm, ssh or Kubernetes.
     Launch(args::Launch),
-    /// Run one coordinator; needs --config.
+    /// Start workers while work waits and give idle ones back, with Slurm, Kubernetes or your own program.
+    Capacity(Box<capacity::Capacity>),
+    /// Copy the records and the store of a cluster to a folder, also while it runs.
+    Backup(backup::Backup),
+    /// Make a new cluster from a backup, or check a backup.
+    Restore(backup::restore::Restore),
+    /// Run one coordinator, with --config; or list, add, remove or replace the coordinators of a running cluster.
     Coordinator(args::CoordinatorArgs),
     /// Run one worker; needs --config.
     Worker(args::WorkerArgs),
@@ -310,9 +352,15 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Delete(args) => delete::delete(global, &args).await,
         Command::Tag(args) => tag::tag(global, args).await,
         Command::Get(args) => get::get(global, &args).await,
+        Command::Queue => queue::show(global).await,
+        Command::Cost(args) => spending::cost(global, args).await,
+        Command::Cleanup(args) => spending::cleanup(global, &args).await,
+        Command::Capacity(args) => capacity::run(global, &args).await,
         Command::Workers => workers::list(global).await,
         Command::Drain(args) => workers::drain(global, &args).await,
         Command::Undrain(args) => workers::undrain(global, &args).await,
+        Command::Audit(args) => audit::audit(global, args).await,
+        Command::RenewKey => audit::renew_key(global).await,
         Command::Status => jobs::status(global).await,
         Command::Checkpoints(args) => checkpoints::list(global, &args.name).await,
         Command::Checkpoint(command) => checkpoints::run(global, command).await,
@@ -344,12 +392,24 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Data(DataCommand::Check(args)) => data::check(global, &args).await,
         Command::Data(DataCommand::Pack(args)) => data::pack(global, &args),
         Command::Algorithms(args) => algorithms::show(global, &args),
+        Command::Login(args) => login::login(global, args).await,
+        Command::Logout => login::logout(global),
+        Command::Whoami => login::whoami(global).await,
+        Command::User(command) => team::user::execute(global, command).await,
+        Command::Project(command) => team::project::execute(global, command).await,
+        Command::Key(command) => team::key::execute(global, command).await,
+        Command::Roles(command) => team::roles(global, command).await,
         Command::Certs(args) => certs::create(global, &args),
         Command::Env(args) => env::env(global, &args).await,
         Command::Invite(args) => join::invite(global, &args),
         Command::Join(args) => join::join(global, &args).await,
         Command::Launch(args) => launch::launch(global, &args),
-        Command::Coordinator(args) => roles::coordinator(global, &args).await,
+        Command::Backup(args) => backup::backup(global, &args).await,
+        Command::Restore(args) => backup::restore::restore(global, &args).await,
+        Command::Coordinator(args) => match args.command {
+            Some(command) => members::execute(global, command).await,
+            None => roles::coordinator(global, &args).await,
+        },
         Command::Worker(args) => roles::worker(global, &args).await,
         Command::Check(command) => check::run(global, command).await,
         Command::Bench(command) => bench::run(global, command).await,

@@ -60,8 +60,11 @@ pub(super) async fn ready(
     let mut found = registered(client, text).await?;
     if runs {
         if !text.contains([':', '@']) || found.spec.is_registered {
-            let buckets = Buckets::of(&Access::find(global)?.1);
-            found = sagemaker::current_model(client, &buckets, found).await?;
+            let section = Access::find(global)?.1;
+            // Through a coordinator, unchanged data have another fingerprint than on its host.
+            if section.s3.coordinator.is_none() {
+                found = sagemaker::current_model(client, &Buckets::of(&section), found).await?;
+            }
         }
         let has_ended = |model: &RecordOf<Model>| model::state(model) != State::Importing;
         if !has_ended(&found) {
@@ -244,7 +247,8 @@ pub(super) async fn base(
     let key = &record.fact.key;
     let json = store.get(&format!("{key}/{DESCRIPTOR_FILE}")).await?;
     model.from = record.id().to_string();
-    Ok((format!("{}/{key}", section.uri.trim_end_matches('/')), serve::read_descriptor(&json)?))
+    let (store_uri, _) = crate::context::store_and_project(global).await;
+    Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), serve::read_descriptor(&json)?))
 }
 
 /// `cluster predict MODEL`.
@@ -430,7 +434,8 @@ async fn predict_remote(
     body: Vec<u8>,
 ) -> Result<()> {
     let unreachable = |error: reqwest::Error| http::no_answer(url, &error);
-    let request = match url.starts_with("https:") {
+    // No secret goes in plain text to an address that the user has typed.
+    let request = match !args.model.starts_with("http:") {
         true => http::post(&Access::find(global)?.0, url)?,
         false => reqwest::Client::builder().build().map_err(unreachable)?.post(url),
     };
@@ -454,8 +459,11 @@ async fn predict_remote(
     let who = container.map_or(url.to_owned(), |name| format!("container `{name}` of {url}"));
     let text = answer.text().await.map_err(unreachable)?;
     if !status.is_success() {
-        let class =
-            if status.is_client_error() { ExitClass::Usage } else { ExitClass::Unavailable };
+        let class = match status.as_u16() {
+            401 | 403 => ExitClass::Denied,
+            400..500 => ExitClass::Usage,
+            _ => ExitClass::Unavailable,
+        };
         let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
         let why = refusal["error"].as_str().unwrap_or(text.trim());
         return Err(CliError::new(class, format!("{who} answered {status}: {why}")));

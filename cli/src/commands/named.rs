@@ -34,6 +34,7 @@ pub fn kinds() -> Vec<&'static str> {
         "model-group" => 4,
         // It has the id of its run.
         "pipeline-copy" => 4,
+        _ if coordinator_core::kinds::team::has_kind(kind) => 5,
         _ => 2,
     });
     kinds
@@ -70,7 +71,7 @@ pub async fn find(
     name: &str,
     wanted: impl Fn(&Entry) -> bool,
 ) -> Result<Entry> {
-    let (mut first, mut missing) = (None, None);
+    let (mut first, mut missing, mut denied) = (None, None, None);
     for kind in kinds {
         match client.get(kind, name).await {
             Ok((_, json)) => match Entry::new((*kind).to_owned(), json)? {
@@ -78,8 +79,13 @@ pub async fn find(
                 entry => first = first.or(Some(entry)),
             },
             Err(ClientError::NotFound(text)) => missing = missing.or(Some(text)),
+            // Another project may have one of another kind.
+            Err(error @ ClientError::Denied(_)) => denied = denied.or(Some(error)),
             Err(error) => return Err(error.into()),
         }
+    }
+    if let Some(denied) = denied.filter(|_| first.is_none()) {
+        return Err(denied.into());
     }
     if first.is_none() && kinds.contains(&KIND_RUN) {
         match client.run(name).await {

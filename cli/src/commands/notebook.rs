@@ -71,7 +71,7 @@ impl Notebook {
     }
 
     /// The specification with which it starts again.
-    fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
+    async fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
         let starts = former.starts.wrapping_add(1);
         let kept = if self.defaults { NotebookSpec::default() } else { former };
         let resources = self.resources.over(&kept.resources);
@@ -83,7 +83,7 @@ impl Notebook {
         spec.secrets.retain(|name, _| variables.iter().all(|(new, _)| new != name));
         spec.environment.extend(variables);
         let secrets: Vec<_> = self.secret.iter().map(|it| secret(it)).collect::<Result<_>>()?;
-        spec.secrets.extend(encrypt(access, &secrets)?);
+        spec.secrets.extend(encrypt(access, &secrets).await?);
         spec.environment.retain(|name, _| !spec.secrets.contains_key(name));
         Ok(spec)
     }
@@ -103,7 +103,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
         Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Expected::Absent),
         Err(error) => return Err(error.into()),
     };
-    let spec = args.changed(former, &access)?;
+    let spec = args.changed(former, &access).await?;
     let mut record = client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), expected).await?;
     if record.revision == 1 && !global.json {
         eprintln!("created notebook `{name}`");
@@ -127,8 +127,10 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     }
     let minutes = console::LINK_MINUTES;
     let until_ms = api::now_ms() + minutes * 60_000;
-    let link =
-        format!("{url}{}", store::app_link(&access.token()?, name.as_str(), &user, until_ms));
+    let link = format!(
+        "{url}{}",
+        store::app_link(&access.token()?, name.as_str(), client.caller(), until_ms)
+    );
     let is_opened = !(args.print || args.detach || global.json)
         && browse(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
     let how = if is_opened { "if no browser shows it, open" } else { "open" };

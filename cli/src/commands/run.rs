@@ -46,7 +46,7 @@ pub async fn run(global: &Global, args: &Run) -> Result<()> {
         let config = load_config(global)?;
         let options = EmbeddedOptions::local(global, dir.clone(), config, args.ranks.max());
         let work = async |access: Access, client, signals: &mut Signals| {
-            let spec = CommandSpec { secrets: encrypt(&access, &secrets)?, ..spec.clone() };
+            let spec = CommandSpec { secrets: encrypt(&access, &secrets).await?, ..spec.clone() };
             follow(global, &client, &Started::submit(&client, &spec).await?, signals, false).await
         };
         Embedded::run(options, &mut signals, work).await?
@@ -87,7 +87,7 @@ pub(super) async fn for_cluster(
     access: &Access,
     store: &StoreSection,
 ) -> Result<CommandSpec> {
-    spec.secrets = encrypt(access, &secrets)?;
+    spec.secrets = encrypt(access, &secrets).await?;
     if access.is_here() {
         spec.shell = shell(args);
     } else if let Some(folder) = spec.folder.as_ref().filter(|_| !args.shared_folder) {
@@ -270,6 +270,8 @@ pub(super) async fn follow(
                 None => break,
             },
             event = events.next(), if !are_over => match event {
+                Some(Ok(JobEvent::Note { rank: None, generation, text }))
+                    if text.starts_with("warning: ") && generation.0 > started.known => eprintln!("{text}"),
                 Some(Ok(JobEvent::Status(status))) if status.phase == Phase::Queued => {
                     let reason = status.reason;
                     if !global.json && reason != told && reason != "submitted" {

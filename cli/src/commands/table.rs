@@ -9,7 +9,8 @@ use crate::args::Submit;
 use crate::error::{CliError, Result};
 
 /// Options that belong to the command that reads the file.
-const NO_KEYS: [&str; 7] = ["config", "detach", "dir", "help", "json", "local", "verbose"];
+const NO_KEYS: [&str; 8] =
+    ["config", "detach", "dir", "help", "json", "local", "project", "verbose"];
 
 /// The table `[COMMAND]` of a file that is submitted, if it has one, and where it is for messages.
 pub fn in_file(args: &Submit, command: &str) -> Result<Option<(String, toml::Table)>> {

@@ -215,8 +215,10 @@ fn source(args: &Create, pass: &Pass) -> Result<Source> {
 async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> Result<Target> {
     if let Some((url, name)) = args.webhook.clone().zip(args.secret.as_ref()) {
         let (name, secret) = run::secret(name)?;
-        let secret = works::webhook::seal(&access.token()?, &url, &secret);
-        let secret = secret.map_err(|why| CliError::usage(format!("--secret {name}: {why}")))?;
+        let sealed_as = works::webhook::sealed_as(&url, &secret);
+        let sealed_as =
+            sealed_as.map_err(|why| CliError::usage(format!("--secret {name}: {why}")))?;
+        let secret = access.seal(&sealed_as, &secret).await?;
         return Ok(Target::Webhook { url, secret });
     }
     let run = match args.submit.clone() {

@@ -70,7 +70,10 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Fail
         let url =
             url.ok_or_else(|| lasting(format!("{}, so it cannot ask the model", http::NO_HTTP)))?;
         let user = if user.is_empty() { "user" } else { &user };
+        // With roles, the worker adds the keys of the job.
+        let has_own = client(&options)?.whoami().await.map_err(of_client)?.are_roles_on;
         let variables = sagemaker::variables(section, &options.token, user, &url).into_iter();
+        let variables = variables.filter(|(name, _)| !has_own || name.ends_with("REGION"));
         gathered.secrets.extend(variables.filter_map(|(name, value)| {
             Some((name.to_owned(), seal_secret(&options.token, name, &Secret::new(value))?))
         }));
@@ -94,7 +97,7 @@ struct Summary {
 /// The work [`READ_FINDINGS`](coordinator_core::kinds::analysis::READ_FINDINGS).
 pub async fn read(
     options: ApiOptions,
-    Read { command, metric }: Read,
+    Read { command, metric, project }: Read,
 ) -> Result<Findings, Failure> {
     let store = Store::open(&options.store, &options.store.uri).map_err(lasting)?;
     let saved = Tree::of_saved(&store, &command).await.map_err(of_store)?;
@@ -147,7 +150,7 @@ pub async fn read(
         let all = all.chain([(metric.clone(), findings.count as f64)]);
         let all = all.filter(|(metric, _)| metric.check().is_ok());
         let all = Vec::from_iter(all.map(|(metric, value)| (metric, time_ms, value, 1.0)));
-        client(&options)?.put_metrics(&all).await.map_err(of_client)?;
+        client(&options)?.in_project(&project).put_metrics(&all).await.map_err(of_client)?;
     }
     findings.metrics = kept(&findings);
     Ok(findings)

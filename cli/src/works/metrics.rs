@@ -12,8 +12,9 @@ use tokio::task::JoinSet;
 /// Answers a `Reading`. Whoever asks shows an error, and asks again soon.
 pub fn read(client: ClusterClient) -> Work {
     let lasting = |message: String| TaskError { message, is_temporary: false };
-    Arc::new(move |input| {
-        let client = client.clone();
+    Arc::new(move |input: serde_json::Value| {
+        let project = input["project"].as_str().unwrap_or_default();
+        let client = client.as_caller(api::caller::Caller::leader("", project));
         Box::pin(async move {
             let reading = serde_json::from_value(input).map_err(|it| lasting(it.to_string()))?;
             Ok(json!(client.datapoints(&reading).await.map_err(|it| lasting(it.to_string()))?))

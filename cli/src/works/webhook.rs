@@ -10,16 +10,15 @@ use coordinator_core::kinds::trigger::Delivery;
 use hmac::{Hmac, KeyInit, Mac};
 use reqwest::{Client, Url, redirect};
 use sha2::Sha256;
-use store::{open_secret, seal_secret};
+use store::open_secret;
 
 /// For the whole attempt.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Encrypts the key for an address, so that nobody can send its signatures to another one. The error is a message for the
-/// user.
-pub fn seal(token: &Secret, url: &str, secret: &Secret) -> Result<String, String> {
-    key(secret)?;
-    seal_secret(token, &format!("webhook {url}"), secret).ok_or_else(|| "cannot encrypt it".into())
+/// The name with which the key for an address is encrypted, so that nobody can send its signatures to another one. The error
+/// is a message for the user.
+pub fn sealed_as(url: &str, secret: &Secret) -> Result<String, String> {
+    key(secret).map(|_| format!("webhook {url}"))
 }
 
 fn key(secret: &Secret) -> Result<Vec<u8>, String> {

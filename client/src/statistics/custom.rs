@@ -73,7 +73,7 @@ impl ClusterClient {
     /// Adds values to metrics, each with its time in milliseconds and the number of samples for which it stands. One without samples counts
     /// only as a minimum or maximum.
     pub async fn put_metrics(&self, values: &[(Metric, u64, f64, f64)]) -> Result<(), ClientError> {
-        let mut runs = BTreeMap::<_, Vec<LoggedPoint>>::new();
+        let (mut runs, project) = (BTreeMap::<_, Vec<LoggedPoint>>::new(), self.project().await?);
         for (metric, time_ms, value, count) in values {
             metric.check().map_err(ClientError::Invalid)?;
             if metric.owner() != Owner::User {
@@ -87,7 +87,7 @@ impl ClusterClient {
                     "found {count} samples of {value} for {metric}: expected finite numbers, and no negative count"
                 )));
             }
-            let points = runs.entry((metric.run_id(), &metric.namespace)).or_default();
+            let points = runs.entry((metric.run_id(&project), &metric.namespace)).or_default();
             let own = point(curve_of(metric), *time_ms, *value);
             // First, so that no reader sees the value without it.
             if *count != 1.0 {
@@ -165,7 +165,7 @@ impl ClusterClient {
     ) -> Result<(), ClientError> {
         let name = curve_of(&Metric { unit: None, ..metric.clone() });
         let selection = Selection {
-            runs: vec![format!("@{}", metric.run_id())],
+            runs: vec![format!("@{}", metric.run_id(&self.project().await?))],
             kind: Some(KIND_RUN.into()),
             keeps_steps: true,
             ..to.selection(vec![format!("{name}[*"), format!("{name}{COUNTS}"), name])

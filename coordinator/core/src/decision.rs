@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use api::caller::Caller;
 use api::ids::{Generation, Name, Rank, Step};
 use api::protocol::command::Command;
 use api::protocol::events::{CheckpointFact, JobEvent};
@@ -55,6 +56,8 @@ pub struct LeaderOptions {
     pub retention_ms: Option<u64>,
     /// False while the records of a stopped cluster are only read: no schedule fires, and no task starts.
     pub reconciles: bool,
+    /// The address of the store.
+    pub store_uri: String,
 }
 
 /// Something the leader has to react to.
@@ -68,8 +71,8 @@ pub enum Input {
     },
     /// A client wants something changed. Commands that only read are refused: the shell answers them.
     Command {
-        /// Who sends it; empty: not known.
-        user: String,
+        /// Who sends it. The shell has checked its secret.
+        caller: Caller,
         /// The request.
         command: Command,
     },
@@ -137,7 +140,7 @@ pub enum Input {
 
 impl From<Command> for Input {
     fn from(command: Command) -> Self {
-        Self::Command { user: String::new(), command }
+        Self::Command { caller: Caller::token(""), command }
     }
 }
 
@@ -179,6 +182,9 @@ pub enum Refusal {
     /// The request itself is wrong.
     #[error("{0}")]
     Invalid(String),
+    /// The caller may not do this.
+    #[error(transparent)]
+    Denied(#[from] crate::rights::Denied),
     /// The same request may succeed later.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),

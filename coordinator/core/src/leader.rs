@@ -16,11 +16,13 @@
 //! - a generation is placed only when no task of the former one can still run.
 
 mod archive;
+mod backfill;
 mod client;
 mod deploy;
 mod engine;
 mod events;
 mod excluded;
+mod explain;
 mod fallback;
 mod gang;
 mod goodput;
@@ -28,8 +30,12 @@ mod health;
 mod idle;
 mod index;
 mod leave;
+mod ledger;
+mod line;
 mod owners;
+mod pass;
 mod policy;
+mod preempt;
 mod presence;
 mod reconcile;
 mod registry;
@@ -40,6 +46,7 @@ mod retain;
 mod room;
 mod rules;
 mod schedule;
+mod shares;
 mod spares;
 mod starting;
 mod tracking;
@@ -62,6 +69,8 @@ use self::owners::Owners;
 use self::workers::Worker;
 use crate::decision::{Decision, Input, LeaderOptions, Millis, Refusal, SessionId};
 use crate::draft::Draft;
+use crate::kinds::Kind;
+use crate::kinds::team::Project;
 use crate::names;
 use crate::records::{Records, Unavailable};
 use crate::transaction::RecordKey;
@@ -77,6 +86,7 @@ pub struct Leader {
     now: Millis,
     index: Index,
     owners: Owners,
+    ledger: ledger::Ledger,
     watches: events::Watches,
     workers: BTreeMap<Name, Worker>,
     /// Workers that were lost and are no longer listed: their hosts are checked when they come back.
@@ -108,6 +118,13 @@ pub struct Leader {
     numbers: u64,
     /// How many ranks elastic jobs give up because others wait for their slots.
     gives: BTreeMap<Name, u32>,
+    turns: line::Turns,
+    /// The quotas and budgets of projects.
+    terms: BTreeMap<String, shares::Terms>,
+    /// A project was written since they were read.
+    has_old_terms: bool,
+    /// Workloads that lacked a task when they were last looked at.
+    lacking: BTreeSet<Name>,
 }
 
 impl Leader {
@@ -128,6 +145,7 @@ impl Leader {
             now,
             index,
             owners,
+            ledger: ledger::Ledger::new(records),
             watches: BTreeMap::new(),
             workers: BTreeMap::new(),
             lost: BTreeSet::new(),
@@ -145,6 +163,10 @@ impl Leader {
             misled: None,
             numbers: 0,
             gives: BTreeMap::new(),
+            turns: line::Turns::default(),
+            terms: shares::terms(records),
+            has_old_terms: false,
+            lacking: BTreeSet::new(),
         }
     }
 
@@ -156,6 +178,9 @@ impl Leader {
     pub fn decide(&mut self, records: &Records, now: Millis, input: Input) -> Decision {
         self.now = now;
         self.follow();
+        if std::mem::take(&mut self.has_old_terms) {
+            (self.terms, self.is_settled) = (shares::terms(records), false);
+        }
         records.take_fault();
         let is_request = matches!(input, Input::Command { .. });
         let mut decision = self.react(records, now, input);
@@ -172,6 +197,7 @@ impl Leader {
         if let Some(transaction) = &mut decision.transaction {
             self.add_events(records, &mut transaction.writes, is_request);
             self.owners.written(&transaction.writes);
+            self.has_old_terms = transaction.writes.iter().any(|it| it.key().kind == Project::NAME);
             records.bury(&mut transaction.writes);
         }
         decision
@@ -194,8 +220,8 @@ impl Leader {
                 self.archive(&mut draft, records, step);
                 return draft.finish();
             }
-            Input::Command { user, command } => {
-                let reply = self.execute(&mut draft, records, now, user, command);
+            Input::Command { caller, command } => {
+                let reply = self.enter(&mut draft, records, &caller, command);
                 return self.answer(draft, reply);
             }
             Input::WorkerHello { session, hello } => {
@@ -206,10 +232,7 @@ impl Leader {
                     reach = match event {
                         TaskEvent::Exited { .. } => {
                             // Running workloads that lack a task take the free slot before the queue does.
-                            let placed = self.index.placed();
-                            let lacking = placed.filter(|workload| self.lacks_task(workload));
-                            let lacking: Vec<Name> = lacking.map(|one| one.id.clone()).collect();
-                            self.due.extend(lacking);
+                            self.due.append(&mut self.lacking);
                             self.is_settled = false;
                             self.starting.insert(task.workload.clone());
                             Reach::Slots
@@ -249,9 +272,8 @@ impl Leader {
     }
 
     fn lacks_task(&self, workload: &Workload) -> bool {
-        let gang = self.gangs.get(&workload.id);
-        workload.gang().len() < workload.tasks().1 as usize
-            || gang.is_some_and(|gang| !gang.ends.is_empty())
+        let has_ends = || self.gangs.get(&workload.id).is_some_and(|gang| !gang.ends.is_empty());
+        workload.is_placed() && (workload.gang().len() < workload.tasks().1 as usize || has_ends())
     }
 
     /// Updates what is known of the gangs of workloads that were written.
@@ -307,6 +329,9 @@ impl Leader {
         {
             if let Some(workload) = self.index.get(&id).cloned() {
                 self.advance(draft, records, now, &workload);
+                if self.lacks_task(&workload) {
+                    self.lacking.insert(id.clone());
+                }
             }
             looked_at.insert(id);
         }

@@ -9,16 +9,22 @@
 #![warn(clippy::disallowed_methods)]
 
 pub mod archive;
+pub mod capacity;
+pub mod cleanup;
 mod decision;
 mod draft;
 pub mod filter;
 pub mod flight;
 pub mod kinds;
 pub mod leader;
+pub mod members;
 pub mod migrate;
 mod names;
 pub mod records;
 pub mod retention;
+pub mod rights;
+pub mod spending;
+pub mod tenant;
 mod text;
 pub mod transaction;
 pub mod upgrade;

@@ -1,28 +1,33 @@
 //! Executes commands on the leader. Commands that change something go to the leader's queue and are answered
 //! after the commit. Commands that only read use the newest records.
 //!
-//! A leader that has lost its connection to the others can still answer reads for one election timeout.
+//! Before either, a majority confirms that this coordinator still leads, so no answer is outdated.
 
 use std::sync::Arc;
 
+use api::caller::{Caller, Proof, Role};
 use api::protocol::command::{COMMAND_BYTES_MAX, Command};
+use api::protocol::query::{Condition, Operator, Page, Query, Wanted};
 use api::records::{JobRecord, KIND_JOB, KIND_WORKLOAD};
 use api::spec::Spec;
 use api::tracking::KIND_ANY_RUN;
 use api::{Generation, JobSpec, pb};
-use coordinator_core::Records;
-use coordinator_core::kinds::run;
+use coordinator_core::kinds::team::{Key, Project};
+use coordinator_core::kinds::{KINDS, Kind, run};
+use coordinator_core::rights::{Action, Rights};
+use coordinator_core::{Records, Refusal};
 use tonic::Status;
 
+use crate::audit::{AuditLog, Witness};
 use crate::flight::{FlightDesk, WantedStacks};
 use crate::index::Index;
+use crate::leader::cost;
 use crate::leader::leadership::Leadership;
 use crate::raft_node::RaftHandle;
+use crate::rpc::entrance::{Entrance, USER_CHARS_MAX};
 use crate::rpc::reply::{find, find_any, listed, recorded, to_json};
 use crate::rpc::status::refused;
 
-/// Longest name of a user.
-const USER_CHARS_MAX: usize = 128;
 /// Longest request id.
 const REQUEST_ID_MAX: usize = 64;
 
@@ -35,57 +40,142 @@ pub(crate) struct Commands {
     pub(crate) index: Index,
     pub(crate) desk: Arc<FlightDesk>,
     pub(crate) validate: Validate,
+    pub(crate) audit_log: AuditLog,
+    pub(crate) witness: Witness,
 }
 
 impl Commands {
     /// Executes one command.
     pub(crate) async fn execute(
         &self,
+        entrance: &Entrance,
         leadership: Leadership,
+        mut caller: Caller,
         request: pb::ExecuteRequest,
     ) -> Result<pb::ExecuteReply, Status> {
         let command = parse(&request.command_json)?;
         let request_id = request_id(command.name(), &request.request_id)?;
+        // Clients of earlier releases name only a user.
+        if caller.proof == Proof::Token && caller.user.is_empty() {
+            caller.user = request.user.unwrap_or_default().chars().take(USER_CHARS_MAX).collect();
+        }
+        self.raft.confirm().await.map_err(|_| crate::rpc::status::leadership_lost())?;
+        let (what, records) = (command.name(), self.raft.records());
+        let rights = entrance.rights(&caller, what)?;
+        // Before anything is done for it. The leader decides about changes again, with what is not committed yet.
+        if let Err(Refusal::Denied(denied)) = rights.allow_command(&records, &command) {
+            return Err(entrance.refuse(&rights.caller, what, &target(&command), denied));
+        }
         match &command {
             Command::Submit { spec: Spec::Job(job), .. } => {
                 job.validate().map_err(|error| Status::invalid_argument(error.to_string()))?;
                 (self.validate)(job).map_err(Status::invalid_argument)?;
             }
-            Command::Get { kind, id } => return self.get(&leadership, kind, id).await,
+            Command::Get { kind, id } => {
+                return self.get(entrance, &rights, &leadership, kind, id).await;
+            }
             Command::List { kind, id_prefix } => {
                 leadership.journal.prepare_list(&leadership, &[kind]).await?;
-                let all = self.index.all(&self.raft, kind.clone(), id_prefix.clone()).await?;
+                let mut all = self.index.all(&self.raft, kind.clone(), id_prefix.clone()).await?;
+                let records = self.raft.records();
+                all.retain(|found| rights.sees(&records, kind, &found.json));
+                records.sound().map_err(|fault| refused(fault.into(), false))?;
                 return reply(to_json(&all.iter().map(recorded).collect::<Result<Vec<_>, _>>()?));
             }
             Command::Query(query) => {
                 leadership.journal.prepare_list(&leadership, &query.kinds).await?;
-                return reply(self.index.page(&self.raft, query).await);
+                let mut query = query.clone();
+                rights.narrow(&mut query);
+                return reply(self.index.page(&self.raft, &query).await);
+            }
+            Command::Audit { request } => {
+                self.witness.hurry().await;
+                return reply(to_json(&self.audit_log.page(&leadership, request).await?));
             }
             Command::Demand { source, demands } => {
                 return reply(to_json(&leadership.demand(source.clone(), demands.clone()).await?));
             }
-            Command::Workers => return reply(to_json(&leadership.workers().await?)),
+            Command::Whoami => {
+                return reply(to_json(&Rights { store_uri: entrance.store_uri.clone(), ..rights }));
+            }
+            Command::Seal { name, value } => {
+                return reply(to_json(&entrance.seal(rights.project(), name, value)?));
+            }
+            Command::Delete { kind, name, .. } if kind == Project::NAME => {
+                self.check_empty(name).await?
+            }
+            Command::Cost { request } => {
+                let report = cost::report(&self.raft, &leadership, rights, request.clone());
+                return reply(to_json(&report.await?));
+            }
+            Command::Cleanup { rules } => {
+                let items = cost::dry_run(&self.raft, &rights, rules.clone(), &entrance.store_uri);
+                return reply(to_json(&items.await?));
+            }
+            Command::Queue => {
+                let mut view = leadership.queue().await?;
+                view.retain(|project| rights.has(Role::Viewer, project));
+                return reply(to_json(&view));
+            }
+            Command::Workers => {
+                let mut workers = leadership.workers().await?;
+                let may_read =
+                    |id: &str| rights.allow(&records, Action::Workload(Role::Viewer, id)).is_ok();
+                for worker in &mut workers {
+                    worker
+                        .tasks
+                        .retain(|task| may_read(task.split('/').next().unwrap_or_default()));
+                }
+                return reply(to_json(&workers));
+            }
             Command::Flight { job, generation, stacks } => {
-                return self.flight(&leadership, job, *generation, *stacks).await;
+                let key = entrance.find(&rights, what, |records| find(records, KIND_JOB, job))?;
+                return self
+                    .flight(&leadership, &format!("@{}", key.id), *generation, *stacks)
+                    .await;
             }
             _ => {}
         }
-        let user = request.user.unwrap_or_default().chars().take(USER_CHARS_MAX).collect();
-        reply(leadership.request(user, command, request_id).await)
+        let makes_key = matches!(&command, Command::Apply(apply) if apply.kind == Key::NAME);
+        let answer = leadership.request(rights.caller.clone(), command, request_id).await?;
+        reply(entrance.answer(&rights, what, makes_key, answer))
+    }
+
+    /// Only the index knows whether archived records belong to a project.
+    async fn check_empty(&self, project: &str) -> Result<(), Status> {
+        let query = Query {
+            kinds: KINDS.iter().map(|kind| kind.name().to_owned()).collect(),
+            filter: vec![Condition::new("project", Operator::Equal, project)],
+            limit: Some(1),
+            wanted: Wanted::Cells(Vec::new()),
+            ..Query::default()
+        };
+        let page = serde_json::from_slice(&self.index.page(&self.raft, &query).await?);
+        let page: Page<serde_json::Value> =
+            page.map_err(|error| Status::internal(error.to_string()))?;
+        // The core has a better message for the default project.
+        let Some(first) = page.records.first().filter(|_| project != api::records::DEFAULT_PROJECT)
+        else {
+            return Ok(());
+        };
+        let id = first.record["id"].as_str().unwrap_or_default();
+        Err(refused(Project::not_empty(project, &first.kind, id), false))
     }
 
     async fn get(
         &self,
+        entrance: &Entrance,
+        rights: &Rights,
         leadership: &Leadership,
         kind: &str,
         id: &str,
     ) -> Result<pb::ExecuteReply, Status> {
         let records = self.raft.records();
-        let key = match kind {
-            KIND_WORKLOAD => find_any(&records, id)?.0,
-            KIND_ANY_RUN => run::find(&records, id).map_err(|why| refused(why, false))?,
-            _ => find(&records, kind, id)?,
-        };
+        let key = entrance.find(rights, "get", |records| match kind {
+            KIND_WORKLOAD => Ok(find_any(records, id)?.0),
+            KIND_ANY_RUN => run::find(records, id).map_err(|why| refused(why, false)),
+            _ => find(records, kind, id),
+        })?;
         let found = leadership.journal.get(&key).await?;
         let mut answer = listed(&key, &found)?;
         if kind == KIND_ANY_RUN {
@@ -105,6 +195,20 @@ impl Commands {
         let job = find_job(&self.raft.records(), name)?;
         let stacks = if stacks { WantedStacks::Live } else { WantedStacks::Kept };
         reply(to_json(&self.desk.report(leadership, &job, generation, stacks).await?))
+    }
+}
+
+/// What a command is about, for the audit log.
+pub(crate) fn target(command: &Command) -> String {
+    match command {
+        Command::Submit { spec, .. } => format!("{}/{}", spec.kind(), spec.name()),
+        Command::Apply(apply) => format!("{}/{}", apply.kind, apply.name),
+        Command::Tag { kind, name, .. }
+        | Command::Stop { kind, name }
+        | Command::Delete { kind, name, .. } => {
+            format!("{kind}/{name}")
+        }
+        _ => String::new(),
     }
 }
 
@@ -134,7 +238,7 @@ fn parse(json: &[u8]) -> Result<Command, Status> {
 
 /// The id under which a request is remembered. It begins with the command, so that it differs from the
 /// leader's own ids and from those of other commands.
-fn request_id(command: &str, id: &str) -> Result<String, Status> {
+pub(crate) fn request_id(command: &str, id: &str) -> Result<String, Status> {
     let legal =
         !id.is_empty() && id.len() <= REQUEST_ID_MAX && id.bytes().all(|b| b.is_ascii_graphic());
     if !legal {

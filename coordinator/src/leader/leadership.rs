@@ -6,13 +6,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::audit::Event;
+use api::caller::Caller;
 use api::protocol::command::Command;
 use api::protocol::session::{WorkerHello, WorkerMessage};
+use api::queue::QueueView;
 use api::records::WorkerView;
 use api::spec::serving::Demand;
+use api::spending::{Idle, Request};
 use api::{Generation, Name, Rank};
+use coordinator_core::members::Members;
 use coordinator_core::records::Archiving;
-use coordinator_core::{Input, SessionId, TaskPlace};
+use coordinator_core::{Input, Millis, SessionId, TaskPlace, Write};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -43,8 +48,16 @@ pub(crate) enum LeaderInput {
     Archive { step: Archiving, reply: oneshot::Sender<()> },
     /// Gives the journal a folder. The reply follows its commit.
     NameJournal { reply: oneshot::Sender<()> },
+    /// Changes the records of the audit log, and adds events. The reply follows the commit of all earlier transactions.
+    Audit { writes: Vec<Write>, events: Vec<Event>, reply: oneshot::Sender<()> },
+    /// The next step of a change of the coordinators. The reply follows its commit; false: another step was faster.
+    Members { next: Members, reply: oneshot::Sender<bool> },
     /// Asks for the workers.
     Workers { reply: oneshot::Sender<Vec<WorkerView>> },
+    /// Asks for the leader's time, and for what is idle.
+    Idle { request: Request, reply: oneshot::Sender<(Millis, Vec<Idle>)> },
+    /// Asks what waits and why.
+    Queue { reply: oneshot::Sender<QueueView> },
     /// Sends a question to the ranks of a job, and returns their tasks and workers.
     Ranks {
         job: Name,
@@ -67,7 +80,7 @@ pub(crate) enum LeaderQuestion {
 
 /// A request of a client.
 pub(crate) struct ClientRequest {
-    pub(crate) user: String,
+    pub(crate) caller: Caller,
     pub(crate) command: Command,
     /// A request with the id of an earlier one is only answered again.
     pub(crate) request_id: String,
@@ -93,12 +106,12 @@ impl Leadership {
     /// Sends a request to the leader. Returns the answer as JSON after the commit.
     pub(crate) async fn request(
         &self,
-        user: String,
+        caller: Caller,
         command: Command,
         request_id: String,
     ) -> Result<Vec<u8>, Status> {
         let (reply, answer) = oneshot::channel();
-        let request = Box::new(ClientRequest { user, command, request_id, reply });
+        let request = Box::new(ClientRequest { caller, command, request_id, reply });
         self.ask(LeaderInput::Client(request), answer).await?
     }
 
@@ -118,10 +131,34 @@ impl Leadership {
         self.ask(LeaderInput::NameJournal { reply }, answer).await
     }
 
+    /// Returns when this change of the audit log is committed.
+    pub(crate) async fn audit(&self, writes: Vec<Write>, events: Vec<Event>) -> Result<(), Status> {
+        let (reply, answer) = oneshot::channel();
+        self.ask(LeaderInput::Audit { writes, events, reply }, answer).await
+    }
+
+    /// Commits other coordinators. False if they were decided before the last change.
+    pub(crate) async fn regroup(&self, next: Members) -> Result<bool, Status> {
+        let (reply, answer) = oneshot::channel();
+        self.ask(LeaderInput::Members { next, reply }, answer).await
+    }
+
     /// The workers.
     pub(crate) async fn workers(&self) -> Result<Vec<WorkerView>, Status> {
         let (reply, answer) = oneshot::channel();
         self.ask(LeaderInput::Workers { reply }, answer).await
+    }
+
+    /// The leader's time, and the endpoints and notebooks that are idle.
+    pub(crate) async fn idle(&self, request: Request) -> Result<(Millis, Vec<Idle>), Status> {
+        let (reply, answer) = oneshot::channel();
+        self.ask(LeaderInput::Idle { request, reply }, answer).await
+    }
+
+    /// What waits and why.
+    pub(crate) async fn queue(&self) -> Result<QueueView, Status> {
+        let (reply, answer) = oneshot::channel();
+        self.ask(LeaderInput::Queue { reply }, answer).await
     }
 
     /// Sends a question to ranks of a job. Returns their tasks and workers.

@@ -61,6 +61,9 @@ impl Tasks {
         let run = async move {
             let result = match work {
                 Some(work) => retry(&work, &slots, &owner, &task).await,
+                None if task.work == coordinator_core::rights::REFUSE => {
+                    Err(task.input.as_str().unwrap_or_default().to_owned())
+                }
                 None => Err(format!("this coordinator cannot {}", task.work)),
             };
             // If the term has ended, the next leader does it again.

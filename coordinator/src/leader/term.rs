@@ -23,6 +23,7 @@ use api::{Generation, Name};
 
 use coordinator_core::flight::{evidence, suspect};
 use coordinator_core::kinds::experiment;
+use coordinator_core::members::Members;
 use coordinator_core::migrate::migrate;
 use coordinator_core::{
     Decision, Effect, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
@@ -35,6 +36,7 @@ use tonic::Status;
 use tracing::{debug, info, warn};
 
 use crate::archive::Archiver;
+use crate::audit::{Appender, Attempt, AuditLog};
 use crate::flight::{FlightDesk, WantedStacks};
 use crate::leader::adopt::find_unrecorded;
 use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
@@ -45,7 +47,7 @@ use crate::leader::tasks::{Tasks, Works};
 use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
 use crate::rpc::reply::{get, listed, to_json};
 use crate::rpc::session_handle::SessionHandle;
-use crate::rpc::status::refused;
+use crate::rpc::status::{KIND_REFUSAL, refused, remember, remembered};
 
 /// Uncommitted transactions before the next input has to wait. One write to the disk takes many.
 const UNDER_WAY_MAX: usize = 64;
@@ -62,6 +64,8 @@ const AWAY: Duration = Duration::from_millis(500);
 pub(crate) enum TermEnded {
     #[error("another coordinator leads now")]
     NotLeader,
+    #[error("a second coordinator has joined")]
+    Joined,
     #[error("another leader has written `{key}`: expected {expected}, found {found}")]
     Conflict { key: String, expected: String, found: String },
     #[error("a decision could not be recorded: {0}")]
@@ -116,6 +120,10 @@ pub(crate) struct TermOptions {
     pub(crate) sweeps: bool,
     pub(crate) desk: Arc<FlightDesk>,
     pub(crate) works: Works,
+    pub(crate) audit: api::audit::Sink,
+    pub(crate) audit_log: AuditLog,
+    /// Where programs find the HTTP port of this coordinator.
+    pub(crate) http: crate::http::HttpUrl,
 }
 
 /// What is done after a commit.
@@ -142,6 +150,9 @@ pub(crate) struct Term {
     /// In the order of the log.
     under_way: VecDeque<UnderWay>,
     transactions: u64,
+    appender: Appender,
+    /// The command that is being decided.
+    attempt: Option<Attempt>,
     /// Until when all messages were read, or the leader was told that they were not.
     read: Millis,
     last_reason: String,
@@ -180,6 +191,7 @@ impl Term {
         }
         if options.sweeps {
             options.sweeper.take_over();
+            options.audit_log.lead(leadership.clone());
             tokio::spawn(options.archiver.clone().run(leadership.clone()));
         }
         Ok(Self {
@@ -190,6 +202,8 @@ impl Term {
             tasks: Tasks::new(options.works.clone()),
             status,
             raft_term,
+            appender: Appender::new(&records),
+            attempt: None,
             records,
             under_way: VecDeque::new(),
             transactions: 0,
@@ -308,6 +322,34 @@ impl Term {
                 self.reply(reply, ())?;
                 false
             }
+            LeaderInput::Queue { reply } => {
+                let view = self.leader.queue(self.clock.now());
+                self.reply(reply, view)?;
+                false
+            }
+            LeaderInput::Audit { mut writes, events, reply } => {
+                writes.extend(self.appender.append(&self.records, &events));
+                if !writes.is_empty() {
+                    self.commit(Transaction { writes, ..Transaction::default() }, None)?;
+                }
+                self.reply(reply, ())?;
+                false
+            }
+            LeaderInput::Idle { request, reply } => {
+                let now = self.clock.now();
+                let idle = self.leader.idle(&request, now);
+                self.reply(reply, (now, idle))?;
+                false
+            }
+            LeaderInput::Members { next, reply } => {
+                let is_next =
+                    next.changes == Members::of(&self.records).map_or(0, |it| it.changes) + 1;
+                if is_next {
+                    self.commit(next.transaction(), None)?;
+                }
+                self.reply(reply, is_next)?;
+                false
+            }
             LeaderInput::Workers { reply } => {
                 let workers = self.leader.workers(self.clock.now());
                 self.reply(reply, workers)?;
@@ -369,21 +411,39 @@ impl Term {
     }
 
     fn answer(&mut self, request: ClientRequest) -> Result<bool, TermEnded> {
-        let ClientRequest { user, command, request_id, reply } = request;
+        let ClientRequest { caller, command, request_id, reply } = request;
+        let is_new = self.records.outcome(&request_id).is_none();
+        if is_new && let Err(status) = self.appender.check(&self.records, &command) {
+            return self.reply(reply, Err(status)).map(|()| false);
+        }
+        if let Command::Witness { events } = &command {
+            if is_new {
+                let writes = self.appender.append(&self.records, events);
+                self.commit(Transaction { writes, ..Transaction::default() }, Some(request_id))?;
+            }
+            return self.reply(reply, to_json(&())).map(|()| false);
+        }
+        self.attempt = Attempt::of(&caller, &command).filter(|_| is_new);
         let is_submission = matches!(command, Command::Submit { .. });
         let is_deletion = matches!(command, Command::Delete { .. });
         let mut has_written = false;
         // A repeated request is answered with the record of the first attempt.
         if self.records.outcome(&request_id).is_none() {
             let decided =
-                self.decide(Input::Command { user, command }, Some(request_id.clone()))?;
+                self.decide(Input::Command { caller, command }, Some(request_id.clone()))?;
             if let Some(Err(refusal)) = decided.reply {
-                self.reply(reply, Err(refused(refusal, is_submission)))?;
+                let status = refused(refusal, is_submission);
+                // Another copy of the request may still be on its way, and arrive when it would succeed.
+                if let Some(refusal) = remember(&status).filter(|_| !decided.has_written) {
+                    self.commit(refusal, Some(request_id))?;
+                }
+                self.reply(reply, Err(status))?;
                 return Ok(decided.has_written);
             }
             has_written = decided.has_written;
         }
         let answer = match (self.records.outcome(&request_id), self.records.subject(&request_id)) {
+            (_, Some(key)) if key.kind == KIND_REFUSAL => Err(remembered(key)),
             (Some(Outcome::Committed), Some(key)) if is_deletion => to_json(&key.id),
             (Some(Outcome::Committed), Some(key)) => self.describe(key),
             _ => {
@@ -417,7 +477,15 @@ impl Term {
         if let Some(fault) = self.leader.misled() {
             return Err(fault.clone().into());
         }
-        let Decision { transaction, effects, reply, reason } = decision;
+        let Decision { mut transaction, effects, reply, reason } = decision;
+        match (self.attempt.take(), &reply, &mut transaction) {
+            (Some(attempt), Some(Err(refusal)), _) => attempt.refused(&self.options.audit, refusal),
+            (Some(attempt), _, Some(transaction)) => {
+                let event = attempt.accepted(&self.records, transaction);
+                transaction.writes.extend(self.appender.append(&self.records, &[event]));
+            }
+            _ => {}
+        }
         if let Some(reason) = reason {
             self.log_reason(reason);
         }
@@ -492,6 +560,11 @@ impl Term {
         session: SessionId,
         mut message: CoordinatorMessage,
     ) -> Result<(), TermEnded> {
+        if let CoordinatorMessage::Start { task, tenant, .. } = &mut message {
+            let url = || self.options.http.get();
+            *tenant =
+                coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
+        }
         if let CoordinatorMessage::Start { assignment, .. } = &mut message
             && let Assignment::Train(train) = assignment.as_mut()
         {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::pb;
 use api::protocol::query::{Change, PAGE_BYTES_MAX, Watch};
 use coordinator_core::RecordKey;
+use coordinator_core::rights::Rights;
 use futures::Stream;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,7 @@ pub(crate) fn changes(
     raft: RaftHandle,
     index: Index,
     over: CancellationToken,
+    rights: Rights,
     request: pb::ChangesRequest,
 ) -> Result<impl Stream<Item = Result<pb::ChangesReply, Status>> + Send + use<>, Status> {
     let pb::ChangesRequest { kinds, id, after } = request;
@@ -43,7 +45,7 @@ pub(crate) fn changes(
     }
     let watch = Watch { kinds, id, after };
     let watcher =
-        Watcher { raft, index, watch, due: BTreeSet::new(), due_until: after, told: None };
+        Watcher { raft, index, rights, watch, due: BTreeSet::new(), due_until: after, told: None };
     Ok(futures::stream::try_unfold((watcher, over), async |(mut watcher, over)| {
         let reply =
             over.run_until_cancelled(watcher.next()).await.ok_or_else(leadership_lost)??;
@@ -54,6 +56,7 @@ pub(crate) fn changes(
 struct Watcher {
     raft: RaftHandle,
     index: Index,
+    rights: Rights,
     /// The client has all changes up to its `after`.
     watch: Watch,
     /// The records that are still to be sent, and the version that the client has then.
@@ -86,12 +89,19 @@ impl Watcher {
             (self.raft.records(), self.index.clone(), std::mem::take(&mut self.due));
         let gone = due.iter().filter(|key| records.get_live(&key.kind, &key.id).is_none());
         index.reach(needed(&records, &Vec::from_iter(gone.map(|key| key.kind.as_str())))).await?;
+        let (rights, is_one) = (self.rights.clone(), self.watch.id.is_some());
         let read = move || {
             let (mut json, mut bytes) = (Vec::new(), 0);
             while bytes < PAGE_BYTES_MAX
                 && let Some(key) = due.pop_first()
             {
-                let found = index.present(&records, &key)?;
+                let mut found = index.present(&records, &key)?;
+                // Who waits for one record is told that it is gone: another project has taken its id.
+                if found.take_if(|it| !rights.sees(&records, &key.kind, &it.json)).is_some()
+                    && !is_one
+                {
+                    continue;
+                }
                 let record = found.as_ref().map(recorded).transpose()?.map(|it| it.record);
                 let change = to_json(&Change { kind: key.kind, id: key.id, record })?;
                 bytes += change.len();

@@ -1,6 +1,7 @@
 //! Clients of earlier releases: the commands of those up to 2e51e9c, which name no user, and the gRPC methods of ffd6ef9
 //! that `Execute` has replaced. Each method is one command.
 
+use api::caller::Caller;
 use api::protocol::command::{Command, Recorded};
 use api::records::{CheckpointRecord, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_MODEL, KIND_REPLICAS};
 use api::{Name, Step, pb, retired};
@@ -48,15 +49,24 @@ pub(crate) async fn translate(
     Ok(Response::new(pb::ExecuteReply { json: answer.to_string().into_bytes() }))
 }
 
+/// The service, with the caller of a method.
+pub(crate) struct Called<'a, S>(&'a S, Caller);
+
+/// Takes a request apart.
+pub(crate) fn called<S, T>(service: &S, request: Request<T>) -> Result<(Called<'_, S>, T), Status> {
+    Ok((Called(service, super::entrance::caller(&request)?), request.into_inner()))
+}
+
 /// Executes a command as `Execute` does. Some of the methods had no request id.
 pub(crate) async fn execute<T: DeserializeOwned>(
-    service: &impl Cluster,
+    Called(service, caller): Called<'_, impl Cluster>,
     request_id: Option<String>,
     command: Command,
 ) -> Result<T, Status> {
     let request_id = request_id.map_or_else(api::random::random_hex::<16>, Ok).map_err(internal)?;
     let command_json = serde_json::to_vec(&command).map_err(internal)?;
-    let request = Request::new(pb::ExecuteRequest { request_id, command_json, user: None });
+    let mut request = Request::new(pb::ExecuteRequest { request_id, command_json, user: None });
+    request.extensions_mut().insert(caller);
     serde_json::from_slice(&service.execute(request).await?.into_inner().json).map_err(internal)
 }
 
@@ -100,7 +110,7 @@ pub(crate) fn record(kind: &str, Recorded { version, record }: Recorded<Value>) 
 
 /// Executes a command whose answer is one record of this kind.
 pub(crate) async fn one(
-    service: &impl Cluster,
+    service: Called<'_, impl Cluster>,
     kind: &str,
     request_id: Option<String>,
     command: Command,

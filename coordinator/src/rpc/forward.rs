@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::NodeId;
+use api::caller::Caller;
 use api::pb::cluster_client::ClusterClient;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
@@ -47,11 +48,15 @@ impl Forwarder {
         There: Future<Output = Result<Response<A>, Status>>,
     {
         let was_forwarded = request.metadata().contains_key(FORWARDED_KEY);
+        // The coordinator's own requests have none.
+        let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
         match self.route(was_forwarded).await? {
             Route::Here(leadership) => here(leadership, request).await.map(Response::new),
             Route::There(leader, rpc) => {
-                self.wait_for(leader, there(rpc, self.peers.forwarded(request))).await
+                let mut request = self.peers.forwarded(request);
+                caller.iter().for_each(|caller| caller.attach(request.metadata_mut()));
+                self.wait_for(leader, there(rpc, request)).await
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::caller::Role;
 use api::protocol::query::{Condition, Operator, PAGE_RECORDS_MAX, Page, Query};
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_REPLICAS, Workload, noun};
 use api::spec::command::KIND_COMMAND;
@@ -9,6 +10,7 @@ use api::tracking::KIND_RUN;
 use api::{Name, Spec, pb};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::run::Outside;
+use coordinator_core::rights::{Action, Rights};
 use coordinator_core::{Records, locate};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use history::curves::{CurveError, Run, Selection, Source, send_run};
@@ -20,6 +22,7 @@ use tonic::Status;
 
 use crate::leader::commands::Commands;
 use crate::leader::leadership::Leadership;
+use crate::rpc::entrance::Entrance;
 use crate::rpc::reply;
 use crate::rpc::status::refused;
 
@@ -30,9 +33,43 @@ const READS_MAX: usize = 8;
 /// Frames of a run that wait for the client.
 const FRAMES_AHEAD: usize = 2;
 
+/// Finds runs for a caller.
+pub(crate) struct Reader<'a> {
+    pub(crate) commands: &'a Commands,
+    pub(crate) entrance: &'a Entrance,
+    pub(crate) rights: Rights,
+}
+
+impl Reader<'_> {
+    /// Those of the caller's own projects come first.
+    async fn find(&self, kind: Option<&str>, name: &str) -> Result<(Run, Vec<Source>), Status> {
+        let Self { commands, entrance, rights } = self;
+        // The chosen project narrows only lists.
+        let mut own = rights.clone();
+        own.caller.project.clear();
+        let found = match find(commands, &own, kind, name).await {
+            Err(missing) if missing.code() == tonic::Code::NotFound && !rights.is_administrator => {
+                let all = Rights { is_administrator: true, ..Rights::default() };
+                find(commands, &all, kind, name).await.map_err(|_| missing)?
+            }
+            found => found?,
+        };
+        let records = commands.raft.records();
+        for source in &found.1 {
+            entrance.allow(
+                rights,
+                &records,
+                "metrics",
+                Action::Workload(Role::Viewer, source.id.as_str()),
+            )?;
+        }
+        Ok(found)
+    }
+}
+
 /// The answer. Wrong names are refused before it begins.
 pub(crate) async fn answer(
-    commands: &Commands,
+    reader: &Reader<'_>,
     leadership: Leadership,
     store: Store,
     request: &pb::MetricsRequest,
@@ -44,7 +81,7 @@ pub(crate) async fn answer(
     }
     let mut runs = Vec::new();
     for name in &selection.runs {
-        runs.push(find(commands, selection.kind.as_deref(), name).await?);
+        runs.push(reader.find(selection.kind.as_deref(), name).await?);
     }
     leadership.journal.replayed().await?;
     let selection = Arc::new(selection);
@@ -83,6 +120,7 @@ pub(crate) async fn answer(
 /// The run with this name, and the records that have its points.
 async fn find(
     commands: &Commands,
+    rights: &Rights,
     kind: Option<&str>,
     name: &str,
 ) -> Result<(Run, Vec<Source>), Status> {
@@ -93,10 +131,11 @@ async fn find(
             format!("a `{other}` has no metrics: expected a job, a command, an endpoint or a run");
         return Err(Status::invalid_argument(text));
     }
-    let records = commands.raft.records();
+    let all = commands.raft.records();
+    let records = rights.readable(&all);
     for kind in &kinds {
         if *kind == KIND_RUN {
-            if let Some(run) = outside(commands, &records, name).await? {
+            if let Some(run) = outside(commands, rights, &records, name).await? {
                 return Ok(run);
             }
             continue;
@@ -104,7 +143,7 @@ async fn find(
         let mut found = Vec::new();
         if *kind == KIND_ENDPOINT && !name.starts_with('@') {
             let parent = Condition::new("parent", Operator::Equal, format!("{kind}/{name}"));
-            found = list(commands, KIND_REPLICAS, parent, u32::MAX).await?;
+            found = list(commands, rights, KIND_REPLICAS, parent, u32::MAX).await?;
         }
         if found.is_empty() {
             found.extend(read(&records, stored_as(kind), name)?);
@@ -131,12 +170,14 @@ fn stored_as(kind: &str) -> &str {
 /// The run outside the cluster with this id, or the only one with this name.
 async fn outside(
     commands: &Commands,
+    rights: &Rights,
     records: &Records,
     name: &str,
 ) -> Result<Option<(Run, Vec<Source>)>, Status> {
     let mut found: Vec<RecordOf<Outside>> = Vec::from_iter(read(records, KIND_RUN, name)?);
     if found.is_empty() && !name.starts_with('@') {
-        found = list(commands, KIND_RUN, Condition::new("title", Operator::Equal, name), 2).await?;
+        found = list(commands, rights, KIND_RUN, Condition::new("title", Operator::Equal, name), 2)
+            .await?;
     }
     if found.len() > 1 {
         return Err(Status::failed_precondition(format!(
@@ -173,6 +214,7 @@ fn read<T: DeserializeOwned>(
 /// The records of a kind that meet a condition, the oldest first, until there are `enough`.
 async fn list<T: DeserializeOwned>(
     commands: &Commands,
+    rights: &Rights,
     kind: &str,
     condition: Condition,
     enough: u32,
@@ -180,6 +222,7 @@ async fn list<T: DeserializeOwned>(
     let limit = Some(enough.min(PAGE_RECORDS_MAX));
     let mut query =
         Query { kinds: vec![kind.into()], filter: vec![condition], limit, ..Query::default() };
+    rights.narrow(&mut query);
     let mut found = Vec::new();
     loop {
         let json = commands.index.page(&commands.raft, &query).await?;

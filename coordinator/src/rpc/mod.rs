@@ -3,9 +3,11 @@
 mod changes;
 pub(crate) mod cluster_service;
 pub(crate) mod enrolment;
+pub(crate) mod entrance;
 pub(crate) mod event_stream;
 mod former;
 pub(crate) mod forward;
+mod members;
 mod metrics;
 pub(crate) mod peers;
 pub(crate) mod reply;

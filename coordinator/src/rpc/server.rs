@@ -14,8 +14,9 @@ use api::protocol::connect::ConnectError;
 use api::protocol::session::MESSAGE_BYTES_MAX;
 use axum::Router;
 use axum::extract::Request;
-use axum::response::IntoResponse;
-use gateway::{ConnectionLimits, coordinator_tls};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use gateway::{Certified, ConnectionLimits, coordinator_tls};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -24,6 +25,7 @@ use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
+use crate::audit::{AuditLog, Witness};
 use crate::coordinator_error::CoordinatorError;
 use crate::flight::FlightDesk;
 use crate::http::HttpAddress;
@@ -34,10 +36,11 @@ use crate::logs::log_stream::LogSources;
 use crate::raft_node::RaftService;
 use crate::rpc::cluster_service::ClusterService;
 use crate::rpc::enrolment::EnrolmentService;
+use crate::rpc::entrance::Entrance;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::peers::Peers;
 use crate::rpc::session::SessionService;
-use crate::rpc::token::TokenCheck;
+use crate::rpc::token::{TokenCheck, uncertified};
 
 /// Largest number of connections: one for each worker, each other coordinator and each running command.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -54,6 +57,9 @@ pub(crate) struct Services {
     pub(crate) cluster_id: String,
     pub(crate) token: TokenCheck,
     pub(crate) validate: Validate,
+    pub(crate) audit: api::audit::Sink,
+    pub(crate) audit_log: AuditLog,
+    pub(crate) witness: Witness,
     pub(crate) index: Index,
     pub(crate) leaderships: Leaderships,
     pub(crate) peers: Arc<Peers>,
@@ -87,7 +93,15 @@ impl Services {
             .max_decoding_message_size(MESSAGE_BYTES_MAX + FRAME_MARGIN)
             .max_encoding_message_size(MESSAGE_BYTES_MAX + FRAME_MARGIN);
         let raft = self.logs.raft.clone();
+        let entrance = Entrance {
+            token: self.token.clone(),
+            has_tls: config.tls.is_enabled(),
+            raft: raft.clone(),
+            audit: self.audit.clone(),
+            store_uri: config.store_uri(),
+        };
         let cluster = ClusterServer::new(ClusterService {
+            entrance: entrance.clone(),
             forwarder: Forwarder {
                 leaderships: self.leaderships,
                 peers: self.peers,
@@ -98,6 +112,8 @@ impl Services {
                 index: self.index,
                 desk: self.desk,
                 validate: self.validate,
+                audit_log: self.audit_log,
+                witness: self.witness,
             },
             logs: self.logs,
             http: self.http,
@@ -107,7 +123,7 @@ impl Services {
         let enrolment = EnrolmentService { token: self.token.secret(), config: config.clone() };
         // Raft checks the token itself, and enrolment an invitation.
         let routes = Routes::new(self.raft.into_server())
-            .add_service(InterceptedService::new(cluster, self.token.clone()))
+            .add_service(InterceptedService::new(cluster, entrance))
             .add_service(InterceptedService::new(sessions, self.token))
             .add_service(EnrolmentServer::new(enrolment));
         let mut fronts = self.fronts;
@@ -117,8 +133,20 @@ impl Services {
                 false => Status::unimplemented("").into_http::<Body>().into_response(),
             }
         };
-        let router = routes.prepare().into_axum_router().fallback(others);
+        let mut router = routes.prepare().into_axum_router().fallback(others);
+        if config.tls.is_enabled() {
+            router = router.layer(middleware::from_fn(ask_for_certificate));
+        }
         serve(config, listener, router, shutdown)
+    }
+}
+
+/// Only the service for clients can be called without a certificate. Its entrance then asks for a key.
+async fn ask_for_certificate(request: Request, next: Next) -> Response {
+    let is_open = request.uri().path().starts_with("/cohort.v1.Cluster/");
+    match is_open || request.extensions().get::<Certified>().is_some() {
+        true => next.run(request).await,
+        false => uncertified().into_http::<Body>().into_response(),
     }
 }
 

@@ -2,8 +2,28 @@
 
 use api::Address;
 use api::protocol::connect::LEADER_KEY;
-use coordinator_core::Refusal;
-use tonic::Status;
+use coordinator_core::{RecordKey, Refusal, Transaction};
+use tonic::{Code, Status};
+
+/// The subject of a request that was refused has this kind. Its id is the code and the message.
+pub(crate) const KIND_REFUSAL: &str = "refusal";
+/// So much of the message is remembered.
+const REFUSAL_CHARS_MAX: usize = 500;
+
+/// The transaction that remembers a refusal, if that depends on the records.
+pub(crate) fn remember(status: &Status) -> Option<Transaction> {
+    let (code, text) = (status.code(), status.message());
+    let id = format!("{} {text:.REFUSAL_CHARS_MAX$}", i32::from(code));
+    let subject = Some(RecordKey::new(KIND_REFUSAL, id));
+    matches!(code, Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition)
+        .then(|| Transaction { subject, ..Transaction::default() })
+}
+
+/// The refusal in the subject of that transaction.
+pub(crate) fn remembered(subject: &RecordKey) -> Status {
+    let (code, text) = subject.id.split_once(' ').unwrap_or_default();
+    Status::new(code.parse().map_or(Code::Aborted, Code::from_i32), text)
+}
 
 /// This coordinator stopped leading before it could answer. The client can try again.
 pub(crate) fn leadership_lost() -> Status {
@@ -17,6 +37,8 @@ pub(crate) fn refused(refusal: Refusal, taken: bool) -> Status {
         Refusal::Conflict(text) if taken => Status::already_exists(text),
         Refusal::Conflict(text) => Status::failed_precondition(text),
         Refusal::Invalid(text) => Status::invalid_argument(text),
+        Refusal::Denied(denied) if denied.is_unknown => Status::unauthenticated(denied.message),
+        Refusal::Denied(denied) => Status::permission_denied(denied.message),
         Refusal::Unavailable(fault) => Status::unavailable(fault.to_string()),
     }
 }

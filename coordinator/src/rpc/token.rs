@@ -48,6 +48,13 @@ pub(crate) fn refused(what: &str) -> Status {
     ))
 }
 
+/// The answer to a caller that needs a certificate, and has shown none.
+pub(crate) fn uncertified() -> Status {
+    Status::unauthenticated(
+        "only a key works without a certificate: set `tls.certificate` and `tls.key`, or use `cluster login`",
+    )
+}
+
 /// The time does not depend on the position of the first difference.
 fn equal_in_constant_time(expected: &[u8], shown: &[u8]) -> bool {
     if expected.len() != shown.len() {

@@ -129,5 +129,10 @@ async fn with_certificates_all_traffic_is_mutual_tls() {
         let error = guard("connect", connected).await.expect_err("a stranger");
         assert_eq!(error.exit_class(), ExitClass::Unavailable, "{error}");
     }
+    // Only a key works without a certificate.
+    let only_authority = TlsSection { ca: tls.ca.clone(), ..TlsSection::default() };
+    let connected = ClusterClient::connect(&addresses, &only_authority, Secret::new(TOKEN));
+    let error = guard("connect", connected).await.expect_err("no certificate");
+    assert_eq!(error.exit_class(), ExitClass::Denied, "{error}");
     group.stop_all().await;
 }

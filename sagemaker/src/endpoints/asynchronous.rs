@@ -58,7 +58,8 @@ pub(crate) fn summary(
 ) -> Option<(String, Value)> {
     let settings =
         endpoint.status.routes().iter().find_map(|it| it.spec.serving.asynchronous.clone())?;
-    let settings = &queue::filled(settings, &api.options.store.uri, &endpoint.name);
+    let settings =
+        &queue::filled(settings, &api.options.store.uri, endpoint.project(), &endpoint.name);
     let Asynchronous { output, failures, concurrency, topics, .. } = settings;
     let present = |mut object: Value| {
         object
@@ -91,6 +92,7 @@ pub(crate) fn endpoint_of(path: &str) -> Option<&str> {
 /// `InvokeEndpointAsync`.
 pub(crate) async fn invoke(
     caller: &Caller,
+    pass: &gate::Pass,
     name: &str,
     head: Parts,
     body: Bytes,
@@ -114,9 +116,13 @@ pub(crate) async fn invoke(
     let id = name_of(name)
         .map_err(|_| invalid(format!("Endpoint {name} of account {ACCOUNT} not found.")))?;
     let request = Request::post(format!("/endpoints/{id}/async-invocations"));
-    let request = request.extension(Trusted).extension(Region(caller.region.clone()));
+    let request = request.extension(Region(caller.region.clone()));
     let mut request = request.body(Body::from(body)).unwrap_or_default();
     *request.headers_mut() = head.headers;
+    // A key for one endpoint must not choose where the output goes, and so replace that of another caller.
+    if pass.rights().endpoint.is_none() {
+        request.extensions_mut().insert(Trusted);
+    }
     // These describe the call, not the payload.
     for name in [header::ACCEPT, header::CONTENT_TYPE, header::AUTHORIZATION] {
         request.headers_mut().remove(name);

@@ -152,6 +152,39 @@ impl Fields<'_> {
         self.add("any command that fails", &refused);
     }
 
+    fn with_other_coordinators(&mut self) {
+        self.run("coordinator list", "");
+        self.run("backup", "backup --without-store");
+        self.run("certs", "--output cluster/tls --new-authority");
+        let folder = scratch();
+        let hosts = crate::members::Hosts::new(&folder, 3);
+        let config = hosts.config("c1", &[1]);
+        let mut run = |name: &str, arguments: &[&str]| {
+            let words: Vec<_> = name.split(' ').chain(arguments.iter().copied()).collect();
+            self.add(name, &crate::common::ask_json(&config, &words).expect_code(0));
+        };
+        let _first = crate::common::roles::start_coordinator(&config);
+        let _others = [2, 3].map(|node| hosts.join(node));
+        wait_for_workers(&config, 0);
+        run("coordinator add", &["2", &hosts.address(2)]);
+        run("coordinator replace", &["2", "3", &hosts.address(3)]);
+        run("coordinator remove", &["3"]);
+        let mut restore = command(Path::new("restored"), &["--json", "restore", "backup"]);
+        self.add(
+            "restore",
+            &Running::start(restore.current_dir(self.folder)).finish().expect_code(0),
+        );
+    }
+
+    fn with_an_encrypted_store(&mut self) {
+        let folder = self.folder.join("encrypted");
+        let (key, keys) = (self.folder.join("store.key"), ["1", "2"].map(|digit| digit.repeat(64)));
+        fs::write(&key, keys.join("\n")).and_then(|()| fs::create_dir(&folder)).expect("written");
+        let config = format!("[store.encryption]\nkey_file = {key:?}\n");
+        let (_up, dir) = crate::common::up_with_config(&folder, &config, 1);
+        self.add("renew-key", &crate::common::ask_json(&dir, &["renew-key"]).expect_code(0));
+    }
+
     fn with_workers(&mut self) {
         self.run("status", "");
         self.run("env", "--user user");
@@ -163,6 +196,36 @@ impl Fields<'_> {
             self.start("workers", "").finish().stdout.contains("\"reason\"").then_some(())
         });
         self.run("undrain", "w1");
+        let mut pool = self.start("capacity", "--min 1 --max 1 true");
+        pool.wait_for("a machine", |event| event["event"] == "started");
+        pool.signal(Signal::SIGTERM);
+        self.add("capacity", &pool.finish().expect_code(0));
+    }
+
+    fn with_a_team(&mut self) {
+        self.run("project add", "vision --description images --folder /data --bucket images");
+        self.run("project set", "vision --gpus 1");
+        self.run("project list", "");
+        self.run("user add", "ada --administrator");
+        self.run("user set", "ada --title Ada");
+        self.run("user list", "");
+        let key = self.run("key create", "--user ada").last_json();
+        self.run("key list", "");
+        for change in ["roles on", "roles show", "roles off"] {
+            self.run(change, "");
+        }
+        let login = crate::teams::login(
+            &self.folder.join("cluster"),
+            &self.folder.join("ada"),
+            &key["key"],
+        );
+        self.add("login", &login.expect_code(0));
+        self.run("whoami", "");
+        self.add("logout", &crate::common::ask_json(&self.folder.join("ada"), &["logout"]));
+        self.run("key revoke", key["id"].as_str().expect("an id"));
+        self.run("user remove", "ada");
+        self.run("delete", "images --kind bucket");
+        self.run("project remove", "vision");
     }
 
     fn with_a_running_job(&mut self) {
@@ -175,6 +238,10 @@ impl Fields<'_> {
         follow.wait_for_checkpoint(1);
         self.run("job", "long");
         self.run("jobs", "");
+        self.run("run", "--detach --name waits --host-label zone=none true");
+        self.run("queue", "");
+        self.run("stop", "waits");
+        self.run("delete", "waits");
         self.run("chaos run", "--duration 5s --every 1s --dry-run");
         self.run("chaos run", "--duration 1ms --every 1h");
         let stop = |fields: &mut Self| {
@@ -457,6 +524,7 @@ fn no_field_disappears_and_their_page_is_current() {
     up.wait_for("up", |event| event["event"] == "up");
     wait_for_workers(&folder.join("cluster"), 1);
     fields.with_workers();
+    fields.with_other_coordinators();
     fields.with_a_running_job();
     fields.with_a_finished_job();
     fields.with_models();
@@ -476,8 +544,15 @@ fn no_field_disappears_and_their_page_is_current() {
     fields.with_a_pipeline();
     fields.with_schedules();
     fields.with_triggers();
+    fields.run("project set", "default --budget 100");
+    fields.run("cost", "");
+    fields.run("cleanup", "--delete-runs-after 1s");
+    fields.run("audit", "--action tag --limit 1");
+    fields.run("audit", "--verify");
+    fields.with_a_team();
     fields.run("down", "");
     fields.add("up", &up.finish());
+    fields.with_an_encrypted_store();
     fields.without_a_cluster();
 
     list::compare("json", &fields.found);

@@ -248,6 +248,7 @@ fn configure(folder: &Path) -> Result<(PathBuf, Access)> {
         store_uri: config.store.uri,
         config: Some(path.clone()),
         pid: 0,
+        ..Access::default()
     };
     Ok((path, access))
 }

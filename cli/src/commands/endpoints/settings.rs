@@ -3,7 +3,6 @@
 use clap::Args;
 use client::ClusterClient;
 use serde_json::{Map, Value, json};
-use store::buckets::default_uri;
 
 use crate::error::{CliError, Result};
 
@@ -29,6 +28,12 @@ pub(super) struct Settings {
     /// Look no features up any more.
     #[arg(long, conflicts_with = "features")]
     no_features: bool,
+    /// Run replicas only on hosts with this label; KEY= takes that back [default: unchanged].
+    #[arg(long, value_name = "KEY=VALUE", value_parser = crate::args::label)]
+    host_label: Vec<(String, String)>,
+    /// Run replicas only on GPUs with these words in their name, such as H200; '' takes that back [default: unchanged].
+    #[arg(long, value_name = "KIND")]
+    gpu_kind: Option<String>,
     #[command(flatten)]
     asynchronous: super::asynchronous::Asynchronous,
 }
@@ -45,16 +50,22 @@ impl Settings {
     }
 
     /// The changes of [`api::spec::serving::Serving`]. `null` removes a setting.
-    pub(super) fn patch(&self, store_uri: &str) -> Map<String, Value> {
+    pub(super) fn patch(&self, files: &str) -> Map<String, Value> {
         let unless_zero = |number: u32| json!((number > 0).then_some(number));
         let capture = self.capture.map(|percent| match (percent, &self.capture_to) {
             (0, _) => Value::Null,
             (_, Some(uri)) => json!({ "percent": percent, "uri": uri }),
             (_, None) => {
-                json!({ "percent": percent, "first_uri": default_uri(store_uri, "capture") })
+                json!({ "percent": percent, "first_uri": format!("{files}capture") })
             }
         });
+        let unless_empty = |text: &String| json!((!text.is_empty()).then_some(text));
+        let labels = self.host_label.iter().map(|(key, value)| (key.clone(), unless_empty(value)));
+        let mut hosts = Map::new();
+        hosts.extend((!self.host_label.is_empty()).then(|| ("labels".into(), labels.collect())));
+        hosts.extend(self.gpu_kind.as_ref().map(|kind| ("gpu_kind".into(), unless_empty(kind))));
         let changes = [
+            ("hosts", (!hosts.is_empty()).then_some(Value::Object(hosts))),
             ("asynchronous", self.asynchronous.patch()),
             ("capture", capture),
             (

@@ -11,13 +11,12 @@ use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::monitor::{Alert, Input, Monitor, MonitorSpec, Subject};
 use coordinator_core::kinds::pipeline::RunSpec;
 use serde_json::json;
-use store::buckets::default_uri;
 
 use super::program::{self, Columns};
 use crate::args::Global;
 use crate::commands::table::{self, one_of};
 use crate::commands::{pipeline, starter};
-use crate::context::{Access, connect};
+use crate::context::{connect, files};
 use crate::error::{CliError, Result};
 
 const PROBLEMS: [(&str, &str); 3] = [
@@ -87,9 +86,8 @@ fn alert(text: &str) -> std::result::Result<Alert, &'static str> {
     Ok(Alert { violations, of_last })
 }
 
-fn apply(global: &Global, args: &Create, on_violation: Option<Child>) -> Result<Apply> {
-    // A file can be checked without a cluster.
-    let store_uri = Access::find(global).map(|found| found.0.store_uri).unwrap_or_default();
+async fn apply(global: &Global, args: &Create, on_violation: Option<Child>) -> Result<Apply> {
+    let files = files(global).await;
     let (subject, has_labels) = (args.watch, program::needs_labels(args.watch));
     let input = match args.endpoint.starts_with("s3://") {
         true => Input::Batches(args.endpoint.clone()),
@@ -109,8 +107,8 @@ fn apply(global: &Global, args: &Create, on_violation: Option<Child>) -> Result<
     let problem = PROBLEMS.iter().find(|(name, _)| Some(*name) == args.problem.as_deref());
     let (baseline, check) =
         program::of_monitor(subject, &name, &args.baseline, &args.columns, problem.map(|it| it.1))?;
-    let usual = || default_uri(&store_uri, &format!("labels/{}", args.endpoint.to_lowercase()));
-    let output = args.output.clone().unwrap_or_else(|| default_uri(&store_uri, "monitors"));
+    let usual = || format!("{files}labels/{}", args.endpoint.to_lowercase());
+    let output = args.output.clone().unwrap_or_else(|| format!("{files}monitors"));
     let command = check.with("min_rows", Some(args.min_rows)).command();
     let plain = MonitorSpec::new(subject, input, command, output);
     let spec = MonitorSpec {
@@ -132,13 +130,13 @@ fn apply(global: &Global, args: &Create, on_violation: Option<Child>) -> Result<
 
 pub(super) async fn create(global: &Global, args: &Create) -> Result<()> {
     // Before a pipeline is saved.
-    apply(global, args, None)?;
+    apply(global, args, None).await?;
     super::analysis::check_exists(&args.baseline)?;
     let run = match &args.on_violation {
         Some(name) => Some(pipeline::child(global, name, &[], &[]).await?),
         None => None,
     };
-    let (wanted, client) = (apply(global, args, run)?, connect(global).await?);
+    let (wanted, client) = (apply(global, args, run).await?, connect(global).await?);
     // One without a baseline must not be in the way of the corrected command.
     let former = client.record::<Monitor>(wanted.name.as_str()).await;
     let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
@@ -162,12 +160,13 @@ pub(super) async fn create(global: &Global, args: &Create) -> Result<()> {
 }
 
 /// What creates or replaces the monitor in a table. Its pipeline need not be saved yet: it can be the one with this step.
-pub fn step(global: &Global, origin: &str, mut table: toml::Table) -> Result<Child> {
+pub async fn step(global: &Global, origin: &str, mut table: toml::Table) -> Result<Child> {
     let Some(toml::Value::String(endpoint)) = table.remove("endpoint") else {
         return Err(CliError::usage(format!("{origin}: [monitor]: expected endpoint = \"NAME\"")));
     };
     let args: Create = table::options(origin, "monitor create", &table, vec![endpoint])?;
     let run = args.on_violation.as_deref().map(str::parse::<Name>).transpose()?;
     apply(global, &args, run.map(|name| Child::Record(RunSpec::new(name).start())))
+        .await
         .map(Child::Record)
 }

@@ -371,6 +371,10 @@ impl Checked {
     ) -> Result<PipelineSpec> {
         let mut spec = self.spec.clone();
         let Definition { steps, outputs, sources, shell, .. } = &mut spec.definition;
+        // Only the token reaches the store itself.
+        if outputs.is_none() && access.credential()?.is_some() {
+            *outputs = Some(crate::context::files(global).await + &runs_folder(&self.name));
+        }
         if outputs.is_none() && store.encryption != Default::default() {
             return Err(CliError::usage(
                 "the store is encrypted, but the files that steps pass on are not",
@@ -390,7 +394,7 @@ impl Checked {
                     continue;
                 };
                 if !secrets.is_empty() {
-                    command["secrets"] = json!(run::encrypt(access, secrets)?);
+                    command["secrets"] = json!(run::encrypt(access, secrets).await?);
                 }
                 match Some(run::shell(args)).filter(|it| access.is_here() && !it.is_empty()) {
                     // The definition has it once for all steps.

@@ -246,7 +246,7 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             transform::child(global, &transform::of_table(ORIGIN, &keys)?).await?
         }
         "optimize" => crate::commands::optimize::step(ORIGIN, &keys)?,
-        "monitor" => monitor::step(global, ORIGIN, keys)?,
+        "monitor" => monitor::step(global, ORIGIN, keys).await?,
         "compare" | "clarify" => {
             keys.entry("output").or_insert(OWN_ADDRESS.into());
             monitor::analysis::step(ORIGIN, kind, keys)?

@@ -9,7 +9,6 @@ use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, ImageSpec, PythonSpec,
 use api::spec::limit::Limit;
 use api::{JobSpec, Name, Secret};
 use regex::Regex;
-use store::seal_secret;
 
 use crate::args::Run;
 use crate::context::Access;
@@ -69,11 +68,13 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
         channels,
         pipes: args.pipe.iter().cloned().collect(),
         sagemaker: args.sagemaker,
+        network_isolation: args.network_isolation,
         python,
         image,
         metrics,
         rules: rules(&args.rule)?,
         resources,
+        queue: args.queue.chosen().map_err(CliError::usage)?,
         environment,
         tags: args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?,
         ..CommandSpec::new(name, args.command.clone())
@@ -175,13 +176,15 @@ pub fn secret(text: &str) -> Result<(String, Secret)> {
 }
 
 /// Encrypts secrets for the workers of the cluster.
-pub fn encrypt(access: &Access, secrets: &[(String, Secret)]) -> Result<BTreeMap<String, String>> {
-    let token = access.token()?;
-    let encrypted = secrets.iter().map(|(name, value)| {
-        let too_long = || CliError::usage(format!("--secret {name}: it has more than 64 KiB"));
-        Ok((name.clone(), seal_secret(&token, name, value).ok_or_else(too_long)?))
-    });
-    encrypted.collect()
+pub async fn encrypt(
+    access: &Access,
+    secrets: &[(String, Secret)],
+) -> Result<BTreeMap<String, String>> {
+    let mut encrypted = BTreeMap::new();
+    for (name, value) in secrets {
+        encrypted.insert(name.clone(), access.seal(name, value).await?);
+    }
+    Ok(encrypted)
 }
 
 /// The name of a metric and its regular expression from `NAME=REGEX`.

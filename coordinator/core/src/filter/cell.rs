@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use serde_json::Value;
 
 use crate::kinds::{Envelope, Row};
+use crate::rights::{NO_PROJECT, is_shared};
 
 /// Texts are sorted by so many bytes. It keeps cursors short.
 const KEY_BYTES_MAX: usize = 256;
@@ -158,6 +159,7 @@ pub fn cells(kind: &str, id: &str, record: &Envelope, row: Row) -> Vec<(String, 
         ("id", Some(id)),
         ("name", Some(record.name.as_str())),
         ("user", Some(record.owner.as_str())),
+        ("project", Some(if is_shared(kind, id) { NO_PROJECT } else { record.project() })),
         ("parent", parent.as_deref()),
         ("state", Some(state.as_str())),
         ("reason", Some(row.reason.as_str())),

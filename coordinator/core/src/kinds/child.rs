@@ -117,4 +117,14 @@ pub struct Sender {
     pub region: String,
     /// Where the API was found. Jobs use the same address.
     pub url: String,
+    /// The project of the record. The leader sets it in its tasks, whatever a client has written.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
+}
+
+impl Sender {
+    /// With whose rights a task works for it.
+    pub fn caller(&self) -> api::caller::Caller {
+        api::caller::Caller::leader(&self.user, &self.project)
+    }
 }

@@ -36,6 +36,8 @@ pub trait Kind: Sized + Sync {
     const IS_ARCHIVED_WHEN_IDLE: bool = false;
     /// Whether users can change a record of it that another record has created.
     const IS_OPEN_TO_USERS: bool = false;
+    /// Whether only administrators can create, change and delete its records.
+    const IS_FOR_ADMINISTRATORS: bool = false;
     /// What users ask for.
     type Spec: Serialize + DeserializeOwned;
     /// What has become of it.
@@ -126,7 +128,7 @@ pub struct Plan {
     pub owns_folders: bool,
 }
 
-/// A change of a child. New children get the user and the tags of their parent.
+/// A change of a child. New children get the user, the project and the tags of their parent.
 #[derive(Clone, Debug)]
 pub enum Action {
     /// Starts a workload, or changes the replicas that have this name.
@@ -152,6 +154,7 @@ pub trait AnyKind: Sync {
     fn is_active(&self) -> bool;
     fn is_archived_when_idle(&self) -> bool;
     fn is_open_to_users(&self) -> bool;
+    fn is_for_administrators(&self) -> bool;
     fn id(&self, name: &Name, spec: &Value, view: &View<'_>) -> Result<String, Refusal>;
     /// The status of a new record is `null`.
     fn admit(
@@ -201,6 +204,10 @@ impl<K: Kind> AnyKind for K {
 
     fn is_open_to_users(&self) -> bool {
         K::IS_OPEN_TO_USERS
+    }
+
+    fn is_for_administrators(&self) -> bool {
+        K::IS_FOR_ADMINISTRATORS
     }
 
     fn id(&self, name: &Name, spec: &Value, view: &View<'_>) -> Result<String, Refusal> {
@@ -258,9 +265,10 @@ impl<K: Kind> AnyKind for K {
         };
         let mut row = K::row(&typed);
         row.columns.extend(K::links(&typed).columns());
+        let project = typed.project.clone();
         let Record { format, id, name, owner, tags, parent, created_ms, revision, desired, .. } =
             typed;
-        let rest = Record::of(id, name, IgnoredAny, IgnoredAny);
+        let rest = Record { project, ..Record::of(id, name, IgnoredAny, IgnoredAny) };
         Ok((Record { format, owner, tags, parent, created_ms, revision, desired, ..rest }, row))
     }
 

@@ -28,6 +28,7 @@ pub mod recommendation;
 pub mod run;
 pub mod schedule;
 pub mod starter;
+pub mod team;
 pub mod transform;
 pub mod trial;
 pub mod trigger;
@@ -75,6 +76,11 @@ pub const KINDS: &[&dyn AnyKind] = &[
     &flow::Flow,
     &notebook::Notebook,
     &notebook::Lifecycle,
+    &team::User,
+    &team::Project,
+    &team::Key,
+    &team::Bucket,
+    &team::Roles,
 ];
 
 /// The kind with this name.

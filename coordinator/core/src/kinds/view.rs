@@ -12,6 +12,7 @@ use super::demand::Demands;
 use super::kind::{Envelope, Row};
 use crate::decision::Millis;
 use crate::records::{RecordError, Records};
+use crate::spending::Spent;
 use crate::transaction::RecordKey;
 
 /// Numbers that a child has reported. They are only in the leader's memory, and only for some minutes.
@@ -45,7 +46,7 @@ pub(crate) struct Memory {
     pub(crate) demands: BTreeMap<Name, Demands>,
 }
 
-/// The other records, the time, and what the leader remembers. It notes what is read, so that the leader can look at the
+/// The other records of its project, the time, and what the leader remembers. It notes what is read, so that the leader can look at the
 /// record again when that changes.
 #[derive(Debug)]
 pub struct View<'a> {
@@ -57,6 +58,10 @@ pub struct View<'a> {
     pub refusal: Option<String>,
     /// Who has sent the request that is admitted; empty: not known.
     pub user: String,
+    /// The address of the store.
+    pub(crate) store: &'a str,
+    /// For the record of a project: what it has spent.
+    pub(crate) spent: Spent,
     records: &'a Records,
     memory: &'a Memory,
     /// An empty id stands for all records of the kind.
@@ -72,8 +77,19 @@ impl<'a> View<'a> {
         since: Millis,
         now: Millis,
     ) -> Self {
-        let (read, fault) = Default::default();
-        Self { now, since, refusal: None, user: String::new(), records, memory, read, fault }
+        let (read, fault, spent) = Default::default();
+        Self {
+            now,
+            since,
+            refusal: None,
+            user: String::new(),
+            store: "",
+            spent,
+            records,
+            memory,
+            read,
+            fault,
+        }
     }
 
     /// A record by its id.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use api::caller::Caller;
 use api::ids::Name;
 use api::job::{Determinism, JobSpec};
 use api::protocol::command::{Apply, Command};
@@ -27,10 +28,12 @@ use crate::kinds::model::{self, Files, ModelSpec, State};
 use crate::kinds::model_group::ModelGroup;
 use crate::kinds::notebook::{self, Notebook};
 use crate::kinds::recommendation::Recommendation;
+use crate::kinds::team::{self, Project};
 use crate::kinds::transform;
 use crate::kinds::{Envelope, Kind};
 use crate::names;
 use crate::records::Records;
+use crate::rights::{self, Rights};
 use crate::transaction::RecordKey;
 
 /// Workloads that have not ended.
@@ -46,11 +49,24 @@ type Reply = Result<RecordKey, Refusal>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Origin {
     pub(super) owner: String,
+    /// As in the envelope.
+    pub(super) project: String,
     pub(super) tags: BTreeMap<String, String>,
     pub(super) parent: Option<Reference>,
 }
 
 impl Origin {
+    /// That of what a workload makes, which is not its child.
+    pub(super) fn of(workload: &Workload) -> Self {
+        let (owner, project) = (workload.owner.clone(), workload.project.clone());
+        Self { owner, project, tags: workload.tags.clone(), parent: None }
+    }
+
+    /// The name of the project.
+    pub(super) fn project(&self) -> &str {
+        api::records::project_name(&self.project)
+    }
+
     /// The same without a parent.
     pub(super) fn unowned(&self) -> Self {
         Self { parent: None, ..self.clone() }
@@ -58,15 +74,39 @@ impl Origin {
 }
 
 impl Leader {
-    pub(super) fn execute(
+    /// Carries out a command if its caller may.
+    pub(super) fn enter(
+        &mut self,
+        draft: &mut Draft,
+        records: &Records,
+        caller: &Caller,
+        command: Command,
+    ) -> Reply {
+        let rights = Rights::of(records, caller, self.now)?;
+        let project = rights.allow_command(records, &command)?;
+        let (owner, stored) = (rights.caller.user, api::records::stored_project(&project));
+        let origin = Origin { owner, project: stored, ..Origin::default() };
+        let refers = match &command {
+            Command::Apply(apply) => !team::has_kind(&apply.kind),
+            other => matches!(other, Command::Submit { .. }),
+        };
+        match self.execute(draft, records, self.now, origin, command) {
+            // The caller may see it in another project.
+            Err(Refusal::NotFound(text)) if refers && records.count(Project::NAME) > 0 => {
+                Err(Refusal::NotFound(format!("in project `{project}`: {text}")))
+            }
+            reply => reply,
+        }
+    }
+
+    fn execute(
         &mut self,
         draft: &mut Draft,
         records: &Records,
         now: Millis,
-        user: String,
+        origin: Origin,
         command: Command,
     ) -> Reply {
-        let origin = Origin { owner: user, ..Origin::default() };
         match command {
             Command::Submit { owner, spec } => {
                 let origin =
@@ -79,6 +119,9 @@ impl Leader {
             Command::Apply(apply) => self.apply(draft, records, &origin, apply),
             Command::Tag { kind, name, set, remove } => {
                 self.tag(draft, records, names::find(records, &kind, &name)?, set, &remove)
+            }
+            Command::Stop { kind, .. } if team::has_kind(&kind) => {
+                Err(Refusal::Invalid(format!("a {kind} does not run, so it cannot be stopped")))
             }
             Command::Stop { kind, name } if !Spec::KINDS.contains(&kind.as_str()) => {
                 self.end(draft, records, names::find(records, &kind, &name)?, Desired::Stopped)
@@ -96,18 +139,28 @@ impl Leader {
                 let spec = serde_json::json!(ModelSpec { files, ..ModelSpec::default() });
                 self.apply(draft, records, &origin, Apply::new(KIND_MODEL, name, spec))
             }
-            Command::Drain { worker, deadline } => {
+            Command::Drain { worker, deadline, if_idle } => {
+                if if_idle && self.has_work(&worker) {
+                    return Err(Refusal::Conflict(format!("worker `{worker}` is not idle")));
+                }
                 self.drain(draft, records, now, &worker, deadline)
             }
             Command::Undrain { worker } => self.undrain(draft, records, now, &worker),
-            Command::Log(log) => self.log(draft, records, origin.owner, log),
+            Command::Log(log) => self.log(draft, records, &origin, log),
             Command::Measure { runs } => self.measure(draft, records, runs),
-            Command::Experiment(edit) => self.edit_experiment(draft, records, origin.owner, edit),
+            Command::Experiment(edit) => self.edit_experiment(draft, records, &origin, edit),
             Command::Demand { .. }
             | Command::Get { .. }
             | Command::List { .. }
             | Command::Query(_)
+            | Command::Audit { .. }
+            | Command::Witness { .. }
+            | Command::Whoami
+            | Command::Seal { .. }
             | Command::Workers
+            | Command::Queue
+            | Command::Cost { .. }
+            | Command::Cleanup { .. }
             | Command::Flight { .. } => {
                 Err(Refusal::Invalid(format!("`{}` is not a change", command.name())))
             }
@@ -121,9 +174,14 @@ impl Leader {
         origin: &Origin,
         spec: &mut Spec,
     ) -> Result<(Option<ModelFact>, Option<Workload>), Refusal> {
-        let model = check(records, spec)?;
+        let model = check(&records.of_project(origin.project()), spec)?;
         let spec = &*spec;
+        self.check_quota(origin.project(), spec, model.as_ref())?;
         let (kind, name) = (spec.kind(), spec.name());
+        rights::check_references(records, origin.project(), kind, spec)?;
+        if kind != KIND_REPLICAS {
+            rights::check_name(records, origin.project(), name)?;
+        }
         // An endpoint checks this itself, because what it serves already may go on. A load test serves no user.
         let exempt = [KIND_ENDPOINT, Recommendation::NAME];
         if let Spec::Replicas(replicas) = spec
@@ -172,7 +230,7 @@ impl Leader {
         let (model, live) = self.check_submit(records, origin, &mut spec)?;
         let (name, now, mut tracking) = (spec.name().clone(), self.now, Tracking::default());
         if let Some(title) = spec.take_experiment() {
-            self.join_experiment(draft, records, &origin.owner, &title, &mut tracking)?;
+            self.join_experiment(draft, records, origin, &title, &mut tracking)?;
         }
         match live {
             Some(_) => fetch(draft, records, served(&spec)),
@@ -196,7 +254,7 @@ impl Leader {
             model,
             ..JobStatus::default()
         };
-        let Origin { owner, mut tags, parent } = origin.clone();
+        let Origin { owner, project, mut tags, parent } = origin.clone();
         tags.extend(match &spec {
             Spec::Job(job) => job.tags.clone(),
             Spec::Command(command) => command.tags.clone(),
@@ -204,7 +262,10 @@ impl Leader {
         });
         status.tracking.title = tags.remove(TITLE_TAG).filter(|title| !title.is_empty());
         Ok(self
-            .put(draft, Record { owner, tags, parent, ..Record::of(id, name, spec, status) })
+            .put(
+                draft,
+                Record { owner, project, tags, parent, ..Record::of(id, name, spec, status) },
+            )
             .key())
     }
 
@@ -342,7 +403,8 @@ impl Leader {
         self.check_room(records, "")?;
         let mut record = self.accounted(job);
         if let Some(mut spec) = spec {
-            check(records, &mut spec)?;
+            check(&records.of_project(job.project()), &mut spec)?;
+            rights::check_references(records, job.project(), kind, &spec)?;
             if (spec.kind(), spec.name()) != (kind, &job.name) {
                 return Err(Refusal::Invalid("the changed job has another name".into()));
             }
@@ -378,10 +440,11 @@ impl Leader {
             }
             if let Some(title) = spec.take_experiment() {
                 let tracking = &mut record.status.tracking;
-                self.join_experiment(draft, records, &job.owner, &title, tracking)?;
+                self.join_experiment(draft, records, &Origin::of(job), &title, tracking)?;
             }
             record.spec = spec;
         }
+        self.check_quota(job.project(), &record.spec, None)?;
         let status = &mut record.status;
         status.phase = Phase::Queued;
         status.reason = "resumed".into();
@@ -402,6 +465,7 @@ impl Leader {
     fn delete(&mut self, draft: &mut Draft, records: &Records, kind: &str, name: &str) -> Reply {
         if !Spec::KINDS.contains(&kind) {
             let key = names::find(records, kind, name)?;
+            team::check_removal(records, &key)?;
             if kind == KIND_EXPERIMENT {
                 release_experiment(draft, records, &key.id)?;
             }

@@ -25,7 +25,7 @@ impl Leader {
         origin: &Origin,
         asked: ReplicasSpec,
     ) -> Result<RecordKey, Refusal> {
-        check(records, &mut asked.clone().into())?;
+        check(&records.of_project(origin.project()), &mut asked.clone().into())?;
         let ReplicasSpec { name, model, listen, replicas, .. } = asked;
         let found = records.read::<EndpointRecord>(KIND_ENDPOINT, name.as_str());
         let found = found.map_err(|error| Refusal::Conflict(error.to_string()))?;

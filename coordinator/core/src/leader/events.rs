@@ -6,9 +6,11 @@ use api::records::{Desired, Reference};
 
 use super::Leader;
 use crate::filter;
+use crate::kinds::team::{self, Project};
 use crate::kinds::trigger::{Event, EventSpec, Trigger, WAITING_MAX, Watching};
 use crate::kinds::{Kind, RecordOf};
 use crate::records::Records;
+use crate::rights::Belongs;
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX, Write};
 
 /// No event makes a transaction larger. The rest is for counting those that are lost.
@@ -44,7 +46,12 @@ impl Leader {
             // With faults of its own: while the archive cannot be read, no archived record is written.
             let before = records.clone().get(&key.kind, &key.id);
             let before = before.and_then(|it| filter::of_record(key, &it.json)).unwrap_or_default();
-            for (id, (watching, envelope)) in concerned {
+            // A trigger sees only its own project.
+            let is_open = key.kind == Project::NAME || !team::SHARED.contains(&key.kind.as_str());
+            let Some(changed) = Belongs::of(json).filter(|_| is_open) else { continue };
+            for (id, (watching, envelope)) in
+                concerned.filter(|(_, it)| it.1.project() == changed.project())
+            {
                 if let Some(event) = watching.event(id, key, [&before, &after], is_request) {
                     events.entry(id).or_insert((envelope, Vec::new())).1.push(event);
                 }
@@ -97,7 +104,8 @@ fn read(key: &RecordKey, json: &[u8]) -> Option<(Watching, RecordOf<Event>)> {
     let parent = Some(Reference { kind: key.kind.clone(), id: key.id.clone() });
     let empty =
         RecordOf::<Event>::of(String::new(), trigger.name, Default::default(), Default::default());
-    Some((watching, RecordOf::<Event> { owner: trigger.owner, parent, ..empty }))
+    let (owner, project) = (trigger.owner, trigger.project);
+    Some((watching, RecordOf::<Event> { owner, project, parent, ..empty }))
 }
 
 /// The lost events that the trigger has not counted yet, and does not count in these writes.

@@ -22,9 +22,11 @@ use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
 use crate::kinds::kind::convert;
 use crate::kinds::model::{Files, ModelSpec};
-use crate::kinds::{self, Action, AnyKind, KINDS, View};
+use crate::kinds::model_group::ModelGroup;
+use crate::kinds::{self, Action, AnyKind, KINDS, Kind, View};
 use crate::names;
 use crate::records::{Records, SOME};
+use crate::rights;
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX};
 
 const TAGS_MAX: usize = 1_000;
@@ -93,9 +95,8 @@ impl Leader {
         let algorithm = workload.job().map_or(String::new(), |job| job.spec.algorithm.clone());
         let (job, files) = (Some(workload.id.clone()), Some(Files { algorithm, fact }));
         let spec = json!(ModelSpec { job, files, ..ModelSpec::default() });
-        let (owner, tags) = (workload.owner.clone(), workload.tags.clone());
         let apply = Apply::new(KIND_MODEL, workload.name.clone(), spec);
-        let admitted = self.admitted(records, &Origin { owner, tags, parent: None }, apply);
+        let admitted = self.admitted(records, &Origin::of(workload), apply);
         let (_, record) = admitted.map_err(|refusal| draft.because(refusal.to_string())).ok()?;
         let version = count_version(draft, records, &record);
         self.write(draft, &RecordKey::new(KIND_MODEL, &record.id), &record);
@@ -114,9 +115,19 @@ impl Leader {
                 format!("{kind} `{name}` has {bytes} bytes, expected at most {SPEC_BYTES_MAX}");
             return Err(Refusal::Invalid(text));
         }
+        if [KIND_MODEL, ModelGroup::NAME].contains(&kind.as_str()) {
+            rights::check_name(records, origin.project(), name)?;
+        }
         let (kind, record) = self.admitted(records, origin, apply)?;
+        // Nothing else that a version names can change.
+        let is_edit = kind.name() == KIND_MODEL && record.revision > 1;
+        let spec = if is_edit { &record.spec["source"] } else { &record.spec };
+        rights::check_references(records, origin.project(), kind.name(), spec)?;
         if record.revision == 1 {
             self.check_room(records, kind.name())?;
+            if kind.name() == KIND_ENDPOINT {
+                super::ledger::check_budget(records, origin.project())?;
+            }
         }
         check_tags(&record.tags)?;
         Ok((kind, record))
@@ -133,8 +144,8 @@ impl Leader {
         if Spec::KINDS.contains(&kind.as_str()) {
             return Err(Refusal::Invalid(format!("a {kind} is submitted, not applied")));
         }
-        let id =
-            known.id(&name, &spec, &self.view(records, &RecordKey::new(&kind, name.as_str())))?;
+        let own = records.of_project(origin.project());
+        let id = known.id(&name, &spec, &self.view(&own, &RecordKey::new(&kind, name.as_str())))?;
         let key = names::locate(records, &kind, &id);
         let former = key.map(|key| read(records, &key)).transpose()?.map(|(_, former)| former);
         let conflict = |what: &str| Err(Refusal::Conflict(format!("{kind} `{name}` {what}")));
@@ -144,6 +155,9 @@ impl Leader {
                 return Err(Refusal::NotFound(format!("no {kind} `{name}`")));
             }
             (None, _) => {}
+            (Some(former), _) if former.project != origin.project => {
+                return conflict("belongs to another project: choose another name");
+            }
             (Some(former), _) if former.desired == Desired::Deleted => {
                 return conflict("is being deleted: try again when it is gone");
             }
@@ -159,6 +173,7 @@ impl Leader {
         let mut record = former.clone().unwrap_or_else(|| AnyRecord {
             format: known.format(),
             owner: origin.owner.clone(),
+            project: origin.project.clone(),
             tags: origin.tags.clone(),
             parent: origin.parent.clone(),
             created_ms: self.now.0,
@@ -167,7 +182,7 @@ impl Leader {
         (record.spec, record.desired) = (spec, Desired::Running);
         record.revision += 1;
         record.tags.extend(tags);
-        let mut view = self.view(records, &RecordKey::new(&kind, &record.id));
+        let mut view = self.view(&own, &RecordKey::new(&kind, &record.id));
         view.user.clone_from(&origin.owner);
         let admitted = known.admit(&record, former.as_ref(), &view)?;
         records.sound()?;
@@ -223,7 +238,9 @@ impl Leader {
     }
 
     pub(super) fn view<'a>(&'a self, records: &'a Records, key: &RecordKey) -> View<'a> {
-        View::new(records, self.owners.memory(key), self.since, self.now)
+        let mut view = View::new(records, self.owners.memory(key), self.since, self.now);
+        view.store = &self.options.store_uri;
+        view
     }
 
     /// Asks the kind what is to be done, and does it. `is_changed`: the record differs from the recorded one.
@@ -238,6 +255,7 @@ impl Leader {
         let key = RecordKey::new(kind.name(), &record.id);
         let origin = Origin {
             owner: record.owner.clone(),
+            project: record.project.clone(),
             tags: record.tags.clone(),
             parent: Some(Reference { kind: key.kind.clone(), id: key.id.clone() }),
         };
@@ -255,10 +273,19 @@ impl Leader {
                 self.owners.link(child, origin.parent.as_ref());
             }
         }
-        let mut view = self.view(&asked, &key);
+        let own = asked.of_project(origin.project());
+        let mut view = self.view(&own, &key);
+        if key.kind == kinds::team::Project::NAME {
+            view.spent = self.spent(&key.id);
+        }
         // The outer error is no fault of the plan, so the kind is not told of it.
         let ask = |view: &View<'_>| {
-            let (status, plan) = kind.reconcile(&record, view).map_err(|e| e.to_string())?;
+            let (status, mut plan) = kind.reconcile(&record, view).map_err(|e| e.to_string())?;
+            for task in &mut plan.tasks {
+                if view.tasks().all(|started| started != task.name) {
+                    rights::confine(&asked, origin.project(), task);
+                }
+            }
             view.fault.take().map_or(Ok(()), |fault| Err(fault.to_string()))?;
             let checked = self.check_actions(&asked, &origin, &plan.actions);
             asked.sound().map_err(|e| e.to_string())?;
@@ -340,16 +367,20 @@ impl Leader {
                 Action::Submit(mut spec) | Action::Resume(_, mut spec) => {
                     self.check_submit(records, origin, &mut spec)?;
                     spec.take_experiment()
-                        .map(|it| self.check_experiment(records, &it))
+                        .map(|it| self.check_experiment(records, origin, &it))
                         .transpose()?;
                     serde_json::to_vec(&spec)
                 }
                 Action::Apply(apply) => {
+                    rights::check_step(records, &apply)?;
                     serde_json::to_vec(&self.admit_within_limits(records, origin, apply)?.1)
                 }
-                Action::ApplyUnowned(apply) => serde_json::to_vec(
-                    &self.admit_within_limits(records, &origin.unowned(), apply)?.1,
-                ),
+                Action::ApplyUnowned(apply) => {
+                    rights::check_step(records, &apply)?;
+                    serde_json::to_vec(
+                        &self.admit_within_limits(records, &origin.unowned(), apply)?.1,
+                    )
+                }
                 Action::Stop(child) if records.get_live(&child.kind, &child.id).is_some() => {
                     continue;
                 }

@@ -40,7 +40,8 @@ pub(super) fn note_version(
                 let spec = model_group::checked(records, name, edit.group, None)?;
                 let status = ModelGroupStatus::default();
                 let new = RecordOf::<ModelGroup>::of(key.id.clone(), name.clone(), spec, status);
-                RecordOf::<ModelGroup> { owner: user.to_owned(), created_ms: now.0, ..new }
+                let (owner, project) = (user.to_owned(), version.project.clone());
+                RecordOf::<ModelGroup> { owner, project, created_ms: now.0, ..new }
             }
         };
         // A client that has read the group before must not write its old policy back.

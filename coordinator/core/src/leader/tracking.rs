@@ -13,6 +13,7 @@ use api::tracking::{
 use serde::Serialize;
 
 use super::Leader;
+use super::client::Origin;
 use super::reconcile::check_tags;
 use crate::decision::Refusal;
 use crate::draft::Draft;
@@ -56,11 +57,11 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        user: String,
+        origin: &Origin,
         log: Log,
     ) -> Reply {
         let (key, mut record) = match log.creates {
-            true => (RecordKey::new(KIND_RUN, &log.run), self.new_run(records, user, &log)?),
+            true => (RecordKey::new(KIND_RUN, &log.run), self.new_run(records, origin, &log)?),
             false if log.alias.is_some() => {
                 return Err(Refusal::Invalid("only a new run can get an alias".into()));
             }
@@ -93,7 +94,7 @@ impl Leader {
         Ok(key)
     }
 
-    fn new_run(&self, records: &Records, owner: String, log: &Log) -> Result<Tracked, Refusal> {
+    fn new_run(&self, records: &Records, origin: &Origin, log: &Log) -> Result<Tracked, Refusal> {
         let name = log.run.parse::<Name>().ok().filter(|name| run::is_id(name.as_str()));
         let name = name.ok_or_else(|| {
             let found = quoted(&log.run);
@@ -117,7 +118,9 @@ impl Leader {
         let created_ms = self.now.0;
         let status =
             RunStatus { phase: Phase::Running, started_ms: created_ms, ..RunStatus::default() };
-        let record = Record { owner, created_ms, ..Record::of(log.run.clone(), name, (), status) };
+        let (owner, project) = (origin.owner.clone(), origin.project.clone());
+        let record =
+            Record { owner, project, created_ms, ..Record::of(log.run.clone(), name, (), status) };
         Ok(Tracked::Outside(Box::new(record)))
     }
 
@@ -178,7 +181,7 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        user: String,
+        origin: &Origin,
         edit: ExperimentEdit,
     ) -> Reply {
         let mut record = match &edit.id {
@@ -186,7 +189,7 @@ impl Leader {
             None => {
                 let title = edit.title.as_deref().unwrap_or_default();
                 self.check_title_is_free(records, title)?;
-                self.new_experiment(records, user, title)?
+                self.new_experiment(records, origin, title)?
             }
         };
         let (key, former_title) =
@@ -233,7 +236,7 @@ impl Leader {
     fn new_experiment(
         &mut self,
         records: &Records,
-        owner: String,
+        origin: &Origin,
         title: &str,
     ) -> Result<RecordOf<Experiments>, Refusal> {
         self.check_room(records, KIND_EXPERIMENT)?;
@@ -242,18 +245,27 @@ impl Leader {
         while records.get(KIND_EXPERIMENT, &self.numbers.to_string()).is_some() {
             self.numbers += 1;
         }
-        Ok(Record { owner, ..experiment::new(self.numbers, title, self.now) })
+        let (owner, project) = (origin.owner.clone(), origin.project.clone());
+        Ok(Record { owner, project, ..experiment::new(self.numbers, title, self.now) })
     }
 
     /// Whether a workload can join the experiment with this title. Returns its id, if it exists.
     pub(super) fn check_experiment(
         &self,
         records: &Records,
+        origin: &Origin,
         title: &str,
     ) -> Result<Option<String>, Refusal> {
         experiment::check_title(title)?;
         let found = experiment::titled(records, title);
         match &found {
+            Some(id) if records.of_project(origin.project()).get(KIND_EXPERIMENT, id).is_none() => {
+                let text = format!(
+                    "another project has an experiment {}: choose another name",
+                    quoted(title)
+                );
+                return Err(Refusal::Conflict(text));
+            }
             Some(id) => experiment::check_active(records, id)?,
             None => self.check_room(records, KIND_EXPERIMENT)?,
         }
@@ -265,20 +277,21 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        owner: &str,
+        origin: &Origin,
         title: &str,
         tracking: &mut Tracking,
     ) -> Result<(), Refusal> {
         // Another child of the same parent may just have created it.
         let drafted = draft.written::<NameRecord>(&names::key(KIND_EXPERIMENT, title));
-        let id = match self.check_experiment(records, title)?.or(drafted.map(|it| it.newest)) {
-            Some(id) => id,
-            None => {
-                let record = self.new_experiment(records, owner.to_owned(), title)?;
-                put_experiment(draft, &record, true);
-                record.id
-            }
-        };
+        let id =
+            match self.check_experiment(records, origin, title)?.or(drafted.map(|it| it.newest)) {
+                Some(id) => id,
+                None => {
+                    let record = self.new_experiment(records, origin, title)?;
+                    put_experiment(draft, &record, true);
+                    record.id
+                }
+            };
         tracking.experiment = Some(id).filter(|id| id != DEFAULT_EXPERIMENT);
         Ok(())
     }

@@ -6,11 +6,16 @@
 //! If the archive cannot be read, the answer lacks records. That is remembered as a *fault*, and whoever acts on an answer
 //! asks [`Records::sound`] first.
 
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::de::{DeserializeOwned, Error as _};
 
 use super::{Archive, Head, RecordError, Records, Versioned};
+use crate::kinds::team::{self, Project};
+use crate::kinds::{self, Kind};
+use crate::rights::{Belongs, is_shared};
 use crate::transaction::{RecordKey, Write};
 
 /// Most archived records that the leader deletes in one go.
@@ -34,13 +39,16 @@ impl Unavailable {
 pub(super) struct Reader {
     archive: Option<Arc<dyn Archive>>,
     is_live_only: bool,
-    fault: Mutex<Option<Unavailable>>,
+    /// The records of other projects seem not to exist; absent: all are there.
+    projects: Option<Arc<BTreeSet<String>>>,
+    fault: Arc<Mutex<Option<Unavailable>>>,
 }
 
 /// A clone has had no fault.
 impl Clone for Reader {
     fn clone(&self) -> Self {
-        Self { archive: self.archive.clone(), fault: Mutex::default(), ..*self }
+        let (archive, projects) = (self.archive.clone(), self.projects.clone());
+        Self { archive, projects, fault: Arc::default(), ..*self }
     }
 }
 impl PartialEq for Reader {
@@ -64,6 +72,30 @@ impl Records {
         records
     }
 
+    /// Only those of some projects, and those that belong to none. Its faults are also faults of this value.
+    pub fn within(&self, projects: impl IntoIterator<Item = String>) -> Self {
+        let mut records = self.clone();
+        records.reader.projects = Some(Arc::new(projects.into_iter().collect()));
+        records.reader.fault = Arc::clone(&self.reader.fault);
+        records
+    }
+
+    /// Those that a record of this project can refer to.
+    pub(crate) fn of_project(&self, project: &str) -> Cow<'_, Self> {
+        match self.count(Project::NAME) {
+            0 => Cow::Borrowed(self),
+            _ => Cow::Owned(self.within([project.to_owned()])),
+        }
+    }
+
+    fn shows(&self, kind: &str, id: &str, found: &Versioned) -> bool {
+        let Some(projects) = &self.reader.projects else { return true };
+        kinds::named(kind).is_none()
+            || team::has_kind(kind)
+            || is_shared(kind, id)
+            || Belongs::of(&found.json).is_some_and(|it| projects.contains(it.project()))
+    }
+
     /// What the archive consists of.
     pub fn head(&self) -> &Arc<Head> {
         &self.head
@@ -76,7 +108,7 @@ impl Records {
 
     /// The record `id` of `kind`, if it is in Raft.
     pub fn get_live(&self, kind: &str, id: &str) -> Option<&Versioned> {
-        self.entry(kind, id).filter(|found| !found.is_tombstone())
+        self.entry(kind, id).filter(|found| !found.is_tombstone() && self.shows(kind, id, found))
     }
 
     /// Whether a tombstone hides the archived copy of a record.
@@ -115,7 +147,8 @@ impl Records {
         kind: &str,
         id_prefix: &str,
     ) -> impl Iterator<Item = (&RecordKey, &Versioned)> {
-        self.entries_of(kind, id_prefix).filter(|(_, found)| !found.is_tombstone())
+        let all = self.entries_of(kind, id_prefix);
+        all.filter(|(key, found)| !found.is_tombstone() && self.shows(&key.kind, &key.id, found))
     }
 
     /// At most `limit` of those that are only in the archive.
@@ -126,7 +159,9 @@ impl Records {
         limit: usize,
     ) -> Vec<(RecordKey, Versioned)> {
         let mut found = self.note(self.ask(Some(kind), |it| it.list(kind, id_prefix, limit)));
-        found.retain(|(key, _)| self.entry(kind, &key.id).is_none());
+        found.retain(|(key, it)| {
+            self.entry(kind, &key.id).is_none() && self.shows(kind, &key.id, it)
+        });
         found
     }
 
@@ -199,10 +234,11 @@ impl Records {
     }
 
     fn try_get(&self, kind: &str, id: &str) -> Result<Option<Versioned>, Unavailable> {
-        match self.entry(kind, id) {
-            Some(found) => Ok((!found.is_tombstone()).then(|| found.clone())),
-            None => self.ask(Some(kind), |archive| archive.get(kind, id)),
-        }
+        let found = match self.entry(kind, id) {
+            Some(found) => (!found.is_tombstone()).then(|| found.clone()),
+            None => self.ask(Some(kind), |archive| archive.get(kind, id))?,
+        };
+        Ok(found.filter(|found| self.shows(kind, id, found)))
     }
 
     /// Asks the archive, unless no record of the kind has left Raft.

@@ -7,6 +7,9 @@
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
 //! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [publishes] [app]     started TASK
+//! [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100] with both; [gpus=1] with command; [zone=a] [kinds=A100,L4] with hello
+//! cost [REQUEST as JSON] | cleanup     what was spent and is idle; what the rules would do
+//! queue     what waits and why
 //! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME
 //! deploy NAME model=MODEL[:VERSION] [replicas=2] [listen=127.0.0.1:0] [request=ID]
 //! demand REPLICAS [waiting=1] [running=4] [from=SOURCE]
@@ -21,7 +24,7 @@
 //! hello WORKER [slots=2] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
-//! drain WORKER [deadline=120000] | undrain WORKER
+//! drain WORKER [deadline=120000] [if-idle] | undrain WORKER
 //! checked WORKER [late] [WHAT FAILED …]     answers its last check order, or one that nobody waits for
 //! listening TASK [on=WORKER] [fingerprint=F]    running TASK [STEP]
 //! step TASK 7 [compute=1.5]    measured TASK [requests=100]
@@ -36,6 +39,8 @@
 //! tick [+MILLISECONDS] | wait +MILLISECONDS (with heartbeats and ticks) | new-leader | workers | record NAME | goodput NAME | timeline NAME
 //! archive [STEPS]    the archiver's three steps, or fewer: write a segment, record it, evict
 //! index behind|whole | retention MILLISECONDS (of the next leader)
+//! [as=USER | key=NUMBER, from 0 | job=TASK | as=nobody] [in=PROJECT] with any request: its caller, in place of the token
+//! request JSON     any command
 //! quiet COMMAND      runs a command without its trace, for what another script shows in full
 //! run NAME           quiet: every rank of the current gang listens, then runs
 //! ```
@@ -49,6 +54,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use crate::support::{Shell, Step, hello, metrics};
+use api::caller::{Caller, Proof};
 use api::ids::{Generation, Name, Step as TrainStep, TaskId};
 use api::job::{BestMode, Determinism, DeviceKind, Elastic, JobSpec, KeepBest, Ranks};
 use api::price::{HostPrice, Market};
@@ -71,6 +77,7 @@ use api::units::Span;
 use coordinator_core::kinds::tuning::Tuning;
 use coordinator_core::records::{Head, KIND_ARCHIVE};
 use coordinator_core::{Decision, Effect, Input, Outcome, Refusal, SessionId, Write, kinds};
+use coordinator_core::{cleanup, spending};
 use serde::de::IgnoredAny;
 
 #[test]
@@ -260,6 +267,51 @@ impl Stage {
                 Vec::new()
             }
             "workers" => self.workers(),
+            "cost" => {
+                let request =
+                    serde_json::from_str(words.plain.get(1).unwrap_or(&"{}")).expect("a request");
+                let Shell { records, leader, now, .. } = &self.shell;
+                let report = match spending::report(records, &request, *now, &|_| true) {
+                    Ok(report) => report,
+                    Err(refusal) => return vec![format!("  {refusal}")],
+                };
+                let (from, to, header) =
+                    (report.from, report.to, api::spending::Line::HEADER.join(", "));
+                let mut lines = vec![format!("  {from} to {to}: {header}")];
+                lines.extend(
+                    report
+                        .lines
+                        .iter()
+                        .map(|it| format!("  {:?}: {}", it.group, it.cells().join(", "))),
+                );
+                lines.extend(
+                    report.budgets.iter().map(|it| format!("  budget: {}", it.cells().join(", "))),
+                );
+                let idle = leader.idle(&request, *now);
+                lines.extend(idle.iter().map(|it| format!("  idle: {}", it.cells().join(", "))));
+                lines
+            }
+            "cleanup" => {
+                let Shell { records, now, .. } = &self.shell;
+                let found =
+                    cleanup::candidates(records, &cleanup::rules(records), *now).expect("readable");
+                let line = |it: api::cleanup::Item| {
+                    let verdict =
+                        it.kept_by.map(|holder| format!("kept by {holder}")).or(it.storage_class);
+                    format!("  {}/{}: {}", it.kind, it.id, verdict.as_deref().unwrap_or("deleted"))
+                };
+                found.into_iter().map(|one| line(one.item)).collect()
+            }
+            "queue" => {
+                let view = self.shell.leader.queue(self.shell.now);
+                let waiting = view.waiting.iter();
+                let waiting =
+                    waiting.map(|it| format!("  {} ({:?}): {}", it.name, it.cause, it.reason));
+                let projects = view.projects.iter().map(|it| {
+                    format!("  project {}: {} processors, {} GPUs", it.project, it.cpus, it.gpus)
+                });
+                waiting.chain(projects).collect()
+            }
             "record" => self.record(words.at(1)),
             "show" => {
                 let found = self.shell.records.get(words.at(1), words.at(2)).expect("a record");
@@ -327,7 +379,10 @@ impl Stage {
                 all.filter(|line| line.starts_with("  timeline")).collect()
             }
             _ => {
-                let input = self.input(&words);
+                let mut input = self.input(&words);
+                if let Input::Command { caller, .. } = &mut input {
+                    self.identify(caller, &words);
+                }
                 let steps = self.shell.feed(input, words.pairs.get("request").copied());
                 // While an endpoint changes its model, a new replica may share a slot with an old one.
                 let endpoints = self.shell.endpoints();
@@ -383,6 +438,25 @@ impl Stage {
         // The same waiting, said again each second, is one line.
         lines.dedup();
         lines
+    }
+
+    fn identify(&self, caller: &mut Caller, words: &Words<'_>) {
+        match words.pairs.get("as").copied() {
+            Some("nobody") => *caller = Caller::named("nobody"),
+            Some(user) => {
+                let proof = Proof::Session { since_ms: self.shell.now.0 };
+                *caller = Caller { proof, ..Caller::named(user) };
+            }
+            None => {}
+        }
+        if let Some(number) = words.number("key") {
+            let found = self.shell.records.live("key", "").nth(number as usize);
+            caller.proof = Proof::Key(found.map(|(key, _)| key.id.clone()).unwrap_or_default());
+        }
+        if let Some(id) = words.pairs.get("job") {
+            caller.proof = Proof::Job(task(id));
+        }
+        caller.project = words.pairs.get("in").copied().unwrap_or_default().to_owned();
     }
 
     fn input(&mut self, words: &Words<'_>) -> Input {
@@ -483,7 +557,11 @@ impl Stage {
             }
             "drain" => {
                 let deadline = words.number("deadline").map(Span::millis);
-                Input::from(Command::Drain { worker: name(), deadline })
+                Input::from(Command::Drain {
+                    worker: name(),
+                    deadline,
+                    if_idle: words.has("if-idle"),
+                })
             }
             "task" => Input::TaskEnded {
                 ticket: number(words.at(1)),
@@ -493,14 +571,17 @@ impl Stage {
                 let spec = serde_json::from_str(&words.rest(3)).expect("JSON");
                 let apply = Apply::new(words.at(1), words.at(2).parse().expect("a name"), spec);
                 let user = words.pairs.get("user").copied().unwrap_or_default().to_owned();
-                Input::Command { user, command: Command::Apply(apply) }
+                Input::Command { caller: Caller::token(&user), command: Command::Apply(apply) }
+            }
+            "request" => {
+                Input::from(serde_json::from_str::<Command>(&words.rest(1)).expect("a command"))
             }
             verb @ ("log" | "measure" | "experiment") => {
                 let mut json: serde_json::Value =
                     serde_json::from_str(&words.rest(1)).expect("JSON");
                 json["command"] = verb.into();
                 Input::Command {
-                    user: "ann".into(),
+                    caller: Caller::token("ann"),
                     command: serde_json::from_value(json).expect("a command"),
                 }
             }
@@ -554,13 +635,18 @@ impl Stage {
         }
         let text = |key: &str, other: &str| (*words.pairs.get(key).unwrap_or(&other)).to_owned();
         let gpus = words.number("gpus").unwrap_or_default() as u32;
+        let kinds = |text: &&str| {
+            let kind = |kind| format!("{kind}:1GiB").try_into().expect("a GPU");
+            GpuList::Kinds(text.split(',').map(kind).collect())
+        };
         let slots = words.number("slots").unwrap_or(2) as u32;
         let hello = WorkerHello {
             cluster_id: text("cluster", "cohort"),
             host: text("host", &format!("host-of-{worker}")),
             resources: HostResources {
                 cpus: words.number("cpus").unwrap_or_default() as u32,
-                gpus: GpuList::Count(gpus).gpus(),
+                gpus: words.pairs.get("kinds").map_or(GpuList::Count(gpus), kinds).gpus(),
+                labels: queueing(words).host_labels,
                 ..HostResources::default()
             },
             price: price(words),
@@ -732,13 +818,18 @@ impl Stage {
             lines.push(format!("  because {reason}"));
         }
         if let Some(transaction) = &decision.transaction {
-            lines.extend(transaction.writes.iter().map(trace_write));
+            // `cost` shows the ledger.
+            let is_shown = |it: &&Write| {
+                ![spending::KIND_USAGE, spending::KIND_SPENT].contains(&it.key().kind.as_str())
+            };
+            lines.extend(transaction.writes.iter().filter(is_shown).map(trace_write));
         }
         match &decision.reply {
             Some(Ok(key)) => lines.push(format!("  reply {key}")),
             Some(Err(Refusal::NotFound(text))) => lines.push(format!("  not found: {text}")),
             Some(Err(Refusal::Conflict(text))) => lines.push(format!("  conflict: {text}")),
             Some(Err(Refusal::Invalid(text))) => lines.push(format!("  invalid: {text}")),
+            Some(Err(Refusal::Denied(why))) => lines.push(format!("  denied: {why}")),
             Some(Err(Refusal::Unavailable(fault))) => lines.push(format!("  unavailable: {fault}")),
             None => {}
         }
@@ -898,6 +989,7 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
     let spec = serde_json::json!({
         "name": name, "argv": ["train"], "ranks": ranks, "retries": retries, "instance": instance,
         "limits": limits, "rules": rules(words), "app": words.has("app"),
+        "queue": queueing(words), "resources": { "gpus": words.number("gpus").unwrap_or(0) },
     });
     let spec: CommandSpec = serde_json::from_value(spec).expect("a command");
     let request = serde_json::json!({
@@ -905,6 +997,16 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
         "CheckpointConfig": { "S3Uri": "s3://b/c" },
     });
     if words.has("publishes") { spec.with_request(request) } else { spec }
+}
+
+fn queueing(words: &Words<'_>) -> api::queue::Queueing {
+    let text = |key: &str| words.pairs.get(key).map(|text| (*text).to_owned());
+    api::queue::Queueing {
+        priority: text("priority").map_or(0, |text| text.parse().expect("a number")),
+        preemptible: !words.has("fixed"),
+        host_labels: text("zone").map(|zone| ("zone".into(), zone)).into_iter().collect(),
+        gpu_kind: text("kind"),
+    }
 }
 
 fn rules(words: &Words<'_>) -> api::rules::Rules {
@@ -929,7 +1031,7 @@ fn spec(words: &Words<'_>) -> JobSpec {
     if let Some(wait) = words.pairs.get("wait") {
         spec.recovery.wait_for_replacement = wait.parse().expect("a span");
     }
-    spec.rules = rules(words);
+    (spec.rules, spec.queue) = (rules(words), queueing(words));
     if words.has("replace") {
         spec.recovery.stragglers = api::job::Stragglers::Replace;
     }
@@ -1088,31 +1190,37 @@ fn trace_message(message: &CoordinatorMessage) -> String {
         CoordinatorMessage::Welcome { node, heartbeat } => {
             format!("welcome by {node}, heartbeat {heartbeat}")
         }
-        CoordinatorMessage::Start { task, assignment, resources } => match assignment.as_ref() {
-            Assignment::Train(train) => {
-                assert!(train.secret.reveal().is_empty(), "the core knows no secret");
-                assert_eq!(train.spec.experiment, None, "no rank depends on the experiment");
-                let restore = train.restore.as_ref();
-                let restore = restore.map_or("nothing".into(), |fact| fact.step.to_string());
-                let spare = if train.spare { " as a spare" } else { "" };
-                format!(
-                    "start {task}{spare} of {} local {}/{} restoring {restore} elapsed {}{}",
-                    train.world_size,
-                    train.local_rank,
-                    train.local_world_size,
-                    train.elapsed,
-                    on_gpus(resources)
-                )
+        CoordinatorMessage::Start { task, assignment, resources, .. } => {
+            match assignment.as_ref() {
+                Assignment::Train(train) => {
+                    assert!(train.secret.reveal().is_empty(), "the core knows no secret");
+                    assert_eq!(train.spec.experiment, None, "no rank depends on the experiment");
+                    let restore = train.restore.as_ref();
+                    let restore = restore.map_or("nothing".into(), |fact| fact.step.to_string());
+                    let spare = if train.spare { " as a spare" } else { "" };
+                    format!(
+                        "start {task}{spare} of {} local {}/{} restoring {restore} elapsed {}{}",
+                        train.world_size,
+                        train.local_rank,
+                        train.local_world_size,
+                        train.elapsed,
+                        on_gpus(resources)
+                    )
+                }
+                Assignment::Serve(serve) => {
+                    let former = serve.former.iter().map(|address| format!(" after {address}"));
+                    let former: String = former.collect();
+                    format!(
+                        "start {task} serving {}{former}{}",
+                        serve.model.key,
+                        on_gpus(resources)
+                    )
+                }
+                Assignment::Command(command) => {
+                    format!("start {task}: {}{}", command.spec.argv.join(" "), on_gpus(resources))
+                }
             }
-            Assignment::Serve(serve) => {
-                let former = serve.former.iter().map(|address| format!(" after {address}"));
-                let former: String = former.collect();
-                format!("start {task} serving {}{former}{}", serve.model.key, on_gpus(resources))
-            }
-            Assignment::Command(command) => {
-                format!("start {task}: {}{}", command.spec.argv.join(" "), on_gpus(resources))
-            }
-        },
+        }
         CoordinatorMessage::Deliver { task, order } => {
             let order = match order {
                 RankOrder::Peers { addresses, .. } => {

@@ -7,18 +7,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use api::ids::{NodeId, Step, TaskId};
+use api::ids::{Step, TaskId};
 use api::job::JobSpec;
 use api::protocol::command::Command;
 use api::protocol::session::{CoordinatorMessage, ExitCause, RankReport, TaskEvent, WorkerMessage};
 use api::records::KIND_JOB;
-use api::units::Span;
-use coordinator_core::{
-    Effect, Input, Leader, LeaderOptions, Millis, Records, SessionId, Transaction,
-};
+use coordinator_core::{Effect, Input, Leader, Millis, Records, SessionId, Transaction};
 
 use crate::support::archive::{Archiver, Index};
 use crate::support::hello;
+use crate::trace::{lasting_leader, project, request};
 
 const WORKERS: u64 = 100;
 const SLOTS: u32 = 10;
@@ -76,29 +74,31 @@ fn say(session: SessionId, task: &TaskId, report: RankReport) -> Input {
 #[test]
 #[ignore = "measures; run by benches/leader.sh"]
 fn many_workloads() {
+    measure(0);
+    println!("in five projects with quotas:");
+    measure(5);
+}
+
+fn measure(projects: usize) {
     let (records, now) = (Records::default(), Millis(1_767_225_600_000));
-    let options = LeaderOptions {
-        lease_ms: u64::MAX,
-        grace_ms: 0,
-        cluster_id: "cohort".into(),
-        heartbeat: Span::seconds(1),
-        retention_ms: None,
-        reconciles: true,
-    };
-    let leader = Leader::new(options, NodeId(1), &records, now);
+    let leader = lasting_leader(&records, now);
     let mut cluster = Cluster { leader, records, now, running: Vec::new(), started: 0 };
     for number in 1..=WORKERS {
         let hello = hello(&format!("w{number}"), SLOTS);
         cluster.feed(Input::WorkerHello { session: SessionId(number), hello });
     }
     let running = WORKERS as usize * SLOTS as usize;
+    for number in 0..projects {
+        cluster.feed(project(number, serde_json::json!({ "cpus": running / projects })));
+    }
     let text = "name = \"a\"\nalgorithm = \"transformer\"\n[stop]\nmax_steps = 1000\n";
     let spec = JobSpec::parse(text, "job.toml", Path::new("/"), &[]).expect("a job");
     let began = Instant::now();
     for number in 0..running + QUEUED {
         let name = format!("job-{number}").parse().expect("a name");
         let spec = JobSpec { name, ..spec.clone() }.into();
-        cluster.feed(Input::from(Command::Submit { owner: String::new(), spec }));
+        let project = number.checked_rem(projects).map(|at| format!("p{at}")).unwrap_or_default();
+        cluster.feed(request(project, Command::Submit { owner: String::new(), spec }));
     }
     println!("submitted {} jobs in {:.1} s", running + QUEUED, began.elapsed().as_secs_f64());
     assert_eq!(cluster.started, running);

@@ -144,9 +144,10 @@ impl Metric {
         )
     }
 
-    /// The id of the run that has the values that users send to its namespace.
-    pub fn run_id(&self) -> String {
-        api::hex(&Sha256::digest(format!("metrics of {}", self.namespace))[..16])
+    /// The id of the run that has the values that the users of a project send to its namespace.
+    pub fn run_id(&self, project: &str) -> String {
+        let name = api::records::place(project, &format!("metrics of {}", self.namespace));
+        api::hex(&Sha256::digest(name)[..16])
     }
 
     /// The time up to which its values are complete.

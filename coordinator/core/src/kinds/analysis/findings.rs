@@ -21,6 +21,9 @@ pub struct Read {
     pub command: Name,
     /// For an execution of a monitor: where its numbers go, and with which time.
     pub metric: Option<(Metric, u64)>,
+    /// Its project. The leader fills it in.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
 }
 
 /// How an analysis has ended.

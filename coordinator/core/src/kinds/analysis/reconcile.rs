@@ -198,7 +198,12 @@ fn follow(
     match (publish::phase(&spec.outputs, of), last.map(|failure| &failure.cause)) {
         (Phase::Succeeded, _) => {
             let metric = record.spec.window.as_ref().map(|it| (it.metric.clone(), it.time_ms));
-            ask(READ_FINDINGS, json!(Read { command: id.clone(), metric }), view, plan)
+            ask(
+                READ_FINDINGS,
+                json!(Read { command: id.clone(), metric, project: String::new() }),
+                view,
+                plan,
+            )
         }
         (Phase::Failed, Some(ExitCause::Code { message, .. })) if !message.is_empty() => {
             failed(message)

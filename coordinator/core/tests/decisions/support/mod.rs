@@ -68,6 +68,7 @@ fn leader(node: u64, records: &Records, now: Millis, retention_ms: Option<u64>) 
         heartbeat: Span::seconds(1),
         retention_ms,
         reconciles: true,
+        store_uri: "file:///store".into(),
     };
     Leader::new(options, NodeId(node), records, now)
 }

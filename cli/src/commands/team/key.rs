@@ -1,0 +1,132 @@
+//! `cluster key`: the keys with which users and programs call the cluster.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use api::Name;
+use api::units::Span;
+use clap::{Args, Subcommand};
+use client::ClusterClient;
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::team::{Key, KeySpec};
+use serde_json::{Value, json};
+
+use super::{all, or_dash, remove, whole};
+use crate::args::Global;
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// How long a key holds by default.
+const LIFE: Span = Span::seconds(90 * 86_400);
+
+/// `cluster key …`.
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Create a key and print it. It cannot be shown again.
+    Create(Create),
+    /// List your keys; for an administrator, those of all users.
+    List,
+    /// Revoke a key at once.
+    Revoke {
+        /// Its id, as shown by `cluster key list`. A key begins with its id.
+        id: String,
+    },
+}
+
+/// `cluster key create`.
+#[derive(Debug, Args)]
+pub struct Create {
+    /// What it is for, such as `laptop`.
+    #[arg(default_value = "key")]
+    label: Name,
+    /// The user whose roles it has [default: you].
+    #[arg(long, value_name = "NAME")]
+    user: Option<Name>,
+    /// It expires after this time, such as 12h, or `never` [default: 90d, or with the key that you use].
+    #[arg(long, value_name = "TIME")]
+    expires: Option<String>,
+    /// It can only call this endpoint.
+    #[arg(long, value_name = "NAME")]
+    endpoint: Option<Name>,
+    /// Most requests per second at the HTTP port of each coordinator.
+    #[arg(long, value_name = "NUMBER")]
+    rate: Option<NonZeroU32>,
+}
+
+/// "expires in 89 d 23 h".
+pub fn expiry(expires_ms: Option<u64>) -> String {
+    match expires_ms.map(|time| (time, time.saturating_sub(output::now_ms()))) {
+        None => "never expires".to_owned(),
+        Some((time, 0)) => format!("expired {}", output::ago(time)),
+        Some((_, left)) => format!("expires in {}", output::span(Duration::from_millis(left))),
+    }
+}
+
+fn document(key: &RecordOf<Key>) -> Value {
+    let KeySpec { user, expires_ms, endpoint, rate, .. } = &key.spec;
+    json!({
+        "id": key.id, "label": key.name, "user": user, "expires_ms": expires_ms, "endpoint": endpoint, "rate": rate,
+        "created_ms": key.created_ms,
+    })
+}
+
+/// Runs a command.
+pub async fn execute(global: &Global, command: KeyCommand) -> Result<()> {
+    let client = whole(global).await?;
+    match command {
+        KeyCommand::Create(args) => create(global, &client, args).await,
+        KeyCommand::Revoke { id } => {
+            // The secret of a whole key must not reach messages and the audit log.
+            let id = id.split(['.', '_']).next().unwrap_or_default();
+            remove::<Key>(global, &client, id, "revoked").await
+        }
+        KeyCommand::List => {
+            let keys = all::<Key>(&client).await?;
+            let row = |key: &RecordOf<Key>| {
+                let KeySpec { user, expires_ms, endpoint, rate, .. } = key.spec.clone();
+                let endpoint = endpoint.map(|name| format!("only endpoint {name}"));
+                let limits =
+                    endpoint.into_iter().chain(rate.map(|rate| format!("{rate} requests/s")));
+                let limits = or_dash(Vec::from_iter(limits).join(", "));
+                vec![key.id.clone(), user, key.name.to_string(), expiry(expires_ms), limits]
+            };
+            match global.json {
+                true => keys.iter().for_each(|key| output::json(&document(key))),
+                false => output::table(
+                    &["id", "user", "label", "expiry", "limits"],
+                    keys.iter().map(row).collect(),
+                    "no keys yet: `cluster key create` makes one",
+                ),
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result<()> {
+    let after = |span: Span| output::now_ms().saturating_add(span.as_millis());
+    let expires_ms = match args.expires.as_deref() {
+        Some("never") => None,
+        Some(text) => {
+            let wrong = |error| CliError::usage(format!("--expires: {error}; or write `never`"));
+            Some(after(text.parse::<Span>().map_err(wrong)?))
+        }
+        None => {
+            let own = client.whoami().await?;
+            let last = own.expires_ms.filter(|_| !own.is_administrator);
+            Some(after(LIFE).min(last.unwrap_or(u64::MAX)))
+        }
+    };
+    let user = args.user.map(String::from).unwrap_or_default();
+    let spec =
+        KeySpec { user, expires_ms, endpoint: args.endpoint, rate: args.rate.map(NonZeroU32::get) };
+    let (key, text) = client.create_key(args.label, &spec).await?;
+    let mut document = document(&key);
+    document["key"] = text.reveal().into();
+    output::result(global, &document, text.reveal());
+    if !global.json {
+        let (user, expiry) = (&key.spec.user, expiry(expires_ms));
+        eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");
+    }
+    Ok(())
+}

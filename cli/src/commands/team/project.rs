@@ -1,0 +1,166 @@
+//! `cluster project`: projects, with their buckets, folders and limits.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use api::Name;
+use api::protocol::command::Expected;
+use api::records::DEFAULT_PROJECT;
+use clap::{Args, Subcommand};
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::team::{self, Bucket, Project, ProjectSpec};
+use coordinator_core::kinds::{Kind, RecordOf};
+use serde_json::{Value, json};
+
+use super::{all, or_dash, remove, whole};
+use crate::args::{BudgetFlags, CleanupFlags, Global, QuotaFlags};
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// `cluster project …`.
+#[derive(Debug, Subcommand)]
+pub enum ProjectCommand {
+    /// Add a project. `cluster user set NAME --role PROJECT=member` then lets a user work in it.
+    Add(Box<Settings>),
+    /// Change a project, also the one that is named `default`.
+    Set(Box<Settings>),
+    /// List your projects.
+    List,
+    /// Remove a project to which nothing belongs any more.
+    Remove {
+        /// The project's name.
+        name: String,
+    },
+}
+
+/// A project, and what changes.
+#[derive(Debug, Args)]
+pub struct Settings {
+    /// The project's name.
+    name: Name,
+    /// What it is for.
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+    /// Give it this bucket, which may have belonged to another project. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    bucket: Vec<String>,
+    /// Let its jobs name the files below this folder of the hosts while roles are on. May be repeated.
+    #[arg(long, value_name = "PATH")]
+    folder: Vec<PathBuf>,
+    /// Take such a folder away. May be repeated.
+    #[arg(long, value_name = "PATH")]
+    remove_folder: Vec<PathBuf>,
+    #[command(flatten)]
+    quota: QuotaFlags,
+    #[command(flatten)]
+    spending: BudgetFlags,
+    #[command(flatten)]
+    cleanup: CleanupFlags,
+}
+
+impl Settings {
+    fn change(&self, spec: &mut ProjectSpec) -> Result<()> {
+        self.description.iter().for_each(|text| spec.description.clone_from(text));
+        if let Some(other) = self.remove_folder.iter().find(|it| !spec.folders.contains(it)) {
+            let text = format!("project `{}` has no folder `{}`", self.name, other.display());
+            return Err(CliError::usage(text).with_hint("`cluster project list` shows its folders"));
+        }
+        spec.folders.retain(|it| !self.remove_folder.contains(it) && !self.folder.contains(it));
+        spec.folders.extend(self.folder.iter().cloned());
+        self.quota.apply(&mut spec.queue);
+        self.spending.apply(&mut spec.budget);
+        self.cleanup.apply(&mut spec.cleanup);
+        Ok(())
+    }
+
+    async fn create(&self, client: &ClusterClient) -> Result<RecordOf<Project>> {
+        let (name, mut spec) = (self.name.clone(), ProjectSpec::default());
+        self.change(&mut spec)?;
+        Ok(client.apply::<Project>(name, &spec, BTreeMap::new(), Expected::Absent).await?)
+    }
+
+    async fn take_buckets(&self, client: &ClusterClient) -> Result<()> {
+        for bucket in &self.bucket {
+            let bucket = bucket.trim_start_matches("s3://").trim_end_matches('/');
+            match client.record::<Bucket>(bucket).await {
+                Ok(known) if known.project() == self.name.as_str() => continue,
+                Ok(_) => drop(client.delete(Bucket::NAME, bucket).await?),
+                Err(ClientError::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+            client.in_project(self.name.as_str()).applied::<Bucket>(team::claim(bucket)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn buckets_of<'a>(name: &str, buckets: &'a [RecordOf<Bucket>]) -> Vec<&'a str> {
+    buckets.iter().filter(|it| it.project() == name).map(|it| it.id.as_str()).collect()
+}
+
+fn document(name: &str, spec: &ProjectSpec, buckets: &[RecordOf<Bucket>]) -> Value {
+    let mut document = json!(spec);
+    document["name"] = name.into();
+    document["buckets"] = buckets_of(name, buckets).into();
+    document
+}
+
+/// Runs a command.
+pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
+    let client = whole(global).await?;
+    let (project, args, done) = match command {
+        ProjectCommand::List => return list(global, &client).await,
+        ProjectCommand::Remove { name } => {
+            return remove::<Project>(global, &client, &name, "removed").await;
+        }
+        ProjectCommand::Add(args) => (args.create(&client).await?, args, "added"),
+        ProjectCommand::Set(args) => {
+            let name = args.name.as_str();
+            let changed = match client
+                .update::<Project, CliError>(name, |it| args.change(&mut it.spec))
+                .await
+            {
+                Err(error)
+                    if name == DEFAULT_PROJECT && error.class() == api::ExitClass::NotFound =>
+                {
+                    args.create(&client).await?
+                }
+                changed => changed?,
+            };
+            (changed, args, "changed")
+        }
+    };
+    args.take_buckets(&client).await?;
+    let document = document(&project.id, &project.spec, &all::<Bucket>(&client).await?);
+    output::result(global, &document, &format!("{done} project `{}`", project.id));
+    Ok(())
+}
+
+async fn list(global: &Global, client: &ClusterClient) -> Result<()> {
+    let (buckets, found) = (all::<Bucket>(client).await?, all::<Project>(client).await?);
+    let mut projects = BTreeMap::from_iter(found.into_iter().map(|it| (it.id, it.spec)));
+    if client.whoami().await?.has(api::caller::Role::Viewer, DEFAULT_PROJECT) {
+        projects.entry(DEFAULT_PROJECT.to_owned()).or_default();
+    }
+    if global.json {
+        projects.iter().for_each(|(name, spec)| output::json(&document(name, spec, &buckets)));
+        return Ok(());
+    }
+    let row = |(name, spec): (&String, &ProjectSpec)| {
+        let folders = Vec::from_iter(spec.folders.iter().map(|it| it.to_string_lossy())).join(", ");
+        let buckets = buckets_of(name, &buckets).join(", ");
+        [
+            name.clone(),
+            spec.queue.to_string(),
+            spec.budget.to_string(),
+            buckets,
+            folders,
+            spec.description.clone(),
+        ]
+        .map(or_dash)
+        .to_vec()
+    };
+    let header = ["project", "quota", "budget", "buckets", "folders", "description"];
+    output::table(&header, projects.iter().map(row).collect(), "you have a role in no project");
+    Ok(())
+}

@@ -1,0 +1,129 @@
+//! `cluster user`: users and their roles.
+
+use std::collections::BTreeMap;
+
+use api::Name;
+use api::caller::Role;
+use api::protocol::command::Expected;
+use clap::{Args, Subcommand};
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::team::{User, UserSpec};
+use serde_json::{Value, json};
+
+use super::{all, or_dash, remove, whole};
+use crate::args::Global;
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// `cluster user …`.
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Add a user. `cluster key create --user NAME` then makes its first key.
+    Add(Settings),
+    /// Change the roles of a user.
+    Set(Settings),
+    /// List the users.
+    List,
+    /// Remove a user with its keys and sessions. What it has created stays.
+    Remove {
+        /// The user's name.
+        name: String,
+    },
+}
+
+/// A user, and what changes.
+#[derive(Debug, Args)]
+pub struct Settings {
+    /// The user's name.
+    name: Name,
+    /// Whether it may do everything, in all projects.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    administrator: Option<bool>,
+    /// Its role in a project: viewer, member, approver or none. May be repeated.
+    #[arg(long, value_name = "PROJECT=ROLE", value_parser = role)]
+    role: Vec<(Name, Option<Role>)>,
+    /// Its full name or its e-mail address.
+    #[arg(long, value_name = "TEXT")]
+    title: Option<String>,
+    /// Who it is for OpenID Connect: the issuer, a space and the subject.
+    #[arg(long, value_name = "TEXT")]
+    subject: Option<String>,
+}
+
+fn role(text: &str) -> std::result::Result<(Name, Option<Role>), String> {
+    let (project, role) =
+        text.split_once('=').ok_or("expected PROJECT=ROLE, such as vision=member")?;
+    let role = if role == "none" { None } else { Some(role.parse()?) };
+    Ok((project.parse::<Name>().map_err(|error| error.to_string())?, role))
+}
+
+impl Settings {
+    fn change(&self, spec: &mut UserSpec) -> Result<()> {
+        spec.is_administrator = self.administrator.unwrap_or(spec.is_administrator);
+        for (project, role) in &self.role {
+            match role {
+                Some(role) => drop(spec.roles.insert(project.to_string(), *role)),
+                // After a typo, the user would keep the role that was meant.
+                None if spec.roles.remove(project.as_str()).is_none() => {
+                    let (name, roles) = (&self.name, spec.summary());
+                    return Err(CliError::usage(format!(
+                        "user `{name}` has no role in project `{project}` (found: {roles})"
+                    )));
+                }
+                None => {}
+            }
+        }
+        self.title.iter().for_each(|title| spec.title.clone_from(title));
+        self.subject.iter().for_each(|subject| spec.subject.clone_from(subject));
+        Ok(())
+    }
+}
+
+fn document(user: &RecordOf<User>) -> Value {
+    let UserSpec { is_administrator, roles, subject, title, .. } = &user.spec;
+    json!({
+        "name": user.id, "administrator": is_administrator, "roles": roles, "title": title, "subject": subject,
+        "created_ms": user.created_ms,
+    })
+}
+
+/// Runs a command.
+pub async fn execute(global: &Global, command: UserCommand) -> Result<()> {
+    let client = whole(global).await?;
+    let user = match command {
+        UserCommand::Add(args) => {
+            let mut spec = UserSpec::default();
+            args.change(&mut spec)?;
+            client.apply::<User>(args.name, &spec, BTreeMap::new(), Expected::Absent).await?
+        }
+        UserCommand::Set(args) => {
+            client
+                .update::<User, CliError>(args.name.as_str(), |user| args.change(&mut user.spec))
+                .await?
+        }
+        UserCommand::Remove { name } => {
+            return remove::<User>(global, &client, &name, "removed").await;
+        }
+        UserCommand::List => {
+            let users = all::<User>(&client).await?;
+            let row = |user: &RecordOf<User>| {
+                vec![user.id.clone(), user.spec.summary(), or_dash(user.spec.title.clone())]
+            };
+            match global.json {
+                true => users.iter().for_each(|user| output::json(&document(user))),
+                false => output::table(
+                    &["user", "roles", "title"],
+                    users.iter().map(row).collect(),
+                    "no users yet: `cluster user add NAME --administrator` adds the first one",
+                ),
+            }
+            return Ok(());
+        }
+    };
+    output::result(
+        global,
+        &document(&user),
+        &format!("user `{}`: {}", user.id, user.spec.summary()),
+    );
+    Ok(())
+}

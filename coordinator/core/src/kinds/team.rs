@@ -1,0 +1,165 @@
+//! The kinds that say who may do what: users, projects, keys, the owners of buckets, and whether roles are on. `rights.rs`
+//! reads them. They never leave Raft, so every coordinator can check a request at once.
+
+mod key;
+mod project;
+mod user;
+
+use api::protocol::command::{Apply, Expected};
+use api::records::Desired;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub use self::key::{Key, KeySpec};
+pub(crate) use self::project::check_exists;
+pub use self::project::{Project, ProjectSpec, project, projects};
+pub use self::user::{User, UserSpec};
+use super::kind::{Kind, Plan, RecordOf, Row};
+use super::view::View;
+use crate::decision::Refusal;
+use crate::records::Records;
+use crate::text::quoted;
+use crate::transaction::RecordKey;
+
+/// The kinds whose records belong to no project.
+pub const SHARED: [&str; 4] = [User::NAME, Key::NAME, Project::NAME, Roles::NAME];
+/// The bucket that a store in a folder has for all projects.
+pub(crate) const OWN_BUCKET: &str = "cohort";
+
+/// Whether it is one of these kinds.
+pub fn has_kind(kind: &str) -> bool {
+    kind == Bucket::NAME || SHARED.contains(&kind)
+}
+
+/// A record of one of these kinds, unless it is being deleted. One that cannot be read gives no rights.
+pub fn read<K: Kind>(records: &Records, id: &str) -> Option<RecordOf<K>> {
+    let found: RecordOf<K> = serde_json::from_slice(&records.get_live(K::NAME, id)?.json).ok()?;
+    (found.desired == Desired::Running).then_some(found)
+}
+
+fn all<K: Kind>(records: &Records) -> Vec<RecordOf<K>> {
+    records.live(K::NAME, "").filter_map(|(key, _)| read::<K>(records, &key.id)).collect()
+}
+
+/// The row of a record that stays in Raft.
+fn row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> Row {
+    let columns = K::COLUMNS.iter().map(|name| (*name).to_owned()).zip(values).collect();
+    Row {
+        reason: reason.to_owned(),
+        ended_ms: None,
+        columns,
+        ..Row::of_description(record.created_ms)
+    }
+}
+
+/// Whether a record can be deleted.
+pub(crate) fn check_removal(records: &Records, key: &RecordKey) -> Result<(), Refusal> {
+    match key.kind.as_str() {
+        User::NAME => user::check_others_administer(records, &key.id),
+        Project::NAME => project::check_empty(records, &key.id),
+        Roles::NAME => {
+            Err(Refusal::Invalid("this record cannot be deleted: use `cluster roles off`".into()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Says to which project a bucket belongs. A bucket without such a record belongs to the default project.
+#[derive(Debug)]
+pub struct Bucket;
+
+/// Which bucket it is.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BucketSpec {
+    /// Its name, which is also the id of the record.
+    pub bucket: String,
+}
+
+/// The request that gives a bucket to the caller's project, unless it has an owner.
+pub fn claim(bucket: &str) -> Apply {
+    let (name, spec) = (super::model_group::name_for(bucket), json!({ "bucket": bucket }));
+    Apply { expected: Expected::Absent, ..Apply::new(Bucket::NAME, name, spec) }
+}
+
+impl Kind for Bucket {
+    const NAME: &'static str = "bucket";
+    const IS_ACTIVE: bool = false;
+    type Spec = BucketSpec;
+    type Status = ();
+
+    fn id(_: &api::Name, spec: &BucketSpec, _: &View<'_>) -> Result<String, Refusal> {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+        let name = &spec.bucket;
+        if !(1..=63).contains(&name.len()) || name.starts_with('.') || !name.bytes().all(is_plain) {
+            return Err(Refusal::Invalid(format!(
+                "{} is no name of a bucket: expected up to 63 letters, digits, `.`, `-` and `_`",
+                quoted(name)
+            )));
+        }
+        if name == OWN_BUCKET {
+            return Err(Refusal::Invalid(format!(
+                "the bucket `{name}` is the cluster's own: each project has `s3://{name}/projects/PROJECT/` in it"
+            )));
+        }
+        Ok(name.clone())
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        row::<Self>(record, &format!("belongs to project `{}`", record.project()), Vec::new())
+    }
+}
+
+/// The one record that says whether roles are on.
+#[derive(Debug)]
+pub struct Roles;
+
+/// What it says.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RolesSpec {
+    /// Every caller needs a key, a session or the cluster's token.
+    pub are_on: bool,
+}
+
+impl Roles {
+    /// The id of the record.
+    pub const ID: &str = "cluster";
+}
+
+impl Kind for Roles {
+    const NAME: &'static str = "roles";
+    const IS_FOR_ADMINISTRATORS: bool = true;
+    type Spec = RolesSpec;
+    /// The address of the store. No project may name the objects of another one in it.
+    type Status = String;
+
+    fn admit(
+        record: &mut RecordOf<Self>,
+        _: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        if record.id != Self::ID {
+            let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
+            return Err(Refusal::Invalid(text));
+        }
+        let users = all::<User>(view.records());
+        if record.spec.are_on && !users.iter().any(|user| user.spec.is_administrator) {
+            return Err(Refusal::Conflict(
+                "no user is an administrator: first run `cluster user add NAME --administrator`"
+                    .into(),
+            ));
+        }
+        Ok(())
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let reason = if record.spec.are_on { "roles are on" } else { "roles are off" };
+        row::<Self>(record, reason, Vec::new())
+    }
+
+    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+        record.status = view.store.trim_end_matches('/').to_owned();
+        Plan::default()
+    }
+}

@@ -1,0 +1,92 @@
+//! Keys. A record has no secret: that follows from its id and the cluster's token. Deleting the record revokes the key.
+
+use api::ids::Name;
+use api::records::Reference;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{User, all, read, row};
+use crate::decision::{Millis, Refusal};
+use crate::kinds::{Kind, Plan, RecordOf, Row, View};
+use crate::text::quoted;
+
+/// Keys of one user.
+const KEYS_MAX: usize = 200;
+/// An expired key stays so long, so that its user is told why it is refused.
+const KEPT_MS: u64 = 30 * 86_400_000;
+
+/// A key of a user. Its name is only a label.
+#[derive(Debug)]
+pub struct Key;
+
+/// Whose key it is, and its limits. They never change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct KeySpec {
+    /// Its user; in a request, empty means the caller.
+    pub user: String,
+    /// When it expires; absent: never.
+    pub expires_ms: Option<u64>,
+    /// It can only call this endpoint.
+    pub endpoint: Option<Name>,
+    /// Most requests per second.
+    pub rate: Option<u32>,
+}
+
+impl Kind for Key {
+    const NAME: &'static str = "key";
+    const COLUMNS: &'static [&'static str] = &["expires", "endpoint", "rate"];
+    type Spec = KeySpec;
+    /// Whether it has expired, for lists.
+    type Status = bool;
+
+    fn id(_: &Name, _: &KeySpec, view: &View<'_>) -> Result<String, Refusal> {
+        // With the time, because a cluster that is restored from a backup counts its transactions again.
+        Ok(format!("key-{:x}{:x}", view.now.0, view.records().applied()))
+    }
+
+    fn admit(
+        key: &mut RecordOf<Self>,
+        former: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        if former.is_some() {
+            return Err(Refusal::Conflict("a key cannot be changed: create another one".into()));
+        }
+        if key.spec.user.is_empty() {
+            key.spec.user.clone_from(&view.user);
+        }
+        let user = &key.spec.user;
+        if read::<User>(view.records(), user).is_none() {
+            return Err(Refusal::NotFound(format!(
+                "no user {}: name one with --user, or add one with `cluster user add`",
+                quoted(user)
+            )));
+        }
+        if key.spec.rate == Some(0) {
+            return Err(Refusal::Invalid("found the rate 0, expected at least 1".into()));
+        }
+        if all::<Self>(view.records()).iter().filter(|it| it.owner == *user).count() >= KEYS_MAX {
+            return Err(Refusal::Conflict(format!(
+                "user `{user}` has {KEYS_MAX} keys already: revoke some with `cluster key revoke`"
+            )));
+        }
+        key.owner.clone_from(user);
+        key.parent = Some(Reference { kind: User::NAME.to_owned(), id: user.clone() });
+        Ok(())
+    }
+
+    fn row(key: &RecordOf<Self>) -> Row {
+        let KeySpec { expires_ms, endpoint, rate, .. } = &key.spec;
+        let values = vec![json!(expires_ms), json!(endpoint), json!(rate)];
+        row::<Self>(key, if key.status { "expired" } else { "valid" }, values)
+    }
+
+    fn reconcile(key: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+        let Some(expires) = key.spec.expires_ms.map(Millis) else { return Plan::default() };
+        key.status = expires <= view.now;
+        let removed = expires.max(Millis(key.created_ms)).plus(KEPT_MS);
+        let wake = Some(if key.status { removed } else { expires });
+        Plan { wake, is_over: removed <= view.now, ..Plan::default() }
+    }
+}

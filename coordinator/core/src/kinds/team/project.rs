@@ -1,0 +1,149 @@
+//! Projects. Every record belongs to one. The default project needs no record.
+
+use std::path::{Component, PathBuf};
+
+use api::budget::{Budget, Standing};
+use api::cleanup::Rules;
+use api::queue::Quota;
+use api::records::{DEFAULT_PROJECT, stored_project};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{SHARED, User, all, read, row};
+use crate::decision::Refusal;
+use crate::kinds::{KINDS, Kind, Plan, RecordOf, Row, View};
+use crate::records::Records;
+use crate::rights::Belongs;
+use crate::text::quoted;
+
+/// How often the spending of a project is compared with its budget.
+const BUDGET_MS: u64 = 2_000;
+const PROJECTS_MAX: usize = 1_000;
+/// Largest specification as JSON.
+const SPEC_BYTES_MAX: usize = 64 << 10;
+
+/// A project. Its record belongs to itself.
+#[derive(Debug)]
+pub struct Project;
+
+/// What administrators say about a project.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ProjectSpec {
+    /// Any text.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// The folders of the hosts that its records may name while roles are on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<PathBuf>,
+    /// Its share of the cluster.
+    #[serde(skip_serializing_if = "Quota::is_empty")]
+    pub queue: Quota,
+    /// What it may spend.
+    #[serde(skip_serializing_if = "Budget::is_empty")]
+    pub budget: Budget,
+    /// What becomes of its old runs and models.
+    #[serde(skip_serializing_if = "Rules::is_empty")]
+    pub cleanup: Rules,
+}
+
+/// The specification of a project. One without a record has the defaults.
+pub fn project(records: &Records, name: &str) -> ProjectSpec {
+    read::<Project>(records, name).map(|found| found.spec).unwrap_or_default()
+}
+
+/// The projects that have a record.
+pub fn projects(records: &Records) -> Vec<RecordOf<Project>> {
+    all::<Project>(records)
+}
+
+/// Whether there is a project with this name.
+pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal> {
+    if name == DEFAULT_PROJECT || records.get_live(Project::NAME, name).is_some() {
+        return Ok(());
+    }
+    Err(Refusal::NotFound(format!(
+        "no project {}: `cluster project list` lists them",
+        quoted(name)
+    )))
+}
+
+/// A later project of the same name must inherit nothing. The shell looks for archived records.
+pub(super) fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
+    if name == DEFAULT_PROJECT {
+        return Err(Refusal::Conflict("the default project cannot be removed".into()));
+    }
+    if let Some(user) = all::<User>(records).iter().find(|it| it.spec.roles.contains_key(name)) {
+        return Err(Refusal::Conflict(format!(
+            "user `{0}` has a role in project `{name}`: first run `cluster user set {0} --role {name}=none`",
+            user.id
+        )));
+    }
+    let kinds = KINDS.iter().map(|kind| kind.name()).filter(|kind| !SHARED.contains(kind));
+    let mut live = kinds.flat_map(|kind| records.live(kind, ""));
+    match live.find(|(_, found)| Belongs::of(&found.json).is_some_and(|it| it.project() == name)) {
+        Some((key, _)) => Err(Project::not_empty(name, &key.kind, &key.id)),
+        None => Ok(()),
+    }
+}
+
+impl Project {
+    /// Why a project with this record cannot be removed.
+    pub fn not_empty(name: &str, kind: &str, id: &str) -> Refusal {
+        Refusal::Conflict(format!(
+            "project `{name}` is not empty, it has the {kind} `{id}`: delete what belongs to it first"
+        ))
+    }
+}
+
+impl Kind for Project {
+    const NAME: &'static str = "project";
+    const COLUMNS: &'static [&'static str] = &["description", "budget"];
+    const IS_FOR_ADMINISTRATORS: bool = true;
+    type Spec = ProjectSpec;
+    type Status = Standing;
+
+    fn admit(
+        record: &mut RecordOf<Self>,
+        former: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        let (name, spec) = (&record.id, &record.spec);
+        let invalid = |why: String| Refusal::Invalid(format!("project `{name}`: {why}"));
+        if former.is_none() && view.records().count(Self::NAME) >= PROJECTS_MAX {
+            return Err(invalid(format!("there are {PROJECTS_MAX} projects already")));
+        }
+        let bytes = json!(spec).to_string().len();
+        if bytes > SPEC_BYTES_MAX {
+            return Err(invalid(format!(
+                "it has {bytes} bytes, expected at most {SPEC_BYTES_MAX}"
+            )));
+        }
+        let is_unfit = |folder: &&PathBuf| {
+            folder.is_relative() || folder.components().any(|part| part == Component::ParentDir)
+        };
+        if let Some(folder) = spec.folders.iter().find(is_unfit) {
+            let found = quoted(&folder.to_string_lossy());
+            return Err(invalid(format!(
+                "found the folder {found}, expected an absolute path without `..`"
+            )));
+        }
+        spec.queue.check().map_err(invalid)?;
+        spec.budget.check().map_err(invalid)?;
+        spec.cleanup.check(view.store).map_err(invalid)?;
+        record.project = stored_project(&record.id);
+        Ok(())
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let values = [json!(record.spec.description)].into_iter();
+        let values = values.chain(record.status.level.map(|level| json!(level)));
+        row::<Self>(record, record.status.warning.as_deref().unwrap_or("created"), values.collect())
+    }
+
+    fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+        let budget = record.spec.budget;
+        record.status = budget.standing(&record.id, view.spent.within(budget.period, view.now));
+        Plan { wake: budget.amount.map(|_| view.now.plus(BUDGET_MS)), ..Plan::default() }
+    }
+}

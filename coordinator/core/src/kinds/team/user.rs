@@ -1,0 +1,114 @@
+//! Users, with their roles.
+
+use std::collections::BTreeMap;
+
+use api::caller::Role;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{all, project, row};
+use crate::decision::Refusal;
+use crate::kinds::{Kind, RecordOf, Row, View};
+use crate::records::Records;
+use crate::rights;
+
+/// Longest title and subject.
+const TEXT_CHARS_MAX: usize = 1_000;
+/// Projects in which one user has a role.
+const ROLES_MAX: usize = 1_000;
+
+/// A person or a program. Its keys are its children.
+#[derive(Debug)]
+pub struct User;
+
+/// What a user may do.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct UserSpec {
+    /// Whether it may do everything, in all projects.
+    pub is_administrator: bool,
+    /// By the names of the projects.
+    pub roles: BTreeMap<String, Role>,
+    /// Who it is for OpenID Connect: the issuer, a space and the subject. No other user has the same.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub subject: String,
+    /// Its full name or its e-mail address.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub title: String,
+}
+
+impl UserSpec {
+    /// Such as `member of vision, viewer of speech`.
+    pub fn summary(&self) -> String {
+        let roles = self.roles.iter().map(|(project, role)| format!("{role} of {project}"));
+        let first = self.is_administrator.then(|| Role::Administrator.to_string());
+        match Vec::from_iter(first.into_iter().chain(roles)).join(", ") {
+            none if none.is_empty() => "no role".to_owned(),
+            all => all,
+        }
+    }
+}
+
+/// Refuses to take the rights of the last administrator, while roles are on.
+pub(super) fn check_others_administer(records: &Records, name: &str) -> Result<(), Refusal> {
+    let mut users = all::<User>(records);
+    users.retain(|user| user.spec.is_administrator);
+    match &users[..] {
+        [last] if last.id == name && rights::are_on(records) => Err(Refusal::Conflict(format!(
+            "`{name}` is the last administrator: first make another one with `cluster user set NAME --administrator`"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+impl Kind for User {
+    const NAME: &'static str = "user";
+    const COLUMNS: &'static [&'static str] = &["title", "subject"];
+    const IS_FOR_ADMINISTRATORS: bool = true;
+    type Spec = UserSpec;
+    type Status = ();
+
+    fn admit(
+        user: &mut RecordOf<Self>,
+        former: Option<&RecordOf<Self>>,
+        view: &View<'_>,
+    ) -> Result<(), Refusal> {
+        let (name, spec, records) = (&user.id, &user.spec, view.records());
+        let is_long = |text: &String| text.chars().count() > TEXT_CHARS_MAX;
+        if is_long(&spec.title) || is_long(&spec.subject) || spec.roles.len() > ROLES_MAX {
+            return Err(Refusal::Invalid(format!(
+                "user `{name}` can have a title and a subject of {TEXT_CHARS_MAX} characters, and {ROLES_MAX} roles"
+            )));
+        }
+        for (own, role) in &spec.roles {
+            project::check_exists(records, own)?;
+            if *role == Role::Administrator {
+                return Err(Refusal::Invalid(format!(
+                    "an administrator is one of the whole cluster, not of project `{own}`: use --administrator"
+                )));
+            }
+        }
+        let is_new = former.is_none_or(|former| former.spec.subject != spec.subject);
+        if is_new
+            && !spec.subject.is_empty()
+            && let Some(other) =
+                all::<Self>(records).iter().find(|it| it.spec.subject == spec.subject)
+        {
+            return Err(Refusal::Conflict(format!("user `{}` already has this subject", other.id)));
+        }
+        match former {
+            Some(former) if former.spec.is_administrator && !spec.is_administrator => {
+                check_others_administer(records, name)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn row(user: &RecordOf<Self>) -> Row {
+        row::<Self>(
+            user,
+            &user.spec.summary(),
+            vec![json!(user.spec.title), json!(user.spec.subject)],
+        )
+    }
+}

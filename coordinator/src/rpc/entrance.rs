@@ -1,0 +1,262 @@
+//! The entrance of the gRPC service for clients: who calls, and whether it may. Every refusal here goes to the audit log.
+//!
+//! Any coordinator checks the secret, and passes the caller on. The one that answers checks the rights, so a key holds from the
+//! moment of its creation to that of its revocation.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::time::{Duration, Instant};
+
+use api::Secret;
+use api::audit::Sink;
+use api::caller::{Caller, Front, Proof, Role};
+use api::protocol::connect::TOKEN_KEY;
+use api::protocol::invitation::EXPIRY;
+use api::protocol::query::Listed;
+use api::spec::command::GIT_SECRET;
+use axum::extract::ConnectInfo;
+use coordinator_core::kinds::Kind;
+use coordinator_core::kinds::feature_group::{FeatureGroup, Request as Asked, name_of};
+use coordinator_core::kinds::team::Key;
+use coordinator_core::rights::{Action, Denied, Rights};
+use coordinator_core::{Millis, RecordKey, Records};
+use futures::{Stream, StreamExt};
+use gateway::Certified;
+use serde_json::value::RawValue;
+use store::{Credential, seal_secret};
+use tonic::service::Interceptor;
+use tonic::{Code, Request, Status};
+
+use crate::raft_node::RaftHandle;
+use crate::rpc::peers::FORWARDED_KEY;
+use crate::rpc::status::refused;
+use crate::rpc::token::{self, TokenCheck};
+
+/// Longest name of a user.
+pub(crate) const USER_CHARS_MAX: usize = 128;
+/// A stream sends nothing later than this after its caller has lost a right.
+const RECHECK: Duration = Duration::from_secs(1);
+
+/// The answer of a method that streams.
+pub(crate) type Items<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// The entrance; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Entrance {
+    pub(crate) token: TokenCheck,
+    /// Whether the cluster has certificates. Then the token only counts with one of them.
+    pub(crate) has_tls: bool,
+    pub(crate) raft: RaftHandle,
+    pub(crate) audit: Sink,
+    /// The address of the store.
+    pub(crate) store_uri: String,
+}
+
+impl Interceptor for Entrance {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        let peer = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip());
+        let caller = self.authenticate(&request).inspect_err(|status| {
+            let unknown = Caller::default().at(Front::CommandLine, peer);
+            self.audit.refused(&unknown, "authenticate", "", status.message());
+        })?;
+        let is_direct =
+            caller.front == Front::CommandLine && !request.metadata().contains_key(FORWARDED_KEY);
+        let address = caller.address.or(peer.filter(|_| is_direct));
+        request.extensions_mut().insert(Caller { address, ..caller });
+        Ok(request)
+    }
+}
+
+/// The caller of a request that has passed the entrance.
+pub(crate) fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
+    let caller = request.extensions().get::<Caller>().cloned();
+    caller.ok_or_else(|| Status::unauthenticated("the request has no caller"))
+}
+
+impl Entrance {
+    fn authenticate(&self, request: &Request<()>) -> Result<Caller, Status> {
+        let shown =
+            request.metadata().get(TOKEN_KEY).ok_or_else(|| token::refused("no cluster token"))?;
+        let named = Caller::attached(request.metadata());
+        let named = named
+            .map_err(|_| Status::invalid_argument("the caller of the request cannot be read"))?;
+        let named = named.unwrap_or_else(|| Caller::token(""));
+        if self.token.accepts(shown.as_bytes()) {
+            if self.has_tls && request.extensions().get::<Certified>().is_none() {
+                return Err(token::uncertified());
+            }
+            return Ok(Caller { user: named.user.chars().take(USER_CHARS_MAX).collect(), ..named });
+        }
+        let text = shown.to_str().unwrap_or_default();
+        match Credential::verify(&self.token.secret(), text).map(|it| it.caller()) {
+            Some(own) if named.project.is_empty() => Ok(own),
+            Some(own) => Ok(Caller { project: named.project, ..own }),
+            None if Credential::parse(text).is_some() => Err(Status::unauthenticated(
+                "the key is damaged or belongs to another cluster: `cluster login` takes another one",
+            )),
+            None => Err(token::refused("wrong cluster token")),
+        }
+    }
+
+    /// Notes a refusal. `what`: the command or the method.
+    pub(crate) fn refuse(
+        &self,
+        caller: &Caller,
+        what: &str,
+        target: &str,
+        denied: Denied,
+    ) -> Status {
+        self.audit.refused(caller, what, target, &denied.message);
+        refused(denied.into(), false)
+    }
+
+    /// The rights of a caller that is no key for an endpoint.
+    pub(crate) fn rights(&self, caller: &Caller, what: &str) -> Result<Rights, Status> {
+        let records = self.raft.records();
+        let rights = Rights::of(&records, caller, Millis(api::now_ms()));
+        let rights = rights.map_err(|denied| self.refuse(caller, what, "", denied))?;
+        self.allow(&rights, &records, what, Action::Enter)?;
+        Ok(rights)
+    }
+
+    /// Decides about an action.
+    pub(crate) fn allow(
+        &self,
+        rights: &Rights,
+        records: &Records,
+        what: &str,
+        action: Action<'_>,
+    ) -> Result<(), Status> {
+        let Err(denied) = rights.allow(records, action) else { return Ok(()) };
+        records.sound().map_err(|fault| refused(fault.into(), false))?;
+        let target = match action {
+            Action::Record(_, kind, id) => format!("{kind}/{id}"),
+            Action::Workload(_, id) => format!("run/{id}"),
+            _ => String::new(),
+        };
+        Err(self.refuse(&rights.caller, what, &target, denied))
+    }
+
+    /// The record that a name means, if the caller may read it. Those of its own projects come first.
+    pub(crate) fn find(
+        &self,
+        rights: &Rights,
+        what: &str,
+        find: impl Fn(&Records) -> Result<RecordKey, Status>,
+    ) -> Result<RecordKey, Status> {
+        let records = self.raft.records();
+        let key = match find(&rights.readable(&records)) {
+            Err(missing) if missing.code() == Code::NotFound && !rights.is_administrator => {
+                find(&records).map_err(|_| missing)?
+            }
+            found => found?,
+        };
+        self.allow(rights, &records, what, Action::Record(Role::Viewer, &key.kind, &key.id))?;
+        Ok(key)
+    }
+
+    /// Decides about a request for the values of a feature group.
+    pub(crate) fn allow_features(
+        &self,
+        rights: &Rights,
+        group: &str,
+        request: &Asked,
+    ) -> Result<(), Status> {
+        let (records, name) = (self.raft.records(), name_of(group));
+        let writes = matches!(request, Asked::Write(_));
+        if !rights.is_administrator && records.get_live(FeatureGroup::NAME, name.as_str()).is_none()
+        {
+            return Err(Status::not_found(format!("no feature group `{name}`")));
+        }
+        // Every query begins with a flush, which changes no value.
+        let role = if writes { Role::Member } else { Role::Viewer };
+        self.allow(
+            rights,
+            &records,
+            "features",
+            Action::Record(role, FeatureGroup::NAME, name.as_str()),
+        )?;
+        if writes && rights.caller.proof != Proof::Token {
+            self.audit.counted(
+                &rights.caller,
+                "features",
+                &format!("{}/{name}", FeatureGroup::NAME),
+            );
+        }
+        Ok(())
+    }
+
+    /// A stream that ends when its caller can no longer read what it could at first.
+    pub(crate) fn guard<T: Send + 'static>(
+        &self,
+        first: Rights,
+        what: &'static str,
+        items: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    ) -> Items<T> {
+        if first.caller.proof == Proof::Token {
+            return Box::pin(items);
+        }
+        let (entrance, mut checked) = (self.clone(), Instant::now());
+        Box::pin(items.map(move |item| {
+            if checked.elapsed() >= RECHECK {
+                let (rights, records) =
+                    (entrance.rights(&first.caller, what)?, entrance.raft.records());
+                let reads = first.roles.keys().map(|project| Action::In(Role::Viewer, project));
+                for action in reads.chain(first.is_administrator.then_some(Action::Administer)) {
+                    entrance.allow(&rights, &records, what, action)?;
+                }
+                checked = Instant::now();
+            }
+            item
+        }))
+    }
+
+    /// Encrypts a secret of a command or a webhook. The token also encrypts other things, such as invitations.
+    pub(crate) fn seal(&self, project: &str, name: &str, value: &Secret) -> Result<String, Status> {
+        let is_variable = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let is_address = name.starts_with(GIT_SECRET) || name.starts_with("webhook ");
+        if name == EXPIRY || !(is_variable || is_address) {
+            return Err(Status::invalid_argument(format!(
+                "a secret cannot have the name `{:.80}`: expected letters, digits and `_`, but not `{EXPIRY}`",
+                name.escape_debug().to_string()
+            )));
+        }
+        let long =
+            || Status::invalid_argument(format!("the secret `{name:.80}` has more than 64 KiB"));
+        // Viewers can copy the result, so a worker opens it only for this project (`worker/src/tenant.rs`).
+        let bound = Secret::new(format!("\0{project}\0{}", value.reveal()));
+        let value = if name.starts_with("webhook ") { value } else { &bound };
+        seal_secret(&self.token.secret(), name, value).ok_or_else(long)
+    }
+
+    /// Checks the answer to a change, and adds the secret if it is a new key. A repeated request id is answered with the record
+    /// of the first request, whatever the second one asks.
+    pub(crate) fn answer(
+        &self,
+        rights: &Rights,
+        what: &str,
+        makes_key: bool,
+        json: Vec<u8>,
+    ) -> Result<Vec<u8>, Status> {
+        if what == "delete" || (rights.is_administrator && !makes_key) {
+            return Ok(json);
+        }
+        let internal = |error: serde_json::Error| Status::internal(error.to_string());
+        let Listed::<&RawValue> { kind, record, .. } =
+            serde_json::from_slice(&json).map_err(internal)?;
+        if (makes_key && kind != Key::NAME)
+            || !rights.sees(&self.raft.records(), &kind, record.get().as_bytes())
+        {
+            return Err(Status::aborted("the request id was used before: choose a new one"));
+        }
+        if !makes_key {
+            return Ok(json);
+        }
+        let mut answer: serde_json::Value = serde_json::from_slice(&json).map_err(internal)?;
+        let key =
+            answer["record"]["id"].as_str().and_then(|id| Credential::of(&self.token.secret(), id));
+        let key = key.ok_or_else(|| Status::internal("the new key has no id"))?;
+        answer["secret"] = key.text().reveal().into();
+        Ok(answer.to_string().into_bytes())
+    }
+}
