@@ -45,13 +45,13 @@ pub fn start(
     // If the store is S3, SageMaker's API needs its keys in cluster.toml: it gives them to its clients.
     let has_api =
         !matches!(&options.buckets, Buckets::Server(s3) if s3.secret_access_key.is_none());
-    let aws = has_api.then(|| sagemaker::router(options.clone())).transpose();
-    let aws = aws.or_usage(format!("cannot use `{uri}` for buckets"))?;
     // It connects later: the coordinator of this process has not started yet.
     let client = ClusterClient::new(coordinators, &config.tls, token)?;
     let works = works::all(&options, client.clone(), has_api);
     let reports = Some(works::metrics::store_reports(client.clone()));
     let store = Store::open(&section, uri).or_usage("cannot open the store")?;
+    let aws = sagemaker::router(options.clone());
+    let aws = Some(aws.or_usage(format!("cannot use `{uri}` for buckets"))?);
     let mlflow = mlflow::router(MlflowOptions {
         client: client.clone(),
         store: store.clone(),
@@ -59,10 +59,14 @@ pub fn start(
     });
     let apps_url = config.http.apps_url.trim_end_matches('/');
     let hosts = coordinators.iter().map(ToString::to_string).chain(config.http.hosts.clone());
-    let hosts = hosts.chain(apps_url.split_once("://").map(|(_, host)| host.to_owned())).collect();
+    let urls = [apps_url, config.openid.console_url.trim_end_matches('/')].into_iter();
+    let hosts =
+        hosts.chain(urls.filter_map(|url| Some(url.split_once("://")?.1.to_owned()))).collect();
     let apps = Arc::new(Apps::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
-    let console = ConsoleOptions { client, store, token: token.clone(), hosts, is_encrypted, apps };
+    let openid = config.openid.clone();
+    let console =
+        ConsoleOptions { openid, client, store, token: token.clone(), hosts, is_encrypted, apps };
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console);
     Ok((Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() }, works))

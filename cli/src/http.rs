@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::config::TlsSection;
 use api::protocol::connect::CERTIFICATE_NAME;
+use api::protocol::tenant::http_url;
 use api::protocol::tls::Certificates;
 use api::{Address, ExitClass, Secret};
 use client::{ClusterClient, CoordinatorView};
@@ -45,12 +46,12 @@ pub async fn url(access: &Access, client: &ClusterClient) -> Result<Option<Strin
             listen.port()
         );
     }
-    Ok(Some(url_of(listen, reached)))
+    Ok(Some(http_url(listen, reached)))
 }
 
 /// The URL of one of these coordinators.
 pub fn url_among(known: &[Address], coordinators: &[CoordinatorView]) -> Option<String> {
-    choose(known, coordinators).map(|(listen, reached)| url_of(listen, reached))
+    choose(known, coordinators).map(|(listen, reached)| http_url(listen, reached))
 }
 
 /// Where a coordinator listens for HTTP, and by which of the `known` addresses it is reached. Behind a forwarded port, none
@@ -66,14 +67,6 @@ fn choose<'a>(
     direct.or_else(|| coordinators.iter().find_map(listen).zip(known.first()))
 }
 
-fn url_of(listen: SocketAddr, reached: &Address) -> String {
-    match listen.ip() {
-        ip if ip.is_loopback() => format!("http://{listen}"),
-        ip if ip.is_unspecified() => format!("https://{}:{}", host(reached), listen.port()),
-        _ => format!("https://{listen}"),
-    }
-}
-
 fn host(address: &Address) -> String {
     let text = address.to_string();
     text.rsplit_once(':').map_or(&*text, |(host, _)| host).to_owned()
@@ -85,16 +78,19 @@ fn member(tls: &TlsSection) -> Result<ClientBuilder> {
     Ok(Client::builder().no_proxy().tls_backend_preconfigured(tls.or_usage("cannot use [tls]")?))
 }
 
-/// A POST request with the cluster's token to an `https` URL of a coordinator.
+/// A POST request with the key or the cluster's token to a coordinator.
 pub fn post(access: &Access, url: &str) -> Result<RequestBuilder> {
     post_as(&access.tls, &access.token()?, url)
 }
 
-/// The same with these certificates and this token, and also to an `http` URL on loopback.
+/// The same with these certificates and this token. An `http` URL must be on loopback.
 pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBuilder> {
     if url.starts_with("http:") {
         let client = Client::builder().no_proxy().build();
-        return Ok(client.map_err(|error| no_answer(url, &error))?.post(url));
+        return Ok(client
+            .map_err(|error| no_answer(url, &error))?
+            .post(url)
+            .bearer_auth(token.reveal()));
     }
     let mut parsed = Url::parse(url).or_usage(url)?;
     let addresses = parsed.socket_addrs(|| None).map_err(|error| no_answer(url, &error))?;
@@ -109,11 +105,12 @@ pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBui
 pub async fn check(access: &Access, url: &str) -> Result<()> {
     let client = member(&access.tls)?.timeout(CHECK_TIMEOUT).build();
     let client = client.map_err(|error| no_answer(url, &error))?;
-    if let Err(error) = client.get(format!("{url}/ping")).send().await {
+    let ping = client.get(format!("{url}/ping")).bearer_auth(access.token()?.reveal());
+    if let Err(error) = ping.send().await {
         let mut error = no_answer(url, &error);
         if error.message().contains("not valid for name") {
             error = error.with_hint(
-                "add this name to the coordinator's certificate with `cluster certs --names`, and restart it",
+                "add this name to the coordinator's certificate with `cluster certs --names`",
             );
         }
         eprintln!("warning: {error}");
@@ -151,7 +148,7 @@ mod tests {
             };
             let known = [known.parse().expect("an address")];
             let (listen, reached) = choose(&known, &[view]).expect("one serves HTTP");
-            assert_eq!(url_of(listen, reached), expected);
+            assert_eq!(http_url(listen, reached), expected);
         }
     }
 }

@@ -3,12 +3,15 @@
 
 mod demand;
 mod endpoints;
+mod guard;
 mod lookup;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::Extension;
+use gate::Gate;
 use gateway::{Gateway, GatewayOptions};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -26,12 +29,29 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The address of the HTTP port, as soon as it is open.
 pub(crate) type HttpAddress = Arc<OnceLock<SocketAddr>>;
 
+/// How other hosts reach that port.
+#[derive(Clone, Default)]
+pub(crate) struct HttpUrl {
+    pub(crate) listen: HttpAddress,
+    /// The address of this coordinator's gRPC port.
+    pub(crate) own: Option<api::Address>,
+}
+
+impl HttpUrl {
+    /// Empty if the port is not open.
+    pub(crate) fn get(&self) -> String {
+        let both = self.listen.get().zip(self.own.as_ref());
+        both.map(|(listen, own)| api::protocol::tenant::http_url(*listen, own)).unwrap_or_default()
+    }
+}
+
 /// The HTTP port of a coordinator. It stays open while the coordinator restarts because its disk was full, and
 /// then uses the last known records. It closes when this is dropped.
 pub(crate) struct HttpFront {
     pub(crate) address: HttpAddress,
     pub(crate) metrics: gateway::Collector,
     pub(crate) features: Access,
+    pub(crate) gate: Gate,
     raft: watch::Sender<RaftHandle>,
     demands: gateway::Demands,
     _shutdown: DropGuard,
@@ -44,10 +64,19 @@ impl HttpFront {
         let (raft, newest) = watch::channel(raft);
         let features = Access::new();
         options.fronts.queues = queues.routes(newest.clone()).merge(features.routes());
-        let endpoints = Arc::new(Endpoints::new(newest, features.clone()));
+        let fronts = &mut options.fronts;
+        let gate =
+            Gate::new(options.token.clone(), fronts.audit.clone(), guard::Newest(newest.clone()));
+        for router in [fronts.aws.as_mut(), fronts.apps.as_mut(), Some(&mut fronts.routed)]
+            .into_iter()
+            .flatten()
+        {
+            *router = std::mem::take(router).layer(Extension(gate.clone()));
+        }
+        let endpoints = Arc::new(Endpoints::new(newest, features.clone(), gate.clone()));
         let (metrics, demands) = (options.metrics.clone(), endpoints.demands.clone());
         tokio::spawn(serve_http(options, endpoints, Arc::clone(&address), shutdown.clone()));
-        Self { address, metrics, features, raft, demands, _shutdown: shutdown.drop_guard() }
+        Self { address, metrics, features, gate, raft, demands, _shutdown: shutdown.drop_guard() }
     }
 
     /// Tells the leader of the requests for variants that scale, until `shutdown`.

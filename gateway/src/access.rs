@@ -1,35 +1,54 @@
 //! Who may call the gateway: everybody on its host, and callers from other hosts that send the
-//! cluster's token.
+//! cluster's token. The [`Directory`] has the last word, because it knows keys and roles.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use api::Secret;
+use api::caller::Proof;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use subtle::ConstantTimeEq;
 
+use crate::directory::Directory;
 use crate::refusal::refuse;
 
-/// An extension of a request whose caller has shown the cluster's token, or has proved to a front who it is.
+/// An extension of a request whose caller has shown the cluster's token or a user's key, or has proved to a front who it is.
 #[derive(Clone, Copy, Debug)]
 pub struct Trusted;
 
-/// Passes a request on, or answers 401.
+/// What a caller has shown, unless it is a key: the token, or that it is on this host. The error is a message for it.
+pub type Shown = Result<Proof, &'static str>;
+
+/// The token, and who knows the keys. A worker's port has only the former.
+type Checks = (Secret, Option<Arc<dyn Directory>>);
+
+/// Passes a request on, or refuses it.
 pub(crate) async fn check(
-    State(token): State<Arc<Secret>>,
+    State(state): State<Arc<Checks>>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Response {
-    if has_token(&token, request.headers()) == Some(true) {
-        request.extensions_mut().insert(Trusted);
+    let ((token, directory), (mut head, body)) = (&*state, request.into_parts());
+    let shown = may_call(token, caller.ip(), &head.headers);
+    if shown == Ok(Proof::Token) {
+        head.extensions.insert(Trusted);
     }
-    let Err(message) = may_call(&token, caller.ip(), request.headers()) else {
-        return next.run(request).await;
+    let refusal = match directory {
+        Some(directory) => directory.refusal(&mut head, shown).await,
+        None => shown.err().map(unauthorized),
     };
+    match refusal {
+        Some(refusal) => refusal,
+        None => next.run(Request::from_parts(head, body)).await,
+    }
+}
+
+/// The answer 401.
+pub fn unauthorized(message: &str) -> Response {
     let mut response = refuse(StatusCode::UNAUTHORIZED, message);
     let scheme = HeaderValue::from_static("Bearer");
     response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
@@ -60,30 +79,25 @@ pub fn drop_sessions(headers: &mut HeaderMap) {
     };
 }
 
-fn may_call(token: &Secret, caller: IpAddr, headers: &HeaderMap) -> Result<(), &'static str> {
-    if caller.to_canonical().is_loopback() {
-        return Ok(());
-    }
-    match has_token(token, headers) {
-        Some(true) => Ok(()),
+fn may_call(token: &Secret, caller: IpAddr, headers: &HeaderMap) -> Shown {
+    let is_right = |sent: &str| bool::from(token.reveal().as_bytes().ct_eq(sent.as_bytes()));
+    match bearer(headers).map(is_right) {
+        Some(true) => Ok(Proof::Token),
+        _ if caller.to_canonical().is_loopback() => Ok(Proof::Named),
         Some(false) => {
             Err("the token in the request is wrong: send the contents of the coordinator's \
-             token file (cluster.token_file)")
+             token file (cluster.token_file), or a key")
         }
         None => Err("the request has no token: callers on other hosts must send `Authorization: \
-             Bearer TOKEN` with the contents of the coordinator's token file (cluster.token_file)"),
+             Bearer TOKEN` with the contents of the coordinator's token file (cluster.token_file), or a key"),
     }
 }
 
-/// `None`: the request has none at all.
-fn has_token(token: &Secret, headers: &HeaderMap) -> Option<bool> {
-    let sent = bearer(headers.get(header::AUTHORIZATION)?.as_bytes())?;
-    Some(token.reveal().as_bytes().ct_eq(sent).into())
-}
-
-fn bearer(value: &[u8]) -> Option<&[u8]> {
+/// The bearer token of a request.
+pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let value = str::from_utf8(headers.get(header::AUTHORIZATION)?.as_bytes()).ok()?;
     let (scheme, token) = value.split_at_checked("bearer ".len())?;
-    scheme.eq_ignore_ascii_case(b"bearer ").then(|| token.trim_ascii())
+    scheme.eq_ignore_ascii_case("bearer ").then(|| token.trim_ascii())
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use api::Name;
+use axum::http::request::Parts;
 use axum::response::Response;
 use futures::future::BoxFuture;
 
+use crate::access::{Shown, unauthorized};
 use crate::demand::Demands;
 use crate::shadow::Shadow;
 
@@ -15,6 +17,15 @@ use crate::shadow::Shadow;
 pub trait Directory: Send + Sync {
     /// The endpoint with this name. The name comes from a caller, so it may be any text.
     fn endpoint(&self, name: &str, choice: Choice<'_>) -> Lookup;
+
+    /// The answer to a request for one of the gateway's own routes, if its caller may not send it.
+    fn refusal<'a>(
+        &'a self,
+        _head: &'a mut Parts,
+        shown: Shown,
+    ) -> BoxFuture<'a, Option<Response>> {
+        Box::pin(std::future::ready(shown.err().map(unauthorized)))
+    }
 
     /// The id of the workload of this variant, for whose curves the gateway counts its refusals.
     fn workload_id(&self, _name: &str, _choice: Choice<'_>) -> Option<String> {

@@ -70,6 +70,8 @@ pub struct Fronts {
     pub queues: Router,
     /// Answers at a second port, which is another origin for browsers. The requests of `routed` then have an [`AppsPort`].
     pub apps: Option<Router>,
+    /// Takes their changes and refusals, for the audit log.
+    pub audit: api::audit::Sink,
 }
 
 /// An extension of a request: the port at which [`Fronts::apps`] answers.
@@ -209,13 +211,14 @@ fn router(endpoints: Endpoints, token: Secret, fronts: Fronts, metrics: Collecto
         responses.lock().unwrap_or_else(PoisonError::into_inner).expose("cohort_http", &mut page);
         page
     };
+    let access = Arc::new((token, Some(Arc::clone(&endpoints.directory))));
     let endpoints = endpoints.routes().merge(fronts.queues).layer(from_fn(access::isolate));
     let to_endpoints = Extension(endpoints.clone());
     let own = Router::new()
         .route("/ping", get(ping))
         .route("/metrics", get(metrics))
         .merge(endpoints)
-        .layer(from_fn_with_state(Arc::new(token), access::check))
+        .layer(from_fn_with_state(access, access::check))
         .method_not_allowed_fallback(wrong_method)
         .fallback(no_such_path)
         .layer(from_fn(openai_errors))

@@ -45,7 +45,10 @@ pub async fn serve_metrics(
         std::future::ready(page)
     };
     let router = Router::new().route("/metrics", get(metrics));
-    let router = router.layer(from_fn_with_state(Arc::new(token), access::check));
+    let router = router.layer(from_fn_with_state(
+        Arc::new((token, None::<Arc<dyn crate::Directory>>)),
+        access::check,
+    ));
     tokio::spawn(connection::serve(listener, router, limits, shutdown));
     Ok(address)
 }

@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use api::Name;
+use api::caller::Role;
+use api::tracking::KIND_LOGGED_MODEL;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
@@ -14,6 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use axum::{Json, Router};
 use coordinator_core::kinds::model::{self, Model};
+use coordinator_core::rights::Action;
 use futures::{StreamExt, stream};
 use history::artifacts::{Artifact, ArtifactError, Artifacts, download_headers};
 use percent_encoding::percent_decode_str;
@@ -92,7 +95,7 @@ impl Place {
     async fn readable(address: &str, caller: &Caller) -> Result<Self> {
         let names: Vec<&str> = address.split('/').filter(|name| !name.is_empty()).collect();
         let [REGISTRY, name, number, "artifacts", path @ ..] = names.as_slice() else {
-            return Self::parse(address);
+            return Self::parse(address)?.allowed(caller, Role::Viewer).await;
         };
         let found = caller.client.record::<Model>(&format!("{name}:{number}")).await?;
         let model::State::Ready(files) = model::state(&found) else {
@@ -112,8 +115,29 @@ impl Place {
         Ok(address.map_err(|_| Error::invalid("Invalid path: expected UTF-8."))?.into_owned())
     }
 
-    fn of(uri: &Uri) -> Result<Self> {
-        Self::parse(&Self::address(uri)?)
+    /// The place in a request that changes files.
+    async fn writable(uri: &Uri, caller: &Caller) -> Result<Self> {
+        Self::parse(&Self::address(uri)?)?.allowed(caller, Role::Member).await
+    }
+
+    /// The same place, if the caller has this role in the project of its run or logged model.
+    async fn allowed(self, caller: &Caller, role: Role) -> Result<Self> {
+        let action = match self.is_model {
+            true => Action::Record(role, KIND_LOGGED_MODEL, self.id.as_str()),
+            false => Action::Workload(role, self.id.as_str()),
+        };
+        caller.pass.allow(action).await?;
+        Ok(self)
+    }
+
+    /// What the audit log calls it.
+    fn target(&self) -> String {
+        format!(
+            "{}/{}/{}",
+            if self.is_model { KIND_LOGGED_MODEL } else { "run" },
+            self.id,
+            self.path
+        )
     }
 
     fn artifacts(&self, store: &Store) -> Artifacts {
@@ -125,11 +149,13 @@ impl Place {
     }
 
     /// The place of a file below the `artifact_uri` of a run or model.
-    fn below(uri: &str, path: Option<&str>) -> Result<Self> {
+    async fn below(caller: &Caller, uri: &str, path: Option<&str>) -> Result<Self> {
         let address = uri.strip_prefix("mlflow-artifacts:").ok_or_else(|| {
             Error::invalid(format!("The cluster does not serve the artifacts at '{}'.", shown(uri)))
         })?;
-        Ok(Self { path: path.unwrap_or_default().to_owned(), ..Self::parse(address)? })
+        // The creator of an experiment chooses the beginning of this address.
+        let place = Self { path: path.unwrap_or_default().to_owned(), ..Self::parse(address)? };
+        place.allowed(caller, Role::Viewer).await
     }
 
     async fn files(&self, store: &Store, name: impl Fn(&str) -> &str) -> Result<Vec<Value>> {
@@ -162,14 +188,24 @@ pub(crate) fn at(store: &Store, uri: &str) -> Result<(Artifacts, String)> {
 }
 
 /// Lists a folder below an `artifact_uri`.
-pub(crate) async fn folder(store: &Store, uri: &str, path: Option<&str>) -> Result<Json<Value>> {
-    let files = Place::below(uri, path)?.files(store, |path| path).await?;
+pub(crate) async fn folder(
+    store: &Store,
+    caller: &Caller,
+    uri: &str,
+    path: Option<&str>,
+) -> Result<Json<Value>> {
+    let files = Place::below(caller, uri, path).await?.files(store, |path| path).await?;
     Ok(Json(json!({ "root_uri": uri, "files": files })))
 }
 
 /// Sends a file below an `artifact_uri`.
-pub(crate) async fn file(store: &Store, uri: &str, path: &str) -> Result<Response> {
-    Place::below(uri, Some(path))?.send(store).await
+pub(crate) async fn file(
+    store: &Store,
+    caller: &Caller,
+    uri: &str,
+    path: &str,
+) -> Result<Response> {
+    Place::below(caller, uri, Some(path)).await?.send(store).await
 }
 
 async fn list(
@@ -186,9 +222,10 @@ async fn download(State(api): State<MlflowOptions>, caller: Caller, uri: Uri) ->
     Place::readable(&Place::address(&uri)?, &caller).await?.send(&api.store).await
 }
 
-async fn delete(State(api): State<MlflowOptions>, _: Caller, uri: Uri) -> Result<Json<Done>> {
-    let place = Place::of(&uri)?;
+async fn delete(State(api): State<MlflowOptions>, caller: Caller, uri: Uri) -> Result<Json<Done>> {
+    let place = Place::writable(&uri, &caller).await?;
     place.artifacts(&api.store).delete(&place.path).await?;
+    caller.pass.changed(&place.target());
     Ok(done())
 }
 
@@ -211,7 +248,7 @@ async fn upload(
     });
     let mut pieces = pieces.fuse().boxed();
     let written = async {
-        let place = Place::of(&head.uri)?;
+        let place = Place::writable(&head.uri, &caller).await?;
         // Nobody would ever delete the files of something that does not exist.
         match place.is_model {
             true => drop(logged_models::find(&caller.client, place.id.as_str()).await?),
@@ -221,7 +258,9 @@ async fn upload(
             Some(..=SMALL_BYTES_MAX) => None,
             _ => LARGE_UPLOADS.acquire().await.ok(),
         };
-        Ok(place.artifacts(&api.store).write(&place.path, bytes, &mut pieces).await?)
+        place.artifacts(&api.store).write(&place.path, bytes, &mut pieces).await?;
+        caller.pass.changed(&place.target());
+        Ok(())
     };
     let written: Result<()> = written.await;
     // A client that cannot finish sending never sees the refusal.
@@ -252,7 +291,7 @@ async fn list_of_run(
     caller: Caller,
     fields: Fields,
 ) -> Result<Json<Value>> {
-    folder(&api.store, &uri_of_run(&caller, &fields).await?, fields.text("path")?).await
+    folder(&api.store, &caller, &uri_of_run(&caller, &fields).await?, fields.text("path")?).await
 }
 
 pub(crate) async fn file_of_run(
@@ -260,5 +299,5 @@ pub(crate) async fn file_of_run(
     caller: Caller,
     fields: Fields,
 ) -> Result<Response> {
-    file(&api.store, &uri_of_run(&caller, &fields).await?, fields.required("path")?).await
+    file(&api.store, &caller, &uri_of_run(&caller, &fields).await?, fields.required("path")?).await
 }

@@ -22,6 +22,7 @@ pub(crate) enum Code {
     EndpointNotFound,
     Unauthenticated,
     PermissionDenied,
+    RequestLimitExceeded,
     TemporarilyUnavailable,
     InternalError,
 }
@@ -37,6 +38,7 @@ impl Code {
             Self::ResourceDoesNotExist | Self::EndpointNotFound => StatusCode::NOT_FOUND,
             Self::Unauthenticated => StatusCode::UNAUTHORIZED,
             Self::PermissionDenied => StatusCode::FORBIDDEN,
+            Self::RequestLimitExceeded => StatusCode::TOO_MANY_REQUESTS,
             Self::TemporarilyUnavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::InternalError => StatusCode::INTERNAL_SERVER_ERROR,
         }
@@ -86,6 +88,19 @@ impl From<ClientError> for Error {
             _ => Code::InternalError,
         };
         Self::new(code, error.to_string())
+    }
+}
+
+impl From<gate::Refused> for Error {
+    fn from(gate::Refused { status, message }: gate::Refused) -> Self {
+        let code = match status {
+            StatusCode::UNAUTHORIZED => Code::Unauthenticated,
+            StatusCode::NOT_FOUND => Code::ResourceDoesNotExist,
+            StatusCode::TOO_MANY_REQUESTS => Code::RequestLimitExceeded,
+            StatusCode::SERVICE_UNAVAILABLE => Code::TemporarilyUnavailable,
+            _ => Code::PermissionDenied,
+        };
+        Self::new(code, message)
     }
 }
 

@@ -205,7 +205,7 @@ async fn folder(
     fields: Fields,
 ) -> Result<Json<Value>> {
     let uri = artifact_uri(&active(&caller, &id).await?);
-    artifacts::folder(&api.store, &uri, fields.text("artifact_directory_path")?).await
+    artifacts::folder(&api.store, &caller, &uri, fields.text("artifact_directory_path")?).await
 }
 
 async fn file(
@@ -215,7 +215,7 @@ async fn file(
     fields: Fields,
 ) -> Result<Response> {
     let path = fields.required("artifact_file_path")?;
-    artifacts::file(&api.store, &artifact_uri(&active(&caller, &id).await?), path).await
+    artifacts::file(&api.store, &caller, &artifact_uri(&active(&caller, &id).await?), path).await
 }
 
 /// Adds the metrics of a run to the models that they name.

@@ -78,7 +78,9 @@ pub(crate) fn too_large() -> Refused {
 pub(crate) fn untrusted(what: &str) -> Refused {
     Refused(
         StatusCode::FORBIDDEN,
-        format!("{what} needs the cluster's token: send `Authorization: Bearer TOKEN`"),
+        format!(
+            "{what} needs the cluster's token: send `Authorization: Bearer TOKEN`, or the key of a member"
+        ),
     )
 }
 

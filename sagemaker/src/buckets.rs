@@ -1,12 +1,20 @@
 //! S3. If the store of the cluster is a folder, each bucket is a folder in it, each object a file, and this API is the server.
-//! If the store is S3, the buckets are those of that server. Clients use it directly, with the keys of the cluster.
+//! If the store is S3, the buckets are those of that server. Clients with the cluster's keys for it use it directly,
+//! and the requests of users and jobs are sent on.
 
+mod access;
 mod checksums;
+mod forward;
+mod front;
+mod layout;
 mod listing;
 mod objects;
+mod received;
 mod server;
+mod stored;
 mod uploads;
 
-pub(crate) use server::{serve, service};
+pub(crate) use access::allow_reading;
+pub(crate) use front::S3Front;
 pub use store::Buckets;
 pub(crate) use store::buckets::{path_of, split};

@@ -11,7 +11,11 @@ use api::schema::AlgorithmSchema;
 use api::{Address, Secret};
 use client::ClusterClient;
 use coordinator_core::kinds::child::Sender;
+use coordinator_core::rights::Action;
+use gate::Pass;
 use store::{Buckets, Store, StoreError};
+
+use crate::error::ApiError;
 
 /// Account number in the names of resources.
 pub(crate) const ACCOUNT: &str = "000000000000";
@@ -49,6 +53,9 @@ pub(crate) struct Api {
     pub(crate) options: Arc<ApiOptions>,
     /// The cluster. Its commands carry the user who has signed the request.
     pub(crate) client: ClusterClient,
+    /// Absent in a task of the leader, whose input was checked when it began.
+    pass: Option<Pass>,
+    pub(crate) are_roles_on: bool,
 }
 
 impl Api {
@@ -56,12 +63,30 @@ impl Api {
     pub(crate) fn new(options: ApiOptions) -> std::io::Result<Self> {
         std::fs::create_dir_all(&options.staging)?;
         let client = ClusterClient::new(&options.coordinators, &options.tls, &options.token);
-        Ok(Self { options: Arc::new(options), client: client.map_err(std::io::Error::other)? })
+        let client = client.map_err(std::io::Error::other)?;
+        Ok(Self { options: Arc::new(options), client, pass: None, are_roles_on: false })
     }
 
-    /// The same for the requests of one user.
-    pub(crate) fn as_user(&self, user: &str) -> Self {
-        Self { options: Arc::clone(&self.options), client: self.client.as_user(user) }
+    /// The same for one request.
+    pub(crate) fn with_pass(&self, pass: &Pass) -> Self {
+        let (client, are_roles_on) =
+            (self.client.as_caller(pass.caller().clone()), pass.rights().are_roles_on);
+        Self { options: Arc::clone(&self.options), client, pass: Some(pass.clone()), are_roles_on }
+    }
+
+    /// The same for the request of a record.
+    pub(crate) async fn of_sender(options: ApiOptions, sender: &Sender) -> Result<Self, ApiError> {
+        let api = Self::new(options)?;
+        let client = api.client.as_caller(sender.caller());
+        Ok(Self { are_roles_on: client.whoami().await?.are_roles_on, client, ..api })
+    }
+
+    /// Decides about what the leader is not asked for.
+    pub(crate) async fn allow(&self, action: Action<'_>) -> Result<(), ApiError> {
+        match &self.pass {
+            Some(pass) => Ok(pass.allow(action).await?),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn store(&self) -> Result<Store, StoreError> {
@@ -82,13 +107,15 @@ pub(crate) struct Caller {
 
 impl Caller {
     /// The one in whose name a record makes a request.
-    pub(crate) fn of(Sender { user, region, url }: Sender) -> Self {
+    pub(crate) fn of(Sender { user, region, url, .. }: Sender) -> Self {
         Self { user, region, url, asks: Asks::Once }
     }
 
     /// What a record keeps of it.
     pub(crate) fn sender(&self) -> Sender {
-        Sender { user: self.user.clone(), region: self.region.clone(), url: self.url.clone() }
+        let Self { user, region, url, .. } = self.clone();
+        // The leader adds the project of the record.
+        Sender { user, region, url, project: String::new() }
     }
 
     /// The name of a resource.

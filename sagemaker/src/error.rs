@@ -45,7 +45,21 @@ impl From<client::ClientError> for ApiError {
             client::ClientError::Invalid(text) => Self::validation(text),
             client::ClientError::NotFound(text) => Self::new("ResourceNotFound", text),
             client::ClientError::Conflict(text) => Self::new("ResourceInUse", text),
+            client::ClientError::Denied(text) => Self::denied("AccessDeniedException", text),
             error => Self::unavailable(&error),
+        }
+    }
+}
+
+impl From<gate::Refused> for ApiError {
+    fn from(gate::Refused { status, message }: gate::Refused) -> Self {
+        match status {
+            StatusCode::TOO_MANY_REQUESTS => {
+                Self { status, ..Self::new("ThrottlingException", message) }
+            }
+            StatusCode::SERVICE_UNAVAILABLE => Self::unavailable(&message),
+            StatusCode::NOT_FOUND => Self::new("ResourceNotFound", message),
+            _ => Self::denied("AccessDeniedException", message),
         }
     }
 }

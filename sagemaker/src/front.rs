@@ -6,37 +6,31 @@ use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
-use chrono::Utc;
-use s3s::service::S3Service;
 use serde_json::Value;
 
-use crate::buckets::Buckets;
+use crate::buckets::{Buckets, S3Front};
 use crate::context::{Api, ApiOptions, Asks, Caller};
 use crate::endpoints::asynchronous;
 use crate::error::ApiError;
 use crate::experiments::points;
 use crate::features::{athena, records};
 use crate::signature::Scope;
-use crate::{buckets, identity, logs, metrics, operations, runtime, scaling, sizes};
+use crate::{identity, logs, metrics, operations, rights, runtime, scaling, sizes};
 
 /// The header with the id of a request.
 const REQUEST_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
 /// Largest request besides those for S3.
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 
-/// The API, and the server for the buckets if they are folders.
-type Services = (Api, Option<S3Service>);
+type Services = (Api, S3Front);
 
 /// Answers every path.
 ///
 /// # Errors
 /// If the folders cannot be created.
 pub fn router(options: ApiOptions) -> std::io::Result<Router> {
-    let s3 = match &options.buckets {
-        Buckets::Folder(folder) => Some(buckets::service(folder, &options.token)?),
-        Buckets::Server(_) => None,
-    };
     let api = Api::new(options)?;
+    let s3 = S3Front::new(&api)?;
     Ok(Router::new().fallback(answer).with_state((api, s3)))
 }
 
@@ -45,11 +39,7 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
     let service = Scope::of(&head.headers).map(|scope| scope.service.to_owned());
     // Requests for S3 can also be signed in their address, or not at all.
     if service.map_or(!head.headers.contains_key("x-amz-target"), |service| service == "s3") {
-        let Some(s3) = &s3 else {
-            let text = "S3 is at another address here: use the variables of `cluster env`";
-            return ApiError::validation(text).into_response();
-        };
-        return buckets::serve(s3, Request::from_parts(head, body)).await;
+        return s3.serve(Request::from_parts(head, body)).await;
     }
     let answered = async {
         let unread = |error| ApiError::validation(format!("cannot read the request: {error}"));
@@ -57,11 +47,12 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
             Some(_) => runtime::read(body).await?,
             None => to_bytes(body, REQUEST_BYTES_MAX).await.map_err(unread)?,
         };
-        let scope = Scope::of(&head.headers).ok_or_else(|| {
-            ApiError::denied("MissingAuthenticationTokenException", "Missing Authentication Token")
-        })?;
-        let user = scope.check(&api.options.token, &api.options.store, &head, &body, Utc::now())?;
-        let api = api.as_user(&user);
+        if matches!(&api.options.buckets, Buckets::Server(s3) if s3.secret_access_key.is_none()) {
+            let text = "the store is S3, so this API needs store.s3.access_key_id and store.s3.secret_access_key in cluster.toml";
+            return Err(ApiError::validation(text));
+        }
+        let (scope, pass) = rights::admit(&api.options, &head, &body).await?;
+        let (api, user) = (api.with_pass(&pass), pass.caller().user.clone());
         let region = scope.region.to_owned();
         let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let url = format!("http://{}", host.unwrap_or_default());
@@ -72,7 +63,7 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         }
         if let Some(endpoint) = asynchronous::endpoint_of(head.uri.path()) {
             let endpoint = endpoint.to_owned();
-            return asynchronous::invoke(&caller, &endpoint, head, body).await;
+            return asynchronous::invoke(&caller, &pass, &endpoint, head, body).await;
         }
         if let Some(operation) = points::operation_at(head.uri.path()) {
             return Ok(json(&points::answer(&api, operation, &sizes::parse(&body)?).await?));
@@ -95,6 +86,7 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
             "sagemaker" => {
                 let (operation, mut request) = parse(&head.headers, &body)?;
                 operations::check(&api, &operation, &mut request)?;
+                rights::allow_addresses(&api.options, &pass, &operation, &request).await?;
                 let reply = operations::answer(&api, &caller, &operation, &request).await?;
                 Ok(json(&reply))
             }

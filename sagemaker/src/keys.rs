@@ -1,9 +1,9 @@
-//! The access keys of users. Both halves follow from the user's name and the cluster's token, so nobody has to store
-//! them.
+//! The access keys that only name a user, and hold while roles are off. Both halves follow from this name and the cluster's
+//! token, so nobody has to store them.
 
 use api::Secret;
 use api::config::StoreSection;
-use store::derive_secret;
+use store::{Credential, derive_secret};
 
 /// Region in the names of resources, unless the store names one. The SDK looks up images by it.
 const REGION: &str = "us-east-1";
@@ -39,11 +39,7 @@ pub fn variables(
 ) -> Vec<(&'static str, String)> {
     let s3 = &store.s3;
     let region = if s3.region.is_empty() { REGION } else { &s3.region };
-    let mut variables = vec![
-        ("AWS_ENDPOINT_URL", url.to_owned()),
-        ("AWS_DEFAULT_REGION", region.to_owned()),
-        ("AWS_REGION", region.to_owned()),
-    ];
+    let mut variables = place(url, region);
     let (key, secret) = match own_key(store) {
         Some((key, secret)) => {
             let address = match s3.endpoint.as_str() {
@@ -60,6 +56,23 @@ pub fn variables(
     variables.push(("AWS_ACCESS_KEY_ID", key));
     variables.push(("AWS_SECRET_ACCESS_KEY", secret.reveal().to_owned()));
     variables
+}
+
+/// The same for a key or a job. It reaches S3 at `url`, whatever the store is.
+pub fn variables_of(credential: &Credential, url: &str) -> Vec<(&'static str, String)> {
+    let mut variables = place(url, REGION);
+    variables.push(("AWS_ACCESS_KEY_ID", credential.id.clone()));
+    variables.push(("AWS_SECRET_ACCESS_KEY", credential.secret.reveal().to_owned()));
+    variables
+}
+
+/// Those that contain no secret.
+pub(crate) fn place(url: &str, region: &str) -> Vec<(&'static str, String)> {
+    vec![
+        ("AWS_ENDPOINT_URL", url.to_owned()),
+        ("AWS_DEFAULT_REGION", region.to_owned()),
+        ("AWS_REGION", region.to_owned()),
+    ]
 }
 
 /// The keys of the cluster for its store, if that is S3.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::caller::Proof;
 use api::ids::ModelId;
 use api::protocol::command::{Apply, Command, Expected};
 use api::protocol::query::{Condition, Operator, Query};
@@ -106,8 +107,14 @@ async fn renew(
         return client.edit_model(&found.id, Edit { source, ..Edit::default() }).await;
     }
     let spec = ModelSpec { source, ..ModelSpec::default() };
-    // The new version belongs to the same user.
-    let client = if found.owner.is_empty() { client.clone() } else { client.as_user(&found.owner) };
+    // The new version belongs to the same user, unless a key or a session says who asks.
+    let mut caller = client.caller().clone();
+    if !found.owner.is_empty()
+        && matches!(caller.proof, Proof::Token | Proof::Named | Proof::Leader)
+    {
+        caller.user = found.owner;
+    }
+    let client = client.as_caller(caller);
     client.apply::<Model>(found.name, &spec, found.tags, Expected::Any).await
 }
 

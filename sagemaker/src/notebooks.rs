@@ -2,12 +2,14 @@
 
 mod lifecycle;
 
+use api::caller::Role;
 use api::protocol::command::{Command, Expected};
 use api::protocol::query::{Condition, Operator};
 use api::records::{Desired, Phase};
 use client::ClientError;
 use coordinator_core::kinds::notebook::{Notebook, NotebookSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
+use coordinator_core::rights::Action;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
@@ -80,13 +82,15 @@ pub(crate) async fn answer(
         }
         "CreatePresignedNotebookInstanceUrl" => {
             let found = find(api, name).await?;
+            api.allow(Action::In(Role::Member, found.project())).await?;
             if found.status.phase.is_terminal() {
                 let text =
                     format!("Notebook instance {name} is {}: start it first", status(&found));
                 return Err(ApiError::validation(text));
             }
             let until_ms = api::now_ms() + LINK_MS;
-            let link = store::app_link(&api.options.token, &found.id, &caller.user, until_ms);
+            let link =
+                store::app_link(&api.options.token, &found.id, api.client.caller(), until_ms);
             Ok(json!({ "AuthorizedUrl": format!("{}{link}", caller.url) }))
         }
         _ => change(api, caller, operation, request).await.map(|()| json!({})),

@@ -20,7 +20,7 @@ pub async fn prepare(options: ApiOptions, input: Value) -> Result<Value, (String
     let request: Request = serde_json::from_value(input).map_err(|e| (e.to_string(), false))?;
     let prepared = store::off_runtime(move || async move {
         let Request { operation, mut arguments, sender } = request;
-        let api = Api::new(options)?.as_user(&sender.user);
+        let api = Api::of_sender(options, &sender).await?;
         crate::model::convert(&operation, &mut arguments);
         operations::check(&api, &operation, &mut arguments)?;
         child(&api, &Caller::of(sender), &operation, &arguments).await

@@ -162,7 +162,7 @@ fn invalid(text: impl Into<String>) -> ApiError {
     ApiError::new(Fault::Invalid.name(), text)
 }
 
-fn missing(name: &str) -> ApiError {
+pub(crate) fn missing(name: &str) -> ApiError {
     invalid(format!("Endpoint {name} of account {ACCOUNT} not found."))
 }
 

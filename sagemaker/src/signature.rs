@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 
+use api::caller::Caller;
 use api::config::StoreSection;
 use api::{Secret, hex};
 use axum::http::request::Parts;
@@ -11,6 +12,7 @@ use axum::http::{HeaderMap, header};
 use chrono::{DateTime, NaiveDateTime, Utc};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
+use store::Credential;
 use subtle::ConstantTimeEq;
 
 use crate::error::ApiError;
@@ -47,7 +49,12 @@ impl<'a> Scope<'a> {
         Some(Self { access_key, date, region, service, signed, signature })
     }
 
-    /// Checks the signature. Returns the name of the user.
+    /// Whether its access key has the form of a user's key or of a job's.
+    pub(crate) fn is_of_credential(&self) -> bool {
+        Credential::of(&Secret::new(""), self.access_key).is_some()
+    }
+
+    /// Checks the signature. Returns whose it is.
     pub(crate) fn check(
         &self,
         token: &Secret,
@@ -55,10 +62,15 @@ impl<'a> Scope<'a> {
         head: &Parts,
         body: &[u8],
         now: DateTime<Utc>,
-    ) -> Result<String, ApiError> {
+    ) -> Result<Caller, ApiError> {
         let own = own_key(store).filter(|(key, _)| *key == self.access_key);
-        let user = own.map(|_| String::new()).or_else(|| user_of(self.access_key));
-        let user = user.ok_or_else(|| {
+        let named = |user: String| (Caller::named(&user), secret_key(token, self.access_key));
+        let signer = match (own, Credential::of(token, self.access_key)) {
+            (Some((_, secret)), _) => Some((Caller::named(""), secret.clone())),
+            (None, Some(credential)) => Some((credential.caller(), credential.secret)),
+            (None, None) => user_of(self.access_key).map(named),
+        };
+        let (caller, secret) = signer.ok_or_else(|| {
             ApiError::denied(
                 "UnrecognizedClientException",
                 "The security token included in the request is invalid. `cluster env` shows valid keys.",
@@ -88,8 +100,6 @@ impl<'a> Scope<'a> {
         }
         let scope = format!("{}/{}/{}/aws4_request", self.date, self.region, self.service);
         let request = hex(Sha256::digest(self.canonical(head, body)));
-        let secret = own.map(|(_, secret)| secret.clone());
-        let secret = secret.unwrap_or_else(|| secret_key(token, self.access_key));
         let mut key = format!("AWS4{}", secret.reveal()).into_bytes();
         let text = format!("{ALGORITHM}\n{sent}\n{scope}\n{request}");
         for part in [self.date, self.region, self.service, "aws4_request", &text] {
@@ -99,7 +109,7 @@ impl<'a> Scope<'a> {
             key = mac.finalize().into_bytes().to_vec();
         }
         match bool::from(hex(&key).as_bytes().ct_eq(self.signature.as_bytes())) {
-            true => Ok(user),
+            true => Ok(caller),
             false => Err(wrong(
                 "The request signature we calculated does not match the signature you provided. \
                  Check your AWS Secret Access Key and signing method.",

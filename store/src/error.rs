@@ -26,6 +26,8 @@ pub enum Place {
         /// The server's address.
         endpoint: String,
     },
+    /// The store or a bucket, as a coordinator offers it to a key.
+    Cluster,
     /// A store that the caller passed in.
     Other(String),
 }
@@ -35,6 +37,7 @@ impl fmt::Display for Place {
         match self {
             Self::Folder(path) => write!(f, "folder `{}`", path.display()),
             Self::Bucket { bucket, endpoint } => write!(f, "bucket `{bucket}` at `{endpoint}`"),
+            Self::Cluster => f.write_str("the cluster's files"),
             Self::Other(name) => f.write_str(name),
         }
     }
@@ -50,6 +53,7 @@ impl Place {
                  environment, the profile in ~/.aws (AWS_PROFILE), or access_key_id and \
                  secret_access_key under [store.s3] in cluster.toml, and that they may read and write there",
             ),
+            Self::Cluster => ("access", "`cluster whoami` shows your roles"),
             _ => (
                 "access",
                 "change the owner or mode of the folder, or `uri` under [store] in cluster.toml",

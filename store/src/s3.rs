@@ -3,9 +3,11 @@
 //!
 //! Nothing here sends a request.
 
+pub(crate) mod coordinator;
 mod credentials;
 mod link;
 mod profile;
+pub(crate) mod relay;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -115,8 +117,12 @@ pub(crate) fn access(section: &S3Section, bucket: &str) -> Result<Access, StoreE
     let settings = resolve(section, bucket, &variable)?;
     let (server, place) = (server(&settings), place(&settings, bucket));
     install_crypto();
+    let (own, server) = match &section.coordinator {
+        Some(tls) => coordinator::client(tls, &server).map(|(own, server)| (Some(own), server))?,
+        None => (None, server),
+    };
     let client = keys(&settings, bucket)
-        .and_then(|keys| Link::client(keys, &server, bucket, &settings.region))
+        .and_then(|keys| Link::client(keys, &server, bucket, &settings.region, own))
         .map_err(|error| unusable(&place, &error))?;
     Ok(Access { client, url: format!("{server}/{bucket}"), server, place })
 }

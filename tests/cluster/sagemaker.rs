@@ -175,6 +175,37 @@ fn models_and_tags_are_the_same_for_boto3_and_the_command_line() {
     check("models");
 }
 
+/// Runs `projects.py` on a cluster with this cluster.toml.
+fn check_projects(python: &Path, folder: &Path, config: &Path) {
+    let (dir, script) = (folder.join("c"), repository("tests/cluster/sagemaker/projects.py"));
+    common::small_job(folder, "");
+    let [script, config, at] = [&*script, config, &*dir].map(|it| it.to_str().expect("UTF-8"));
+    let _up = up_with_slots(&dir, 2, &["--config", config]);
+    client(python, &dir, &[script, env!("CARGO_BIN_EXE_cluster"), at]).expect_code(0);
+}
+
+#[test]
+fn projects_are_kept_apart_at_the_http_port_and_in_an_encrypted_store() {
+    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
+    let folder = scratch();
+    let (key, config) = (folder.join("store.key"), folder.join("cluster.toml"));
+    fs::write(&key, "7".repeat(64)).expect("written");
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+    fs::set_permissions(&key, private).expect("changed");
+    fs::write(&config, format!("[store.encryption]\nkey_file = {key:?}\n")).expect("written");
+    check_projects(&python, &folder, &config);
+}
+
+#[test]
+fn projects_are_kept_apart_on_the_s3_server_of_the_store() {
+    let Some((python, server)) = python("COHORT_MOTO_SERVER").zip(moto::Moto::start()) else {
+        return;
+    };
+    let folder = scratch();
+    server.make_bucket("store");
+    check_projects(&python, &folder, &moto::config(&folder, &server.address, "store"));
+}
+
 #[test]
 fn model_packages_are_the_versions_of_the_registry() {
     check("registry");

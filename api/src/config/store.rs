@@ -18,7 +18,7 @@ pub struct StoreSection {
     pub patience: Span,
     /// Access to S3, also for training data.
     pub s3: S3Section,
-    /// Encryption of checkpoints and models. Set one of the two keys to turn it on. It must be the
+    /// Encryption of what the cluster stores. Set one of the two keys to turn it on. It must be the
     /// same on every host, and set before the store is used for the first time.
     pub encryption: EncryptionSection,
 }
@@ -34,12 +34,12 @@ impl Default for StoreSection {
     }
 }
 
-/// Encryption of checkpoints and models. Set one of the two keys to turn it on. It must be the same
+/// Encryption of what the cluster stores. Set one of the two keys to turn it on. It must be the same
 /// on every host, and set before the store is used for the first time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EncryptionSection {
-    /// File that contains the key: 64 hexadecimal digits, or 32 bytes.
+    /// File that contains the key: 64 hexadecimal digits, or 32 bytes. While it is renewed: a key in each line.
     pub key_file: PathBuf,
     /// Program that prints the key, with its arguments.
     pub key_command: Vec<String>,
@@ -64,4 +64,7 @@ pub struct S3Section {
     pub session_token: Option<Secret>,
     /// Allow a server on another host without TLS.
     pub allow_http: bool,
+    /// No setting: the server is a coordinator, which a login reaches with these certificates.
+    #[serde(skip)]
+    pub coordinator: Option<super::TlsSection>,
 }

@@ -2,8 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use sagemaker::{SDK_MODULE, SDK_SETTINGS, jumpstart, variables};
-use store::Identity;
+use api::ExitClass;
+use api::records::{DEFAULT_PROJECT, place, project_name};
+use sagemaker::{SDK_MODULE, SDK_SETTINGS, jumpstart, variables, variables_of};
+use store::buckets::{default_uri, split};
+use store::{Credential, Identity};
 
 use crate::args::{Env, Global};
 use crate::certificates::{make_private_folder, write_private};
@@ -11,6 +14,7 @@ use crate::context::{Access, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
 use crate::{http, output};
 
+const S3_VARIABLE: &str = "AWS_ENDPOINT_URL_S3";
 const ADMIN_SETTINGS: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";
 
 /// Where Debian, Red Hat and SUSE keep the public certificate authorities.
@@ -22,21 +26,49 @@ const SYSTEM_BUNDLES: [&str; 3] = [
 
 /// `cluster env`: prints variables for a shell.
 pub async fn env(global: &Global, args: &Env) -> Result<()> {
-    let (access, store) = Access::find(global)?;
-    let url = http::url(&access, &access.connect().await?).await?.ok_or_else(|| {
-        CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
-    })?;
+    let (access, mut store) = Access::find(global)?;
+    let (client, credential) = (access.connect().await?, access.credential()?);
+    let url = match access.http.as_str() {
+        "" => http::url(&access, &client).await?.ok_or_else(|| {
+            CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
+        })?,
+        known => known.to_owned(),
+    };
+    let mut project = project_name(&access.project).to_owned();
+    if credential.is_some() {
+        if args.user.is_some() {
+            return Err(CliError::usage("--user has no effect with a key, which names its user"));
+        }
+        let rights = client.whoami().await?;
+        project = rights.project().to_owned();
+        store.uri = rights.store_uri;
+    } else if project != DEFAULT_PROJECT || client.whoami().await.is_ok_and(|it| it.are_roles_on) {
+        let text = "with roles or projects, the clients of AWS and MLflow need a key, not the cluster's token";
+        let hint =
+            "COHORT_KEY=$(cluster key create --user NAME) cluster env, or first `cluster login`";
+        return Err(CliError::new(ExitClass::Denied, text).with_hint(hint));
+    }
     let user = args.user.clone().or_else(|| std::env::var("USER").ok());
     let user = user.as_deref().unwrap_or("user");
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
-    let settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
+    let mut settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     make_private_folder(&settings)?;
+    // Two shells can work in two projects.
+    if project != DEFAULT_PROJECT {
+        settings.push(format!("project-{project}"));
+        make_private_folder(&settings)?;
+    }
     let settings = settings.join("sagemaker.yaml");
     let identity = Identity { user: user.to_owned(), task: None };
     let mut for_mlflow = identity.variables(&access.token()?, &url).to_vec();
+    if let Some(credential) = &credential {
+        for_mlflow.retain(|(name, _)| *name != Identity::TOKEN_VARIABLE);
+        for_mlflow.push((Identity::TOKEN_VARIABLE, credential.text().reveal().to_owned()));
+    }
     let former = |name| std::env::var(name).unwrap_or_default();
     if !["", url.as_str()].contains(&former(Identity::URI_VARIABLE).as_str())
         && !former(Identity::TOKEN_VARIABLE).starts_with(Identity::PREFIX)
+        && Credential::parse(&former(Identity::TOKEN_VARIABLE)).is_none()
     {
         // Without the address, which can contain a password.
         eprintln!(
@@ -44,7 +76,14 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
              it again, and set or unset MLFLOW_TRACKING_TOKEN"
         );
     }
-    let mut variables = variables(&store, &access.token()?, user, &url);
+    let mut variables = match &credential {
+        Some(credential) => variables_of(credential, &url),
+        None => variables(&store, &access.token()?, user, &url),
+    };
+    // It would send the key to the server of the store.
+    if credential.is_some() && !former(S3_VARIABLE).is_empty() {
+        variables.push((S3_VARIABLE, url.clone()));
+    }
     if url.starts_with("https:") {
         http::check(&access, &url).await?;
         let bundle = settings.with_file_name("ca-bundle.pem");
@@ -63,7 +102,8 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
              SageMaker's API, set store.s3.access_key_id and store.s3.secret_access_key",
         ));
     }
-    write_private(&settings, SDK_SETTINGS.as_bytes())?;
+    let files = credential.map(|_| default_uri(&store.uri, &place(&project, "")));
+    write_private(&settings, sdk_settings(files.as_deref()).as_bytes())?;
     // Python loads a file of this name at its start.
     let python = settings.with_file_name("python");
     make_private_folder(&python)?;
@@ -109,6 +149,21 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         return Ok(());
     }
     export(variables)
+}
+
+/// The settings of SageMaker's SDK. `files`: where it puts what the user names no place for, if that is not the bucket `cohort`.
+fn sdk_settings(files: Option<&str>) -> String {
+    match files.and_then(split).filter(|(_, prefix)| !prefix.is_empty()) {
+        Some((bucket, prefix)) => {
+            // The SDK lists its prefix without a slash, and `projects/a` is also the beginning of `projects/ab`.
+            let prefix = format!("{prefix}/sagemaker");
+            let [bucket, prefix] = [bucket, prefix.as_str()].map(serde_json::Value::from);
+            let place =
+                format!("DefaultS3Bucket: {bucket}\n        DefaultS3ObjectKeyPrefix: {prefix}");
+            SDK_SETTINGS.replace("DefaultS3Bucket: cohort", &place)
+        }
+        None => SDK_SETTINGS.to_owned(),
+    }
 }
 
 fn export(variables: Vec<(&str, String)>) -> Result<()> {

@@ -177,7 +177,8 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     client.submit(&spec).await?;
     if args.follow {
         let status = follow(&client, name, global.json).await?;
-        return conclude(global, name, &status, &access.store_uri);
+        let (store_uri, _) = crate::context::store_and_project(global).await;
+        return conclude(global, name, &status, &store_uri);
     }
     let reports = match &found {
         Some(found) => found.iter().map(|report| format!("{report}\n")).collect(),
@@ -228,7 +229,8 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
         if !is_job {
             return outcome(name, &status);
         }
-        return conclude(global, name, &status, &access.store_uri);
+        let (store_uri, _) = crate::context::store_and_project(global).await;
+        return conclude(global, name, &status, &store_uri);
     }
     let document = serde_json::json!({ "job": name, "state": "queued" });
     output::result(global, &document, &format!("`{name}` is queued again"));

@@ -1,4 +1,4 @@
-//! `/features/GROUP/…` on every coordinator. Everybody who may call an endpoint can read; writes need the cluster's token.
+//! `/features/GROUP/…` on every coordinator. The gateway checks the roles; writes need a key or the cluster's token.
 
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ fn ok(json: Vec<u8>) -> Answer {
 
 fn check_trust(request: &Request) -> Result<(), Refused> {
     let text = "writing features needs `Authorization: Bearer TOKEN` with the contents of the \
-                coordinator's token file (cluster.token_file)";
+                coordinator's token file (cluster.token_file), or with a key";
     let trusted = request.extensions().get::<Trusted>();
     trusted.map(drop).ok_or_else(|| Refused(StatusCode::UNAUTHORIZED, text.to_owned()))
 }

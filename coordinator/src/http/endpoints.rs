@@ -6,16 +6,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, Phase, ReplicasRecord};
+use axum::http::request::Parts;
+use axum::response::Response;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::endpoint::{EndpointRecord, VariantState};
 use coordinator_core::kinds::feature_group::{FeatureGroup, FeatureGroupRecord, name_of};
+use coordinator_core::rights::are_on;
 use coordinator_core::{Records, Refusal, Versioned, find};
 use futures::future::BoxFuture;
-use gateway::{Choice, Completion, Demands, Directory, Lookup, Replica, Scaled};
+use gate::Gate;
+use gateway::{Choice, Completion, Demands, Directory, Lookup, Replica, Scaled, Shown};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::lookup;
+use super::{guard, lookup};
 use crate::features::Access;
 use crate::raft_node::RaftHandle;
 
@@ -90,11 +94,12 @@ pub(super) struct Endpoints {
     recent_workloads: Recent<ReplicasRecord>,
     groups: Parsed<FeatureGroupRecord>,
     features: Access,
+    gate: Gate,
     pub(super) demands: Demands,
 }
 
 impl Endpoints {
-    pub(super) fn new(raft: watch::Receiver<RaftHandle>, features: Access) -> Self {
+    pub(super) fn new(raft: watch::Receiver<RaftHandle>, features: Access, gate: Gate) -> Self {
         Self {
             raft,
             endpoints: Parsed(Mutex::default()),
@@ -103,6 +108,7 @@ impl Endpoints {
             recent_workloads: Recent(Mutex::default()),
             groups: Parsed(Mutex::default()),
             features,
+            gate,
             demands: Demands::default(),
         }
     }
@@ -209,6 +215,10 @@ impl Endpoints {
 }
 
 impl Directory for Endpoints {
+    fn refusal<'a>(&'a self, head: &'a mut Parts, shown: Shown) -> BoxFuture<'a, Option<Response>> {
+        Box::pin(guard::check(&self.gate, head, shown))
+    }
+
     fn changed(&self) -> BoxFuture<'static, ()> {
         let mut applied = self.raft.borrow().watch_applied();
         Box::pin(async move {
@@ -249,6 +259,9 @@ impl Directory for Endpoints {
                 let id = name_of(name);
                 let found = records.all().get_live(FeatureGroup::NAME, id.as_str());
                 let group = found.and_then(|found| self.groups.get(id.as_str(), found).ok());
+                // The group may have been deleted, and its name taken by another project.
+                let group =
+                    group.filter(|it| it.project() == endpoint.project() || !are_on(records.all()));
                 lookup::Source { name: name.to_owned(), key: key.map(str::to_owned), group }
             };
             (!wanted.is_empty()).then(|| Vec::from_iter(wanted.into_iter().map(source)))

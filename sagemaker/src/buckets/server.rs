@@ -2,85 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::SystemTime;
 
-use api::Secret;
-use api::random::random_hex;
-use axum::body::Body;
-use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, header};
-use axum::response::{IntoResponse, Response};
-use s3s::auth::{S3Auth, SecretKey};
-use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::dto::*;
-use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 
+use super::access::Visit;
 use super::checksums::{self, with_checksums};
 use super::listing::{VERSION, cut, owner};
 use super::objects::{self, Attributes, Conditions, Objects, failed, names};
-use crate::error::ApiError;
-use crate::keys;
-
-/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
-const XML_BYTES_MAX: usize = 4 << 20;
 
 type Reply<T> = S3Result<S3Response<T>>;
 
 /// Marks an answer whose ETag has no quotes in S3. `s3s` always writes them.
 #[derive(Clone)]
-struct Unquoted;
-
-/// The server for the buckets in a folder. It refuses requests without a signature.
-pub(crate) fn service(folder: &Path, token: &Secret) -> io::Result<S3Service> {
-    let mut service = S3ServiceBuilder::new(Objects::new(folder)?);
-    service.set_auth(Keys(token.clone()));
-    let mut config = S3Config::default();
-    config.xml_max_body_size = XML_BYTES_MAX;
-    service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-    Ok(service.build())
-}
-
-/// Answers a request, and gives it the id that clients show with errors.
-pub(crate) async fn serve(service: &S3Service, request: Request) -> Response {
-    let (mut head, mut body) = match service.call(request.map(s3s::Body::http_body_unsync)).await {
-        Ok(response) => response.into_parts(),
-        Err(error) => return ApiError::validation(format!("{error:?}")).into_response(),
-    };
-    let id = random_hex::<8>().unwrap_or_default();
-    let change = match head.extensions.get::<Unquoted>() {
-        Some(_) => {
-            Some(vec![("<ETag>\"", "<ETag>".to_owned()), ("\"</ETag>", "</ETag>".to_owned())])
-        }
-        None if head.status.is_success() => None,
-        None => Some(vec![("</Error>", format!("<RequestId>{id}</RequestId></Error>"))]),
-    };
-    if let (Some(change), Some(xml)) = (change, body.bytes()) {
-        let xml = String::from_utf8_lossy(&xml).into_owned();
-        body = change.iter().fold(xml, |xml, (old, new)| xml.replace(old, new)).into();
-        head.headers.remove(header::CONTENT_LENGTH);
-    }
-    if let Ok(id) = id.parse() {
-        head.headers.insert("x-amz-request-id", id);
-    }
-    Response::from_parts(head, Body::new(body))
-}
-
-/// The secret keys of the users.
-struct Keys(Secret);
-
-#[async_trait::async_trait]
-impl S3Auth for Keys {
-    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        match keys::user_of(access_key) {
-            Some(_) => Ok(keys::secret_key(&self.0, access_key).reveal().into()),
-            None => Err(s3_error!(InvalidAccessKeyId)),
-        }
-    }
-}
+pub(super) struct Unquoted;
 
 impl Objects {
     fn object(&self, bucket: &str, key: &str, version: Option<&str>) -> S3Result<objects::Object> {
@@ -157,11 +94,13 @@ impl S3 for Objects {
 
     async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
         let ListBucketsInput { prefix, continuation_token, max_buckets, .. } = request.input;
-        let mut names = names(&self.0)?;
+        let visit = Visit::of(&request.extensions)?;
+        let (records, mut names) = (visit.pass()?.records(), names(&self.0)?);
         names.retain(|name| {
             name.starts_with(prefix.as_deref().unwrap_or_default())
                 && Some(name) > continuation_token.as_ref()
                 && self.bucket(name).is_ok()
+                && visit.sees(&records, name)
         });
         let has_more = max_buckets.is_some() && cut(&mut names, max_buckets)?.1;
         let continuation_token = names.last().filter(|_| has_more).cloned();

@@ -29,7 +29,7 @@ pub async fn describe_step(options: ApiOptions, input: Value) -> Result<Value, (
     let Describe { operation, record, sender } =
         serde_json::from_value(input).map_err(|error| (error.to_string(), false))?;
     let described = store::off_runtime(move || async move {
-        let api = Api::new(options)?.as_user(&sender.user);
+        let api = Api::of_sender(options, &sender).await?;
         describe(&api, &Caller::of(sender), noun(&operation), &record).await
     });
     described.await.map_err(|error| (error.message.clone(), error.is_temporary()))

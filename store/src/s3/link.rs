@@ -25,9 +25,9 @@ use super::{RETRY_TIMEOUT, aws_server};
 use crate::error::element;
 
 /// Time to connect, also while other transfers fill the link.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A request fails if nothing is sent or received for so long.
-const SILENCE_MAX: Duration = Duration::from_secs(90);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// The progress of an upload is noticed in steps of this size.
 const STEP_BYTES: usize = 64 << 10;
 /// Buffers on the way hide the progress of so many bytes. They get a second for each step.
@@ -54,6 +54,7 @@ pub(super) struct Link {
     client: HttpClient,
     /// The library's client cannot tell a slow upload from one that hangs.
     uploader: OnceCell<reqwest::Client>,
+    is_to_coordinator: bool,
 }
 
 /// Gives a link to the library in place of its own client.
@@ -112,6 +113,9 @@ impl HttpService for Link {
             };
             let body = body.bytes().await?;
             let text = String::from_utf8_lossy(&body);
+            if self.is_to_coordinator && head.status == StatusCode::FORBIDDEN {
+                return Err(unknown(super::coordinator::denied(&text)));
+            }
             let mut answer = HttpResponse::from_parts(head, body.clone().into());
             let (status, code) = (answer.status(), element(&text, "Code"));
             let mut moved = region_in(&answer).or(element(&text, "Region").map(str::to_owned));
@@ -147,6 +151,7 @@ impl Link {
         server: &str,
         bucket: &str,
         region: &str,
+        to_coordinator: Option<reqwest::Client>,
     ) -> object_store::Result<HttpClient> {
         let options = ClientOptions::new()
             .with_allow_http(server.starts_with("http://"))
@@ -158,8 +163,12 @@ impl Link {
             server: server.to_owned(),
             bucket: bucket.to_owned(),
             region: Mutex::new(region.to_owned()),
-            client: ReqwestConnector::default().connect(&options)?,
-            uploader: OnceCell::new(),
+            client: match to_coordinator.clone() {
+                Some(own) => HttpClient::new(own),
+                None => ReqwestConnector::default().connect(&options)?,
+            },
+            is_to_coordinator: to_coordinator.is_some(),
+            uploader: OnceCell::new_with(to_coordinator),
         }))
     }
 

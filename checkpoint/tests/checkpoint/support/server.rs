@@ -21,6 +21,7 @@ pub fn section(endpoint: &str) -> StoreSection {
             secret_access_key: Some(Secret::new("secret-of-the-test")),
             session_token: None,
             allow_http: true,
+            coordinator: None,
         },
         ..StoreSection::default()
     }

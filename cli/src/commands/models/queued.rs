@@ -10,7 +10,6 @@ use api::{ExitClass, shown};
 use clap::Args;
 use queue::header::{TIMEOUT, TTL};
 use queue::{Accepted, Id, Listed, PAYLOAD_BYTES_MAX, Waiting};
-use reqwest::header::HeaderValue;
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode, header};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -112,9 +111,6 @@ fn request(global: &Global, name: &str, method: Method, url: &str) -> Result<Req
     let (client, request) = http::post(&access, url)?.build_split();
     let mut request = request.map_err(failed)?;
     *request.method_mut() = method;
-    let token = HeaderValue::try_from(format!("Bearer {}", access.token()?.reveal()))
-        .or_usage("cannot send the token")?;
-    request.headers_mut().insert(header::AUTHORIZATION, token);
     Ok(RequestBuilder::from_parts(client, request))
 }
 

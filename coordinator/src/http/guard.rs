@@ -1,0 +1,129 @@
+//! The rights that the gateway's own routes need: endpoints, their queues, features and `/metrics`.
+
+use std::sync::Arc;
+
+use api::caller::{Caller, Front, Proof, Role};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use coordinator_core::Records;
+use coordinator_core::kinds::Kind;
+use coordinator_core::kinds::feature_group::{FeatureGroup, name_of};
+use coordinator_core::rights::{Action, Rights};
+use gate::{Gate, Pass, Refused, Source};
+use gateway::{Fault, Shown, Trusted, bearer, refuse, retry_later, unauthorized};
+use store::Credential;
+use tokio::sync::watch;
+
+use crate::raft_node::RaftHandle;
+
+/// The records of the newest Raft node.
+pub(super) struct Newest(pub(super) watch::Receiver<RaftHandle>);
+
+impl Source for Newest {
+    fn records(&self) -> Arc<Records> {
+        self.0.borrow().records()
+    }
+
+    fn applied(&self) -> u64 {
+        self.0.borrow().records_index()
+    }
+
+    fn has_caught_up(&self) -> bool {
+        self.0.borrow().status().has_caught_up
+    }
+
+    fn is_leader(&self) -> bool {
+        self.0.borrow().status().is_leader
+    }
+}
+
+/// The refusal of a request, if there is one.
+pub(super) async fn check(gate: &Gate, head: &mut Parts, shown: Shown) -> Option<Response> {
+    let Refused { status, message } = match admit(gate, head, shown).await {
+        Ok(is_trusted) => {
+            if is_trusted {
+                head.extensions.insert(Trusted);
+            }
+            return None;
+        }
+        Err(refused) => refused,
+    };
+    Some(match status {
+        StatusCode::UNAUTHORIZED => unauthorized(&message),
+        StatusCode::TOO_MANY_REQUESTS => retry_later(Fault::Throttled.refuse(status, &message)),
+        StatusCode::SERVICE_UNAVAILABLE => retry_later(refuse(status, &message)),
+        _ => refuse(status, &message),
+    })
+}
+
+/// Returns whether the caller is [`Trusted`].
+async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused> {
+    let (method, path) = (&head.method, head.uri.path());
+    let mut parts = path.splitn(4, '/').skip(1);
+    let [first, name, rest] = [(); 3].map(|()| parts.next().unwrap_or_default());
+    let front = match first {
+        "endpoints" => Front::Endpoint,
+        "features" => Front::Features,
+        _ => Front::Metrics,
+    };
+    let (what, address) = (format!("{method} {path}"), gate::address(&head.extensions));
+    let text = bearer(&head.headers).unwrap_or_default();
+    let caller = match gate.identify(text) {
+        Some(caller) => Ok(caller),
+        None if Credential::parse(text).is_some() => {
+            Err("the key is damaged or belongs to another cluster")
+        }
+        None => shown.map(|proof| Caller { proof, ..Caller::default() }),
+    };
+    let unknown = |why| gate.refuse(&Caller::default().at(front, address), &what, why);
+    let caller = caller.map_err(unknown)?.at(front, address);
+    // Probes have no key, and ask before there are records.
+    if first == "ping" && matches!(caller.proof, Proof::Named | Proof::Token) {
+        return Ok(false);
+    }
+    let pass = gate.admit(caller, &what).await?;
+    let is_trusted = pass.caller().proof != Proof::Named && pass.rights().endpoint.is_none();
+    match first {
+        "ping" => {}
+        "metrics" => pass.allow(Action::Enter).await?,
+        "endpoints" if method.is_safe() => {
+            // The list has the ids of other callers' requests, with which their results can be read.
+            if rest == "async-invocations" {
+                pass.allow(Action::Enter).await?;
+            }
+            pass.allow_endpoint(Role::Viewer, name).await?;
+        }
+        "endpoints" => {
+            let input =
+                head.headers.get(queue::header::INPUT).filter(|_| rest == "async-invocations");
+            let input = input.map(|uri| String::from_utf8_lossy(uri.as_bytes()));
+            pass.allow_call(name, input.as_deref()).await?;
+        }
+        "features" if matches!(*method, Method::PUT | Method::DELETE) => {
+            let target = allow_features(&pass, Role::Member, name).await?;
+            if is_trusted {
+                pass.counted(&target);
+            }
+        }
+        "features" => drop(allow_features(&pass, Role::Viewer, name).await?),
+        _ => pass.allow(Action::Administer).await?,
+    }
+    Ok(is_trusted)
+}
+
+/// Returns what the audit log calls the group.
+async fn allow_features(pass: &Pass, role: Role, group: &str) -> Result<String, Refused> {
+    let name = name_of(group);
+    let rule = |rights: &Rights, records: &Records| {
+        rights.allow(records, Action::Enter)?;
+        // The route decodes the name, and must not find another group than this.
+        if group.contains('%') || records.get_live(FeatureGroup::NAME, name.as_str()).is_none() {
+            return Err(Refused::missing("feature group", group));
+        }
+        Ok(rights.allow(records, Action::Record(role, FeatureGroup::NAME, name.as_str()))?)
+    };
+    let target = format!("{}/{name}", FeatureGroup::NAME);
+    pass.decide(&target, rule).await?;
+    Ok(target)
+}

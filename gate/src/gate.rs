@@ -1,0 +1,218 @@
+//! Admits callers. Their rights are remembered until the records change.
+
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use api::Secret;
+use api::audit::Sink;
+use api::caller::{Caller, Proof};
+use axum::extract::ConnectInfo;
+use axum::http::{Extensions, StatusCode};
+use coordinator_core::rights::Rights;
+use coordinator_core::{Millis, Records};
+use store::Credential;
+use tokio::time::sleep;
+
+use crate::pass::Pass;
+use crate::rates::Rates;
+use crate::refused::Refused;
+
+/// Most callers whose rights are remembered.
+const CALLERS_MAX: usize = 4_096;
+/// So long after its start, a coordinator waits for current records. Then it uses its own, so that endpoints need no leader.
+const START_WAIT: Duration = Duration::from_secs(5);
+/// So long a follower waits before it refuses: the key, job or bucket may have been made a moment ago.
+const LAG_WAIT: Duration = Duration::from_millis(250);
+const POLL: Duration = Duration::from_millis(10);
+
+/// A coordinator's copy of the records.
+pub trait Source: Send + Sync {
+    /// The records.
+    fn records(&self) -> Arc<Records>;
+    /// Changes whenever they do. It is asked for each request.
+    fn applied(&self) -> u64;
+    /// Whether they have been current at some time since its start.
+    fn has_caught_up(&self) -> bool;
+    /// Whether they are current now.
+    fn is_leader(&self) -> bool;
+}
+
+/// The rights of a caller at one index of the log.
+pub(crate) struct Granted {
+    pub(crate) rights: Rights,
+    /// The endpoints that it was found to be allowed to call.
+    pub(crate) endpoints: Mutex<HashSet<String>>,
+}
+
+#[derive(Default)]
+struct Known {
+    applied: u64,
+    callers: HashMap<Caller, Arc<Granted>>,
+}
+
+struct Shared {
+    token: Secret,
+    audit: Sink,
+    source: Box<dyn Source>,
+    begun: Instant,
+    is_ready: AtomicBool,
+    known: Mutex<Known>,
+    rates: Mutex<Rates>,
+}
+
+/// The gate of one coordinator; cheap to clone.
+#[derive(Clone)]
+pub struct Gate(Arc<Shared>);
+
+/// Where a request comes from.
+pub fn address(extensions: &Extensions) -> Option<IpAddr> {
+    extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip().to_canonical())
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Gate {
+    /// `token`: that of the cluster.
+    pub fn new(token: Secret, audit: Sink, source: impl Source + 'static) -> Self {
+        Self(Arc::new(Shared {
+            token,
+            audit,
+            source: Box::new(source),
+            begun: Instant::now(),
+            is_ready: AtomicBool::new(false),
+            known: Mutex::default(),
+            rates: Mutex::default(),
+        }))
+    }
+
+    /// The gate of a request.
+    ///
+    /// # Errors
+    /// If the request has not come through a coordinator.
+    pub fn of(extensions: &Extensions) -> Result<Self, Refused> {
+        let gate = extensions.get::<Self>().cloned();
+        gate.ok_or_else(|| Refused::unavailable("this port cannot check rights"))
+    }
+
+    /// Who shows this text. `None`: it is no key of this cluster, and not the credentials of a job.
+    pub fn identify(&self, text: &str) -> Option<Caller> {
+        Credential::verify(&self.0.token, text).map(|credential| credential.caller())
+    }
+
+    /// This coordinator's records.
+    pub fn records(&self) -> Arc<Records> {
+        self.0.source.records()
+    }
+
+    /// Refuses a request whose credentials are missing or wrong. `what`: its action, for the audit log.
+    pub fn refuse(&self, caller: &Caller, what: &str, message: &str) -> Refused {
+        let refused = Refused { status: StatusCode::UNAUTHORIZED, message: message.to_owned() };
+        self.noted(caller, what, "", refused)
+    }
+
+    /// Lets in a caller whose secret is right.
+    ///
+    /// # Errors
+    /// If its credentials no longer hold, or it has exceeded its rate.
+    pub async fn admit(&self, caller: Caller, what: &str) -> Result<Pass, Refused> {
+        if caller.proof != Proof::Token {
+            self.ready().await?;
+        }
+        let granted = self.patiently(|| self.granted(&caller)).await;
+        let granted = granted.map_err(|refused| self.noted(&caller, what, "", refused))?;
+        if let (Some(rate), Proof::Key(key)) = (granted.rights.rate, &caller.proof) {
+            let is_within = lock(&self.0.rates).take(key, rate, self.0.begun.elapsed());
+            if !is_within {
+                let message = format!(
+                    "the key `{key}` may send {} per second: try again later",
+                    api::count(rate, "request")
+                );
+                let refused = Refused { status: StatusCode::TOO_MANY_REQUESTS, message };
+                return Err(self.noted(&granted.rights.caller, what, "", refused));
+            }
+        }
+        Ok(Pass { gate: self.clone(), shown: caller, granted, what: what.to_owned() })
+    }
+
+    /// Waits until the records can be decided on.
+    ///
+    /// # Errors
+    /// If this coordinator has none, and so cannot know whether roles are on.
+    pub async fn ready(&self) -> Result<(), Refused> {
+        let Shared { source, begun, is_ready, .. } = &*self.0;
+        while !is_ready.load(Ordering::Relaxed) {
+            match (source.has_caught_up(), begun.elapsed() > START_WAIT) {
+                (false, false) => sleep(POLL).await,
+                (false, true) if source.records().count_all() == 0 => {
+                    return Err(Refused::unavailable(
+                        "this coordinator has started and is catching up",
+                    ));
+                }
+                _ => is_ready.store(true, Ordering::Relaxed),
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn granted(&self, caller: &Caller) -> Result<Arc<Granted>, Refused> {
+        let (applied, now) = (self.0.source.applied(), api::now_ms());
+        let found = {
+            let known = lock(&self.0.known);
+            known.callers.get(caller).filter(|_| known.applied == applied).cloned()
+        };
+        if let Some(found) = found.filter(|it| it.rights.expires_ms.is_none_or(|end| now < end)) {
+            return Ok(found);
+        }
+        let records = self.records();
+        let rights = Rights::of(&records, caller, Millis(now))?;
+        let granted = Arc::new(Granted { rights, endpoints: Mutex::default() });
+        let mut known = lock(&self.0.known);
+        if known.applied != records.applied() || known.callers.len() >= CALLERS_MAX {
+            *known = Known { applied: records.applied(), callers: HashMap::new() };
+        }
+        known.callers.insert(caller.clone(), Arc::clone(&granted));
+        Ok(granted)
+    }
+
+    /// Decides again while newer records may be on their way.
+    pub(crate) async fn patiently<T>(
+        &self,
+        decide: impl Fn() -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        let source = &self.0.source;
+        let (mut applied, mut waited) = (source.applied(), Duration::ZERO);
+        let mut decision = decide();
+        while decision.is_err() && waited < LAG_WAIT && !source.is_leader() {
+            sleep(POLL).await;
+            waited += POLL;
+            if source.applied() != applied {
+                applied = source.applied();
+                decision = decide();
+            }
+        }
+        decision
+    }
+
+    /// Writes a refusal to the audit log, if it is one for the caller's rights.
+    pub(crate) fn noted(
+        &self,
+        caller: &Caller,
+        what: &str,
+        target: &str,
+        refused: Refused,
+    ) -> Refused {
+        if !matches!(refused.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) {
+            self.0.audit.refused(caller, what, target, &refused.message);
+        }
+        refused
+    }
+
+    pub(crate) fn audit(&self) -> &Sink {
+        &self.0.audit
+    }
+}

@@ -1,0 +1,139 @@
+//! Passes a request for S3 to the server that has its bucket, and notes its outcome in the audit log.
+
+use std::io;
+use std::sync::Arc;
+
+use api::random::random_hex;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use s3s::auth::{S3Auth, SecretKey};
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{S3Result, s3_error};
+use store::{Buckets, Credential, STORE_BUCKET};
+
+use super::access::{Access, Visit};
+use super::forward::Forward;
+use super::objects::Objects;
+use super::server::Unquoted;
+use super::stored::Stored;
+use crate::context::Api;
+use crate::error::ApiError;
+use crate::keys;
+use crate::signature::Scope;
+
+/// Largest request in XML. A list of 10,000 parts with checksums has about half of it.
+const XML_BYTES_MAX: usize = 4 << 20;
+
+/// All of S3; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct S3Front {
+    api: Api,
+    /// The buckets, if they are folders.
+    folders: Option<S3Service>,
+    /// The store itself, and the buckets if they are on a server.
+    others: S3Service,
+}
+
+impl S3Front {
+    pub(crate) fn new(api: &Api) -> io::Result<Self> {
+        let build = |mut service: S3ServiceBuilder| {
+            let mut config = S3Config::default();
+            config.xml_max_body_size = XML_BYTES_MAX;
+            service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+            service.set_auth(Keys(api.options.token.clone()));
+            service.set_access(Access);
+            service.build()
+        };
+        let store = api.store().map_err(io::Error::other)?;
+        let mut others = S3ServiceBuilder::new(Stored(store));
+        let folders = match &api.options.buckets {
+            Buckets::Folder(folder) => Some(build(S3ServiceBuilder::new(Objects::new(folder)?))),
+            Buckets::Server(section) => {
+                others.set_route(Forward::new(section));
+                None
+            }
+        };
+        Ok(Self { api: api.clone(), folders, others: build(others) })
+    }
+
+    pub(crate) async fn serve(self, request: Request) -> Response {
+        // A deleted bucket must lose its owner even if the caller does not wait.
+        let answered = match request.method() == Method::DELETE {
+            true => tokio::spawn(self.answer(request))
+                .await
+                .unwrap_or_else(|it| Err(ApiError::unavailable(&it))),
+            false => self.answer(request).await,
+        };
+        answered.unwrap_or_else(ApiError::into_response)
+    }
+
+    async fn answer(self, mut request: Request) -> Result<Response, ApiError> {
+        let visit = Arc::new(Visit::new(self.api.clone(), request.extensions())?);
+        let service = match &self.folders {
+            _ if is_for_store(request.uri().path()) => &self.others,
+            Some(folders) => folders,
+            None if has_old_key(&request) => {
+                let text = "S3 is at another address here: use the variables of `cluster env`";
+                return Err(ApiError::validation(text));
+            }
+            None => &self.others,
+        };
+        request.extensions_mut().insert(Arc::clone(&visit));
+        let what = request.method().to_string();
+        let answer = service.call(request.map(s3s::Body::http_body_unsync)).await;
+        let answer = answer.map_err(|error| ApiError::validation(format!("{error:?}")))?;
+        match answer.status() {
+            StatusCode::FORBIDDEN => visit.refused(&what),
+            status if status.is_success() => visit.succeeded().await?,
+            _ => {}
+        }
+        Ok(finish(answer))
+    }
+}
+
+/// Whether a path names the bucket of the store itself.
+pub(super) fn is_for_store(path: &str) -> bool {
+    path.split('/').nth(1) == Some(STORE_BUCKET)
+}
+
+/// Whether it is signed with a key that reaches the S3 server itself.
+fn has_old_key(request: &Request) -> bool {
+    Scope::of(request.headers()).is_some_and(|scope| !scope.is_of_credential())
+}
+
+/// Gives an answer the id that clients show with errors.
+fn finish(answer: Response<s3s::Body>) -> Response {
+    let (mut head, mut body) = answer.into_parts();
+    let id = random_hex::<8>().unwrap_or_default();
+    let change = match head.extensions.get::<Unquoted>() {
+        Some(_) => {
+            Some(vec![("<ETag>\"", "<ETag>".to_owned()), ("\"</ETag>", "</ETag>".to_owned())])
+        }
+        None if head.status.is_success() => None,
+        None => Some(vec![("</Error>", format!("<RequestId>{id}</RequestId></Error>"))]),
+    };
+    if let (Some(change), Some(xml)) = (change, body.bytes()) {
+        let xml = String::from_utf8_lossy(&xml).into_owned();
+        body = change.iter().fold(xml, |xml, (old, new)| xml.replace(old, new)).into();
+        head.headers.remove(header::CONTENT_LENGTH);
+    }
+    if let Ok(id) = id.parse() {
+        head.headers.insert("x-amz-request-id", id);
+    }
+    Response::from_parts(head, Body::new(body))
+}
+
+/// The secret keys of the users, which follow from the cluster's token.
+struct Keys(api::Secret);
+
+#[async_trait::async_trait]
+impl S3Auth for Keys {
+    async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+        let old = || keys::user_of(access_key).map(|_| keys::secret_key(&self.0, access_key));
+        let secret = Credential::of(&self.0, access_key).map(|it| it.secret).or_else(old);
+        secret.map(|secret| secret.reveal().into()).ok_or_else(|| s3_error!(InvalidAccessKeyId))
+    }
+}
