@@ -4,6 +4,7 @@
 mod coordinator;
 mod http;
 mod notices;
+mod openid;
 mod serve;
 mod store;
 mod tls;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use self::coordinator::{CoordinatorSection, Member};
 pub use self::http::HttpSection;
 pub use self::notices::{NoticeSource, NoticesSection};
+pub use self::openid::OpenIdSection;
 pub use self::serve::ServeSection;
 pub use self::store::{EncryptionSection, S3Section, StoreSection};
 pub use self::tls::TlsSection;
@@ -47,6 +49,9 @@ pub struct ClusterConfig {
     /// The HTTP port of every coordinator. It forwards /endpoints/NAME/invocations to the
     /// endpoint's replicas.
     pub http: HttpSection,
+    /// Sign-in to the console with OpenID Connect. The same on all coordinators.
+    #[serde(skip_serializing_if = "OpenIdSection::is_unused")]
+    pub openid: OpenIdSection,
     /// The feature store.
     pub features: FeaturesSection,
     /// Further instance types for SageMaker's API, or other sizes for its own. The same on all coordinators.
@@ -147,8 +152,14 @@ impl ClusterConfig {
         if let Some(listen) = worker.metrics_listen {
             self.check_listener("worker.metrics_listen", listen.ip())?;
         }
+        if let Err(error) = crate::queue::check_labels(&worker.labels) {
+            return fail(format!("worker.labels: {error}"));
+        }
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
         if let Some(mistake) = mistake.or_else(|| self.http.mistake()) {
+            return fail(mistake);
+        }
+        if let Some(mistake) = self.openid.mistake() {
             return fail(mistake);
         }
         self.check_data_plane()

@@ -1,5 +1,6 @@
 //! Stop, resume, approve, reject, deploy, roll back and delete. Each is a page that asks, and a form that it sends to its own address.
 
+use api::caller::Role;
 use api::protocol::command::Command;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, Phase, noun};
 use api::spec::command::KIND_COMMAND;
@@ -14,7 +15,9 @@ use coordinator_core::kinds::endpoint::{Edit, Endpoint};
 use coordinator_core::kinds::model::{self, Approval};
 use coordinator_core::kinds::monitor::Monitor;
 use coordinator_core::kinds::notebook::Notebook;
+use coordinator_core::kinds::team::{self, Key, Project, User};
 use coordinator_core::kinds::{Kind, RecordOf};
+use coordinator_core::rights::Action;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 
@@ -22,8 +25,8 @@ use crate::page::{Page, Problem, Result};
 use crate::parts::{self, path_of, segment};
 use crate::visit::{Fields, Visit};
 
-/// Links to the actions that suit a record in this state.
-pub(crate) fn buttons(kind: &str, id: &str, phase: Phase) -> Markup {
+/// Links to the actions that suit a record in this state, if the visitor may change it.
+pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Markup {
     let is_workload = Spec::KINDS.contains(&kind);
     let is_active = is_workload || kinds::named(kind).is_some_and(|kind| kind.is_active());
     let is_going = !phase.is_terminal();
@@ -41,9 +44,10 @@ pub(crate) fn buttons(kind: &str, id: &str, phase: Phase) -> Markup {
         ("stop", "Stop", is_active && is_going && phase != Phase::Stopping && !is_model),
         ("delete", "Delete", !(is_default || is_going && (is_workload || kind == KIND_ENDPOINT))),
     ];
+    let may_change = visit.may(Role::Member, kind, id);
     html! {
         (crate::lineage::button(kind, id))
-        @for (action, name, _) in offered.into_iter().filter(|(.., is_offered)| *is_offered) {
+        @for (action, name, _) in offered.into_iter().filter(|(.., is_offered)| may_change && *is_offered) {
             a.button.primary[["deploy", "resume", "start"].contains(&action)]
                 href={ "/records/" (segment(kind)) "/" (segment(id)) "/" (action) } { (name) }
         }
@@ -70,7 +74,14 @@ pub(crate) async fn find(visit: &Visit, kind: &str, id: &str) -> Result<Entry> {
 type Target = Path<(String, String, String)>;
 
 pub(crate) async fn ask(visit: Visit, Path((kind, id, action)): Target) -> Result<Page> {
-    question(&find(&visit, &kind, &id).await?, &action, &Fields::default(), None)
+    let entry = find(&visit, &kind, &id).await?;
+    let role = if ["approve", "reject"].contains(&action.as_str()) {
+        Role::Approver
+    } else {
+        Role::Member
+    };
+    visit.pass.allow(Action::Record(role, &kind, &entry.envelope.id)).await?;
+    question(&entry, &action, &Fields::default(), None)
 }
 
 fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -> Result<Page> {
@@ -110,6 +121,16 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
             "Delete",
             "Its checkpoints, logs, metrics and artifacts are deleted for good. Its models are kept.",
         ),
+        ("delete", Key::NAME) => (
+            "Revoke",
+            "It stops working at once, also for its sessions and links. Open connections to a notebook stay.",
+        ),
+        ("delete", User::NAME) => {
+            ("Remove", "Its keys and sessions end. What it has created is kept.")
+        }
+        ("delete", Project::NAME) => {
+            ("Delete", "It is only deleted if it has no records and no users.")
+        }
         ("delete", "flow") => ("Delete", "Its runs and their tables are kept."),
         ("delete", KIND_EXPERIMENT) => ("Delete", "It is only deleted if it has no runs."),
         ("delete", KIND_MODEL) => {
@@ -153,7 +174,11 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
 }
 
 fn list_of(kind: &str) -> String {
-    if RUN_KINDS.contains(&kind) { "/runs".to_owned() } else { format!("/records/{kind}") }
+    match kind {
+        _ if RUN_KINDS.contains(&kind) => "/runs".to_owned(),
+        _ if team::SHARED.contains(&kind) => crate::team::PATH.to_owned(),
+        _ => format!("/records/{kind}"),
+    }
 }
 
 pub(crate) async fn carry_out(
@@ -229,7 +254,8 @@ async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
         .map(|text| text.trim().parse())
         .transpose()
         .map_err(|e| invalid(&e))?;
-    let model = model.envelope.id.clone();
+    let (client, model) =
+        (visit.client.in_project(model.envelope.project()), model.envelope.id.clone());
     let (listen, target_requests, targets, gpus, serving) = Default::default();
     let edit = Edit::Deploy {
         model,
@@ -241,6 +267,6 @@ async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
         serving,
         caution: None,
     };
-    visit.client.applied::<Endpoint>(edit.of(name.clone())).await?;
+    client.applied::<Endpoint>(edit.of(name.clone())).await?;
     Ok(name)
 }

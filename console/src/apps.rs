@@ -12,14 +12,18 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use api::caller::Role;
 use api::config::TlsSection;
 use api::protocol::app::{SECRET_HEADER, USER_HEADER, prefix};
 use api::spec::command::KIND_COMMAND;
-use api::{Secret, Spec};
+use api::{Name, Secret, Spec};
 use axum::extract::Request;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use client::ClientError;
+use coordinator_core::Records;
+use coordinator_core::rights::{Action, Rights};
+use gate::{Pass, Refused};
 use gateway::{Failure, Relay, TlsError};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -42,6 +46,8 @@ pub struct Apps {
 
 #[derive(Clone)]
 struct Place {
+    /// The id of its command.
+    id: Name,
     address: SocketAddr,
     secret: Secret,
 }
@@ -55,11 +61,16 @@ pub(crate) enum NoAnswer {
     Ended(String),
     /// The request may have reached it.
     Failed(String),
+    /// The caller may not use it.
+    Refused(Refused),
 }
 
 impl fmt::Display for NoAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Starting(text) | Self::Ended(text) | Self::Failed(text)) = self;
+        let (Self::Starting(text)
+        | Self::Ended(text)
+        | Self::Failed(text)
+        | Self::Refused(Refused { message: text, .. })) = self;
         f.write_str(text)
     }
 }
@@ -83,7 +94,8 @@ impl Apps {
 async fn look_up(options: &ConsoleOptions, name: &str) -> Result<Place, NoAnswer> {
     let command =
         options.client.workload(KIND_COMMAND, name).await.map_err(|error| match error {
-            ClientError::NotFound(text) => NoAnswer::Ended(text),
+            // Its message suggests the names of all projects.
+            ClientError::NotFound(_) => NoAnswer::Ended(format!("there is no app `{name}`")),
             error => NoAnswer::Failed(error.to_string()),
         })?;
     if !matches!(&command.spec, Spec::Command(spec) if spec.app && spec.name.as_str() == name) {
@@ -98,7 +110,7 @@ async fn look_up(options: &ConsoleOptions, name: &str) -> Result<Place, NoAnswer
         None => Err(NoAnswer::Starting(format!("`{name}` is not ready yet ({state})"))),
         Some(address) => {
             let secret = store::app_secret(&options.token, &command.id, status.generation);
-            Ok(Place { address, secret })
+            Ok(Place { id: command.id, address, secret })
         }
     }
 }
@@ -120,14 +132,31 @@ async fn find(options: &ConsoleOptions, name: &str) -> Result<Place, NoAnswer> {
     found
 }
 
-/// Sends a request whose path has the app's prefix, for a user who has proved who they are.
+/// An app runs code in its project, so it needs the role member. `id`: that of its command, if that has answered.
+async fn allow(pass: &Pass, name: &str, id: Option<&Name>) -> Result<(), Refused> {
+    let rule = |rights: &Rights, records: &Records| {
+        let named = || coordinator_core::locate(records, KIND_COMMAND, name).map(|key| key.id);
+        match id.map(Name::to_string).or_else(named) {
+            Some(id) => Ok(rights.allow(records, Action::Workload(Role::Member, &id))?),
+            None => Ok(()),
+        }
+    };
+    pass.decide(&format!("{KIND_COMMAND}/{name}"), rule).await
+}
+
+/// Sends a request whose path has the app's prefix. `user`: who the app is told has sent it.
 async fn send(
     options: &ConsoleOptions,
+    pass: &Pass,
     name: &str,
     user: &str,
     mut request: Request,
 ) -> Result<Response, NoAnswer> {
-    let Place { address, secret } = find(options, name).await?;
+    let found = find(options, name).await;
+    allow(pass, name, found.as_ref().ok().map(|place| &place.id))
+        .await
+        .map_err(NoAnswer::Refused)?;
+    let Place { address, secret, .. } = found?;
     let user = utf8_percent_encode(user, NON_ALPHANUMERIC).to_string();
     for (header, value) in [(SECRET_HEADER, secret.reveal()), (USER_HEADER, user.as_str())] {
         let value = HeaderValue::from_str(value).map_err(|it| NoAnswer::Failed(it.to_string()))?;
@@ -152,6 +181,6 @@ impl Visit {
         let path = format!("{}{}", prefix(name), path.trim_start_matches('/'));
         *request.uri_mut() =
             path.parse().map_err(|_| NoAnswer::Failed(format!("`{path}` is not a valid path")))?;
-        send(&self.options, name, &self.user, request).await
+        send(&self.options, &self.pass, name, &self.pass.caller().user, request).await
     }
 }

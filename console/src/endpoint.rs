@@ -143,11 +143,13 @@ fn form(name: &str, choices: &Markup) -> Markup {
 
 /// Sends a request as any caller would, and describes the answer.
 pub(crate) async fn try_request(
+    visit: Visit,
     Extension(gateway): Extension<Router>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Json<Value>> {
     let name = name.parse::<Name>().map_err(|error| Problem::invalid(error.to_string()))?;
+    visit.pass.allow_call(name.as_str(), None).await?;
     let (head, body) = request.into_parts();
     let mut request = Request::post(format!("/endpoints/{name}/invocations"))
         .body(Body::new(body))

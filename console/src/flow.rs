@@ -6,6 +6,7 @@ mod form;
 mod preview;
 
 use api::Name;
+use api::caller::Role;
 use api::protocol::command::Expected;
 use api::protocol::query::{Condition, Operator, Query};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
@@ -14,6 +15,7 @@ use axum::extract::Path;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::flow::Flow as Saved;
+use coordinator_core::rights::Action;
 use history::artifacts::download_headers;
 use maud::{Markup, html};
 use python::flow::{Keys, description};
@@ -84,21 +86,27 @@ struct Opened {
     draft: Draft,
 }
 
-async fn open(visit: &Visit, name: &str) -> Result<Opened> {
+/// Also returns the visit in the flow's project, to which its preview and its runs belong.
+async fn open(visit: &Visit, name: &str) -> Result<(Visit, Opened)> {
     let record = visit.client.record::<Saved>(name).await?;
-    Ok(Opened { name: record.name, revision: record.revision, draft: Draft::of(record.spec)? })
+    let visit = visit.in_project(record.project());
+    Ok((
+        visit,
+        Opened { name: record.name, revision: record.revision, draft: Draft::of(record.spec)? },
+    ))
 }
 
 /// The flow as a file for `cluster flow run`.
 pub(crate) async fn download(visit: Visit, Path(name): Path<String>) -> Result<Response> {
-    let Opened { name, mut draft, .. } = open(&visit, &name).await?;
+    let (_, Opened { name, mut draft, .. }) = open(&visit, &name).await?;
     draft.flow.name = Some(name.clone());
     let text = toml::to_string(&draft.flow).map_err(|error| Problem::invalid(error.to_string()))?;
     Ok((AppendHeaders(download_headers(&format!("{name}.toml"))), text).into_response())
 }
 
 pub(crate) async fn show(visit: Visit, Path(name): Path<String>) -> Result<Page> {
-    render(&visit, &open(&visit, &name).await?, None).await
+    let (visit, opened) = open(&visit, &name).await?;
+    render(&visit, &opened, None).await
 }
 
 pub(crate) async fn change(
@@ -106,7 +114,8 @@ pub(crate) async fn change(
     Path(name): Path<String>,
     form: Bytes,
 ) -> Result<Response> {
-    let (opened, form) = (open(&visit, &name).await?, Fields::parse(&form));
+    let ((visit, opened), form) = (open(&visit, &name).await?, Fields::parse(&form));
+    visit.pass.allow(Action::Record(Role::Member, Saved::NAME, opened.name.as_str())).await?;
     Ok(match carry_out(&visit, &opened, &form).await {
         Ok(next) => Redirect::to(&next).into_response(),
         Err(Problem { status, message }) => {

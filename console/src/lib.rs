@@ -11,8 +11,10 @@ mod ansi;
 mod apps;
 mod artifacts;
 mod assets;
+mod audit;
 mod charts;
 mod compare;
+mod cost;
 mod endpoint;
 mod features;
 mod flow;
@@ -26,12 +28,14 @@ mod model;
 mod monitor;
 mod notebook;
 mod notebook_run;
+mod openid;
 mod optimization;
 mod overview;
 mod page;
 mod parts;
 mod pictures;
 mod pipeline;
+mod queue;
 mod recommendation;
 mod records;
 mod run;
@@ -39,6 +43,7 @@ mod runs;
 mod scatter;
 mod session;
 mod starters;
+mod team;
 mod transform;
 mod tuning;
 mod visit;
@@ -58,6 +63,8 @@ pub fn router(options: ConsoleOptions) -> Router {
     let options = Arc::new(options);
     Router::new()
         .route("/", get(overview::show))
+        .route("/queue", get(queue::show))
+        .route("/cost", get(cost::show))
         .route("/runs", get(runs::show))
         .route("/runs.csv", get(runs::export))
         .route("/runs/{id}", get(run::show))
@@ -67,6 +74,7 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/files/{kind}/{id}", get(artifacts::download))
         .route("/pictures/{kind}/{id}/{number}", get(pictures::image))
         .route("/feature-search", get(features::show))
+        .route("/audit", get(audit::show))
         .route("/compare", get(compare::show))
         .route("/lineage", get(lineage::show))
         .route("/curves", get(charts::curves))
@@ -85,11 +93,19 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/traffic/{endpoint}", get(endpoint::traffic))
         .route("/try/{endpoint}", post(endpoint::try_request))
         .route("/apps/{name}", get(apps::hand_over))
+        .route("/team", get(team::show))
+        .route("/team/keys", post(team::create_key))
+        .route("/team/users", post(team::set_user))
+        .route("/team/projects", post(team::add_project))
+        .route("/team/choice", post(team::choose))
         .route("/sign-out", post(session::sign_out))
         // The routes above need a session.
         .route_layer(from_fn_with_state(Arc::clone(&options), session::require))
-        .route("/sign-in", get(session::sign_in).with_state(Arc::clone(&options)))
-        .route("/open/{name}", get(apps::follow_link).with_state(Arc::clone(&options)))
+        .route("/sign-in", get(session::with_link).post(session::with_key))
+        .route("/sign-in/openid", get(openid::begin))
+        .route("/sign-in/openid/callback", get(openid::finish))
+        .route("/open/{name}", get(apps::follow_link))
         .route("/assets/{name}", get(assets::serve))
-        .route_layer(from_fn_with_state(options, guard::check))
+        .route_layer(from_fn_with_state(Arc::clone(&options), guard::check))
+        .with_state(options)
 }

@@ -81,7 +81,8 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     if model::has_approval(&version) || group.is_some() {
         page.beside = html! { (page.beside) (badge(approval)) };
     }
-    page.actions = html! { (decisions(&version)) (page.actions) };
+    let may_decide = visit.may(api::caller::Role::Approver, &entry.kind, &entry.envelope.id);
+    page.actions = html! { @if may_decide { (decisions(&version)) } (page.actions) };
     page.command = vec!["models".into(), version.id.clone()];
     page.body = html! {
         @if approval == Approval::Rejected && !serving.is_empty() {

@@ -52,7 +52,7 @@ fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
 }
 
 /// The value of a field, unless it is empty.
-fn field<T: FromStr<Err: Display>>(form: &Fields, name: &str) -> Result<Option<T>> {
+pub(crate) fn field<T: FromStr<Err: Display>>(form: &Fields, name: &str) -> Result<Option<T>> {
     let Some(text) = form.get(name).map(str::trim).filter(|text| !text.is_empty()) else {
         return Ok(None);
     };

@@ -1,8 +1,10 @@
 //! The frame of every page, and errors as pages.
 
+use api::caller::Caller;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use client::ClientError;
+use gate::Refused;
 use maud::{DOCTYPE, Markup, html};
 use store::StoreError;
 
@@ -22,6 +24,11 @@ const SECTIONS: [(&str, &str); 11] = [
     ("/records/alarm", "Alarms"),
     ("/records", "More"),
 ];
+
+tokio::task_local! {
+    /// For whom the pages of this request are made.
+    pub(crate) static SIGNED_IN: Caller;
+}
 
 /// A page.
 pub(crate) struct Page {
@@ -74,17 +81,22 @@ impl Page {
     fn bar(&self) -> Markup {
         let is_named = SECTIONS.iter().any(|(path, _)| *path == self.section);
         let current = if is_named || self.section.is_empty() { &self.section } else { "/records" };
+        let caller = SIGNED_IN.try_with(Caller::clone).ok();
         html! {
             header.bar {
                 a.brand href="/" { img src=(assets::url("icon.svg")) alt="" width="22" height="22"; "Cohort" }
-                @if self.status != StatusCode::UNAUTHORIZED {
+                @if caller.is_some() {
                     nav aria-label="Sections" {
                         @for (path, name) in SECTIONS { a href=(path) aria-current=[(path == current).then_some("page")] { (name) } }
                     }
                 }
                 .tools {
                     button.quiet #theme type="button" { "Theme" }
-                    @if self.status != StatusCode::UNAUTHORIZED {
+                    @if let Some(Caller { user, project, .. }) = &caller {
+                        a #who href=(crate::team::PATH) {
+                            @if user.is_empty() { "Team" } @else { (api::shown::clip(user, 20)) }
+                            @if !project.is_empty() { " · " (api::shown::clip(project, 20)) }
+                        }
                         form method="post" action="/sign-out" { button.quiet { "Sign out" } }
                     }
                 }
@@ -170,10 +182,17 @@ impl From<ClientError> for Problem {
             ClientError::NotFound(_) => StatusCode::NOT_FOUND,
             ClientError::Conflict(_) => StatusCode::CONFLICT,
             ClientError::Invalid(_) => StatusCode::BAD_REQUEST,
+            ClientError::Denied(_) => StatusCode::FORBIDDEN,
             ClientError::Protocol(_) => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self { status, message: error.to_string() }
+    }
+}
+
+impl From<Refused> for Problem {
+    fn from(Refused { status, message }: Refused) -> Self {
+        Self { status, message }
     }
 }
 
@@ -198,6 +217,7 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let title = match self.status {
             StatusCode::NOT_FOUND => "Not found",
+            StatusCode::FORBIDDEN => "Not allowed",
             status if status.is_client_error() => "That is not possible",
             _ => "The cluster cannot answer",
         };

@@ -118,6 +118,10 @@ fn beginning(kind: &str) -> (&'static str, &'static str) {
             "A feature group keeps the newest values of each record for endpoints, and their history for training.",
             "cluster features create customers --id customer --time updated --from customers.csv",
         ),
+        "user" | "project" | "key" | "bucket" | "roles" => (
+            "Users, projects and keys let a team share this cluster.",
+            "cluster user add NAME\ncluster project add NAME",
+        ),
         "event" => ("Events are here while they wait for their trigger.", "cluster trigger list"),
         _ => (
             "They appear here when a command, SageMaker's API or MLflow's creates them.",
@@ -138,7 +142,8 @@ pub(crate) fn capital(name: &str) -> String {
 }
 
 pub(crate) fn title(entry: &Entry) -> &str {
-    entry.row.columns.get("title").and_then(|title| title.as_str()).unwrap_or(&entry.envelope.id)
+    let title = entry.row.columns.get("title").and_then(|title| title.as_str());
+    title.filter(|title| !title.is_empty()).unwrap_or(&entry.envelope.id)
 }
 
 pub(crate) async fn kinds() -> Page {
@@ -278,13 +283,16 @@ pub(crate) async fn show(
     let mut page =
         Page::new(title(&entry), html! {}).placed(&format!("/records/{kind}"), ["get", &kind, id]);
     page.beside = html! { @if has_state(&kind) { (parts::state(row.phase)) } };
-    page.actions = actions::buttons(&kind, id, row.phase);
+    page.actions = actions::buttons(&visit, &kind, id, row.phase);
     page.is_live = row.ended_ms.is_none();
     pictures(&visit, &entry, &mut page).await?;
     let mut facts = vec![
         ("Created".to_owned(), parts::ago(row.created_ms)),
         ("User".to_owned(), html! { (entry.cell("user")) }),
     ];
+    if !entry.envelope.project.is_empty() {
+        facts.push(("Project".to_owned(), html! { (entry.envelope.project) }));
+    }
     facts.extend(parent.iter().map(|it| {
         ("Belongs to".to_owned(), html! { a href=(path_of(&it.kind, &it.id)) { (it) } })
     }));

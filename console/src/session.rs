@@ -1,29 +1,39 @@
 //! Signing in. Links and cookies are signed with the cluster's token, so every coordinator accepts them and none stores them.
+//! A session only says who calls. The gate checks at each request that this user or key still exists.
 
 use std::sync::Arc;
 
+use api::caller::{Caller, Front, Proof, Role};
 use api::protocol::connect::SESSION_COOKIE;
+use api::records::DEFAULT_PROJECT;
 use api::{Secret, now_ms};
-use axum::extract::{RawQuery, Request, State};
+use axum::body::Bytes;
+use axum::extract::{FromRequestParts, RawQuery, Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
+use coordinator_core::kinds::Kind;
+use coordinator_core::kinds::team::{Project, User};
+use coordinator_core::rights::Action;
+use gate::{Gate, Pass, Refused};
 use maud::{DOCTYPE, html};
 use store::{Ticket, derive_secret};
 
-use crate::page::Page;
+use crate::page::{Page, Problem, SIGNED_IN};
 use crate::visit::{ConsoleOptions, Fields, Visit};
+use crate::{openid, parts};
 
 /// For how long a link signs in.
 pub const LINK_MINUTES: u64 = 5;
-const SESSION_SECONDS: u64 = 14 * 86_400;
+pub(crate) const SESSION_SECONDS: u64 = 14 * 86_400;
+/// How the name of the cookie with the chosen project ends. It is only a choice, so it is not signed.
+pub(crate) const CHOICE: &str = "-project";
 
-/// The path of a link that signs a user in.
-pub fn sign_in_path(token: &Secret, user: &str, now_ms: u64) -> String {
-    format!(
-        "/sign-in?ticket={}",
-        Ticket::ConsoleLink.issue(token, user, now_ms + LINK_MINUTES * 60_000)
-    )
+/// The path of a link that signs a caller in. `signer`: the cluster's token, or the caller's key.
+pub fn sign_in_path(signer: &Secret, caller: &Caller, now_ms: u64) -> String {
+    let ticket = Ticket::ConsoleLink.issue(signer, caller, now_ms + LINK_MINUTES * 60_000);
+    format!("/sign-in?ticket={ticket}")
 }
 
 /// A page that leads a browser to a link.
@@ -32,89 +42,193 @@ pub fn forwarding_page(link: &str) -> String {
         .into_string()
 }
 
-/// All ports of a host share their cookies, so each cluster needs a name of its own.
-fn cookie_name(token: &Secret) -> String {
-    format!("{SESSION_COOKIE}{:.8}", derive_secret(token, "name of the cookie").reveal())
+/// All ports of a host share their cookies, so each cluster needs names of its own.
+fn cookie_name(token: &Secret, ending: &str) -> String {
+    format!("{SESSION_COOKIE}{:.8}{ending}", derive_secret(token, "name of the cookie").reveal())
 }
 
-/// The value of `Set-Cookie` for a session. Those of the console and of apps differ in their paths.
-pub(crate) fn cookie(options: &ConsoleOptions, path: &str, value: &str, seconds: u64) -> String {
+/// The value of `Set-Cookie`. The names of sessions have no `ending`; those of the console and of apps differ in their paths.
+pub(crate) fn cookie(
+    options: &ConsoleOptions,
+    (ending, path): (&str, &str),
+    value: &str,
+    seconds: u64,
+) -> String {
     let (name, secure) =
-        (cookie_name(&options.token), if options.is_encrypted { "; Secure" } else { "" });
+        (cookie_name(&options.token, ending), if options.is_encrypted { "; Secure" } else { "" });
     format!("{name}={value}; Path={path}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }
 
-fn set_cookie(options: &ConsoleOptions, value: &str, seconds: u64) -> Response {
-    ([(header::SET_COOKIE, cookie(options, "/", value, seconds))], Redirect::to("/"))
-        .into_response()
-}
-
-/// Who has sent a request with such a session.
-pub(crate) fn user(
-    options: &ConsoleOptions,
-    session: Ticket<'_>,
-    headers: &HeaderMap,
-) -> Option<String> {
-    let prefix = format!("{}=", cookie_name(&options.token));
+/// The values of the cookies whose name has this ending.
+pub(crate) fn cookies(options: &ConsoleOptions, ending: &str, headers: &HeaderMap) -> Vec<String> {
+    let prefix = format!("{}=", cookie_name(&options.token, ending));
     let sent =
         headers.get_all(header::COOKIE).iter().map(|it| String::from_utf8_lossy(it.as_bytes()));
     let sent = sent.collect::<Vec<_>>().join(";");
-    sent.split(';').find_map(|cookie| {
-        session.user(&options.token, cookie.trim().strip_prefix(&prefix)?, now_ms())
-    })
+    sent.split(';').filter_map(|it| it.trim().strip_prefix(&prefix)).map(str::to_owned).collect()
+}
+
+/// Who has sent a request with such a session.
+pub(crate) fn caller(
+    options: &ConsoleOptions,
+    session: Ticket<'_>,
+    headers: &HeaderMap,
+) -> Option<Caller> {
+    cookies(options, "", headers).iter().find_map(|it| session.caller(&options.token, it, now_ms()))
+}
+
+/// A request whose caller is not known yet.
+pub(crate) struct Arrival {
+    pub(crate) gate: Gate,
+    /// Nobody, at its address.
+    pub(crate) unknown: Caller,
+    /// Its action, for the audit log.
+    what: String,
+}
+
+impl<S: Sync> FromRequestParts<S> for Arrival {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        Ok(Self {
+            gate: Gate::of(&parts.extensions)?,
+            unknown: Caller::default().at(Front::Console, gate::address(&parts.extensions)),
+            what: format!("{} {}", parts.method, parts.uri.path()),
+        })
+    }
+}
+
+impl Arrival {
+    /// Refuses it for its credentials, and notes that in the audit log.
+    pub(crate) fn refuse(&self, why: &str) -> Refused {
+        self.gate.refuse(&self.unknown, &self.what, why)
+    }
+
+    /// Lets in the caller of a ticket, if its user or key still holds.
+    pub(crate) async fn admit(&self, shown: &Caller) -> Result<Pass, Refused> {
+        // A key can sign any name.
+        let is_named = !matches!(shown.proof, Proof::Key(_) | Proof::Job(_));
+        let user = if is_named { shown.user.clone() } else { String::new() };
+        let caller = Caller { user, proof: shown.proof.clone(), ..self.unknown.clone() };
+        let pass = self.gate.admit(caller, &self.what).await?;
+        pass.allow(Action::Enter).await?;
+        Ok(pass)
+    }
+
+    /// Begins a session.
+    pub(crate) async fn sign_in(
+        &self,
+        options: &ConsoleOptions,
+        shown: Result<Caller, Refused>,
+        seconds: u64,
+    ) -> Response {
+        let pass = match async { self.admit(&shown?).await }.await {
+            Ok(pass) => pass,
+            Err(refused) => return self.sign_in_page(options, refused),
+        };
+        pass.changed("session");
+        let until_ms = now_ms() + seconds * 1_000;
+        let session = Ticket::ConsoleSession.issue(&options.token, pass.caller(), until_ms);
+        set_cookie(options, &session, seconds)
+    }
+
+    /// Says why it was refused, and how to sign in.
+    pub(crate) fn sign_in_page(&self, options: &ConsoleOptions, refused: Refused) -> Response {
+        if refused.status != StatusCode::UNAUTHORIZED {
+            return Problem::from(refused).into_response();
+        }
+        let has_users = self.gate.records().count(User::NAME) > 0;
+        let body = html! {
+            section.card.narrow {
+                p { (parts::sentence(&refused.message)) }
+                (openid::button(options))
+                p { "In a terminal that can use the cluster, run:" }
+                pre { code { "cluster console" } }
+                p.muted { "It opens a browser. " code { "cluster console --print" } " prints a link for a browser on another machine." }
+            }
+            @if has_users {
+                form.card.narrow method="post" action="/sign-in" {
+                    label { "Or enter your key" input type="password" name="key" required autocomplete="off"; }
+                    button { "Sign in with a key" }
+                }
+            }
+        };
+        Page { status: refused.status, ..Page::new("Sign in", body) }.into_response()
+    }
+}
+
+fn set_cookie(options: &ConsoleOptions, value: &str, seconds: u64) -> Response {
+    ([(header::SET_COOKIE, cookie(options, ("", "/"), value, seconds))], Redirect::to("/"))
+        .into_response()
+}
+
+/// The project that the user has chosen, while it exists and the user has a role in it.
+fn chosen(options: &ConsoleOptions, pass: &Pass, headers: &HeaderMap) -> String {
+    let holds = |project: &String| {
+        pass.rights().has(Role::Viewer, project)
+            && (project == DEFAULT_PROJECT
+                || pass.records().get_live(Project::NAME, project).is_some())
+    };
+    cookies(options, CHOICE, headers).into_iter().find(holds).unwrap_or_default()
 }
 
 /// Passes a request on with its [`Visit`], or says how to sign in.
 pub(crate) async fn require(
     State(options): State<Arc<ConsoleOptions>>,
+    arrival: Arrival,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let Some(user) = user(&options, Ticket::ConsoleSession, request.headers()) else {
-        return refuse("You are not signed in.");
+    let admitted = match caller(&options, Ticket::ConsoleSession, request.headers()) {
+        Some(caller) => arrival.admit(&caller).await,
+        None => Err(arrival.refuse("You are not signed in.")),
     };
+    let pass = match admitted {
+        Ok(pass) => pass,
+        Err(refused) => return arrival.sign_in_page(&options, refused),
+    };
+    let project = chosen(&options, &pass, request.headers());
+    let caller = Caller { project, ..pass.caller().clone() };
     let query = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
-    let gateway = request.extensions().get().cloned();
-    request.extensions_mut().insert(Visit {
-        gateway,
-        client: options.client.as_user(&user),
-        user,
-        options,
-        query,
-    });
-    next.run(request).await
+    let (gateway, client) =
+        (request.extensions().get().cloned(), options.client.as_caller(caller.clone()));
+    request.extensions_mut().insert(Visit { gateway, client, pass, options, query });
+    SIGNED_IN.scope(caller, next.run(request)).await
 }
 
-pub(crate) async fn sign_in(
+/// `GET /sign-in`: with the link of `cluster console`.
+pub(crate) async fn with_link(
     State(options): State<Arc<ConsoleOptions>>,
+    arrival: Arrival,
     RawQuery(query): RawQuery,
 ) -> Response {
     let query = Fields::parse(query.unwrap_or_default().as_bytes());
-    let Some(user) =
-        Ticket::ConsoleLink.user(&options.token, query.get("ticket").unwrap_or_default(), now_ms())
-    else {
-        return refuse(&format!(
+    let ticket = query.get("ticket").unwrap_or_default();
+    let shown = Ticket::ConsoleLink.caller(&options.token, ticket, now_ms()).ok_or_else(|| {
+        arrival.refuse(&format!(
             "This link is older than {LINK_MINUTES} minutes, incomplete, or for another cluster."
-        ));
-    };
-    let session =
-        Ticket::ConsoleSession.issue(&options.token, &user, now_ms() + SESSION_SECONDS * 1_000);
-    set_cookie(&options, &session, SESSION_SECONDS)
+        ))
+    });
+    arrival.sign_in(&options, shown, SESSION_SECONDS).await
+}
+
+/// `POST /sign-in`: with a key.
+pub(crate) async fn with_key(
+    State(options): State<Arc<ConsoleOptions>>,
+    arrival: Arrival,
+    form: Bytes,
+) -> Response {
+    let form = Fields::parse(&form);
+    let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
+    let shown = arrival.gate.identify(form.get("key").unwrap_or_default().trim_matches(is_noise));
+    let shown = shown.ok_or_else(|| {
+        arrival.refuse("This is not a whole key of this cluster: expected the line that `cluster key create` prints.")
+    });
+    arrival.sign_in(&options, shown, SESSION_SECONDS).await
 }
 
 pub(crate) async fn sign_out(visit: Visit) -> Response {
     set_cookie(&visit.options, "", 0)
-}
-
-fn refuse(why: &str) -> Response {
-    let body = html! {
-        section.card.narrow {
-            p { (why) " Run this where you use the cluster:" }
-            pre { code { "cluster console" } }
-            p.muted { "It opens a browser. " code { "cluster console --print" } " prints a link for a browser on another machine." }
-        }
-    };
-    Page { status: StatusCode::UNAUTHORIZED, ..Page::new("Sign in", body) }.into_response()
 }
 
 #[cfg(test)]
@@ -123,11 +237,11 @@ mod tests {
 
     #[test]
     fn a_link_expires_and_is_no_session() {
-        let token = Secret::new("a");
-        let path = sign_in_path(&token, "ann lee", 1_000);
+        let (token, ann) = (Secret::new("a"), Caller::token("ann lee"));
+        let path = sign_in_path(&token, &ann, 1_000);
         let ticket = path.strip_prefix("/sign-in?ticket=").expect("a link");
-        assert_eq!(Ticket::ConsoleLink.user(&token, ticket, 300_999).as_deref(), Some("ann lee"));
-        assert_eq!(Ticket::ConsoleLink.user(&token, ticket, 301_000), None);
-        assert_eq!(Ticket::ConsoleSession.user(&token, ticket, 1_000), None);
+        assert_eq!(Ticket::ConsoleLink.caller(&token, ticket, 300_999), Some(ann));
+        assert_eq!(Ticket::ConsoleLink.caller(&token, ticket, 301_000), None);
+        assert_eq!(Ticket::ConsoleSession.caller(&token, ticket, 1_000), None);
     }
 }

@@ -3,10 +3,14 @@
 use std::sync::Arc;
 
 use api::Secret;
+use api::caller::Role;
+use api::config::OpenIdSection;
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use client::ClusterClient;
+use coordinator_core::rights::Action;
+use gate::Pass;
 use store::Store;
 
 use crate::apps::Apps;
@@ -26,6 +30,8 @@ pub struct ConsoleOptions {
     pub is_encrypted: bool,
     /// The way to its apps.
     pub apps: Arc<Apps>,
+    /// The provider at which people sign in.
+    pub openid: OpenIdSection,
 }
 
 impl ConsoleOptions {
@@ -38,12 +44,25 @@ impl ConsoleOptions {
 #[derive(Clone)]
 pub(crate) struct Visit {
     pub(crate) options: Arc<ConsoleOptions>,
-    pub(crate) user: String,
-    /// Its commands carry the user.
+    /// Decides about what the console serves without the leader.
+    pub(crate) pass: Pass,
+    /// Its commands carry the user and the chosen project.
     pub(crate) client: ClusterClient,
     pub(crate) query: Fields,
     /// Sends requests to endpoints; absent at the port for gRPC.
     pub(crate) gateway: Option<axum::Router>,
+}
+
+impl Visit {
+    /// Whether to offer what needs this role for a record.
+    pub(crate) fn may(&self, role: Role, kind: &str, id: &str) -> bool {
+        self.pass.rights().allow(&self.pass.records(), Action::Record(role, kind, id)).is_ok()
+    }
+
+    /// The same with this project for new records.
+    pub(crate) fn in_project(&self, project: &str) -> Self {
+        Self { client: self.client.in_project(project), ..self.clone() }
+    }
 }
 
 impl<S: Sync> FromRequestParts<S> for Visit {

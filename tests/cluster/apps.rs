@@ -190,7 +190,7 @@ fn an_app_has_its_own_origin_and_session() {
     client.submit();
     client.wait(|status| status.app.is_some());
     let token = read_token(&folder.join("tls/token")).expect("a token");
-    let link = store::app_link(&token, "echo", "guest", u64::MAX);
+    let link = store::app_link(&token, "echo", &api::caller::Caller::token("guest"), u64::MAX);
     let guest = cookie(&get(header(&get(&format!("{console}{link}"), &[]), "location"), &[]));
     let answer = eventually("the new app", || {
         Some(get(&app, &[&guest])).filter(|answer| answer.starts_with("HTTP/1.1 200"))

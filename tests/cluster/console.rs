@@ -47,6 +47,17 @@ fn a_flow_is_built_and_run_without_code() {
 }
 
 #[test]
+fn people_sign_in_at_an_openid_provider_and_with_keys() {
+    let Some(python) = python("COHORT_TEST_BROWSER") else { return };
+    if std::env::var_os("COHORT_TEST_OPENID").is_none() {
+        return eprintln!("SKIPPED: sign-in with OpenID Connect: COHORT_TEST_OPENID is not set");
+    }
+    let (folder, mut test) = (scratch(), Command::new(python));
+    test.arg(repository("tests/cluster/console/sign_in.py"));
+    run(test.arg(common::cluster().get_program()).arg(&*folder)).expect_code(0);
+}
+
+#[test]
 fn a_notebook_that_fails_names_its_cell_and_keeps_its_result_in_a_sandbox() {
     // It installs packages, as the tests with a browser do.
     let Some(_) = python("COHORT_TEST_BROWSER") else { return };
@@ -156,6 +167,7 @@ fn only_its_own_pages_with_a_session_change_anything() {
         (stop, &[host, cookie, "origin: http://127.0.0.1:1"], 403),
         (stop, &["host: other.example", cookie, "origin: http://other.example"], 403),
         ("GET /records/job/small/stop", &[host, cookie], 200),
+        ("GET /queue", &[host, cookie], 200),
         ("POST /api/2.0/mlflow/runs/delete", &[host, cookie, origin], 401),
         ("GET /records/job?filter=state+%3D%3E+failed", &[host, cookie], 400),
     ] {

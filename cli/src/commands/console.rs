@@ -21,12 +21,15 @@ pub struct Console {
 
 pub async fn open(global: &Global, args: &Console) -> Result<()> {
     let (access, _) = Access::find(global)?;
-    let url = http::url(&access, &access.connect().await?).await?;
+    let client = access.connect().await?;
+    let url = http::url(&access, &client).await?;
     let url = url.ok_or_else(|| {
         CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
     })?;
-    let user = std::env::var("USER").unwrap_or_default();
-    let link = format!("{url}{}", ::console::sign_in_path(&access.token()?, &user, api::now_ms()));
+    let link = format!(
+        "{url}{}",
+        ::console::sign_in_path(&access.token()?, client.caller(), api::now_ms())
+    );
     let is_opened = !args.print
         && !global.json
         && browse(global, "console.html", ::console::forwarding_page(&link).as_bytes())?;

@@ -123,7 +123,8 @@ impl Label {
         let person = person.ok_or(CliError::usage("say who labels, with --person NAME"))?;
         let valid_ms = u64::try_from(self.valid.0.as_millis()).unwrap_or(u64::MAX);
         let until_ms = api::now_ms().saturating_add(valid_ms);
-        let path = store::app_link(&access.token()?, name, &person, until_ms);
+        let guest = api::caller::Caller { user: person.clone(), ..client.caller().clone() };
+        let path = store::app_link(&access.token()?, name, &guest, until_ms);
         Ok((person, format!("{url}{path}")))
     }
 }

@@ -22,6 +22,7 @@ pub(crate) async fn hand_over(
     request: Request,
 ) -> Result<Response> {
     let name = name.parse::<Name>().map_err(|error| Problem::invalid(error.to_string()))?;
+    super::allow(&visit.pass, name.as_str(), None).await?;
     let to = visit.query.only(&["to"]);
     // Otherwise the page of one app could get itself a session for any other.
     if request.headers().get("sec-fetch-site").is_some_and(|it| it != "same-origin" && it != "none")
@@ -34,8 +35,12 @@ pub(crate) async fn hand_over(
         };
         return Ok(Page::new(name.as_str(), body).into_response());
     }
-    let link =
-        store::app_link(&visit.options.token, name.as_str(), &visit.user, now_ms() + HAND_OVER_MS);
+    let link = store::app_link(
+        &visit.options.token,
+        name.as_str(),
+        visit.pass.caller(),
+        now_ms() + HAND_OVER_MS,
+    );
     redirect(&visit.options, &request, &(link + &to.at("").replacen('?', "&", 1)))
 }
 

@@ -14,6 +14,7 @@ use store::Ticket;
 
 use super::headers::{confine, within};
 use super::{NoAnswer, send};
+use crate::session::Arrival;
 use crate::visit::{ConsoleOptions, Fields};
 use crate::{guard, session};
 
@@ -28,17 +29,21 @@ pub fn apps_router(options: ConsoleOptions) -> Router {
     Router::new().fallback(answer).with_state(Arc::new(options))
 }
 
-async fn answer(State(options): State<Arc<ConsoleOptions>>, request: Request) -> Response {
+async fn answer(
+    State(options): State<Arc<ConsoleOptions>>,
+    arrival: Arrival,
+    request: Request,
+) -> Response {
     // WebSockets have an origin, too.
     if let Some(mistake) = guard::refusal(&options.hosts, &request) {
         return page(StatusCode::FORBIDDEN, &mistake);
     }
     let path = request.uri().path();
     if let Some(name) = path.strip_prefix("/open/").and_then(|name| name.parse::<Name>().ok()) {
-        return enter(&options, name.as_str(), request.uri());
+        return enter(&options, &arrival, name.as_str(), request.uri());
     }
     match app_of(path) {
-        Some(name) => pass(&options, name.as_str(), request).await,
+        Some(name) => pass(&options, &arrival, name.as_str(), request).await,
         None => stray(&request),
     }
 }
@@ -49,36 +54,46 @@ fn app_of(path: &str) -> Option<Name> {
 }
 
 /// Exchanges a link for a session.
-fn enter(options: &ConsoleOptions, name: &str, uri: &Uri) -> Response {
+fn enter(options: &ConsoleOptions, arrival: &Arrival, name: &str, uri: &Uri) -> Response {
     let query = Fields::parse(uri.query().unwrap_or_default().as_bytes());
     let ticket = query.get("ticket").unwrap_or_default();
-    let Some(user) = Ticket::AppLink(name).user(&options.token, ticket, now_ms()) else {
+    let Some(caller) = Ticket::AppLink(name).caller(&options.token, ticket, now_ms()) else {
         let text = format!(
             "This link has expired, is incomplete, or is for another cluster. {HOW_TO_OPEN}"
         );
-        return page(StatusCode::UNAUTHORIZED, &text);
+        return refusal(&arrival.refuse(&text));
     };
     let (prefix, until_ms) = (prefix(name), now_ms() + SESSION_SECONDS * 1_000);
-    let session = Ticket::AppSession(name).issue(&options.token, &user, until_ms);
+    let session = Ticket::AppSession(name).issue(&options.token, &caller, until_ms);
     let to = query.get("to").unwrap_or_default().trim_start_matches('/');
     let to = format!("{prefix}{}", utf8_percent_encode(to, ESCAPED));
-    let cookie = session::cookie(options, &prefix, &session, SESSION_SECONDS);
+    let cookie = session::cookie(options, ("", &prefix), &session, SESSION_SECONDS);
     ([(header::SET_COOKIE, cookie)], Redirect::to(&to)).into_response()
 }
 
-async fn pass(options: &ConsoleOptions, name: &str, mut request: Request) -> Response {
-    let Some(user) = session::user(options, Ticket::AppSession(name), request.headers()) else {
+async fn pass(
+    options: &ConsoleOptions,
+    arrival: &Arrival,
+    name: &str,
+    mut request: Request,
+) -> Response {
+    let Some(caller) = session::caller(options, Ticket::AppSession(name), request.headers()) else {
         let text = format!("You are not signed in to `{name}`. {HOW_TO_OPEN}");
-        return page(StatusCode::UNAUTHORIZED, &text);
+        return refusal(&arrival.refuse(&text));
+    };
+    let pass = match arrival.admit(&caller).await {
+        Ok(pass) => pass,
+        Err(refused) => return refusal(&refused),
     };
     gateway::drop_sessions(request.headers_mut());
     let scheme = if options.apps.url.starts_with("https:") { "https" } else { options.scheme() };
     request.headers_mut().insert("x-forwarded-proto", HeaderValue::from_static(scheme));
-    match send(options, name, &user, request).await {
+    match send(options, &pass, name, &caller.user, request).await {
         Ok(mut answer) => {
             confine(answer.headers_mut(), &prefix(name));
             answer
         }
+        Err(NoAnswer::Refused(refused)) => refusal(&refused),
         Err(NoAnswer::Failed(text)) => page(StatusCode::BAD_GATEWAY, &text),
         Err(NoAnswer::Starting(text) | NoAnswer::Ended(text)) => {
             let text = format!("{text}. This page opens it as soon as it answers.");
@@ -106,6 +121,10 @@ fn stray(request: &Request) -> Response {
         },
     };
     Redirect::temporary(&to).into_response()
+}
+
+fn refusal(refused: &gate::Refused) -> Response {
+    page(refused.status, &refused.message)
 }
 
 /// The styles of the console are not at this port.

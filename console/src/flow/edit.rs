@@ -169,6 +169,12 @@ impl Draft {
             let usual = format!("PASSWORD_{}", table.unwrap_or("source").to_uppercase());
             let name = keys.entry("secret").or_insert(usual.into());
             let name = name.as_str().unwrap_or_default().to_owned();
+            // The token also encrypts invitations and the keys of webhooks, under names of their own.
+            if name == api::protocol::invitation::EXPIRY || name.contains(' ') {
+                return Err(format!(
+                    "a secret cannot have the name `{name:.80}`: choose another one"
+                ));
+            }
             let sealed = store::seal_secret(token, &name, &Secret::new(password));
             self.secrets.insert(name, sealed.ok_or("the password has more than 64 KiB")?);
         }

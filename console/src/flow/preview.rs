@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api::caller::Role;
 use api::records::{KIND_WORKLOAD, Phase, Workload};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::{Name, Spec};
@@ -137,6 +138,9 @@ pub(crate) async fn end(visit: &Visit, flow: &Name) -> Result<()> {
 
 /// The data after a step.
 pub(super) async fn ask(visit: &Visit, flow: &Name, draft: &Draft, step: usize) -> Result<Answer> {
+    if !visit.pass.rights().has(Role::Member, &visit.client.caller().project) {
+        return Ok(Answer::Failed("it runs a program, which needs the role member".into()));
+    }
     let (name, channels) = (name_of(flow)?, draft.flow.channels());
     let found = find(visit, &name).await?;
     let fits = |spec: &Spec| matches!(spec, Spec::Command(it) if it.channels == channels && it.secrets == draft.secrets);
@@ -165,6 +169,7 @@ pub(super) async fn ask(visit: &Visit, flow: &Name, draft: &Draft, step: usize) 
         Ok(Err(NoAnswer::Starting(why) | NoAnswer::Ended(why))) => {
             return Ok(Answer::Starting(why));
         }
+        Ok(Err(NoAnswer::Refused(refused))) => return Err(refused.into()),
         Ok(Err(NoAnswer::Failed(why))) => return Ok(Answer::Failed(why)),
         Err(_) => {
             end(visit, flow).await?;

@@ -34,6 +34,8 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         }
         let mut config = self.config.clone();
         config.store.uri = config.store_uri();
+        // Only coordinators need its secret.
+        config.openid = api::config::OpenIdSection::default();
         let read = |path: &PathBuf| {
             let text = std::fs::read_to_string(path).map(Secret::new);
             text.map_err(|error| Status::internal(format!("`{}`: {error}", path.display())))

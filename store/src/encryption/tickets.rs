@@ -1,8 +1,10 @@
-//! Links and sessions for browsers. They are signed with the cluster's token, so every coordinator accepts them and none
-//! stores them.
+//! Links and sessions for browsers. They are signed with the cluster's token or with a key, so every coordinator accepts them
+//! and none stores them. A ticket only says who calls; the records say whether that caller still has any rights.
 
+use api::caller::{Caller, Proof};
 use api::{Generation, Name, Secret};
 
+use super::credentials::Credential;
 use super::secrets::{derive_secret, sign, verify};
 
 /// What a ticket is good for.
@@ -28,22 +30,40 @@ impl Ticket<'_> {
         }
     }
 
-    /// A ticket for a user. It needs no escapes in an address or a cookie.
-    pub fn issue(self, token: &Secret, user: &str, until_ms: u64) -> String {
-        sign(token, &self.purpose(), &format!("{until_ms} {user}"))
+    /// A ticket for a caller. It needs no escapes in an address or a cookie. `signer`: the cluster's token, or the text of a
+    /// key, which can only vouch for itself.
+    pub fn issue(self, signer: &Secret, caller: &Caller, until_ms: u64) -> String {
+        let text = serde_json::json!([until_ms, caller.user, caller.proof]).to_string();
+        match Credential::parse(signer.reveal()) {
+            Some(key) => format!("{}~{}", key.id, sign(&key.secret, &self.purpose(), &text)),
+            None => sign(signer, &self.purpose(), &text),
+        }
     }
 
     /// Whose ticket this is. `None`: it has expired, or is for something else.
-    pub fn user(self, token: &Secret, ticket: &str, now_ms: u64) -> Option<String> {
-        let text = verify(token, &self.purpose(), ticket)?;
-        let (until_ms, user) = text.split_once(' ')?;
-        (now_ms < until_ms.parse().ok()?).then(|| user.to_owned())
+    pub fn caller(self, token: &Secret, ticket: &str, now_ms: u64) -> Option<Caller> {
+        let (key, signed) = match ticket.split_once('~') {
+            Some((id, signed)) => (Some(Credential::of(token, id)?), signed),
+            None => (None, ticket),
+        };
+        let text = verify(key.as_ref().map_or(token, |key| &key.secret), &self.purpose(), signed)?;
+        let (until_ms, user, proof) = match serde_json::from_str::<(u64, String, Proof)>(&text) {
+            Ok(read) => read,
+            // Earlier releases named only a user.
+            Err(_) => {
+                let (until_ms, user) = text.split_once(' ')?;
+                (until_ms.parse().ok()?, user.to_owned(), Proof::Named)
+            }
+        };
+        let proof = key.map_or(proof, |key| key.caller().proof);
+        (now_ms < until_ms).then(|| Caller { user, proof, ..Caller::default() })
     }
 }
 
-/// The path, at the HTTP port of a coordinator, of a link that opens one app for a user. `name`: that of its command.
-pub fn app_link(token: &Secret, name: &str, user: &str, until_ms: u64) -> String {
-    format!("/open/{name}?ticket={}", Ticket::AppLink(name).issue(token, user, until_ms))
+/// The path, at the HTTP port of a coordinator, of a link that opens one app. `name`: that of its command. The app is told
+/// the caller's user.
+pub fn app_link(signer: &Secret, name: &str, caller: &Caller, until_ms: u64) -> String {
+    format!("/open/{name}?ticket={}", Ticket::AppLink(name).issue(signer, caller, until_ms))
 }
 
 /// What fronts show to the program of an app. `command`: its id.
@@ -53,20 +73,33 @@ pub fn app_secret(token: &Secret, command: &Name, generation: Generation) -> Sec
 
 #[cfg(test)]
 mod tests {
+    use super::Ticket::{AppLink, AppSession, ConsoleLink, ConsoleSession};
     use super::*;
 
     #[test]
     fn a_ticket_expires_and_has_one_purpose() {
-        use Ticket::{AppLink, AppSession, ConsoleLink, ConsoleSession};
-        let token = Secret::new("a");
+        let (token, caller) = (Secret::new("a"), Caller::token("ann lee"));
         let all = [ConsoleLink, ConsoleSession, AppLink("a"), AppLink("b"), AppSession("a")];
         for (at, purpose) in all.into_iter().enumerate() {
-            let ticket = purpose.issue(&token, "ann lee", 1_000);
-            assert_eq!(purpose.user(&token, &ticket, 1_000), None);
+            let ticket = purpose.issue(&token, &caller, 1_000);
+            assert_eq!(purpose.caller(&token, &ticket, 1_000), None);
             for (other_at, other) in all.into_iter().enumerate() {
-                let expected = (at == other_at).then_some("ann lee");
-                assert_eq!(other.user(&token, &ticket, 999).as_deref(), expected, "{other:?}");
+                let expected = (at == other_at).then_some(&caller);
+                assert_eq!(other.caller(&token, &ticket, 999).as_ref(), expected, "{other:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_key_vouches_only_for_itself_and_a_former_ticket_only_names_its_user() {
+        let token = Secret::new("a");
+        let key = Credential::of(&token, "key-1").expect("a key");
+        let ticket = ConsoleLink.issue(&key.text(), &Caller::token("ann"), 9);
+        let read = |ticket: &str| ConsoleLink.caller(&token, ticket, 0);
+        assert_eq!(read(&ticket).map(|it| it.proof), Some(Proof::Key("key-1".into())));
+        assert_eq!(read(&ticket.replace("key-1", "key-2")), None);
+        assert_eq!(read(&ticket.replace("key-1~", "")), None);
+        let former = sign(&token, "link to the console", "9 ann lee");
+        assert_eq!(read(&former), Some(Caller::named("ann lee")));
     }
 }
