@@ -66,7 +66,8 @@ impl ClusterStatus {
     pub(crate) fn of(replies: &[pb::StatusReply]) -> Self {
         let newest = replies.iter().max_by_key(|reply| (reply.term, reply.leader));
         let (term, leader) = newest.map_or((0, 0), |reply| (reply.term, reply.leader));
-        let latest = replies.iter().max_by_key(|reply| (reply.changes, reply.members.len()));
+        let rank = |it: &&pb::StatusReply| (it.changes, it.members.len(), it.node == leader);
+        let latest = replies.iter().max_by_key(rank);
         let reports = || replies.iter().flat_map(|reply| &reply.members);
         let view = |member: &pb::Member| CoordinatorView {
             node: NodeId(member.node),
@@ -113,6 +114,9 @@ impl ClusterStatus {
 /// One line that says whether the cluster works, or else what to do.
 impl fmt::Display for ClusterStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.coordinators.is_empty() {
+            return f.write_str("this coordinator waits for `cluster coordinator add`");
+        }
         let (answering, all) = (self.answering(), self.voters().count());
         write!(f, "{answering} of {all} coordinators answer, ")?;
         f.write_str(match (self.has_majority(), self.leader) {

@@ -200,7 +200,9 @@ async fn run(seed: u64, faults: u64) -> String {
     let replacing = tokio::spawn(async move {
         let new = Member { node: NodeId(4), address };
         sleep(delay).await;
-        while admin.change_members(Some(&new), Some(old), |_| {}).await.is_err() {
+        while let Err(error) = admin.change_members(Some(&new), Some(old), |_| {}).await {
+            let is_refused = matches!(error, ClientError::Conflict(_) | ClientError::Invalid(_));
+            assert!(!is_refused || error.to_string().contains("is needed"), "{error}");
             sleep(Duration::from_millis(100)).await;
         }
     });

@@ -27,6 +27,15 @@ pub struct Certs {
     /// to certificates that exist.
     #[arg(long, value_delimiter = ',')]
     pub names: Vec<String>,
+    /// Replace the keys and certificates of these hosts. Name their --names again. Running processes take the new files.
+    #[arg(long, group = "renewal")]
+    pub renew: bool,
+    /// Create a new authority, which signs from now on. ca.pem then has the former ones, too.
+    #[arg(long, group = "renewal", conflicts_with_all = ["hosts", "names"])]
+    pub new_authority: bool,
+    /// Keep only the newest authority in ca.pem, so that certificates of the others are refused.
+    #[arg(long, group = "renewal", conflicts_with_all = ["hosts", "names"])]
+    pub drop_former_authorities: bool,
 }
 
 /// `cluster invite`.
@@ -51,6 +60,12 @@ pub struct Join {
 /// `cluster coordinator`.
 #[derive(Debug, Args)]
 pub struct CoordinatorArgs {
+    /// Absent: run a coordinator.
+    #[command(subcommand)]
+    pub command: Option<crate::commands::members::MembersCommand>,
+    /// With an empty folder, wait for `cluster coordinator add` instead of beginning a new cluster.
+    #[arg(long)]
+    pub join: bool,
     /// Id of this coordinator [default: coordinator.node in cluster.toml].
     #[arg(long)]
     pub node: Option<u64>,
@@ -66,4 +81,10 @@ pub struct WorkerArgs {
     /// processor core].
     #[arg(long)]
     pub slots: Option<u32>,
+    /// A label by which workloads can ask for this host, beside worker.labels in cluster.toml.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = super::label)]
+    pub label: Vec<(String, String)>,
+    /// What the host costs.
+    #[command(flatten)]
+    pub prices: super::PriceFlags,
 }

@@ -9,6 +9,7 @@ use api::address::own_ip;
 use api::config::ClusterConfig;
 use api::document::read_text;
 use api::protocol::connect::read_token;
+use api::protocol::members::AddressBook;
 use api::{Name, NodeId};
 use coordinator::{Coordinator, CoordinatorOptions};
 use store::{Store, StoreError};
@@ -56,6 +57,7 @@ async fn check_store_key(config: &ClusterConfig) -> Result<()> {
 /// `cluster coordinator`.
 pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> {
     let mut config = required_config(global, "coordinator")?;
+    config.coordinator.join |= args.join;
     if let Some(node) = args.node {
         config.coordinator.node = NodeId(node);
         config.validate()?;
@@ -74,10 +76,15 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
 /// `cluster worker`.
 pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     let mut config = required_config(global, "worker")?;
+    args.prices.apply(&mut config.worker);
+    config.validate()?;
+    config.worker.labels.extend(args.label.iter().cloned());
+    api::queue::check_labels(&config.worker.labels).map_err(CliError::usage)?;
     config.store.uri = config.store_uri();
     let coordinators = config.coordinator.addresses();
     if config.worker.data_address.is_none() {
-        let found = own_ip(&coordinators).or_usage("worker.data_address is not set");
+        let known = AddressBook::new(&config.cluster.dir, &coordinators).addresses();
+        let found = own_ip(&known).or_usage("worker.data_address is not set");
         config.worker.data_address = Some(found?);
         config.validate()?;
     }
@@ -92,6 +99,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
         coordinators,
         token: read_token(&config.cluster.token_file)?,
         program: own_program()?,
+        config_file: global.config.clone(),
         dir: config.cluster.dir.join(format!("worker-{name}")),
         name,
         config,

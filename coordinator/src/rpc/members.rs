@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::config::Member;
 use api::{Address, NodeId, pb};
-use coordinator_core::members::{Change, Members, Seen, Step};
+use coordinator_core::members::{Change, Members, Seat, Seen, Step};
 use futures::future::join_all;
 use store::Store;
 use tonic::Status;
@@ -28,10 +28,21 @@ pub(crate) async fn change(
     note: impl FnOnce(&str),
 ) -> Result<pb::ChangeMembersReply, Status> {
     let raft = &peers.raft;
-    let add = request.add.map(|new| member(peers, &new)).transpose()?;
-    let change = Change { add, remove: request.remove.map(NodeId) };
     raft.confirm().await.map_err(|_| leadership_lost())?;
-    let members = raft.members();
+    let mut add = request.add.map(|new| member(peers, &new)).transpose()?;
+    let (mut members, recorded) =
+        (raft.members(), Members::of(&raft.records()).unwrap_or_default());
+    for seat in &mut members.seats {
+        let Some(Seat { node, address, .. }) = recorded.seat(seat.node) else { continue };
+        // The leader's cluster.toml may have other addresses for the same hosts. Its own is where it listens.
+        if *node == peers.node {
+            seat.address = address.clone();
+        }
+        if let Some(new) = add.as_mut().filter(|new| new.node == *node && new.address == *address) {
+            new.address = seat.address.clone();
+        }
+    }
+    let change = Change { add, remove: request.remove.map(NodeId) };
     if members.voters().count() != raft.status().voters {
         let text = "the leader lacks the address of a member: list all in its coordinator.members";
         return Err(Status::unavailable(text));
@@ -50,7 +61,10 @@ pub(crate) async fn change(
             if let Some(new) = change.add.filter(|new| members.seat(new.node).is_none()) {
                 check_store(store, new.node).await?;
             }
-            if leadership.regroup(next).await? {
+            let answer = leadership.regroup(next.clone()).await;
+            // The term can end between the commit and the answer. It does when the second coordinator joins.
+            let is_committed = answer.is_err() && Members::of(&raft.records()) == Some(next);
+            if is_committed || answer? {
                 note(&text);
                 text
             } else {
