@@ -196,6 +196,7 @@ impl Library {
             sagemaker: true,
             hyperparameters: Some(texts.filter(is_set).collect()),
             rules: job.rules.clone(),
+            queue: job.queue.clone(),
             resources: TaskResources { cpus: None, memory: resources.memory, gpus: has_gpu.into() },
             tags,
             environment: environment.map(|(name, value)| (name.to_owned(), value)).into(),

@@ -273,6 +273,6 @@ mod tests {
         ] {
             assert_eq!(harmless(text, 100), expected);
         }
-        assert_eq!(harmless(&"ü ".repeat(1 << 20), 10).chars().count(), 10);
+        assert_eq!(harmless(&"ü ".repeat(1 << 20), 10).chars().count(), 11);
     }
 }

@@ -22,6 +22,7 @@ use crate::channel_uri;
 use crate::document::{self, DocumentError};
 use crate::ids::{Name, Step};
 use crate::provenance::Origin;
+use crate::queue::Queueing;
 use crate::retired::Retired;
 use crate::rules::{Marks, Rules, Watch};
 use crate::schema::{SchemaError, Value};
@@ -67,6 +68,9 @@ pub struct JobSpec {
     /// What the job runs on.
     #[serde(default)]
     pub resources: Resources,
+    /// Its priority, and the hosts on which it may run.
+    #[serde(default, skip_serializing_if = "Queueing::is_plain")]
+    pub queue: Queueing,
     /// How the work is divided among the ranks.
     #[serde(default)]
     pub parallel: Parallel,

@@ -5,8 +5,8 @@
 
 pub mod address;
 pub mod audit;
-pub mod caller;
 pub mod budget;
+pub mod caller;
 mod channel_uri;
 pub mod cleanup;
 pub mod config;

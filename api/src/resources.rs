@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
+use crate::queue::Labels;
 use crate::units::ByteSize;
 
 /// Smallest memory limit of a task. No process can start with less.
@@ -24,11 +25,20 @@ pub struct HostResources {
     /// The address at which tasks on other hosts reach its tasks; absent: it is the only host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
+    /// The labels by which workloads can ask for it.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 impl Default for HostResources {
     fn default() -> Self {
-        Self { cpus: 0, memory: ByteSize(0), gpus: Vec::new(), address: None }
+        Self {
+            cpus: 0,
+            memory: ByteSize(0),
+            gpus: Vec::new(),
+            address: None,
+            labels: Labels::new(),
+        }
     }
 }
 

@@ -130,6 +130,10 @@ where
 /// The work that writes the results of commands to buckets.
 async fn publish(options: ApiOptions, publication: Publication) -> Result<(), (String, bool)> {
     let _awaited = publication.is_last.then(|| LAST_PUBLICATIONS.token());
+    for output in &publication.outputs {
+        // This creates the cluster's own bucket, which a user with a key may be the first to name.
+        store::buckets::folder_of(&output.uri, &options.store);
+    }
     let published = store::publish(&options.store, &options.staging, &publication).await;
     // The disk of this host can be full, for example.
     published

@@ -136,7 +136,8 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         (ended.card("Ended", None))
         (card("Workers", hosts(workers)))
     };
-    Ok(Page { is_live: true, ..Page::new("Overview", body) }.placed("/", ["jobs"]))
+    let actions = html! { a.button href="/queue" { "Queue" } a.button href="/cost" { "Cost" } };
+    Ok(Page { is_live: true, actions, ..Page::new("Overview", body) }.placed("/", ["jobs"]))
 }
 
 /// The cost of the workloads that have ended lately: money if all their workers have prices, and else time.
@@ -175,7 +176,7 @@ fn hosts(mut workers: Vec<WorkerView>) -> Markup {
             });
             tr id={ "worker-" (worker.name) } {
                 th scope="row" { (worker.name) }
-                td { (worker.host) }
+                td { (worker.host) @for (key, value) in &resources.labels { " " code { (key) "=" (value) } } }
                 td { span class={ "state " (class) } { (worker.state) } " " (parts::sentence(&worker.reason)) }
                 td { progress max=(worker.slots) value=(worker.used) aria-label="Slots in use" {} " " (worker.used) " of " (worker.slots) }
                 td { (known(resources.cpus.into(), resources.cpus.to_string())) }

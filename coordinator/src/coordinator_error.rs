@@ -94,7 +94,9 @@ impl CoordinatorError {
                 _ => ExitClass::Unavailable,
             },
             Self::Raft { source, .. } => match &**source {
-                StartError::Options(_) | StartError::Folder(FolderError::Format { .. }) => ExitClass::Usage,
+                StartError::Options(_) | StartError::Folder(FolderError::Format { .. }) => {
+                    ExitClass::Usage
+                }
                 StartError::Folder(FolderError::Unreadable { .. }) => ExitClass::Corrupt,
                 _ => ExitClass::Internal,
             },

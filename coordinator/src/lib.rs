@@ -6,6 +6,8 @@
 #![forbid(unsafe_code)]
 
 mod archive;
+mod audit;
+mod cleanup;
 mod coordinator;
 mod coordinator_error;
 mod features;
@@ -28,5 +30,5 @@ pub use leader::tasks::{TaskError, Work, Works};
 pub use pipeline::pipeline_works;
 pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
-    StartError, StopReason, check_format,
+    StartError, StopReason, check_format, unpack_records,
 };

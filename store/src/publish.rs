@@ -185,7 +185,14 @@ impl Publisher {
         if tree.files().next().is_none() {
             return Ok(());
         }
-        let staged = self.stage(tree).await?;
+        // Objects have no owner, and the programs of a project close their files to others.
+        let mut readable = tree.clone();
+        for entry in readable.entries.values_mut().filter(|_| uri.starts_with("s3://")) {
+            if let Entry::File(file) = entry {
+                file.mode |= 0o444;
+            }
+        }
+        let staged = self.stage(&readable).await?;
         self.apply_claim(tree, &staged.path().join("files"), uri).await?;
         self.move_objects(tree, &staged, uri).await
     }

@@ -52,7 +52,7 @@ fn write(path: &Path, text: &str) {
 }
 
 fn all(finished: Finished) -> String {
-    finished.stdout + &finished.stderr
+    format!("{}\n{}", finished.stdout, finished.stderr)
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
     }
     does(&dir, "roles on");
 
-    let script = "cd $CLUSTER_OUTPUT_DIR; echo b > scratch; echo \"runs $$ $PWD\"; exec sleep 600";
+    let script = "cd $CLUSTER_OUTPUT_DIR; echo b > scratch; echo \"it is $$ $PWD $PASSWORD\"; exec sleep 600";
     let line = [
         "--project",
         "b",
@@ -87,8 +87,8 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
     run(command(&dir, &line).env("PASSWORD", "of-b")).expect_code(0);
     let (pid, scratch) = eventually("the other job", || {
         let log = ask(&dir, &["logs", "other"]).stdout;
-        let (pid, path) = log.split_once("runs ")?.1.lines().next()?.split_once(' ')?;
-        Some((pid.to_owned(), path.to_owned()))
+        let (pid, path) = log.split_once("it is ")?.1.split_once(" of-b")?.0.split_once(' ')?;
+        Some((pid.parse::<u32>().expect("a process"), path.to_owned()))
     });
 
     let works = [
@@ -108,7 +108,7 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
         // The worker has it from this test.
         "printenv CARGO_MANIFEST_DIR".to_owned(),
     ];
-    assert!(token.is_file());
+    assert!(token.is_file() && Path::new(&scratch).join("scratch").is_file());
     // Other workers cannot change their user.
     if geteuid().is_root() {
         fails.extend([

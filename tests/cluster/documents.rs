@@ -171,6 +171,8 @@ fn the_page_of_job_files_has_every_key() {
         "batch.microbatch=8",
         "resources.precision=bf16",
         "resources.memory=1GiB",
+        "queue.gpu_kind=H200",
+        "queue.host_labels.zone=a",
         "parallel.plan=auto",
         "parallel.data=2",
         "checkpoint.keep_best={ metric = 'train:loss', mode = 'min' }",

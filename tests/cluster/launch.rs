@@ -46,7 +46,7 @@ fn path(programs: &Path) -> String {
 }
 
 /// Runs a script in `folder` beside a real server. `None` if that is not possible here.
-fn beside(server: &str, folder: &Path, script: &str) -> Option<Command> {
+pub fn beside(server: &str, folder: &Path, script: &str) -> Option<Command> {
     let variable = format!("COHORT_TEST_{}", server.to_uppercase());
     let unshare = Command::new("unshare").args(["--net", "--pid", "--fork", "true"]).output();
     if std::env::var_os(&variable).is_none() || !unshare.is_ok_and(|it| it.status.success()) {
@@ -204,8 +204,10 @@ fn the_scripts_pass_shellcheck() {
         return eprintln!("SKIPPED: shellcheck: COHORT_TEST_PYTHON is not set");
     };
     let mut shellcheck = Command::new(Path::new(&python).with_file_name("shellcheck"));
-    let scripts = ["examples/launch/slurm.sh", "examples/launch/ssh.sh"];
-    run(shellcheck.args(scripts.map(repository))).expect_code(0);
+    let scripts =
+        ["launch/slurm", "launch/ssh", "capacity/slurm", "capacity/k8s", "capacity/local"];
+    run(shellcheck.args(scripts.map(|name| repository(&format!("examples/{name}.sh")))))
+        .expect_code(0);
 }
 
 #[test]

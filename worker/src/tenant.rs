@@ -14,12 +14,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::TaskId;
 use api::protocol::session::Assignment;
 use api::protocol::tenant::{Reach, Tenant};
 use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, SEARCH_PATHS};
+use api::{Secret, TaskId};
 use nix::unistd::geteuid;
-use store::{Credential, Identity};
+use store::{Credential, Identity, open_secret};
 
 pub(crate) use self::acting::Acting;
 pub(crate) use self::jail::{Jail, give};
@@ -61,7 +61,7 @@ const INHERITED_PREFIXES: [&str; 7] =
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
 const ENDPOINT: &str = "AWS_ENDPOINT_URL";
-/// What SageMaker's API has given to jobs while roles were off: the keys of their user, or those of the store.
+/// What SageMaker's API and analyses have given to jobs while roles were off: the keys of their user, or those of the store.
 const FORMER_SECRETS: [&str; 5] =
     [KEY_ID, SECRET_KEY, "AWS_SESSION_TOKEN", ENDPOINT, "AWS_ENDPOINT_URL_S3"];
 
@@ -160,9 +160,13 @@ impl Tenancy {
         &self,
         spec: &CommandSpec,
         client: &Client,
+        shared: &Surroundings,
         secrets: &mut BTreeMap<String, String>,
     ) {
-        if spec.request.is_some() {
+        let of_store = shared.store.s3.secret_access_key.as_ref().map(Secret::reveal);
+        let is_former = secrets.get(SECRET_KEY).is_some_and(|key| Some(key.as_str()) == of_store)
+            || secrets.get(KEY_ID).is_some_and(|id| id.starts_with("COHORT"));
+        if is_former || spec.request.is_some() {
             secrets.retain(|name, _| !FORMER_SECRETS.contains(&name.as_str()));
         }
         let is_set =
@@ -184,9 +188,45 @@ impl Tenancy {
     }
 }
 
+/// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs.
+/// `project`: that of the command, if roles are on.
+pub(crate) fn open_for(
+    project: Option<&str>,
+    token: &Secret,
+    name: &str,
+    sealed: &str,
+) -> Option<String> {
+    // The key of a webhook is for the leader only.
+    let value = open_secret(token, name, sealed).filter(|_| !name.starts_with("webhook "))?;
+    match value.reveal().strip_prefix('\0').and_then(|rest| rest.split_once('\0')) {
+        Some((own, value)) => project.is_none_or(|it| it == own).then(|| value.to_owned()),
+        None => Some(value.reveal().to_owned()),
+    }
+}
+
 fn is_inherited(name: &str) -> bool {
     let mut names = INHERITED.iter().chain(&SEARCH_PATHS).chain(&ACTIVE_ENVIRONMENT);
     names.any(|known| known.eq_ignore_ascii_case(name))
         || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with("_DISABLE_TELEMETRY")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_that_is_copied_to_another_project_stays_closed() {
+        let token = Secret::new("token");
+        for (name, value, project, expected) in [
+            ("A", "\0b\0x", Some("b"), Some("x")),
+            ("A", "\0b\0x", Some("a"), None),
+            ("A", "\0b\0x", None, Some("x")),
+            ("A", "x", Some("a"), Some("x")),
+            ("webhook http://host", "x", Some("a"), None),
+        ] {
+            let sealed = store::seal_secret(&token, name, &Secret::new(value)).expect("sealed");
+            assert_eq!(open_for(project, &token, name, &sealed).as_deref(), expected, "{value:?}");
+        }
+    }
 }

@@ -13,11 +13,11 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use api::Secret;
+use api::protocol::connect::Link;
 use api::random::random_hex;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, Version, header};
-use api::protocol::connect::Link;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use gateway::{ConnectionLimits, drop_hop_headers};

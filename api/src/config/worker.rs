@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NoticesSection;
 use crate::price::{HostPrice, Market};
+use crate::queue::Labels;
 use crate::resources::GpuList;
 use crate::retired::Retired;
 use crate::units::{ByteSize, Span};
@@ -22,6 +23,9 @@ pub struct WorkerSection {
     /// line, they are detected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpus: Option<GpuList>,
+    /// Labels by which workloads can ask for this host, such as { zone = "a" }.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// Address of this host at which ranks on other hosts reach its ranks. Default: the address from
     /// which this host connects to the first coordinator.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -69,6 +73,7 @@ impl Default for WorkerSection {
             name: String::new(),
             slots: 0,
             gpus: None,
+            labels: Labels::new(),
             data_address: None,
             plaintext_data: false,
             data_streams: 1,

@@ -31,6 +31,7 @@ impl JobSpec {
         if lanes > LANES_MAX {
             return fail(format!("batch.lanes = {lanes}, expected at most {LANES_MAX}"));
         }
+        self.queue.check().map_err(|error| JobError::Disagreement(format!("[queue]: {error}")))?;
         self.parallel.check(self.resources.ranks).map_err(JobError::Disagreement)?;
         let per_data_rank = self.parallel.ranks_with_same_samples();
         if ranks / per_data_rank > lanes && self.parallel.plan == Planning::Manual {

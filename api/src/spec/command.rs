@@ -12,6 +12,7 @@ use crate::ids::{Generation, Name, Rank};
 use crate::job::Ranks;
 use crate::protocol::events::ModelFact;
 use crate::provenance::Origin;
+use crate::queue::Queueing;
 use crate::resources::{Instance, TaskResources};
 use crate::rules::{Marks, Rules, Watch};
 use crate::spec::buckets::{Output, Selection};
@@ -113,6 +114,9 @@ pub struct CommandSpec {
     /// The resources of each process.
     #[serde(default)]
     pub resources: TaskResources,
+    /// Its priority, and the hosts on which it may run.
+    #[serde(default, skip_serializing_if = "Queueing::is_plain")]
+    pub queue: Queueing,
     /// The machine that each process would like.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
@@ -143,6 +147,9 @@ pub struct CommandSpec {
     /// Whether it is an app: its program answers the requests of browsers, see [`crate::protocol::app`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub app: bool,
+    /// Whether its processes reach only each other through the network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub network_isolation: bool,
     /// What its client knows about its source.
     #[serde(default, skip_serializing_if = "Origin::is_empty")]
     pub origin: Origin,
@@ -175,6 +182,7 @@ impl CommandSpec {
             rules: Rules::new(),
             marks: None,
             resources: TaskResources::default(),
+            queue: Queueing::default(),
             instance: None,
             shell: BTreeMap::new(),
             tags: BTreeMap::new(),
@@ -185,6 +193,7 @@ impl CommandSpec {
             transform: None,
             model: None,
             app: false,
+            network_isolation: false,
             origin: Origin::default(),
         }
     }

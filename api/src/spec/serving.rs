@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::queue::Hosts;
 use crate::units::{ByteSize, Span};
 
 /// The header with which a request chooses one of many models.
@@ -38,6 +39,9 @@ pub struct Serving {
     /// The feature groups in which the gateway looks up each row of a request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub features: Vec<String>,
+    /// The hosts on which its replicas may run.
+    #[serde(skip_serializing_if = "Hosts::is_any")]
+    pub hosts: Hosts,
 }
 
 impl Serving {

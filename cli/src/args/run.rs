@@ -41,6 +41,8 @@ pub struct Run {
     /// GPUs of each process.
     #[arg(long, default_value_t = 0)]
     pub gpus: u32,
+    #[command(flatten)]
+    pub queue: super::queue::QueueFlags,
     /// Run in a Python environment with the packages of a requirements.txt, pyproject.toml or uv.lock in this folder.
     /// Each host installs them once. With --image, they are added to the image at each start.
     #[arg(long, value_name = "FILE", group = "environment")]
@@ -52,6 +54,9 @@ pub struct Run {
     /// Let the program write only to its own folders and /tmp, not to the image.
     #[arg(long, requires = "image")]
     pub read_only: bool,
+    /// Cut the program off from the network. Its processes still reach each other.
+    #[arg(long)]
+    pub network_isolation: bool,
     /// Install the packages again, or download the image again.
     #[arg(long, requires = "environment")]
     pub fresh: bool,

@@ -15,17 +15,22 @@ pub async fn list(global: &Global) -> Result<()> {
         workers.iter().for_each(|one| output::json(&retired::worker(one)));
         return Ok(());
     }
+    let has_labels = workers.iter().any(|worker| !worker.resources.labels.is_empty());
     let row = |worker: &WorkerView| {
-        vec![
+        let labels = worker.resources.labels.iter().map(|(key, value)| format!("{key}={value}"));
+        let mut row = vec![
             worker.name.to_string(),
             worker.host.clone(),
             worker.state.to_string(),
             format!("{} of {}", worker.used, worker.slots),
             worker.tasks.join(" "),
             worker.reason.clone(),
-        ]
+        ];
+        row.extend(has_labels.then(|| Vec::from_iter(labels).join(" ")));
+        row
     };
-    let header = ["name", "host", "state", "slots used", "tasks", "reason"];
+    let mut header = vec!["name", "host", "state", "slots used", "tasks", "reason"];
+    header.extend(has_labels.then_some("labels"));
     output::list(global, &workers, &header, row, "no workers");
     Ok(())
 }

@@ -14,6 +14,7 @@ use serde::de::IgnoredAny;
 
 use crate::kinds;
 use crate::records::{Records, Versioned};
+use crate::spending::KIND_USAGE;
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX};
 
 /// The checkpoints of a job stay in Raft if their records are larger, because resuming it writes them in one transaction.
@@ -46,7 +47,7 @@ pub fn ended(records: &Records, version: u64) -> Vec<(RecordKey, Versioned)> {
                 *sizes.entry(job_of(key)).or_default() += found.json.len() + key.id.len();
                 true
             }
-            None => key.kind == KIND_NAME,
+            None => key.kind == KIND_NAME || key.kind == KIND_USAGE,
         };
         ended.extend((may_leave && is_old).then_some((key, found)));
     }

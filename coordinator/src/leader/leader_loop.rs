@@ -23,6 +23,7 @@ const REST: Duration = Duration::from_millis(50);
 pub(crate) struct LeaderLoop {
     pub(crate) options: TermOptions,
     pub(crate) queues: Queues,
+    pub(crate) store: api::config::StoreSection,
     pub(crate) features: Arc<features::Options>,
     pub(crate) leaderships: watch::Sender<Option<Leadership>>,
 }
@@ -48,7 +49,9 @@ impl LeaderLoop {
             let ended = self.lead(format!("{node}-{term}-{terms}"), &shutdown).await;
             match ended {
                 None => return,
-                Some(why @ TermEnded::NotLeader) => info!(%node, "stopped leading: {why}"),
+                Some(why @ (TermEnded::NotLeader | TermEnded::Joined)) => {
+                    info!(%node, "stopped leading: {why}")
+                }
                 // Ends the coordinator, so that one that can read it may be elected.
                 Some(TermEnded::Unreadable(cause)) => {
                     let help = "it is damaged, or a newer release wrote it: run that release";
@@ -64,12 +67,13 @@ impl LeaderLoop {
     async fn lead(&self, office: String, shutdown: &CancellationToken) -> Option<TermEnded> {
         let (inputs, mut queue) = mpsc::channel(INPUTS_MAX);
         let over = CancellationToken::new();
-        let TermOptions { desk, raft, sweeps, archiver, .. } = &self.options;
+        let TermOptions { desk, raft, sweeps, .. } = &self.options;
         let (journal, appends) = Journal::new(desk.store.clone(), raft.clone());
         let (mut options, reader) = (self.options.clone(), raft.clone());
         let records = move || reader.records();
-        let features =
-            Arc::new(features::Groups::new(self.features.clone(), records, over.clone()));
+        let (has_peers, mut members) = (raft.members().has_peers(), raft.watch_members());
+        let features = Arc::new(features::Options { has_peers, ..(*self.features).clone() });
+        let features = Arc::new(features::Groups::new(features, records, over.clone()));
         options.works.insert(ERASE, crate::features::erase(Arc::clone(&features)));
         let leadership =
             Leadership { inputs, feeds: Arc::default(), journal, features, over: over.clone() };
@@ -82,9 +86,11 @@ impl LeaderLoop {
             Ok(term) => term,
             Err(ended) => return Some(ended),
         };
-        journal::start(&leadership, appends, *sweeps, !archiver.others.is_empty());
+        journal::start(&leadership, appends, *sweeps, has_peers);
         if *sweeps {
             leadership.features.open_all();
+            let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());
+            tokio::spawn(over.clone().run_until_cancelled_owned(cleanup));
             self.queues.lead(raft.clone(), leadership.clone(), self.options.works.clone());
         }
         self.leaderships.send_replace(Some(leadership));
@@ -92,6 +98,8 @@ impl LeaderLoop {
             biased;
             // This may interrupt a commit: for the others it is as if this process had died.
             () = shutdown.cancelled() => None,
+            // A leader that is alone takes no leases.
+            _ = members.wait_for(|now| now.has_peers()), if !has_peers => Some(TermEnded::Joined),
             ended = serve_term(&mut term, &mut queue) => Some(ended),
         };
         // First new callers are refused, then the answers and sessions of the term end.

@@ -3,6 +3,7 @@
 pub(crate) mod adopt;
 pub(crate) mod attempts;
 pub(crate) mod commands;
+pub(crate) mod cost;
 pub(crate) mod leader_loop;
 pub(crate) mod leadership;
 pub(crate) mod office;

@@ -137,8 +137,29 @@ impl Services {
         if config.tls.is_enabled() {
             router = router.layer(middleware::from_fn(ask_for_certificate));
         }
+        let router = router.layer(middleware::from_fn_with_state(self.audit, note_refusal));
         serve(config, listener, router, shutdown)
     }
+}
+
+/// Writes the refusals of the services for coordinators and workers to the audit log. That for clients notes its own.
+async fn note_refusal(
+    axum::extract::State(audit): axum::extract::State<api::audit::Sink>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let method = request.uri().path().strip_prefix("/cohort.v1.");
+    let method = method.filter(|it| !it.starts_with("Cluster/")).map(str::to_owned);
+    let address = gate::address(request.extensions());
+    let response = next.run(request).await;
+    if let Some(method) = method
+        && let Some(status) = Status::from_header_map(response.headers())
+        && status.code() == tonic::Code::Unauthenticated
+    {
+        let unknown = api::caller::Caller::default().at(api::caller::Front::Cluster, address);
+        audit.refused(&unknown, &method, "", status.message());
+    }
+    response
 }
 
 /// Only the service for clients can be called without a certificate. Its entrance then asks for a key.

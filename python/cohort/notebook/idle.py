@@ -1,6 +1,7 @@
 """Finds out whether a notebook is in use. A tab that is only open does not count."""
 
 import asyncio
+import json
 import os
 import time
 from contextlib import suppress
@@ -13,6 +14,8 @@ MARK = "CLUSTER_METRICS_FILE"
 # Processes that use this share of one core are at work.
 BUSY_SHARE = 0.05
 LOOK_SECONDS_MAX = 30
+# After so long without activity, the leader is told. `cluster cost` then points the notebook out.
+REPORT_SECONDS = 300
 
 
 class Activity:
@@ -20,6 +23,7 @@ class Activity:
 
     def __init__(self) -> None:
         self.last = time.time()
+        self.reported = 0.0
 
     def note(self, **_: object) -> None:
         self.last = time.time()
@@ -34,6 +38,14 @@ class Activity:
                 self.note()
             before = now
             self.look(server)
+            self.report()
+
+    def report(self) -> None:
+        since = self.last if time.time() - self.last >= REPORT_SECONDS else 0.0
+        if since != self.reported:
+            with suppress(OSError), open(os.environ[MARK], "a") as metrics:
+                print(json.dumps({"idle_since": since}), file=metrics)
+                self.reported = since
 
     def look(self, server: Any) -> None:
         manager = server.kernel_manager

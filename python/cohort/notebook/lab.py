@@ -1,6 +1,7 @@
 """JupyterLab behind the cluster's front. It ends with code 0 when it is stopped or idle, so that all files are saved."""
 
 import argparse
+import math
 import os
 import shutil
 import sys
@@ -81,10 +82,9 @@ def main() -> None:
     async def serve() -> None:
         app.announce(server.port)
         print("cluster: JupyterLab is ready", file=sys.stderr)
-        if options.idle_seconds:
-            await activity.until_idle(server, options.idle_seconds)
-            print("cluster: stopping, because nothing is active", file=sys.stderr)
-            server.stop()
+        await activity.until_idle(server, options.idle_seconds or math.inf)
+        print("cluster: stopping, because nothing is active", file=sys.stderr)
+        server.stop()
 
     server.io_loop.add_callback(serve)
     server.start()

@@ -73,6 +73,21 @@ def family(process: int) -> list[int]:
     return found
 
 
+def writable(folder: Path, code: str) -> Path:
+    """The folder of a model, or one with links to its files: the user of a project may only read the models."""
+    if os.access(folder, os.W_OK) or "COHORT_DIR" not in os.environ:
+        return folder
+    own = Path(os.environ["COHORT_DIR"], "models", *folder.parts[-3:])
+    shutil.rmtree(own, ignore_errors=True)
+    own.mkdir(parents=True)
+    for path in folder.iterdir():
+        if path.name == code and path.is_dir():
+            shutil.copytree(path, own / path.name, symlinks=True)
+        else:
+            (own / path.name).symlink_to(path)
+    return own
+
+
 def add_code(shared: Path, folder: Path) -> None:
     """The code of the endpoint replaces files of the model, as it does for a single one."""
     own = folder / shared.name
@@ -199,6 +214,7 @@ class Parent:
             os.close(one.detach())
         for pipe in (self.wishes, self.ends, self.end):
             os.close(pipe)
+        folder = writable(folder, self.code.name)
         os.chdir(folder)
         os.environ.update(SM_MODEL_DIR=str(folder), CLUSTER_DATA_MODEL=str(folder))
         add_code(self.code, folder)

@@ -29,7 +29,8 @@ fn read(id: &str) -> Option<(Proof, &str)> {
         [id] => Some((key(id)?, "")),
         [id, project] if project.parse::<Name>().is_ok() => Some((key(id)?, project)),
         ["job", workload, generation, rank] => {
-            let (generation, rank) = (Generation(generation.parse().ok()?), Rank(rank.parse().ok()?));
+            let (generation, rank) =
+                (Generation(generation.parse().ok()?), Rank(rank.parse().ok()?));
             Some((Proof::Job(TaskId { workload: workload.parse().ok()?, generation, rank }), ""))
         }
         _ => None,
@@ -63,7 +64,9 @@ impl Credential {
         let (id, secret) = text.split_once('.')?;
         let is_whole =
             secret.len() == SECRET_DIGITS && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-        read(id).filter(|_| is_whole).map(|_| Self { id: id.to_owned(), secret: Secret::new(secret) })
+        read(id)
+            .filter(|_| is_whole)
+            .map(|_| Self { id: id.to_owned(), secret: Secret::new(secret) })
     }
 
     /// The same if the secret is right.
@@ -120,7 +123,10 @@ mod tests {
                 assert_eq!(Credential::verify(&token, &text[..at]), None);
                 for other in ["0", "1", "_", ".", "é"] {
                     let changed = format!("{}{other}{}", &text[..at], &text[at + 1..]);
-                    assert!(changed == text || Credential::verify(&token, &changed).is_none(), "{changed}");
+                    assert!(
+                        changed == text || Credential::verify(&token, &changed).is_none(),
+                        "{changed}"
+                    );
                 }
             }
         }

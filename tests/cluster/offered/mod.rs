@@ -2,5 +2,6 @@
 
 mod json;
 mod list;
+mod rights;
 mod routes;
 mod settings;

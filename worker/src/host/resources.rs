@@ -69,7 +69,12 @@ pub(crate) async fn detect(sources: &Sources, gpus: Option<&GpuList>) -> HostRes
     };
     let (allocation, found) = (&sources.allocation, memory(&sources.root));
     let memory = allocation.memory.map_or(found, |memory| memory.min(found));
-    HostResources { cpus: allocation.cpus.unwrap_or(cpus), memory, gpus, address: None }
+    HostResources {
+        cpus: allocation.cpus.unwrap_or(cpus),
+        memory,
+        gpus,
+        ..HostResources::default()
+    }
 }
 
 /// The memory of the host, or the limit of this process's control group.

@@ -56,7 +56,9 @@ impl Access {
         let TlsSection { ca, certificate, key } = &config.tls;
         let (ca, certificate, key) = (absolute(ca), absolute(certificate), absolute(key));
         let (token_file, own) = (&config.cluster.token_file, &config.cluster.dir);
-        let secrets = [dir, own, token_file, &key, &config.store.encryption.key_file];
+        // `cluster certs` leaves it there.
+        let authority = ca.parent().map(|folder| folder.join("ca.key")).unwrap_or_default();
+        let secrets = [dir, own, token_file, &key, &authority, &config.store.encryption.key_file];
         let secrets = secrets.into_iter().chain(config_file).map(|path| absolute(path));
         Self {
             secrets: secrets.filter(|path| path.parent().is_some()).collect(),

@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::reach::without_links;
 
+use crate::exec::delete_changes;
 use crate::exec::namespace::{bind, protect};
 use crate::host::folder::write_durably;
 
@@ -170,6 +171,8 @@ impl Jail {
             DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
             // It may be from before roles were on.
             if !is_ours(folder.clone()) {
+                // It can have hard links to data, which must keep their owner.
+                delete_changes(&folder.join("changes"))?;
                 give(&folder, &self.user).map_err(|error| self.refusal(&error.to_string()))?;
             }
         }

@@ -5,7 +5,7 @@
 //! without may be placed. What happens while tasks run depends on the kind: `train.rs`, `replicas.rs`,
 //! `policy/command.rs`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::{JobEvent, ModelFact};
@@ -58,6 +58,10 @@ impl Leader {
         let is_served = matches!(record.spec, Spec::Replicas(_));
         let status = &mut record.status;
         status.settle_rules(record.spec.rules(), self.now.0);
+        if !status.phase.is_active() {
+            status.overtook.clear();
+            status.preempted.take_if(|_| status.phase.is_terminal() || status.gang.is_empty());
+        }
         let ranks = status.gang.iter().map(|place| place.rank.0 + 1).max().unwrap_or(0);
         status.ranks_most = status.ranks_most.max(ranks);
         if let Some(before) = self.index.get(&record.id).filter(|_| !is_served) {
@@ -78,6 +82,7 @@ impl Leader {
     ) -> Workload {
         let workload = Workload::from(record);
         draft.put(workload.key(), &*workload);
+        self.charge(draft, &workload);
         self.index.set(workload.clone());
         let ended = self.options.retention_ms.and(workload.status.ended_ms);
         self.ended.extend(ended.map(|ended| (ended, workload.id.clone())));
@@ -146,6 +151,7 @@ impl Leader {
         if !draft.has_writes() {
             self.stop_at_limit(draft, workload, now);
         }
+        self.charge_daily(draft, workload);
     }
 
     /// Waits until no task of the former generation is left. Then the store is searched for checkpoints of a
@@ -163,12 +169,13 @@ impl Leader {
 
     // ---- placed -----------------------------------------------------------------------------
 
-    /// Starts the next generation of a queued workload.
+    /// Starts the next generation of a queued workload. `overtook`: those that it starts ahead of.
     pub(super) fn begin(
         &mut self,
         draft: &mut Draft,
         workload: &Workload,
         gang: Vec<Placement>,
+        overtook: BTreeMap<Name, Generation>,
         now: Millis,
     ) {
         let (name, generation) = (workload.id.clone(), workload.generation().next());
@@ -180,7 +187,7 @@ impl Leader {
         status.generation = generation;
         status.phase = Phase::Starting;
         status.reason = reason.clone();
-        status.gang = gang;
+        (status.gang, status.overtook) = (gang, overtook);
         if let Spec::Replicas(spec) = &record.spec {
             status.gang.iter_mut().for_each(|place| spec.mark(place));
         }
@@ -193,6 +200,10 @@ impl Leader {
         status.furthest = status.checkpoint.as_ref().map(|fact| fact.step).unwrap_or_default();
         let workload = self.put(draft, record);
         draft.note(&name, generation, None, reason);
+        if let Some(warning) = self.terms.get(workload.project()).and_then(|it| it.warning.clone())
+        {
+            draft.note(&name, generation, None, format!("warning: {warning}"));
+        }
         for place in workload.gang() {
             self.start(draft, &workload, place);
         }
@@ -219,7 +230,8 @@ impl Leader {
         let state = Task::new(Stage::Ordered, assignment.generation(), resources.clone());
         worker.tasks.insert(task.clone(), state);
         let assignment = Box::new(assignment);
-        draft.send(session, CoordinatorMessage::Start { task, assignment, resources });
+        draft
+            .send(session, CoordinatorMessage::Start { task, assignment, resources, tenant: None });
     }
 
     // ---- stopped ----------------------------------------------------------------------------

@@ -138,6 +138,8 @@ pub(super) struct Gang {
     pub(super) lost_starts: BTreeSet<Rank>,
     /// Ranks on workers that are leaving. However these ranks end, it is not a failure.
     leaving: BTreeMap<Rank, Name>,
+    /// Its tasks were asked to make room. If they do not end in time, that is not a failure.
+    pub(super) is_preempted: bool,
     /// Why all ranks saved their state and ended before the last step, as rank 0 reported it.
     pub(super) stopped: Option<StopCause>,
     /// Processes that may become ranks of the next generation.
@@ -219,6 +221,7 @@ impl Gang {
         let is_final = end.report.as_ref().is_some_and(|report| !report.retryable);
         self.is_leaving(end.rank)
             || !is_final && end.blames().is_some_and(|blamed| self.is_leaving(blamed))
+            || !is_final && self.is_preempted
             || self.stopped == Some(StopCause::Order)
     }
 

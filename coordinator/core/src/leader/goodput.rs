@@ -145,10 +145,9 @@ fn account(status: &mut JobStatus, unwritten: &Unwritten, now: Millis) -> u64 {
     status.accounted_ms = Some(now.0);
     let elapsed = now.since(since);
     if status.phase.is_active() {
-        for place in &status.gang {
-            let rate = status.rates.get(&place.worker).copied().unwrap_or_default();
-            status.cost.charge(&rate, elapsed);
-        }
+        let mut cost = status.cost;
+        cost.charge_gang(status, elapsed);
+        status.cost = cost;
     }
     let ranks = status.gang.len() as u64;
     let mut left = elapsed.saturating_mul(ranks);

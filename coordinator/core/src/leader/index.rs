@@ -3,6 +3,7 @@
 //! A new leader reads them from the records. After that its own writes keep the index up to date: it is the
 //! only writer while it leads.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -55,6 +56,11 @@ impl Workload {
         &self.status.gang
     }
 
+    /// Whether it has tasks, or places for them.
+    pub(super) fn is_placed(&self) -> bool {
+        self.phase().is_active() || self.phase() == Phase::Queued && !self.gang().is_empty()
+    }
+
     /// The task of a place of the current gang.
     pub(super) fn task(&self, place: &Placement) -> TaskId {
         place.task(&self.id, self.generation())
@@ -90,8 +96,8 @@ impl Job<'_> {
     /// The specification with the job's id as its name. Ranks store what they write under this name, which
     /// no other job ever has.
     pub(super) fn spec_by_id(&self) -> JobSpec {
-        let (origin, rules, marks) = Default::default();
-        JobSpec { name: self.id.clone(), origin, rules, marks, ..self.spec.clone() }
+        let (origin, rules, marks, queue) = Default::default();
+        JobSpec { name: self.id.clone(), origin, rules, marks, queue, ..self.spec.clone() }
     }
 }
 
@@ -102,6 +108,9 @@ impl Deref for Job<'_> {
     }
 }
 
+/// Queued workloads by their priority, and then in the order in which they were submitted.
+type Queue = BTreeMap<(Reverse<i32>, u64, Name), Workload>;
+
 #[derive(Debug, Default)]
 pub(super) struct Index {
     live: BTreeMap<Name, Workload>,
@@ -109,8 +118,10 @@ pub(super) struct Index {
     placed: BTreeMap<Name, Workload>,
     /// The endpoints among them.
     endpoints: BTreeSet<Name>,
-    /// Those that wait for slots, in the order in which they were submitted.
-    queue: BTreeMap<(u64, Name), Workload>,
+    /// Those among them that give way to some workload of the usual priority, or have been preempted.
+    yielding: BTreeSet<Name>,
+    /// Those that wait for slots, by their projects.
+    queues: BTreeMap<String, Queue>,
     /// The workloads that had results to publish when the records were read, also those that had ended.
     unpublished: Vec<RecordKey>,
     unreadable: Option<String>,
@@ -136,13 +147,22 @@ impl Index {
 
     /// Notes a workload as it is about to be recorded. If that fails, the leader is dropped.
     pub(super) fn set(&mut self, workload: Workload) {
-        let key = (workload.status.submitted_ms, workload.id.clone());
+        let (status, priority) = (&workload.status, workload.priority());
+        let key = (Reverse(priority), status.submitted_ms, workload.id.clone());
+        let queue = self.queues.entry(workload.project().to_owned()).or_default();
         match workload.phase() {
-            Phase::Queued => self.queue.insert(key, workload.clone()),
-            _ => self.queue.remove(&key),
+            Phase::Queued => queue.insert(key, workload.clone()),
+            _ => queue.remove(&key),
         };
-        let is_placed = workload.phase().is_active() || !workload.gang().is_empty();
-        if is_placed && !workload.phase().is_terminal() {
+        if queue.is_empty() {
+            self.queues.remove(workload.project());
+        }
+        let yields = priority < 0 || !status.overtook.is_empty() || status.preempted.is_some();
+        match yields && workload.is_placed() {
+            true => self.yielding.insert(workload.id.clone()),
+            false => self.yielding.remove(&workload.id),
+        };
+        if workload.is_placed() {
             self.placed.insert(workload.id.clone(), workload.clone());
             if let Spec::Replicas(_) = workload.spec {
                 self.endpoints.insert(workload.id.clone());
@@ -185,9 +205,18 @@ impl Index {
         self.placed().filter(|workload| workload.phase().is_active())
     }
 
-    /// Those that wait for slots, in the order in which they get them.
+    pub(super) fn has_yielding(&self) -> bool {
+        !self.yielding.is_empty()
+    }
+
+    /// Those that wait for slots.
     pub(super) fn queue(&self) -> impl Iterator<Item = &Workload> {
-        self.queue.values()
+        self.queues.values().flat_map(BTreeMap::values)
+    }
+
+    /// The same for each project that has some, in the project's own order.
+    pub(super) fn queues(&self) -> impl Iterator<Item = (&str, impl Iterator<Item = &Workload>)> {
+        self.queues.iter().map(|(project, queue)| (project.as_str(), queue.values()))
     }
 
     pub(super) fn len(&self) -> usize {

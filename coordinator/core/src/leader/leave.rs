@@ -216,6 +216,12 @@ impl Leader {
         }
     }
 
+    /// Whether a worker has a task, or the place for one.
+    pub(super) fn has_work(&self, name: &Name) -> bool {
+        self.workers.get(name).is_some_and(|worker| !worker.tasks.is_empty())
+            || self.index.active().any(|it| it.gang().iter().any(|place| place.worker == *name))
+    }
+
     /// A user drains a worker: its tasks are to continue elsewhere.
     pub(super) fn drain(
         &mut self,

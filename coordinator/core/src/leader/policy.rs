@@ -17,6 +17,7 @@ use api::spec::serving::Serving;
 use super::Leader;
 use super::client::{check_endpoint, check_job};
 use super::index::Workload;
+use super::room::Asks;
 use super::train::begins_at;
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
@@ -43,8 +44,13 @@ impl Workload {
     }
 
     /// What each of its tasks needs of its host, beside a slot.
-    pub(super) fn asks(&self) -> TaskResources {
-        match &self.spec {
+    pub(super) fn asks(&self) -> Asks {
+        let hosts = match &self.spec {
+            Spec::Job(spec) => spec.queue.hosts(),
+            Spec::Replicas(spec) => spec.serving.hosts.clone(),
+            Spec::Command(spec) => spec.queue.hosts(),
+        };
+        let TaskResources { cpus, memory, gpus } = match &self.spec {
             Spec::Job(spec) => TaskResources {
                 cpus: None,
                 memory: spec.resources.memory,
@@ -58,7 +64,8 @@ impl Workload {
                 TaskResources { memory: memory.or(asks.memory), ..asks }
             }
             Spec::Command(spec) => spec.resources.clone(),
-        }
+        };
+        Asks { cpus, memory, gpus, hosts }
     }
 
     /// The user's program that its tasks run.
@@ -222,7 +229,11 @@ impl Leader {
                     gpus,
                     per_host,
                     share: None,
-                    serving: place.serving.as_deref().cloned().unwrap_or_default(),
+                    // Workers of earlier releases would refuse the hosts.
+                    serving: Serving {
+                        hosts: Default::default(),
+                        ..place.serving.as_deref().cloned().unwrap_or_default()
+                    },
                 })
             }),
             Spec::Command(spec) => Some(command::assignment(workload, spec, place)),

@@ -204,7 +204,7 @@ impl Leader {
         let missing = size.saturating_sub(members.len());
         members.extend(spares.iter().take(missing).map(Spare::place));
         let mut gang = next_gang(&members, &free, size);
-        room::assign(self.rooms(), &mut gang, &job.asks());
+        room::assign(&mut self.rooms(), &mut gang, &job.asks());
         self.next_generation(draft, now, job, gang, why);
         true
     }
@@ -356,10 +356,26 @@ impl Leader {
         all
     }
 
+    /// Asks the ranks of a job that is preempted to save its state and end. True if they were asked. Ranks that pause
+    /// must form their next group first.
+    fn make_room(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+        let Some(why) = job.status.preempted.clone() else { return false };
+        let is_paused =
+            job.gang().iter().any(|it| self.task(&job, it).is_some_and(|t| t.is_paused));
+        let gang = self.gangs.get_mut(&job.id).filter(|gang| gang.pausing.is_none() && !is_paused);
+        let Some(gang) = gang else { return false };
+        gang.is_preempted = true;
+        self.order_stop(draft, &job, &why);
+        true
+    }
+
     /// Changes the size of a running gang that is complete: it gives up ranks of workers that leave, and grows
     /// into free slots. True when something was decided.
     pub(super) fn reshape_job(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) -> bool {
         let name = job.id.clone();
+        if self.make_room(draft, job) {
+            return false;
+        }
         let Some(gang) = self.gangs.get(&name) else { return false };
         let leaving = gang.leaving_worker().cloned();
         let ranks = job.spec.resources.ranks;
@@ -385,8 +401,10 @@ impl Leader {
         let wanted = match &how {
             Some(_) => former.max(min),
             None if replacing.is_some() => former,
-            None if self.has_queue() => former - given.min(former),
-            None => max,
+            None if given > 0 && self.has_queue() => former - given.min(former),
+            None if former >= max => max,
+            None if self.has_queue() => former,
+            None => max.min(former.saturating_add(self.allowance(&job) as usize)),
         };
         let at_hand = (members.len() + ready).min(wanted);
         self.tend_spares(draft, now, job, wanted.saturating_sub(members.len()));

@@ -20,7 +20,8 @@ use super::idle::IDLE;
 use super::index::Workload;
 use super::presence::ended_unseen;
 use super::regroup::lowest_free;
-use super::room::{self, Room};
+use super::room::{self, Rooms};
+use super::shares::over_quota;
 use super::workers::Worker;
 use crate::decision::Millis;
 use crate::draft::Draft;
@@ -235,7 +236,8 @@ impl Leader {
             Next::Start if endpoint.back_off(now).is_none() => {
                 // Missing replicas come before the queue; one more than needed does not.
                 let is_short = seen.len() < spec.replicas() as usize;
-                let roomiest = if is_short || !self.has_queue() {
+                let is_allowed = !is_short || self.allowance(endpoint) > 0;
+                let roomiest = if is_allowed && (is_short || !self.has_queue()) {
                     self.roomiest(endpoint, spec)
                 } else {
                     None
@@ -249,6 +251,14 @@ impl Leader {
                         (status.phase, status.reason) =
                             (Phase::Queued, "it needs a replica".into());
                     }),
+                    None if is_short && self.preempt_for_replica(draft, endpoint) => {}
+                    None if is_settled && !is_allowed && seen.iter().all(|it| it.is_current) => {
+                        let reason = over_quota(endpoint, self.quota(endpoint.project()));
+                        let reason = format!("a new replica {reason}");
+                        if endpoint.status.reason != reason {
+                            self.change(draft, endpoint, |status| status.reason = reason);
+                        }
+                    }
                     None if is_settled => self.share_slot(draft, now, endpoint, spec),
                     None => {}
                 }
@@ -277,17 +287,17 @@ impl Leader {
             worker(old).is_some_and(is_overfull) && new.iter().any(|new| new.worker == old.worker)
         };
         let rooms = self.rooms();
-        let has_gpus = |old: &Placement| {
+        let suits = |old: &Placement| {
             gpus_on(&old.worker, &rooms, endpoint, spec).len() >= spec.gpus.unwrap_or(0) as usize
+                && worker(old).is_none_or(|worker| spec.serving.hosts.allows(&worker.resources))
         };
         if let Some(old) = old.iter().find(|old| shares(old)) {
             self.retire_replica(draft, endpoint, old.rank);
         } else if let Some(old) =
-            old.iter().find(|old| worker(old).is_some_and(Worker::takes_tasks) && has_gpus(old))
+            old.iter().find(|old| worker(old).is_some_and(Worker::takes_tasks) && suits(old))
         {
             self.add_replica(draft, now, endpoint, spec, old.worker.clone());
-        } else if (old.is_empty() && endpoint.asks().gpus > 0)
-            || !old.iter().all(|old| has_gpus(old))
+        } else if (old.is_empty() && endpoint.asks().gpus > 0) || !old.iter().all(|old| suits(old))
         {
             let reason =
                 format!("a new replica waits for a free slot{}", room::describe(&endpoint.asks()));
@@ -298,7 +308,7 @@ impl Leader {
     }
 
     /// The worker for another replica: one with a free slot, the most of the GPUs that it would like, and the fewest
-    /// replicas of this endpoint.
+    /// replicas of this endpoint, first on its host and then on itself.
     fn roomiest(&self, endpoint: &Workload, spec: &ReplicasSpec) -> Option<Name> {
         let rooms = self.rooms();
         let free = room::fits(&rooms, &endpoint.asks());
@@ -307,7 +317,10 @@ impl Leader {
             let here = endpoint.gang().iter().filter(|place| place.worker == *name).count();
             let is_small =
                 endpoint.prefers().is_some_and(|size| rooms[name].holds(&size) as usize <= here);
-            (Reverse(gpus_on(name, &rooms, endpoint, spec).len()), is_small, here, Reverse(*slots))
+            let host = |worker: &Name| self.workers.get(worker).map(|worker| &worker.host);
+            let near = endpoint.gang().iter().filter(|it| host(&it.worker) == host(name)).count();
+            let gpus = gpus_on(name, &rooms, endpoint, spec).len();
+            (Reverse(gpus), is_small, near, here, Reverse(*slots))
         });
         best.map(|(name, _)| name.clone())
     }
@@ -325,6 +338,10 @@ impl Leader {
         let mut place = Placement::new(Rank(lowest_free(&ranks)), worker, 0);
         spec.mark(&mut place);
         place.gpus = gpus_on(&place.worker, &self.rooms(), endpoint, spec);
+        if endpoint.gang().iter().all(|other| spec.is_for(other)) {
+            let allowed = self.usage().gpus_allowed(endpoint, self.quota(endpoint.project()), 1);
+            place.gpus.truncate(allowed.max(endpoint.asks().gpus) as usize);
+        }
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
             (gang.generation, gang.placed_at) = (generation, Some(now));
         }
@@ -361,19 +378,16 @@ impl Leader {
 
 /// The GPUs that a new replica gets on a worker: free ones, and then those of replicas with the former model. Otherwise a
 /// change of the model would leave an endpoint without its GPUs.
-fn gpus_on(
-    worker: &Name,
-    rooms: &BTreeMap<Name, Room>,
-    endpoint: &Workload,
-    spec: &ReplicasSpec,
-) -> Vec<u32> {
+fn gpus_on(worker: &Name, rooms: &Rooms, endpoint: &Workload, spec: &ReplicasSpec) -> Vec<u32> {
     let held = |is_new: bool| -> BTreeSet<u32> {
         let here = endpoint.gang().iter().filter(|place| place.worker == *worker);
         let here = here.filter(|place| spec.is_for(place) == is_new);
         here.flat_map(|place| place.gpus.iter().copied()).collect()
     };
-    let free: BTreeSet<u32> = rooms.get(worker).into_iter().flat_map(Room::gpus).collect();
-    let former = &(&held(false) - &held(true)) - &free;
+    let (room, hosts) = (rooms.get(worker), &spec.serving.hosts);
+    let free: BTreeSet<u32> = room.into_iter().flat_map(|room| room.gpus(hosts)).collect();
+    let mut former = &(&held(false) - &held(true)) - &free;
+    former.retain(|id| room.is_none_or(|room| room.is_of_kind(*id, hosts)));
     let wanted = endpoint.asks().gpus.max(endpoint.prefers().map_or(0, |size| size.gpus));
     free.into_iter().chain(former).take(wanted as usize).collect()
 }

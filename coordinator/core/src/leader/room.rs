@@ -1,15 +1,28 @@
 //! The free slots, processors, memory and GPUs of workers, and what a task takes of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use api::ids::{Name, TaskId};
+use api::queue::Hosts;
 use api::records::Placement;
-use api::resources::{GrantedResources, HostResources, InstanceSize, TaskResources};
+use api::resources::{GrantedResources, HostResources, InstanceSize};
+use api::units::ByteSize;
 
 use super::Leader;
+use super::index::Workload;
 use super::schedule;
 use super::workers::Worker;
 use crate::text::count;
+
+/// What a task needs of its host, beside a slot.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Asks {
+    pub(super) cpus: Option<f64>,
+    pub(super) memory: Option<ByteSize>,
+    pub(super) gpus: u32,
+    pub(super) hosts: Hosts,
+}
 
 /// What is free on one worker. Resources that the worker did not report are unlimited.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,22 +30,42 @@ pub(super) struct Room {
     slots: u32,
     cpus: f64,
     memory: u64,
-    gpus: BTreeSet<u32>,
+    /// In the order of their ids.
+    gpus: Vec<u32>,
+    all_slots: u32,
+    host: Arc<HostResources>,
 }
 
+pub(super) type Rooms = BTreeMap<Name, Room>;
+
+/// How many tasks of some workload a worker may get.
+pub(super) type Fits<'a> = &'a dyn Fn(&Name, &Room) -> u32;
+
 impl Room {
-    fn of(slots: u32, host: &HostResources) -> Self {
+    fn of(slots: u32, host: &Arc<HostResources>) -> Self {
+        let mut gpus: Vec<u32> = host.gpus.iter().map(|gpu| gpu.id).collect();
+        gpus.sort_unstable();
         Self {
             slots,
             cpus: if host.cpus == 0 { f64::INFINITY } else { f64::from(host.cpus) },
             memory: if host.memory.0 == 0 { u64::MAX } else { host.memory.0 },
-            gpus: host.gpus.iter().map(|gpu| gpu.id).collect(),
+            gpus,
+            all_slots: slots,
+            host: Arc::clone(host),
         }
     }
 
+    /// What would be free without any task.
+    pub(super) fn emptied(&self) -> Self {
+        Self::of(self.all_slots, &self.host)
+    }
+
     /// How many tasks fit that need this.
-    pub(super) fn fits(&self, asked: &TaskResources) -> u32 {
+    pub(super) fn fits(&self, asked: &Asks) -> u32 {
         let mut fits = self.slots;
+        if fits == 0 || !asked.hosts.allows(&self.host) {
+            return 0;
+        }
         if let Some(cpus) = asked.cpus {
             fits = fits.min((self.cpus / cpus) as u32);
         }
@@ -41,64 +74,113 @@ impl Room {
         }
         match asked.gpus {
             0 => fits,
-            gpus => fits.min(self.gpus.len() as u32 / gpus),
+            gpus => fits.min(self.gpus(&asked.hosts).count() as u32 / gpus),
         }
     }
 
     /// For how many instances it has the processors and the memory. Instances do not reserve these.
     pub(super) fn holds(&self, size: &InstanceSize) -> u32 {
         let (cpus, memory) = (Some(f64::from(size.cpus.get())), Some(size.memory_needed()));
-        self.fits(&TaskResources { cpus, memory, gpus: 0 })
+        self.fits(&Asks { cpus, memory, ..Asks::default() })
     }
 
-    /// Its free GPUs.
-    pub(super) fn gpus(&self) -> impl Iterator<Item = u32> {
-        self.gpus.iter().copied()
+    /// Its free GPUs of the right kind.
+    pub(super) fn gpus(&self, hosts: &Hosts) -> impl Iterator<Item = u32> {
+        self.gpus.iter().copied().filter(move |id| self.is_of_kind(*id, hosts))
     }
 
-    fn take(&mut self, granted: &GrantedResources) {
+    pub(super) fn is_of_kind(&self, id: u32, hosts: &Hosts) -> bool {
+        hosts.gpu_kind.is_none()
+            || self.host.gpus.iter().any(|gpu| gpu.id == id && hosts.allows_gpu(gpu))
+    }
+
+    /// What stays free if so many tasks get their part, and all the GPUs that they could use.
+    pub(super) fn beside(&self, asked: &Asks, tasks: u32) -> Self {
+        let gpus = self.gpus(&asked.hosts).filter(|_| asked.gpus > 0).collect();
+        let granted = GrantedResources { cpus: asked.cpus, memory: asked.memory, gpus };
+        let mut room = self.clone();
+        (0..tasks).for_each(|_| room.take(&granted));
+        room
+    }
+
+    pub(super) fn take(&mut self, granted: &GrantedResources) {
         self.slots = self.slots.saturating_sub(1);
         self.cpus = (self.cpus - granted.cpus.unwrap_or(0.0)).max(0.0);
         self.memory = self.memory.saturating_sub(granted.memory.map_or(0, |memory| memory.0));
         self.gpus.retain(|id| !granted.gpus.contains(id));
     }
+
+    pub(super) fn give(&mut self, granted: &GrantedResources) {
+        self.slots = self.slots.saturating_add(1).min(self.all_slots);
+        self.cpus += granted.cpus.unwrap_or(0.0);
+        self.memory = self.memory.saturating_add(granted.memory.map_or(0, |memory| memory.0));
+        self.gpus.extend(&granted.gpus);
+        self.gpus.sort_unstable();
+        self.gpus.dedup();
+    }
 }
 
 /// What a task gets on its worker.
-pub(super) fn granted(asked: &TaskResources, place: &Placement) -> GrantedResources {
+pub(super) fn granted(asked: &Asks, place: &Placement) -> GrantedResources {
     GrantedResources { cpus: asked.cpus, memory: asked.memory, gpus: place.gpus.clone() }
 }
 
 /// What each slot must have, such as " with 1 GPU".
-pub(super) fn describe(asked: &TaskResources) -> String {
+pub(super) fn describe(asked: &Asks) -> String {
     let cpus = asked.cpus.map(|cpus| format!("{cpus} processors"));
     let memory = asked.memory.map(|memory| memory.to_string());
     let gpus = (asked.gpus > 0).then(|| count(asked.gpus as usize, "GPU"));
     let parts: Vec<String> = [cpus, memory, gpus].into_iter().flatten().collect();
-    if parts.is_empty() { String::new() } else { format!(" with {}", parts.join(" and ")) }
+    let with = (!parts.is_empty()).then(|| format!(" with {}", parts.join(" and ")));
+    let on = (!asked.hosts.is_any()).then(|| format!(" on hosts with {}", asked.hosts));
+    with.into_iter().chain(on).collect()
 }
 
 /// How many tasks that need this fit on each worker.
-pub(super) fn fits(rooms: &BTreeMap<Name, Room>, asked: &TaskResources) -> BTreeMap<Name, u32> {
+pub(super) fn fits(rooms: &Rooms, asked: &Asks) -> BTreeMap<Name, u32> {
     rooms.iter().map(|(name, room)| (name.clone(), room.fits(asked))).collect()
 }
 
+/// How many tasks all workers may get together.
+pub(super) fn total(rooms: &Rooms, fits: Fits<'_>) -> u32 {
+    rooms.iter().map(|(name, room)| fits(name, room)).fold(0, u32::saturating_add)
+}
+
+/// Gives back or takes what the tasks of a workload have. Returns what [`total`] is then, if it was `total` before.
+pub(super) fn shift(
+    rooms: &mut Rooms,
+    workload: &Workload,
+    change: fn(&mut Room, &GrantedResources),
+    fits: Fits<'_>,
+    mut total: u32,
+) -> u32 {
+    let asks = workload.asks();
+    for place in workload.places() {
+        if let Some(room) = rooms.get_mut(&place.worker) {
+            total = total.saturating_sub(fits(&place.worker, room));
+            change(room, &granted(&asks, place));
+            total = total.saturating_add(fits(&place.worker, room));
+        }
+    }
+    total
+}
+
 /// The places at which a gang comes closest to its instance type, and the number of GPUs of each process. `None`: it does
-/// not fit.
+/// not fit. `free`: how many processes each worker may get.
 ///
 /// GPUs count first, then processors and memory. All processes get the same number of GPUs, because they could not work
 /// together otherwise.
 pub(super) fn closest(
-    rooms: &BTreeMap<Name, Room>,
-    asked: &TaskResources,
+    rooms: &Rooms,
+    free: &dyn Fn(&Asks) -> BTreeMap<Name, u32>,
+    asked: &Asks,
     size: &InstanceSize,
     ranks: u32,
 ) -> Option<(Vec<Placement>, u32)> {
     let most = rooms.values().map(|room| room.gpus.len() as u32).max()?.min(size.gpus);
     (asked.gpus..=most).rev().find_map(|gpus| {
-        let any = fits(rooms, &TaskResources { gpus, ..asked.clone() });
-        let large =
-            rooms.iter().map(|(name, room)| (name.clone(), any[name].min(room.holds(size))));
+        let any = free(&Asks { gpus, ..asked.clone() });
+        let large = any.iter().map(|(name, any)| (name.clone(), rooms[name].holds(size).min(*any)));
         let gang =
             schedule::place(&large.collect(), ranks).or_else(|| schedule::place(&any, ranks))?;
         Some((gang, gpus))
@@ -106,14 +188,10 @@ pub(super) fn closest(
 }
 
 /// Assigns GPUs to new processes: the lowest free ones of their hosts.
-pub(super) fn assign(
-    mut rooms: BTreeMap<Name, Room>,
-    gang: &mut [Placement],
-    asked: &TaskResources,
-) {
+pub(super) fn assign(rooms: &mut Rooms, gang: &mut [Placement], asked: &Asks) {
     for place in gang.iter_mut().filter(|place| place.started_as.is_none()) {
         if let Some(room) = rooms.get_mut(&place.worker) {
-            place.gpus = room.gpus.iter().copied().take(asked.gpus as usize).collect();
+            place.gpus = room.gpus(&asked.hosts).take(asked.gpus as usize).collect();
             room.take(&granted(asked, place));
         }
     }
@@ -122,9 +200,9 @@ pub(super) fn assign(
 impl Leader {
     /// What is free on every worker that accepts tasks. Tasks that still run, and those that are placed but not
     /// started, take their part.
-    pub(super) fn rooms(&self) -> BTreeMap<Name, Room> {
+    pub(super) fn rooms(&self) -> Rooms {
         let taking = self.workers.iter().filter(|(_, worker)| worker.takes_tasks());
-        let mut rooms: BTreeMap<Name, Room> = taking
+        let mut rooms: Rooms = taking
             .map(|(name, worker)| {
                 let mut room = Room::of(worker.slots, &worker.resources);
                 worker.tasks.values().for_each(|task| room.take(&task.granted));
@@ -139,18 +217,29 @@ impl Leader {
         rooms
     }
 
+    /// What is free when the workloads that are ending have ended, and the spares.
+    pub(super) fn rooms_soon(&self) -> Rooms {
+        let taking = self.workers.iter().filter(|(_, worker)| worker.takes_tasks());
+        let empty = taking.map(|(name, it)| (name.clone(), Room::of(it.slots, &it.resources)));
+        let mut rooms: Rooms = empty.collect();
+        for workload in self.index.placed().filter(|workload| !workload.is_ending()) {
+            shift(&mut rooms, workload, Room::take, &|_, _| 0, 0);
+        }
+        rooms
+    }
+
     /// How many tasks that need this would fit on all workers if they were empty. Workers that are disconnected
     /// or being checked count: they are expected back soon.
-    pub(super) fn fit_in_all(&self, asked: &TaskResources) -> u32 {
+    pub(super) fn fit_in_all(&self, asked: &Asks) -> u32 {
         self.fit_beside(asked, |_| false)
     }
 
     /// The same without the slots of endpoints, which do not end by themselves.
-    pub(super) fn fit_beside_endpoints(&self, asked: &TaskResources) -> u32 {
+    pub(super) fn fit_beside_endpoints(&self, asked: &Asks) -> u32 {
         self.fit_beside(asked, |task| self.index.is_endpoint(&task.workload))
     }
 
-    fn fit_beside(&self, asked: &TaskResources, stays: impl Fn(&TaskId) -> bool) -> u32 {
+    fn fit_beside(&self, asked: &Asks, stays: impl Fn(&TaskId) -> bool) -> u32 {
         let is_expected = |w: &&Worker| !w.is_lost && !w.is_leaving && !w.health.has_failed();
         let fits = |worker: &Worker| {
             let mut room = Room::of(worker.slots, &worker.resources);
@@ -165,7 +254,6 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use api::resources::GpuList;
-    use api::units::ByteSize;
 
     use super::*;
 
@@ -174,12 +262,12 @@ mod tests {
         let host =
             HostResources { cpus: 8, gpus: GpuList::Count(2).gpus(), ..HostResources::default() };
         let name: Name = "w1".parse().expect("a name");
-        let mut room = Room::of(8, &host);
-        let asked = |gpus| TaskResources { gpus, ..TaskResources::default() };
+        let mut room = Room::of(8, &host.into());
+        let asked = |gpus| Asks { gpus, ..Asks::default() };
         assert_eq!((room.fits(&asked(0)), room.fits(&asked(1)), room.fits(&asked(2))), (8, 2, 1));
         let place = Placement::new(api::Rank(0), name.clone(), 0);
         let mut gang = vec![place.clone(), place];
-        assign(BTreeMap::from([(name, room.clone())]), &mut gang, &asked(1));
+        assign(&mut BTreeMap::from([(name, room.clone())]), &mut gang, &asked(1));
         assert_eq!([&gang[0].gpus, &gang[1].gpus], [&[0], &[1]]);
         room.take(&granted(&asked(1), &gang[0]));
         assert_eq!((room.fits(&asked(1)), room.slots), (1, 7));
@@ -188,12 +276,12 @@ mod tests {
     #[test]
     fn memory_and_processors_run_out() {
         let host = HostResources { cpus: 4, memory: ByteSize(8 << 30), ..HostResources::default() };
-        let room = Room::of(16, &host);
-        let asked = TaskResources { cpus: Some(1.5), ..TaskResources::default() };
+        let room = Room::of(16, &host.into());
+        let asked = Asks { cpus: Some(1.5), ..Asks::default() };
         assert_eq!(room.fits(&asked), 2);
         let memory = Some(ByteSize(3 << 30));
-        assert_eq!(room.fits(&TaskResources { memory, ..TaskResources::default() }), 2);
+        assert_eq!(room.fits(&Asks { memory, ..Asks::default() }), 2);
         // A worker of an earlier version says nothing of itself.
-        assert_eq!(Room::of(16, &HostResources::default()).fits(&asked), 16);
+        assert_eq!(Room::of(16, &Arc::default()).fits(&asked), 16);
     }
 }

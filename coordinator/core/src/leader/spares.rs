@@ -33,7 +33,10 @@ impl Leader {
         lacks: usize,
     ) {
         let asked = job.spec.recovery.spares as usize;
-        let wanted = lacks + if asked == 0 || self.has_queue() { 0 } else { asked };
+        let wanted = match asked == 0 || self.has_queue() {
+            true => lacks,
+            false => (lacks + asked).min(lacks.max(self.allowance(&job) as usize)),
+        };
         // Most gangs need none: then the free slots of all workers are not calculated.
         if wanted == 0 && self.gangs.get(&job.id).is_none_or(|gang| gang.spares.is_empty()) {
             return;
@@ -86,7 +89,7 @@ impl Leader {
 
     fn start_spare(&mut self, draft: &mut Draft, job: Job<'_>, spare: Spare) {
         let mut place = [Placement::new(spare.task.rank, spare.worker, spare.local_rank)];
-        room::assign(self.rooms(), &mut place, &job.asks());
+        room::assign(&mut self.rooms(), &mut place, &job.asks());
         let [place] = place;
         let assignment = Assignment::Train(TrainAssignment {
             local_world_size: place.local_rank + 1,
@@ -161,10 +164,10 @@ impl Leader {
     }
 
     /// Whether workloads wait for slots: then running gangs take no more. A workload that could not run even if
-    /// all slots except those of endpoints were free does not count.
+    /// all slots except those of endpoints were free does not count, nor one that waits for a quota or a budget.
     pub(super) fn has_queue(&self) -> bool {
-        self.index
-            .queue()
+        let open = self.index.queues().filter(|(project, _)| !self.turns.barred.contains(*project));
+        open.flat_map(|(_, queue)| queue)
             .any(|workload| workload.tasks().0 <= self.fit_beside_endpoints(&workload.asks()))
     }
 }

@@ -61,6 +61,9 @@ impl Leader {
         if presence.is_empty() {
             return self.end_without_model(draft, now, job);
         }
+        if is_starting && job.status.preempted.is_some() && !self.holds_state(job) {
+            return self.requeue_job(draft, now, job);
+        }
         if is_starting {
             return self.advance_start(draft, now, job, &presence);
         }
@@ -136,7 +139,8 @@ impl Leader {
                 if !is_broken && (!is_starting || leaving.is_none()) {
                     return false;
                 }
-                let why = leaving.map(|worker| self.how_it_leaves(&worker)).unwrap_or_default();
+                let why = leaving.map(|worker| self.how_it_leaves(&worker));
+                let why = why.or_else(|| job.status.preempted.clone()).unwrap_or_default();
                 if !was_stopped && self.regroup_job(draft, now, job, Why::Broken(why)) {
                     return true;
                 }
@@ -224,8 +228,10 @@ impl Leader {
             return self.forget_secret(draft, &job);
         }
         // An earlier leader may have known why; this one only knows that there was no error.
-        let was_asked =
-            gang.stopped.is_some() || gang.leaving_worker().is_some() || !gang.is_mine();
+        let was_asked = gang.stopped.is_some()
+            || gang.is_preempted
+            || gang.leaving_worker().is_some()
+            || !gang.is_mine();
         if was_asked {
             return self.requeue_job(draft, now, job);
         }
@@ -242,7 +248,7 @@ impl Leader {
         self.fail_job(draft, now, job, failure);
     }
 
-    /// Ends a generation because a worker leaves. That is not a failure: the job continues elsewhere.
+    /// Ends a generation because a worker leaves, or the job is preempted. That is not a failure: the job continues elsewhere.
     fn requeue_job(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) {
         let leaving = self.gangs.get(&job.id).and_then(Gang::leaving_worker);
         let who = match leaving {
@@ -250,7 +256,7 @@ impl Leader {
                 "" => format!("worker `{worker}` left"),
                 cause => format!("worker `{worker}` left ({cause})"),
             },
-            None => "the ranks were stopped".to_owned(),
+            None => job.status.preempted.clone().unwrap_or_else(|| "the ranks were stopped".into()),
         };
         let text = match job.status.stop_asked {
             true => format!("{who}; stopped {}", saved_at(&job.status)),

@@ -65,6 +65,15 @@ impl Workload {
         self.limit(limit).is_some_and(|span| used_ms(limit, &self.status, now) >= span.as_millis())
     }
 
+    /// When it reaches a limit at the latest, if it runs from now on.
+    pub(super) fn ends_by(&self, now: Millis) -> Option<Millis> {
+        let left = |limit| {
+            Some(self.limit(limit)?.as_millis().saturating_sub(used_ms(limit, &self.status, now)))
+        };
+        let limits = [Limit::Running, Limit::SinceStart, Limit::SinceSubmission];
+        limits.into_iter().filter_map(left).min().map(|left| now.plus(left))
+    }
+
     /// The limit because of which it must stop now. The time in the queue only ends one that lacks slots.
     pub(super) fn overdue(&self, now: Millis) -> Option<Limit> {
         let mut limits = self.spec.limits().keys().copied().filter(|limit| *limit != Limit::Queued);

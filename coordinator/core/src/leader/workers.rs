@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::price::{HostPrice, SlotRate};
@@ -126,7 +127,7 @@ pub struct TaskPlace {
 pub(super) struct Worker {
     pub(super) host: String,
     pub(super) slots: u32,
-    pub(super) resources: HostResources,
+    pub(super) resources: Arc<HostResources>,
     price: HostPrice,
     pub(super) incarnation: u64,
     pub(super) session: Option<SessionId>,
@@ -222,7 +223,7 @@ impl Leader {
         let worker = Worker {
             host,
             slots,
-            resources,
+            resources: Arc::new(resources),
             price,
             incarnation,
             session: Some(session),
@@ -539,7 +540,7 @@ impl Leader {
                 name: name.clone(),
                 host: worker.host.clone(),
                 slots: worker.slots,
-                resources: worker.resources.clone(),
+                resources: HostResources::clone(&worker.resources),
                 used: used.get(name).map_or(0, |used| *used) + worker.tasks.len() as u32,
                 attached: worker.session.is_some(),
                 state,

@@ -419,7 +419,11 @@ impl History {
     }
 
     fn client_drain(&mut self, name: &'static str) {
-        self.ask(Command::Drain { worker: name.parse().expect("a name"), deadline: None });
+        self.ask(Command::Drain {
+            worker: name.parse().expect("a name"),
+            deadline: None,
+            if_idle: false,
+        });
     }
 
     fn client_undrain(&mut self, name: &'static str) {

@@ -6,3 +6,4 @@ mod golden;
 mod histories;
 mod load;
 mod support;
+mod trace;

@@ -13,7 +13,7 @@ use api::spec::command::{CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
 use api::{Rank, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
-use store::{Identity, app_secret, derive_secret, open_secret};
+use store::{Identity, app_secret, derive_secret};
 
 use super::machine::Machine;
 use super::ranks::{self, Launcher};
@@ -29,7 +29,7 @@ use crate::provenance::Inquiry;
 use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders};
 use crate::tasks::surroundings::Surroundings;
-use crate::tenant::Tenancy;
+use crate::tenant::{Tenancy, open_for};
 
 /// `replica`: its assignment as a replica, if it serves a model.
 pub(super) fn program(
@@ -97,15 +97,16 @@ pub(super) fn program(
         None => spec.folder.clone().filter(|folder| folder.is_dir() && !is_foreign(folder)),
     };
     let open = |(name, sealed): (&String, &String)| {
-        let value = open_secret(&shared.token, name, sealed).ok_or(name.clone())?;
-        Ok((name.clone(), value.reveal().to_owned()))
+        let project = tenancy.map(|it| it.reach.project.as_str());
+        let value = open_for(project, &shared.token, name, sealed).ok_or(name.clone())?;
+        Ok((name.clone(), value))
     };
     let of_app = spec.app.then(|| app_secret(&shared.token, &task.workload, generation));
     let of_app = of_app.map(|secret| Ok((SECRET_VARIABLE.to_owned(), secret.reveal().to_owned())));
     let mut secrets: Result<BTreeMap<String, String>, String> =
         spec.secrets.iter().map(open).chain(of_app).collect();
     if let (Some(tenancy), Some(client), Ok(secrets)) = (tenancy, &client, &mut secrets) {
-        tenancy.add_credentials(&spec, client, secrets);
+        tenancy.add_credentials(&spec, client, shared, secrets);
     }
     let events = EventFolders {
         claims: (!is_alone).then(|| folders.events(task).join("claims")),

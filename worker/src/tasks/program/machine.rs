@@ -114,7 +114,7 @@ mod tests {
         (spec["name"], spec["argv"], spec["ranks"]) = ("a".into(), json!([]), 1.into());
         let spec: CommandSpec = serde_json::from_value(spec).expect("a command");
         let (memory, all) = (ByteSize(31 << 30), GpuList::Count(2).gpus());
-        let host = HostResources { cpus: 8, memory, gpus: all, address: None };
+        let host = HostResources { cpus: 8, memory, gpus: all, ..HostResources::default() };
         let machine = Machine { host: &host, processes, gpus, has_driver: true, has_others: false };
         (machine.threads(&spec), machine.notes(&spec).join("; "))
     }

@@ -19,6 +19,7 @@ pub(super) fn admit(endpoint: &str, variant: &mut VariantSpec) -> Result<(), Str
         }
     }
     super::asynchronous::check(serving)?;
+    serving.hosts.check()?;
     if serving.features.len() > LOOKUPS_MAX {
         let count = serving.features.len();
         return Err(format!(

@@ -42,6 +42,7 @@ pub(super) fn check(spec: &CommandSpec) -> Result<(), Refusal> {
         )));
     }
     spec.watch().validate().map_err(Refusal::Invalid)?;
+    spec.queue.check().map_err(Refusal::Invalid)?;
     spec.resources.validate().map_err(|error| Refusal::Invalid(error.to_string()))
 }
 
@@ -64,6 +65,7 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
             outputs: Vec::new(),
             rules: Default::default(),
             marks: None,
+            queue: Default::default(),
             origin,
             ..spec.clone()
         },
@@ -119,12 +121,13 @@ impl Leader {
         let runs = |place: &&Placement| !command.status.completed.contains(&place.rank);
         let leaves = command.gang().iter().filter(runs).find(|place| gang.is_leaving(place.rank));
         let leaves = leaves.map(|place| place.worker.clone());
+        gang.is_preempted = command.status.preempted.is_some();
         let failures: Vec<Failure> = gang.failures().collect();
+        let leaves = leaves.map(|worker| self.how_it_leaves(&worker));
+        let leaves = command.status.preempted.clone().or(leaves);
         if let Some(end) = End::of(command, spec, &failures, leaves.is_some()) {
-            let what = match (leaves, &end.cause) {
-                (None, Some(failure)) => command.describe(failure),
-                (worker, _) => worker.map(|worker| self.how_it_leaves(&worker)).unwrap_or_default(),
-            };
+            let failed = || end.cause.as_ref().map(|failure| command.describe(failure));
+            let what = leaves.or_else(failed).unwrap_or_default();
             let still = presence.present.len() + presence.away.len();
             return self.end_processes(draft, now, command, spec, end, &what, still);
         }
@@ -219,7 +222,7 @@ impl Leader {
 /// Why a generation of processes ends, and what follows.
 #[derive(Debug, PartialEq)]
 struct End {
-    /// Absent: a worker leaves.
+    /// Absent: a worker leaves, or the command is preempted.
     cause: Option<Failure>,
     /// The failures of the command, including this one.
     failures: u32,

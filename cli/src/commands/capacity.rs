@@ -1,0 +1,251 @@
+//! `cluster capacity`: starts and stops workers with a hook, as the queue needs them. `coordinator_core::capacity` decides.
+
+use std::collections::BTreeSet;
+use std::process::Stdio;
+use std::time::Duration;
+
+use api::Name;
+use api::resources::{Gpu, HostResources};
+use api::units::{ByteSize, Span};
+use clap::Args;
+use client::{ClientError, ClusterClient};
+use coordinator_core::Millis;
+use coordinator_core::capacity::{Pool, Scaler, Step};
+use serde_json::json;
+use tokio::process::Command;
+
+use super::join::invitation;
+use crate::args::{Global, PriceFlags, label};
+use crate::context::Access;
+use crate::error::{CliError, Context, Result};
+use crate::output;
+use crate::processes::own_program;
+use crate::signals::Signals;
+
+/// The hooks that the program contains.
+const SHIPPED: [(&str, &str); 2] = [
+    ("slurm", include_str!("../../examples/capacity/slurm.sh")),
+    ("k8s", include_str!("../../examples/capacity/k8s.sh")),
+];
+/// A call of the hook that takes longer has failed.
+const HOOK_WAIT: Duration = Duration::from_secs(300);
+/// A machine's name has 12 more characters, and 63 at most.
+const POOL_CHARS_MAX: usize = 51;
+
+/// `cluster capacity`.
+#[derive(Debug, Args)]
+pub struct Capacity {
+    /// The names of the workers begin with it. Each `cluster capacity` needs another one.
+    #[arg(long, value_name = "NAME", default_value = "pool")]
+    pool: Name,
+    /// The most machines, 1 to 1000.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    max: u16,
+    /// Keep so many machines, even without work.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    min: u16,
+    /// The slots of each [default: one for each GPU, or else for each processor, or else 1].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    slots: Option<u32>,
+    /// The processor cores of each [default: not known].
+    #[arg(long, value_name = "N")]
+    cpus: Option<u32>,
+    /// The memory of each [default: not known].
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<ByteSize>,
+    /// The GPUs of each.
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=1024))]
+    gpus: u32,
+    /// Their model, such as H200, for work that asks for a kind.
+    #[arg(long, value_name = "KIND")]
+    gpu_kind: Option<String>,
+    /// A label of the workers. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    label: Vec<(String, String)>,
+    #[command(flatten)]
+    prices: PriceFlags,
+    /// Give a machine back after so long without work.
+    #[arg(long, value_name = "TIME", default_value = "10m")]
+    idle: Span,
+    /// Give a machine back if it has no usable worker for so long.
+    #[arg(long, value_name = "TIME", default_value = "30m")]
+    start_timeout: Span,
+    /// How often to look at the queue and the machines.
+    #[arg(long, value_name = "TIME", default_value = "10s")]
+    every: Span,
+    /// `slurm` with options of sbatch, `k8s` with options of kubectl, or your own program. It gets two more arguments:
+    /// `start NAME`, `stop NAME` or `list POOL`.
+    #[arg(required = true, trailing_var_arg = true, value_name = "HOOK")]
+    hook: Vec<String>,
+}
+
+impl Capacity {
+    fn pool(&self) -> Result<Pool> {
+        let (name, min, max) = (self.pool.clone(), self.min.into(), self.max.into());
+        let mistake = if min > max {
+            Some(format!("--min {min} is more than --max {max}"))
+        } else if name.as_str().len() > POOL_CHARS_MAX {
+            Some(format!("--pool {name}: expected at most {POOL_CHARS_MAX} characters"))
+        } else if self.every < Span::millis(100) {
+            Some(format!("--every {}: expected at least 100ms", self.every))
+        } else if self.start_timeout <= self.every {
+            Some(format!(
+                "--start-timeout {} is not longer than --every {}",
+                self.start_timeout, self.every
+            ))
+        } else {
+            None
+        };
+        let kind = self.gpu_kind.clone().unwrap_or_default();
+        let gpu = |id| Gpu { id, kind: kind.clone(), memory: ByteSize(0) };
+        let host = HostResources {
+            cpus: self.cpus.unwrap_or(0),
+            memory: self.memory.unwrap_or(ByteSize(0)),
+            gpus: (0..self.gpus).map(gpu).collect(),
+            labels: self.label.iter().cloned().collect(),
+            ..HostResources::default()
+        };
+        mistake
+            .map_or_else(|| api::queue::check_labels(&host.labels), Err)
+            .map_err(CliError::usage)?;
+        let (idle_ms, start_ms) = (self.idle.as_millis(), self.start_timeout.as_millis());
+        Ok(Pool { name, min, max, slots: self.slots(), host, idle_ms, start_ms })
+    }
+
+    fn slots(&self) -> u32 {
+        let counts = self.slots.into_iter().chain([self.gpus]).chain(self.cpus);
+        counts.chain([1]).find(|count| *count > 0).unwrap_or(1)
+    }
+
+    /// The flags of `cluster join` for a machine. None has a space or needs quotes.
+    fn worker_flags(&self, name: &str) -> String {
+        let mut flags = vec![format!("--name={name}"), format!("--slots={}", self.slots())];
+        flags.extend(self.label.iter().map(|(key, value)| format!("--label={key}={value}")));
+        flags.extend(self.prices.price.map(|price| format!("--price={price}")));
+        flags.extend(self.prices.on_demand_price.map(|price| format!("--on-demand-price={price}")));
+        flags.join(" ")
+    }
+
+    /// Calls the hook, and returns its output.
+    async fn call(&self, access: &Access, verb: &str, name: &str) -> Result<String> {
+        let (program, arguments) = (&self.hook[0], &self.hook[1..]);
+        let shipped = SHIPPED.iter().find(|(known, _)| known == program).map(|(_, text)| *text);
+        let mut hook = Command::new(shipped.map_or(program.as_str(), |_| "bash"));
+        hook.args(shipped.iter().flat_map(|text| ["-c", *text, program.as_str()]));
+        hook.args(arguments).args([verb, name]).env("COHORT_PROGRAM", own_program()?);
+        if verb == "start" {
+            hook.env("COHORT_WORKER_FLAGS", self.worker_flags(name));
+            hook.env("COHORT_GPUS", self.gpus.to_string());
+            hook.env("COHORT_CPUS", self.cpus.unwrap_or(0).to_string());
+            hook.env(
+                "COHORT_MEMORY_MIB",
+                self.memory.map_or(0, |it| it.0.div_ceil(1 << 20)).to_string(),
+            );
+            // The pods of `cluster launch k8s` have the cluster's settings.
+            if program != "k8s" {
+                hook.env("COHORT_INVITATION", invitation(access, self.start_timeout)?.to_string());
+            }
+        }
+        // Not pipes, which a worker that the hook leaves in the background would keep open.
+        let out = tempfile::NamedTempFile::new().or_internal("cannot create a file")?;
+        hook.stdout(out.reopen().or_internal("cannot open a file")?);
+        // In a group of its own, so that Ctrl-C does not reach such a worker.
+        let ended = hook.stdin(Stdio::null()).process_group(0).kill_on_drop(true).status();
+        let called = format!("`{program} {verb} {name}`");
+        let ended = tokio::time::timeout(HOOK_WAIT, ended).await;
+        let ended =
+            ended.or_usage(format!("{called} did not end within {} s", HOOK_WAIT.as_secs()))?;
+        match ended.or_usage(format!("cannot run {called}"))? {
+            status if status.success() => {
+                let bytes =
+                    std::fs::read(out.path()).or_internal("cannot read the hook's output")?;
+                Ok(String::from_utf8_lossy(&bytes).into_owned())
+            }
+            status => Err(CliError::usage(format!("{called} has failed ({status})"))),
+        }
+    }
+}
+
+/// Runs until it is interrupted. The machines then stay, and the next call finds them.
+pub async fn run(global: &Global, args: &Capacity) -> Result<()> {
+    let mut scaler = Scaler::new(args.pool()?);
+    let (access, _) = Access::find(global)?;
+    access.cluster_token()?;
+    if args.hook[0] != "k8s" {
+        invitation(&access, args.start_timeout)?;
+    }
+    let (client, mut signals) = (access.connect().await?, Signals::new()?);
+    // What is wrong at the beginning is the user's mistake. Later errors may pass.
+    let mut listed = Ok(list(args, &access).await?);
+    let (pool, mut told) = (&args.pool, String::new());
+    let text =
+        format!("pool `{pool}` follows the queue with {} to {} machines", args.min, args.max);
+    output::result(global, &json!({ "event": "pool", "pool": pool }), &text);
+    loop {
+        let done = async { round(global, args, &access, &client, &mut scaler, &listed?).await };
+        let failure = done.await.err().map(|error| error.message().to_owned()).unwrap_or_default();
+        if !failure.is_empty() && failure != told {
+            eprintln!("warning: {failure}; trying again");
+        }
+        told = failure;
+        tokio::select! {
+            () = signals.wait() => return Ok(()),
+            () = tokio::time::sleep(args.every.0) => {}
+        }
+        listed = list(args, &access).await;
+    }
+}
+
+async fn list(args: &Capacity, access: &Access) -> Result<BTreeSet<Name>> {
+    let text = args.call(access, "list", args.pool.as_str()).await?;
+    // Also the JSON of a cloud's command line.
+    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
+    Ok(words.filter_map(|word| word.parse().ok()).collect())
+}
+
+async fn round(
+    global: &Global,
+    args: &Capacity,
+    access: &Access,
+    client: &ClusterClient,
+    scaler: &mut Scaler,
+    listed: &BTreeSet<Name>,
+) -> Result<()> {
+    // In this order, work that is placed in between gets no machine of its own.
+    let workers = client.workers().await?;
+    let waiting = client.queue().await?.waiting;
+    let mut failure = None;
+    for step in scaler.decide(listed, &workers, &waiting, Millis(api::now_ms())) {
+        let (event, name, reason, done) = match &step {
+            Step::Start(name) => {
+                let done = match failure.take() {
+                    Some(earlier) => Err(earlier),
+                    None => args.call(access, "start", name.as_str()).await.map(drop),
+                };
+                if done.is_err() {
+                    scaler.start_failed(name, Millis(api::now_ms()));
+                }
+                ("started", name, "work waits, or the pool is below --min", done)
+            }
+            Step::Drain(name) => match client.drain_if_idle(name).await {
+                Err(ClientError::Conflict(_)) => continue,
+                done => ("drained", name, "it is idle", done.map(drop).map_err(CliError::from)),
+            },
+            Step::Stop(name, why) => {
+                if let Err(error) = args.call(access, "stop", name.as_str()).await {
+                    eprintln!("warning: {}; trying again", error.message());
+                    continue;
+                }
+                ("stopped", name, *why, Ok(()))
+            }
+        };
+        match done {
+            Ok(()) => {
+                let document = json!({ "event": event, "worker": name, "reason": reason });
+                output::result(global, &document, &format!("{event} `{name}`: {reason}"));
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    failure.map_or(Ok(()), Err)
+}

@@ -1,0 +1,123 @@
+//! Why each workload waits. Only the reasons of the first ones are recorded, because there may be thousands.
+
+use std::collections::BTreeMap;
+
+use api::queue::{Cause, QueueView, Share, Waiting};
+use api::records::KIND_REPLICAS;
+use api::resources::TaskResources;
+use api::spec::limit::Limit;
+
+use super::Leader;
+use super::index::Workload;
+use super::line::{Entry, Shapes};
+use super::pass::{Pass, Step, what_it_needs};
+use super::preempt::called;
+use super::room::{self, Asks};
+use super::shares::over_quota;
+use super::wait::used_ms;
+use crate::decision::Millis;
+use crate::text::count;
+
+impl Leader {
+    /// The line, and what the projects use.
+    pub fn queue(&self, now: Millis) -> QueueView {
+        let usage = self.usage_for_line();
+        let (mut pass, mut shapes) = (Pass::new(self, usage.as_ref()), Shapes::default());
+        let mut waiting = Vec::new();
+        let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
+            let Asks { cpus, memory, gpus, hosts } = workload.asks();
+            waiting.push(Waiting {
+                position: waiting.len() as u32 + 1,
+                id: workload.id.clone(),
+                name: workload.name.clone(),
+                kind: workload.spec.kind().to_owned(),
+                project: workload.project().to_owned(),
+                user: workload.owner.clone(),
+                priority: workload.priority(),
+                waited_ms: used_ms(Limit::Queued, &workload.status, now),
+                tasks,
+                each: TaskResources { cpus, memory, gpus },
+                hosts,
+                cause,
+                reason,
+            });
+        };
+        for entry in self.line(usage.as_ref(), usize::MAX, now) {
+            let why = self.why(&mut pass, &mut shapes, &entry, now);
+            add(entry.workload, entry.workload.tasks().0, why);
+        }
+        let served = self.index.active().filter(|it| it.spec.kind() == KIND_REPLICAS);
+        for endpoint in served.filter(|it| !it.is_ending()) {
+            let missing = endpoint.tasks().1.saturating_sub(endpoint.gang().len() as u32);
+            if missing > 0 {
+                add(endpoint, missing, self.why_no_replica(&pass, endpoint, missing));
+            }
+        }
+        QueueView { projects: self.shares(&waiting), waiting }
+    }
+
+    fn why<'a>(
+        &self,
+        pass: &mut Pass<'a>,
+        shapes: &mut Shapes,
+        entry: &Entry<'a>,
+        now: Millis,
+    ) -> (Cause, String) {
+        let workload = entry.workload;
+        if entry.is_barred() {
+            return entry.bar(self);
+        }
+        let waits = match pass.step(entry, now) {
+            Step::Start(..) => return (Cause::Soon, "it is about to start".into()),
+            Step::Preempt(_) => return (Cause::Soon, "others are being preempted for it".into()),
+            Step::Wait(waits) => Some(waits),
+            Step::Behind => self.is_unready(workload, now).or_else(|| {
+                let is_large = pass.rooms.is_empty() || !shapes.could_run(self, workload);
+                is_large.then(|| self.is_out_of_reach(workload, &pass.rooms, now)).flatten()
+            }),
+        };
+        let behind = || {
+            let first = pass.before(workload).map(|first| called(first, workload));
+            let first = first.unwrap_or_else(|| "another workload".into());
+            (Cause::Capacity, format!("{}; {first} is first in line", what_it_needs(workload)))
+        };
+        waits.map_or_else(behind, |waits| (waits.cause, waits.text))
+    }
+
+    fn why_no_replica(
+        &self,
+        pass: &Pass<'_>,
+        endpoint: &Workload,
+        missing: u32,
+    ) -> (Cause, String) {
+        let asks = endpoint.asks();
+        if self.allowance(endpoint) == 0 {
+            (Cause::Quota, over_quota(endpoint, self.quota(endpoint.project())))
+        } else if pass.rooms.values().any(|room| room.fits(&asks) > 0) {
+            (Cause::Soon, "its replicas start one after another".into())
+        } else {
+            let slots = count(missing, "slot");
+            (Cause::Capacity, format!("needs {slots}{} for more replicas", room::describe(&asks)))
+        }
+    }
+
+    fn shares(&self, waiting: &[Waiting]) -> Vec<Share> {
+        let usage = self.usage();
+        let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
+        let known = self.terms.keys().map(String::as_str).chain(usage.projects.keys().copied());
+        counts.extend(known.map(|project| (project, 0)));
+        waiting.iter().for_each(|it| *counts.entry(&it.project).or_default() += 1);
+        let share = |(project, waiting): (&str, u32)| {
+            let used = usage.sum(project, |_| true);
+            Share {
+                project: project.to_owned(),
+                quota: self.quota(project),
+                cpus: used.cores(),
+                gpus: used.gpus,
+                running: usage.of(project).len() as u32,
+                waiting,
+            }
+        };
+        counts.into_iter().map(share).collect()
+    }
+}

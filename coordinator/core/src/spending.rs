@@ -1,0 +1,290 @@
+//! What the projects have spent: the records of the ledger, and reports from them. `leader/ledger.rs` writes them.
+//!
+//! Invariant: the time of a workload up to its `accounted_ms` is in the ledger, and later time follows from its record. So each
+//! millisecond counts once, also after the workload is deleted.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use api::budget::Period;
+use api::cost::Cost;
+use api::records::{JobStatus, Workload, noun};
+use api::spec::Spec;
+use api::spending::{BudgetLine, Line, Report, Request};
+use jiff::civil::{Date, date};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::decision::{Millis, Refusal};
+use crate::kinds::team;
+use crate::records::Records;
+use crate::text::quoted;
+
+/// The kind of the [`Entry`]s. An id begins with the day.
+pub const KIND_USAGE: &str = "usage";
+/// The kind of [`Spent`]. The id is the project.
+pub const KIND_SPENT: &str = "spent";
+pub(crate) const DAY_MS: u64 = 86_400_000;
+/// The days of a month. If a cluster has been stopped for longer, the rest counts for the first of them.
+const DAYS_KEPT: u64 = 31;
+/// The longest time of one report.
+const REPORT_DAYS_MAX: u64 = 3_660;
+/// The tags of a workload that count, as in SageMaker.
+const TAGS_MAX: usize = 50;
+const TAG_CHARS_MAX: usize = 256;
+const EPOCH: Date = date(1970, 1, 1);
+
+/// A day of UTC, counted from the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Day(u64);
+
+impl Day {
+    pub(crate) fn of(time: Millis) -> Self {
+        Self(time.0 / DAY_MS)
+    }
+
+    fn date(self) -> Date {
+        EPOCH.saturating_add(std::time::Duration::from_secs(self.0.saturating_mul(86_400)))
+    }
+
+    fn first_of_month(self) -> Self {
+        Self(self.0 + 1 - self.date().day() as u64)
+    }
+
+    fn month(self) -> String {
+        self.to_string().chars().take("2026-01".len()).collect()
+    }
+
+    /// The first and the last day of `2026-12-27` or `2026-12`.
+    fn parse(text: &str) -> Result<(Self, Self), Refusal> {
+        let found = match text.len() {
+            7 => format!("{text}-01").parse::<Date>().ok().map(|it| (it, it.last_of_month())),
+            10 => text.parse::<Date>().ok().map(|it| (it, it)),
+            _ => None,
+        };
+        let day = |it: Date| u64::try_from(it.duration_since(EPOCH).as_hours() / 24).ok().map(Self);
+        found.and_then(|(first, last)| day(first).zip(day(last))).ok_or_else(|| {
+            let expected = "expected one such as 2026-03-31, or a month such as 2026-03";
+            Refusal::Invalid(format!("{} is not a day: {expected}", quoted(text)))
+        })
+    }
+}
+
+impl fmt::Display for Day {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.date())
+    }
+}
+
+/// What the workloads have in common whose costs are added up.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Account {
+    pub(crate) project: String,
+    user: String,
+    /// That of the record that has started the workload, or else its own.
+    kind: String,
+    tags: BTreeMap<String, String>,
+}
+
+impl Account {
+    pub(crate) fn of<S>(workload: &Workload<S>, kind: &str) -> Self {
+        let clip = |text: &String| api::shown::clip(text, TAG_CHARS_MAX);
+        let tags = workload.tags.iter().filter(|(key, _)| !key.starts_with("mlflow."));
+        Self {
+            project: workload.project().to_owned(),
+            user: workload.owner.clone(),
+            kind: workload.parent.as_ref().map_or(noun(kind), |it| it.kind.as_str()).to_owned(),
+            tags: tags.take(TAGS_MAX).map(|(key, value)| (clip(key), clip(value))).collect(),
+        }
+    }
+}
+
+/// Time on workers, and its price.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Used {
+    pub(crate) cost: Cost,
+    gpu_ms: u64,
+}
+
+impl Used {
+    /// That of a workload's present gang in this time.
+    pub(crate) fn by(status: &JobStatus, milliseconds: u64) -> Self {
+        let mut cost = Cost::default();
+        cost.charge_gang(status, milliseconds);
+        let gpus: usize = status.gang.iter().map(|place| place.gpus.len()).sum();
+        Self { cost, gpu_ms: milliseconds.saturating_mul(gpus as u64) }
+    }
+
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.cost = self.cost.plus(other.cost);
+        self.gpu_ms = self.gpu_ms.saturating_add(other.gpu_ms);
+    }
+
+    fn line(&self, group: Vec<String>) -> Line {
+        let (total, seconds) = (self.cost.total(), |ms: u64| ms as f64 / 1e3);
+        Line {
+            group,
+            slot_seconds: seconds(total.rank_ms),
+            spot_slot_seconds: seconds(self.cost.spot.rank_ms),
+            unpriced_slot_seconds: seconds(self.cost.unpriced_ms()),
+            gpu_seconds: seconds(self.gpu_ms),
+            paid: (total.priced_ms > 0).then_some(total.paid),
+            saved: (total.priced_ms > 0).then_some(total.on_demand - total.paid),
+        }
+    }
+}
+
+/// What a workload has used from its last account until a time, on each day.
+pub(crate) fn accrued(status: &JobStatus, until: Millis) -> Vec<(Day, Used)> {
+    let has_slots = status.phase.is_active() && !status.gang.is_empty();
+    let Some(mut from) = status.accounted_ms.filter(|_| has_slots) else { return Vec::new() };
+    let (earliest, mut days) = (Day(Day::of(until).0.saturating_sub(DAYS_KEPT)), Vec::new());
+    while from < until.0 {
+        let day = Day::of(Millis(from)).max(earliest);
+        let end = until.0.min((day.0 + 1).saturating_mul(DAY_MS));
+        days.push((day, Used::by(status, end - from)));
+        from = end;
+    }
+    days
+}
+
+/// What an account has used on one day. Each leader begins entries of its own, so it never has to read one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    pub(crate) day: Day,
+    pub(crate) account: Account,
+    pub(crate) used: Used,
+}
+
+/// The sums that the budget of a project needs. They stay in Raft, so a budget holds while the archive cannot be read.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Spent {
+    total: f64,
+    /// The last days.
+    days: BTreeMap<u64, f64>,
+}
+
+impl Spent {
+    pub(crate) fn add(&mut self, day: Day, used: &Used) {
+        let paid = used.cost.total().paid;
+        self.total += paid;
+        *self.days.entry(day.0).or_default() += paid;
+        self.days.retain(|kept, _| kept + DAYS_KEPT >= day.0);
+    }
+
+    /// In the period that has this time.
+    pub(crate) fn within(&self, period: Period, now: Millis) -> f64 {
+        let first = match period {
+            Period::Day => Day::of(now),
+            Period::Month => Day::of(now).first_of_month(),
+            Period::Total => return self.total,
+        };
+        self.days.range(first.0..).fold(0.0, |sum, (_, paid)| sum + paid)
+    }
+}
+
+/// The value of an entry for one word of [`Request::by`].
+fn value(entry: &Entry, by: &str) -> Option<String> {
+    Some(match by {
+        "project" => entry.account.project.clone(),
+        "user" => entry.account.user.clone(),
+        "kind" => entry.account.kind.clone(),
+        "day" => entry.day.to_string(),
+        "month" => entry.day.month(),
+        _ => {
+            let key = by.strip_prefix("tag:").filter(|key| !key.is_empty())?;
+            entry.account.tags.get(key).cloned().unwrap_or_default()
+        }
+    })
+}
+
+/// The days and the groups that a request means.
+fn checked(request: &Request, now: Millis) -> Result<(Day, Day, Vec<String>), Refusal> {
+    let day = |text: &Option<String>| text.as_deref().map(Day::parse).transpose();
+    let to = day(&request.to)?.map_or(Day::of(now), |(_, last)| last);
+    let from = day(&request.from)?.map_or(to.first_of_month(), |(first, _)| first);
+    if to < from || to.0 - from.0 >= REPORT_DAYS_MAX {
+        return Err(Refusal::Invalid(format!(
+            "found the time from {from} to {to}: expected 1 to {REPORT_DAYS_MAX} days"
+        )));
+    }
+    let (project, user, kind, tags) = Default::default();
+    let any =
+        Entry { day: to, account: Account { project, user, kind, tags }, used: Used::default() };
+    if let Some(other) = request.by.iter().find(|by| value(&any, by).is_none()) {
+        return Err(Refusal::Invalid(format!(
+            "cannot add up by {}: expected project, user, kind, day, month or tag:KEY",
+            quoted(other)
+        )));
+    }
+    match request.by.len() {
+        0 => Ok((from, to, vec!["project".to_owned()])),
+        1..=8 => Ok((from, to, request.by.clone())),
+        found => {
+            Err(Refusal::Invalid(format!("found {found} things to add up by, expected at most 8")))
+        }
+    }
+}
+
+/// The sums and the budgets of the projects that `is_shown`. It reads the archive, so it is not for the leader's loop.
+///
+/// # Errors
+/// If the request is invalid, or a record cannot be read.
+pub fn report(
+    records: &Records,
+    request: &Request,
+    now: Millis,
+    is_shown: &dyn Fn(&str) -> bool,
+) -> Result<Report, Refusal> {
+    let (from, to, by) = checked(request, now)?;
+    let unreadable = |id: &str, error: serde_json::Error| {
+        Refusal::Conflict(format!("cannot read record `{id}`: {error}"))
+    };
+    let (mut groups, mut total) = (BTreeMap::<Vec<String>, Used>::new(), Used::default());
+    let mut count = |entry: &Entry| {
+        if (from..=to).contains(&entry.day) && is_shown(&entry.account.project) {
+            let group = by.iter().filter_map(|by| value(entry, by)).collect();
+            groups.entry(group).or_default().add(&entry.used);
+            total.add(&entry.used);
+        }
+    };
+    let days = (from.0..=to.0).map(Day);
+    for month in days.filter(|day| *day == from || *day == day.first_of_month()) {
+        for (key, found) in records.list(KIND_USAGE, &month.month()) {
+            count(&serde_json::from_slice(&found.json).map_err(|it| unreadable(&key.id, it))?);
+        }
+    }
+    records.sound()?;
+    let mut spent = recorded(records);
+    for (key, found) in Spec::KINDS.iter().flat_map(|kind| records.live(kind, "")) {
+        let workload: Workload<IgnoredAny> =
+            serde_json::from_slice(&found.json).map_err(|it| unreadable(&key.id, it))?;
+        for (day, used) in accrued(&workload.status, now) {
+            spent.entry(workload.project().to_owned()).or_default().add(day, &used);
+            count(&Entry { day, account: Account::of(&workload, &key.kind), used });
+        }
+    }
+    let mut lines: Vec<Line> = groups.into_iter().map(|(group, used)| used.line(group)).collect();
+    if by[0] != "day" && by[0] != "month" {
+        let size = |line: &Line| (line.paid.unwrap_or(0.0), line.slot_seconds);
+        lines.sort_by(|a, b| size(b).0.total_cmp(&size(a).0).then(size(b).1.total_cmp(&size(a).1)));
+    }
+    let projects = team::projects(records).into_iter();
+    let budgets = projects.filter(|it| it.spec.budget.amount.is_some() && is_shown(&it.id));
+    let budgets = budgets.map(|it| {
+        let budget = it.spec.budget;
+        let spent = spent.get(&it.id).map_or(0.0, |all| all.within(budget.period, now));
+        BudgetLine { standing: budget.standing(&it.id, spent), project: it.id, budget, spent }
+    });
+    let (from, to, total) = (from.to_string(), to.to_string(), total.line(Vec::new()));
+    Ok(Report { from, to, by, lines, total, budgets: budgets.collect(), idle: Vec::new() })
+}
+
+/// What the ledger has for the budget of each project.
+pub(crate) fn recorded(records: &Records) -> BTreeMap<String, Spent> {
+    let all = records.live(KIND_SPENT, "");
+    all.filter_map(|(key, it)| Some((key.id.clone(), serde_json::from_slice(&it.json).ok()?)))
+        .collect()
+}

@@ -1,0 +1,47 @@
+//! Priorities, quotas and labels. The decisions have golden scripts of their own, whose names begin with `queue_`.
+
+use crate::common::{
+    ask, ask_json, eventually, scratch, small_job, start, status, submit, undisturbed_digest,
+    up_with_config,
+};
+
+#[test]
+fn a_preempted_job_saves_its_state_and_ends_with_the_same_bits() {
+    let folder = &*scratch();
+    let job = small_job(folder, "[resources]\nranks = 2\n[recovery]\nmax_failures = 0\n");
+    // Only the preemption writes a checkpoint before the end.
+    let sets = ["stop.max_steps=200", "checkpoint.every_steps=0", "queue.host_labels.zone=a"];
+    let expected = undisturbed_digest(&job, folder, &sets[..2]);
+    let (_up, dir) = up_with_config(folder, "[worker]\nlabels = { zone = \"a\" }\n", 2);
+    let mut following = submit(&job, &dir, &sets);
+    following.wait_for_step(1);
+
+    let go = folder.join("go");
+    let wait = format!("until [ -e '{}' ]; do sleep 0.05; done", go.display());
+    let urgent = start(&dir, &["run", "--name", "urgent", "--priority", "5", "sh", "-c", &wait]);
+    eventually("the job to wait", || {
+        let listed = ask(&dir, &["queue"]).expect_code(0).stdout;
+        listed.contains("needs 2 slots on hosts with `zone=a`, 1 of 2 free").then_some(())
+    });
+    let first = &ask_json(&dir, &["queue"]).last_json()["waiting"][0];
+    assert_eq!((&first["name"], &first["cause"]), (&"small".into(), &"capacity".into()));
+    std::fs::write(go, "").expect("written");
+    urgent.finish().expect_code(0);
+    following.finish().expect_code(0);
+
+    let status = status(&dir, "small");
+    assert_eq!(status["model"]["sha256"], expected.as_str(), "{status}");
+    let counts = [&status["preemptions"], &status["failures"], &status["goodput"]["steps_redone"]];
+    assert_eq!(counts, [1, 0, 0], "{status}");
+    let text = ask(&dir, &["job", "small"]).stdout;
+    assert!(text.contains("preempted for `urgent`, which has a higher priority"), "{text}");
+    assert!(text.contains("training continues from step"), "{text}");
+
+    ask(&dir, &["project", "add", "lab", "--cpus", "1"]).expect_code(0);
+    let refused = ask(&dir, &["run", "--project", "lab", "--name", "wide", "--ranks", "2", "true"]);
+    let text = refused.expect_code(2).stderr;
+    assert!(
+        text.contains("`wide` needs 2 processors, but project `lab` has a quota of 1"),
+        "{text}"
+    );
+}
