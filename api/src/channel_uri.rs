@@ -2,7 +2,7 @@
 //!
 //! The result is `file://` with an absolute path, or `s3://bucket/key`. Nothing in it is escaped.
 
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 
@@ -31,11 +31,31 @@ pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
     };
     check_path(&path)?;
     let joined = folder.join(path);
-    let absolute = std::path::absolute(&joined).unwrap_or(joined);
+    let absolute = without_parents(&std::path::absolute(&joined).unwrap_or(joined));
     match absolute.to_str() {
         Some(absolute) => Ok(format!("file://{absolute}")),
         None => Err("the name of the job file's folder is not valid UTF-8: rename it".into()),
     }
+}
+
+/// The same absolute path without `..`, which a cluster with roles refuses.
+fn without_parents(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            // After a link, it leads to the parent of the target.
+            if plain.is_symlink() {
+                plain = plain.canonicalize().unwrap_or(plain);
+            }
+            plain.pop();
+        } else {
+            plain.push(part);
+        }
+    }
+    if path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        plain.push("");
+    }
+    plain
 }
 
 /// Checks an absolute address.
@@ -119,6 +139,7 @@ mod tests {
             format!("file://localhost{at}/Pr%C3%BCfung%201/train%20set.csv"),
             "file://Pr%C3%BCfung%201/train%20set.csv".into(),
             "Prüfung 1/train set.csv".into(),
+            "Prüfung 1/../Prüfung 1/train set.csv".into(),
             format!("{at}/Prüfung 1/train set.csv"),
         ] {
             assert_eq!(resolved(&uri), expected, "{uri}");
@@ -131,6 +152,10 @@ mod tests {
                 assert_eq!(resolve(&resolved, Path::new("/")), Ok(resolved.clone()), "it stays");
             }
         }
+        assert_eq!(resolved("a/b/../../c/"), Ok(format!("file://{at}/c/")));
+        fs::create_dir(folder.path().join("Prüfung 1/inner")).expect("made");
+        std::os::unix::fs::symlink("Prüfung 1/inner", folder.path().join("link")).expect("made");
+        assert!(resolved("link/../a").expect("a path").ends_with("/Prüfung 1/a"));
         // Escapes are only decoded after `file://`.
         assert_eq!(resolved("no%20ne"), Ok(format!("file://{at}/no%20ne")));
         assert_eq!(resolved("s3://b/a%20b//c#?"), Ok("s3://b/a%20b//c#?".into()));
