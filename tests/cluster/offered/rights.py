@@ -11,6 +11,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -44,13 +45,14 @@ ALLOWED = {
     "administrator": ROLES[3:],
     "token": [],
 }
-# Operations on batches succeed, and name their refusals in the answer.
-DENIAL = re.compile("this needs the role|only an administrator may")
+# These operations succeed, and name their refusals in the answer.
+BATCHES = re.compile("Batch|LogPoints")
 # What is sent last, because later rows would not find their records.
 DESTROYS = re.compile(
     "(?!GET ).*(delete|remove|revoke|stop|/rename|apply|roles off)", re.IGNORECASE
 )
 BROKEN = "the row is wrong, or its answer does not come: "
+FLOW = "[source]\nuri = 's3://zz-bucket/KEY'"
 KEYS, COOKIES, VALUES = {}, {}, {}
 SOURCES = (f"127.1.{number // 250}.{number % 250 + 1}" for number in itertools.count())
 
@@ -69,18 +71,19 @@ class Answer:
     is_refused: bool
     is_done: bool
     text: str
+    request: str = ""
     # The address from which it was asked. The audit log has it.
     source: str = ""
 
 
 def cluster(line, caller=None):
-    place = ["--dir", "../login" if caller else "../cluster", "--json"]
+    variables = {"COHORT_KEY": KEYS[caller] if caller else ""}
     # An administrator has no project of its own.
-    place += ["--project", "vision"] if caller == "administrator" else []
+    variables |= {"COHORT_PROJECT": "vision"} if caller == "administrator" else {}
     return subprocess.run(
-        [PROGRAM, *place, *shlex.split(line)],
+        [PROGRAM, "--dir", "../login" if caller else "../cluster", "--json", *shlex.split(line)],
         cwd=SOURCE,
-        env=os.environ | {"COHORT_KEY": KEYS[caller] if caller else ""},
+        env=os.environ | variables,
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -103,8 +106,10 @@ def send_cli(row, caller):
     # clap has refused the row itself.
     if "Usage:" in ended.stderr:
         return Answer(False, False, BROKEN + ended.stderr)
-    is_refused = ended.returncode == 6 or bool(DENIAL.search(ended.stderr))
-    return Answer(is_refused, ended.returncode == 0, ended.stdout + ended.stderr)
+    request = row.detail.replace("flow.toml", FLOW)
+    return Answer(
+        ended.returncode == 6, ended.returncode == 0, ended.stdout + ended.stderr, request
+    )
 
 
 def message(fields):
@@ -140,13 +145,13 @@ def send_grpc(row, caller):
     try:
         text = next(call, b"").decode(errors="replace")
         call.cancel()
-        return Answer(bool(DENIAL.search(text)), True, text)
+        return Answer(False, True, text, row.detail)
     except grpc.RpcError as error:
         codes = grpc.StatusCode
         if error.code() in (codes.UNIMPLEMENTED, codes.DEADLINE_EXCEEDED):
             return Answer(False, False, BROKEN + error.details())
         is_refused = error.code() in (codes.UNAUTHENTICATED, codes.PERMISSION_DENIED)
-        return Answer(is_refused, False, error.details())
+        return Answer(is_refused, False, error.details(), row.detail)
 
 
 def send_command(row, caller):
@@ -162,8 +167,7 @@ def exchange(method, path, headers, body):
     got = link.getresponse()
     text = f"{got.status} {got.getheader('set-cookie', '')}\n{got.read().decode(errors='replace')}"
     link.close()
-    is_refused = got.status in (401, 403) or bool(DENIAL.search(text))
-    return Answer(is_refused, got.status < 400, text, source)
+    return Answer(got.status in (401, 403), got.status < 400, text, path + body, source)
 
 
 def route(row, body=""):
@@ -191,7 +195,9 @@ def send_mlflow(row, caller):
     path = path.replace("PATH", f"{VALUES['artifacts']}/file")
     path = path if path.startswith("/") else f"/api/2.0/{path}"
     query = urlencode({name: it for name, it in fields.items() if not isinstance(it, dict)}, True)
-    detail = f"{path}?{query}" if method == "GET" else f"{path} {json.dumps(fields)}"
+    # The name of an artifact may contain a question mark.
+    has_query = method == "GET" and not row.name.endswith("PATH")
+    detail = f"{path}?{query}" if has_query else f"{path} {json.dumps(fields)}"
     return send_http(replace(row, detail=detail), caller)
 
 
@@ -233,7 +239,10 @@ def fill(text, caller):
 
 def send(row, caller):
     sender = globals()["send_" + row.front.split(" ")[0]]
-    return sender(replace(row, detail=fill(row.detail, caller)), caller)
+    answer = sender(replace(row, detail=fill(row.detail, caller)), caller)
+    if BATCHES.search(row.name) and "this needs the role" in answer.text:
+        return replace(answer, is_refused=True, is_done=False)
+    return answer
 
 
 def read_table():
@@ -276,7 +285,7 @@ def check_complete(rows):
     assert not missing, f"rights.txt needs a row for each of these: {missing}"
 
 
-def made(front, name, detail, caller="approver"):
+def made(front, name, detail, caller):
     answer = send(Row(front, "writer", name, detail), caller)
     assert answer.is_done and not answer.is_refused, (name, answer.text)
     return answer.text[answer.text.find("{") :]
@@ -291,14 +300,16 @@ def create_callers():
     for user, roles in users.items():
         done(f"user add {user} {roles}")
         KEYS[user] = done(f"key create --user {user}")[-1]["key"]
+    # It has chosen its project. Otherwise it would be refused for the default one.
+    KEYS["viewer"] = KEYS["viewer"].replace(".", "_vision.")
     KEYS["shop"] = done("key create --user member --endpoint zz-endpoint")[-1]["key"]
-    KEYS["expired"] = done("key create --user administrator --expires 2s")[-1]["key"]
+    KEYS["expired"] = done("key create --user administrator --expires 4s")[-1]["key"]
     # The command line always shows something.
     KEYS["none"] = KEYS["administrator"][:-64] + "0" * 64
     VALUES["ownkey"] = KEYS["administrator"].split(".")[0]
     done("roles on")
-    login = f"login {ACCESS['coordinators'][0]} --ca {ACCESS['tls']['ca']}"
-    assert cluster(login, "viewer").returncode == 0
+    VALUES.update(grpc=ACCESS["coordinators"][0], ca=ACCESS["tls"]["ca"])
+    made("cli", "login", "$grpc --ca $ca", "approver")
     VALUES["http"] = done("console")[-1]["url"].split("/")[2]
 
 
@@ -318,7 +329,7 @@ def create_records(rows):
     VALUES.update(root=str(ROOT), folder=str(SOURCE), aws={}, mlflow={}, logged="", artifacts="")
     (SOURCE / "labels.csv").write_text("id,label\na,1\n")
     (SOURCE / "rows.csv").write_text("id,at\n1,1\n")
-    (SOURCE / "flow.toml").write_text("[source]\nuri = 's3://zz-bucket/KEY'")
+    (SOURCE / "flow.toml").write_text(FLOW)
     (SOURCE / "pipeline.toml").write_text("name = 'zz-pipeline'\n[steps.a]\ncallback = '?'")
     for row in rows:
         front = row.front.removeprefix("given ")
@@ -328,7 +339,8 @@ def create_records(rows):
         elif front == "token":
             text = json.dumps(done(f"--project vision {row.name} {fill(row.detail, 'approver')}"))
         else:
-            text = made(front, row.name, row.detail)
+            front, _, caller = front.partition(" as ")
+            text = made(front, row.name, row.detail, caller or "approver")
         if "=" in row.level:
             name, field = row.level.split("=")
             VALUES[name] = re.search(f'"{field}": ?"(.*?)"', text)[1]
@@ -358,8 +370,8 @@ def mistake(row, caller, answer):
     if caller in ALLOWED[level]:
         if answer.is_refused:
             return "was refused"
-        # Otherwise `other` would miss only what does not exist.
-        if row.level == "viewer?" and not answer.is_done:
+        # Otherwise `other` would miss only what nobody is shown.
+        if row.level in ("user", "viewer?") and not answer.is_done:
             return "failed"
     elif not answer.is_refused and not ("?" in row.level and caller == "other"):
         return "was not refused"
@@ -368,10 +380,10 @@ def mistake(row, caller, answer):
     elif not answer.is_refused and answer.is_done and "zz-" in answer.text:
         return "was shown a record"
     if caller not in ROLES:
-        asked = fill(row.detail, caller) + row.name
-        told = set(re.findall("zz-[a-z]+", answer.text)) - set(re.findall("zz-[a-z]+", asked))
-        # A refusal, or the message that there is no such record, repeats the name that was sent.
-        if told and not answer.is_refused and caller != "shop" and "?" not in row.level:
+        # An error may repeat the fields that all requests have.
+        known = row.name + row.detail if answer.is_done else answer.request
+        known += " zz-endpoint" if caller == "shop" else ""
+        if told := set(re.findall("zz-[a-z]+", answer.text)) - set(re.findall("zz-[a-z]+", known)):
             return f"was told of {told}"
     return None
 
@@ -381,7 +393,7 @@ def callers(row):
     if os.environ.get("COHORT_TEST_ALL_CALLERS") or not (row.front == "cli" or row.is_of_kind):
         return CALLERS
     refused = [role for role in ROLES if role not in ALLOWED[row.level.rstrip("?!")]]
-    return [*refused[-1:], *ROLES[len(refused) :][:1], "other"]
+    return [*(refused[-1:] or ["expired"]), *ROLES[len(refused) :][:1], "other"]
 
 
 def audited(outcome):
@@ -402,7 +414,7 @@ def main():
     create_records(given)
     sign_in()
     while not send(Row("command", "user", "whoami"), "expired").is_refused:
-        pass
+        time.sleep(0.1)
     kinds = [row for row in rows if row.front == "kind"]
     rows += [replace(one, is_of_kind=True) for row in kinds for one in rows_of_kind(row)]
     rows = [row for row in rows if row.front != "kind" and row.level != "local"]
@@ -423,26 +435,38 @@ def main():
                 )
         return [(*case, it) for case, it in zip(cases, answers, strict=True) if it.is_refused]
 
-    changes = audited("changed")
+    changes, entries = audited("changed"), audited("refused")
     for fronts in (["grpc"], ["command"], ["cli"], ["http", "mlflow", "console", "aws"]):
-        before = count(audited("refused"))
+        before = count(entries)
         found = send_all([case for case in refused if case[0].front.split(" ")[0] in fronts], 2)
         entries = audited("refused")
         addresses = {entry.get("address") for entry in entries}
         # The command line itself refuses what needs the token.
         found = [it for it in found if (it[0].front, it[0].level) != ("cli", "token")]
         refusals += len(found)
+        reasons = {entry["detail"] for entry in entries}
         for row, caller, answer in found:
-            if answer.source and answer.source not in addresses:
+            is_named = answer.source in addresses
+            if not (is_named if answer.source else any(it in answer.text for it in reasons)):
                 mistakes.append(f"{caller} is not in the audit log: {row.front} {row.name}")
-        if count(entries) - before < len(found):
-            mistakes.append(f"{fronts}: {len(found)} refusals, {count(entries) - before} audited")
+        # A command line or a page can be refused several times, a single call only once.
+        spare = count(entries) - before - len(found)
+        if spare < 0 or (spare and fronts in (["grpc"], ["command"])):
+            mistakes.append(f"{fronts}: {len(found)} refusals, {len(found) + spare} audited")
     known = {entry["number"] for entry in changes}
     for entry in audited("changed"):
-        if entry["number"] not in known and entry.get("user") not in ("approver", "administrator"):
+        if entry["number"] not in known:
             mistakes.append(f"a refused request has changed something: {entry}")
     send_all([(row, caller) for row, caller in allowed if "!" not in row.level], 1)
-    log = json.dumps(done("audit --limit 100000"))
+    entries = done("audit --limit 100000")
+    for entry in entries:
+        if [entry.get(it) for it in ("user", "project", "outcome")] == [
+            "other",
+            "vision",
+            "changed",
+        ]:
+            mistakes.append(f"another project was changed: {entry}")
+    log = json.dumps(entries)
     mistakes += [f"the audit log has a secret of {it}" for it in KEYS if KEYS[it][-64:] in log]
     done("audit --verify")
     print(json.dumps({"rows": len(rows), "requests": len(cases), "refusals": refusals}))
