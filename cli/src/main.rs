@@ -94,7 +94,8 @@ fn raise_file_limit() {
 /// Logs go to standard error; only results go to standard output.
 fn start_logging(global: &Global) {
     let level = match global.verbose {
-        0 => "warn",
+        // s3s logs each refused request as two errors. The audit log has them.
+        0 => "warn,s3s::ops=off",
         1 => "info",
         2 => "debug",
         _ => "trace",

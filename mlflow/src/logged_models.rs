@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use api::Name;
 use api::protocol::command::Expected;
 use api::random::random_hex;
-use api::tracking::{KIND_LOGGED_MODEL, Measured};
+use api::tracking::{DEFAULT_EXPERIMENT, KIND_LOGGED_MODEL, Measured};
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::{delete, get, patch, post};
 use axum::{Json, Router};
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::experiment::Experiments;
 use coordinator_core::kinds::logged_model::{LoggedModel, LoggedModelSpec, ModelMetric, Upload};
 use serde_json::{Value, json};
 
@@ -138,6 +139,11 @@ async fn create(caller: Caller, fields: Fields) -> Result<Json<Value>> {
         )));
     }
     let experiment = experiments::active(&caller.client, fields.required("experiment_id")?).await?;
+    // Like a run, it belongs to the project of its experiment.
+    let client = match experiment.id.as_str() {
+        DEFAULT_EXPERIMENT => caller.client.clone(),
+        id => caller.client.in_project(caller.client.record::<Experiments>(id).await?.project()),
+    };
     let spec = LoggedModelSpec {
         title,
         experiment: experiment.id,
@@ -147,7 +153,7 @@ async fn create(caller: Caller, fields: Fields) -> Result<Json<Value>> {
         ..LoggedModelSpec::default()
     };
     let tags = pairs(&fields, "tags")?;
-    Ok(whole(&caller.client.apply::<LoggedModel>(id, &spec, tags, Expected::Absent).await?))
+    Ok(whole(&client.apply::<LoggedModel>(id, &spec, tags, Expected::Absent).await?))
 }
 
 async fn active(caller: &Caller, id: &str) -> Result<Model> {

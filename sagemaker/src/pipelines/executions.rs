@@ -60,6 +60,8 @@ pub(super) async fn answer(
         "RetryPipelineExecution" => retry(api, caller, request, &run).await?,
         "UpdatePipelineExecution" => {
             let change = |run: &mut Run| {
+                // With the name of its pipeline, it would be a new run.
+                run.name = name_of(&run.id)?;
                 keep(&mut run.spec.request, request, &LABELS);
                 run.spec.parallel = parallel(request).or(run.spec.parallel);
                 Ok(())

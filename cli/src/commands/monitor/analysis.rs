@@ -288,9 +288,9 @@ pub(super) async fn report(global: &Global, args: &Report) -> Result<()> {
     let (path, command) = place.ok_or_else(missing)?;
     let (_, section) = Access::find(global)?;
     let store = Store::open(&section, &section.uri).or_usage("cannot open the store")?;
-    let saved = Tree::of_saved(&store, command).await.or_usage("cannot read the report")?;
+    let saved = Tree::of_saved(&store, command).await?;
     let (_, file) = saved.files().find(|(known, _)| *known == path).ok_or_else(missing)?;
-    let page = store.get(&file.key).await.or_usage("cannot read the report")?;
+    let page = store.get(&file.key).await?;
     if let Some(file) = &args.html {
         std::fs::write(file, &page).or_usage(format!("cannot write `{}`", file.display()))?;
     }

@@ -34,7 +34,7 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
         );
     };
     let key = format!("{}/{}.jsonl", hour_folder(api::now_ms()), store::nonce());
-    window::put(&store, &folder, &key, lines).await.or_usage("cannot store the labels")?;
+    window::put(&store, &folder, &key, lines).await?;
     let uri = format!("{}/{key}", folder.trim_end_matches('/'));
     let text = format!(
         "sent {}; the next run joins them with their requests",
