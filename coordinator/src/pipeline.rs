@@ -14,17 +14,18 @@ use std::sync::Arc;
 use api::Name;
 use api::config::StoreSection;
 use api::json_path::JsonPath;
+use api::protocol::tenant::Reach;
 use api::spec::buckets::{Rule, Selection};
 use api::spec::command::SourceId;
 use coordinator_core::kinds::pipeline::{
     CacheEntry, Candidate, Data, Found, InFile, Inputs, KEEP, Keep, LOOK_UP, Lookup, READ, Scope,
-    StepState, StepStatus, Unresolved, cache_folder, digest,
+    StepState, StepStatus, Unresolved, cache_folder, digest, runs_folder,
 };
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use store::buckets::{folder_of, path_of, split};
-use store::{Bucket, Buckets, Entry, Store, StoreError, Tree, digest_content};
+use store::{Bucket, Buckets, Entry, Store, StoreError, Tree, digest_content, reach};
 
 use crate::leader::tasks::{TaskError, Work, Works};
 
@@ -59,7 +60,16 @@ pub fn pipeline_works(section: &StoreSection) -> Works {
     ])
 }
 
-async fn look_up(content: Content, lookup: Lookup) -> Result<Value, TaskError> {
+async fn look_up(mut content: Content, lookup: Lookup) -> Result<Value, TaskError> {
+    content.reach = lookup.tenant.as_ref().map(|tenant| {
+        let store = content.section.uri.trim_end_matches('/');
+        let folder = store.strip_prefix("file://").map(PathBuf::from);
+        let (mut own, runs) =
+            (reach::of(tenant, store, folder.as_slice()), runs_folder(&lookup.pipeline));
+        own.allowed
+            .push(folder.map_or(format!("{store}/{runs}/"), |it| reach::address(&it.join(&runs))));
+        own
+    });
     Ok(json!(content.look_up(lookup).await))
 }
 
@@ -83,6 +93,8 @@ fn failed(error: StoreError) -> TaskError {
 struct Content {
     section: StoreSection,
     store: Store,
+    /// The files that may be read, unless the leader has checked their addresses.
+    reach: Option<Reach>,
     /// The output of one step is the input of the next.
     digests: RefCell<BTreeMap<String, String>>,
     code: RefCell<BTreeMap<String, Rc<Code>>>,
@@ -91,7 +103,8 @@ struct Content {
 impl Content {
     fn open(section: StoreSection) -> Result<Self, StoreError> {
         let store = Store::open(&section, &section.uri)?;
-        Ok(Self { section, store, digests: RefCell::default(), code: RefCell::default() })
+        let (digests, code) = Default::default();
+        Ok(Self { section, store, reach: None, digests, code })
     }
 
     /// Looks up the steps that are ready, then those that their hits have made ready, and so on.
@@ -308,6 +321,7 @@ impl Content {
         let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
         let wrong = |problem: &dyn std::fmt::Display| lasting(format!("{uri}: {problem}"));
+        self.reach.iter().try_for_each(|own| reach::check(own, uri)).map_err(failed)?;
         let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
         let mut json = Vec::new();
         if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {

@@ -5,12 +5,35 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use api::protocol::tenant::Reach;
+use api::protocol::tenant::{Reach, Tenant};
+use api::records::DEFAULT_PROJECT;
 
+use crate::buckets::default_uri;
 use crate::error::StoreError;
 
 /// A rank, a replica and `cluster exec` each work for one project.
 static OF_PROCESS: OnceLock<Reach> = OnceLock::new();
+
+/// The address of a folder, as a [`Reach`] has it.
+pub fn address(path: &Path) -> String {
+    format!("file://{}/", without_links(path).to_string_lossy().trim_end_matches('/'))
+}
+
+/// That of a project. `store`: the address of the cluster's store. `secrets`: the files and folders of the cluster on this host.
+pub fn of(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
+    let bucket = |name: &String| format!("s3://{name}/");
+    let mut allowed: Vec<String> = tenant.folders.iter().map(|path| address(path)).collect();
+    allowed.extend(tenant.buckets.iter().map(bucket));
+    allowed.push(default_uri(store, &format!("projects/{}/", tenant.project)));
+    let mut denied: Vec<String> = secrets.iter().map(|path| address(path)).collect();
+    denied.extend([format!("{}/", store.trim_end_matches('/')), default_uri(store, "projects/")]);
+    if tenant.project == DEFAULT_PROJECT {
+        // It has all that nobody has claimed.
+        allowed.extend(["s3://".to_owned(), default_uri(store, "")]);
+        denied.extend(tenant.other_buckets.iter().map(bucket));
+    }
+    Reach { project: tenant.project.clone(), allowed, denied }
+}
 
 /// From now on, the manifests that this process reads may name only these addresses.
 pub fn limit(reach: Reach) {

@@ -40,13 +40,33 @@ pub struct Reach {
 impl Reach {
     /// Whether an address is the project's. A path must contain no links.
     pub fn contains(&self, address: &str) -> bool {
-        let address = format!("{address}/");
-        let longest = |all: &[String]| {
-            all.iter().filter(|start| address.starts_with(start.as_str())).map(String::len).max()
+        let fits = |address: &str| {
+            let longest = |all: &[String]| {
+                all.iter()
+                    .filter(|start| address.starts_with(start.as_str()))
+                    .map(String::len)
+                    .max()
+            };
+            longest(&self.allowed) > longest(&self.denied)
         };
-        let is_plain = address.split('/').all(|part| !matches!(part, "." | ".."));
-        is_plain && longest(&self.allowed) > longest(&self.denied)
+        // Some servers read `a//b` as `a/b`.
+        let is_clear = |path: &str| {
+            let parts = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
+            let bucket = parts.first().unwrap_or(&"");
+            let is_named = |start: &String| start.starts_with(&format!("s3://{bucket}/"));
+            (is_plain_bucket(bucket) || self.allowed.iter().any(is_named))
+                && fits(&format!("s3://{}/", parts.join("/")))
+        };
+        address.split('/').all(|part| !matches!(part, "." | ".."))
+            && fits(&format!("{address}/"))
+            && address.strip_prefix("s3://").is_none_or(is_clear)
     }
+}
+
+/// Whether no server takes this name for that of another bucket, as it might `%61`, `a#` or `A` for `a`.
+pub fn is_plain_bucket(name: &str) -> bool {
+    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
+    !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }
 
 /// The URL of an HTTP port that listens on `listen`. `reached`: the gRPC address of its coordinator.

@@ -238,7 +238,10 @@ impl Rights {
 
     /// The project of its new records: the chosen one, or the only one in which it can work, or else the default one.
     pub fn project(&self) -> &str {
-        let mut own = self.roles.iter().filter(|(_, role)| **role >= Role::Member);
+        // Who only reads is refused in a project that it knows.
+        let only_reads =
+            !self.is_administrator && self.roles.values().all(|role| *role == Role::Viewer);
+        let mut own = self.roles.iter().filter(|(_, role)| only_reads || **role >= Role::Member);
         match (self.caller.project.as_str(), own.next(), own.next()) {
             ("", Some((only, _)), None) => only,
             ("", ..) => DEFAULT_PROJECT,
@@ -257,9 +260,9 @@ impl Rights {
         if let Some(endpoint) = &self.endpoint {
             return match action == Action::Invoke(endpoint.as_str()) {
                 true => Ok(()),
-                false => {
-                    Err(Denied::because(format!("this key can only call endpoint `{endpoint}`")))
-                }
+                false => Err(Denied::because(format!(
+                    "this key can only call endpoint `{endpoint}`, as a bearer token or with AWS's clients"
+                ))),
             };
         }
         let missing = |what: &str, id: &str| Denied::because(format!("no {what} {}", quoted(id)));

@@ -15,8 +15,13 @@ pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> O
     if !are_on(records) {
         return None;
     }
-    let project = project_of_workload(records, workload.as_str()).unwrap_or(NOBODY.to_owned());
-    let mut tenant = Tenant { project, url: url(), ..Tenant::default() };
+    let project = project_of_workload(records, workload.as_str());
+    Some(Tenant { url: url(), ..of_project(records, project.as_deref().unwrap_or(NOBODY)) })
+}
+
+/// The same without a URL.
+pub(crate) fn of_project(records: &Records, project: &str) -> Tenant {
+    let mut tenant = Tenant { project: project.to_owned(), ..Tenant::default() };
     for project in team::projects(records) {
         match project.id == tenant.project {
             true => tenant.folders = project.spec.folders,
@@ -29,5 +34,5 @@ pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> O
             false => tenant.other_buckets.push(key.id.clone()),
         }
     }
-    Some(tenant)
+    tenant
 }

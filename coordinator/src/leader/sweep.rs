@@ -121,6 +121,8 @@ impl Sweeper {
         self.0.tasks.spawn(async move {
             let is_model = model.is_some();
             let folders = match model {
+                // That would be the whole store.
+                Some(model) if model.trim_matches('/').is_empty() => return,
                 Some(model) => vec![model],
                 None => keys::owned(&workload).to_vec(),
             };

@@ -59,8 +59,11 @@ impl Interceptor for Entrance {
             let unknown = Caller::default().at(Front::CommandLine, peer);
             self.audit.refused(&unknown, "authenticate", "", status.message());
         })?;
-        let is_direct =
-            caller.front == Front::CommandLine && !request.metadata().contains_key(FORWARDED_KEY);
+        // Only a coordinator forwards. A user who says so must not lose its address.
+        let shown = request.metadata().get(TOKEN_KEY);
+        let is_forwarded = request.metadata().contains_key(FORWARDED_KEY)
+            && shown.is_some_and(|it| self.token.accepts(it.as_bytes()));
+        let is_direct = caller.front == Front::CommandLine && !is_forwarded;
         let address = caller.address.or(peer.filter(|_| is_direct));
         request.extensions_mut().insert(Caller { address, ..caller });
         Ok(request)
@@ -106,7 +109,8 @@ impl Entrance {
         target: &str,
         denied: Denied,
     ) -> Status {
-        self.audit.refused(caller, what, target, &denied.message);
+        let who = crate::audit::who_is_refused(&self.raft.records(), caller, what, target);
+        self.audit.refused(who, what, target, &denied.message);
         refused(denied.into(), false)
     }
 

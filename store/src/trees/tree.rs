@@ -356,6 +356,12 @@ impl Tree {
             !path.is_empty()
                 && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
         };
+        // Readers of single files trust these keys, and a user may have written them.
+        let is_content =
+            |file: &StoredFile| file.key.is_empty() || blake3::Hash::from_hex(file.hash()).is_ok();
+        if let Some((path, _)) = tree.files().find(|(_, file)| !is_content(file)) {
+            return Err(StoreError::corrupt(key, format!("the key of `{path}` is no hash")));
+        }
         match tree.entries.keys().find(|path| !is_plain(path)) {
             Some(path) => Err(StoreError::corrupt(key, format!("`{path}` is no relative path"))),
             None => Ok(tree),
@@ -589,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_cannot_write_outside_of_its_folder() {
+    fn a_tree_writes_only_in_its_folder_and_names_only_content() {
         let folder = tempfile::tempdir().expect("a folder");
         let store = store(folder.path());
         for path in ["../x", "/x", "a/../../x", ""] {
@@ -600,5 +606,12 @@ mod tests {
             });
             assert!(read.expect_err("refused").to_string().contains("no relative path"), "{path}");
         }
+        let file = StoredFile { key: "audit/a".into(), bytes: 1, modified_ns: 1, mode: 0 };
+        let tree = Tree { entries: BTreeMap::from([("a".to_owned(), Entry::File(file))]) };
+        let read = run(async {
+            tree.write(&store, "t").await.expect("written");
+            Tree::read(&store, "t").await
+        });
+        assert!(read.expect_err("refused").to_string().contains("is no hash"));
     }
 }

@@ -112,6 +112,12 @@ impl Kind for Analysis {
             let text = format!("analysis `{}` already exists: choose another name", record.name);
             return Err(Refusal::Conflict(text));
         }
+        // Such a window names a folder of the store, in which the leader writes and deletes.
+        let has_cursor = record.spec.window.as_ref().is_some_and(|it| it.selects != Selects::Hours);
+        if has_cursor && record.parent.as_ref().is_none_or(|it| it.kind != "monitor") {
+            let text = "only a monitor can select the files that are new: select `hours`";
+            return Err(Refusal::Invalid(text.into()));
+        }
         if let Some(name) = &mut record.spec.model {
             let found = model::find(view.records(), name)?;
             model::check_approved(view.records(), &found)?;

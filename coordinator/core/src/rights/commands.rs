@@ -231,10 +231,14 @@ pub(crate) fn check_step(records: &Records, apply: &Apply) -> Result<(), Refusal
     let decides = match review(apply) {
         // It never overrules a rejection, and without a policy its approval changes nothing.
         Some(edit) if edit.is_automatic => {
+            // The version can be one of another group than the request names.
+            let version =
+                edit.version.as_ref().and_then(|it| names::locate(records, KIND_MODEL, it));
+            let group = version.as_ref().and_then(|key| key.id.split(':').next());
             let asks = edit.requires_approval || edit.group.requires_approval;
             match edit.approval == Some(Approval::Pending) {
                 true => edit.version.is_some(),
-                false => asks || requires_approval(records, name.as_str())?,
+                false => asks || requires_approval(records, group.unwrap_or(name.as_str()))?,
             }
         }
         other => other.is_some(),

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use api::protocol::tenant::is_plain_bucket;
 use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_MODEL};
 use api::tracking::KIND_LOGGED_MODEL;
 use serde::Serialize;
@@ -20,8 +21,9 @@ use crate::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_COPY, KIND_PIPELINE_RU
 use crate::kinds::publish::PUBLISH;
 use crate::kinds::team::{self, Bucket, OWN_BUCKET, Roles};
 use crate::kinds::trigger::Trigger;
-use crate::kinds::{Kind, RecordOf, alarm};
+use crate::kinds::{Envelope, Kind, RecordOf, alarm};
 use crate::records::Records;
+use crate::tenant;
 use crate::text::quoted;
 
 /// The work that stands for a task which is not allowed. It fails with its input.
@@ -48,6 +50,11 @@ fn below<'a>(uri: &'a str, folder: &str) -> Option<&'a str> {
     rest.strip_prefix('/').or(rest.is_empty().then_some(rest))
 }
 
+/// The names in a path.
+fn parts(path: &str) -> Vec<&str> {
+    path.split('/').filter(|part| !matches!(*part, "" | ".")).collect()
+}
+
 /// The project of all objects that begin with an address. Empty: they are the cluster's, or those of several projects.
 pub fn project_of_address(records: &Records, uri: &str) -> String {
     let path = uri.strip_prefix("s3://").unwrap_or_default();
@@ -56,18 +63,18 @@ pub fn project_of_address(records: &Records, uri: &str) -> String {
         return String::new();
     }
     let store = store(records);
+    // It is a prefix of the keys of the store, or a reader drops its empty parts.
+    let may_be_store = |prefix: &str| prefix.starts_with(key) || path.contains("//");
     let files = match below(uri, &store) {
         Some(inside) => inside.strip_prefix("files/"),
         None if bucket == OWN_BUCKET => Some(key),
-        // It is a prefix of the keys of the store.
-        None if below(&store, &format!("s3://{bucket}")).is_some_and(|it| it.starts_with(key)) => {
-            None
-        }
+        None if below(&store, &format!("s3://{bucket}")).is_some_and(may_be_store) => None,
         None => {
             let owner = records.get_live(Bucket::NAME, bucket).map(|it| Belongs::of(&it.json));
             return match owner {
                 Some(owner) => owner.map(|it| it.project().to_owned()).unwrap_or_default(),
-                None => DEFAULT_PROJECT.to_owned(),
+                None if is_plain_bucket(bucket) => DEFAULT_PROJECT.to_owned(),
+                None => String::new(),
             };
         }
     };
@@ -93,9 +100,20 @@ pub(crate) fn check_references(
         return Ok(());
     }
     let (scope, spec) = (Scope { records, project, store: store(records) }, json!(spec));
-    let checked = scope.check("", &spec).and_then(|()| scope.check_serving(kind, &spec));
+    let checked = scope.check("", &spec).and_then(|()| scope.check_outputs(&spec));
+    let checked = checked.and_then(|()| scope.check_serving(kind, &spec));
+    let checked = checked.and_then(|()| check_whole(kind, &spec));
     records.sound()?;
     Ok(checked.map_err(Denied::because)?)
+}
+
+/// A version takes its folder with it when it is deleted. A part of a folder may be another project's, too.
+fn check_whole(kind: &str, spec: &Value) -> Result<(), String> {
+    let key = spec["files"]["fact"]["key"].as_str().filter(|_| kind == KIND_MODEL);
+    match key.filter(|key| key.strip_prefix("imported/").is_some_and(|it| it.contains('/'))) {
+        Some(key) => Err(format!("the files {} are only a part of a model", quoted(key))),
+        None => Ok(()),
+    }
 }
 
 /// Tells a new task its project, or replaces it if it names what belongs to another one.
@@ -111,7 +129,17 @@ pub(crate) fn confine(records: &Records, project: &str, task: &mut Task) {
     {
         input.insert("project".to_owned(), json!(project));
     }
-    // Outputs were checked with their workload, and the cache has parts of addresses.
+    // The cache has parts of addresses, and checks the files that it reads itself.
+    if task.work == LOOK_UP
+        && are_on(records)
+        && let Some(input) = task.input.as_object_mut()
+    {
+        input.insert("tenant".to_owned(), json!(tenant::of_project(records, project)));
+    }
+    if task.work == PUBLISH && are_on(records) {
+        task.input["is_shared"] = json!(true);
+    }
+    // Outputs were checked with their workload.
     if are_on(records)
         && ![PUBLISH, LOOK_UP].contains(&task.work)
         && let Err(why) = (Scope { records, project, store: store(records) }).check("", &task.input)
@@ -146,6 +174,10 @@ impl Scope<'_> {
                 }
                 members.iter().try_for_each(|(key, value)| self.check(key, value))
             }
+            // It is appended to an address, as in a capture.
+            Value::String(text) if key == "folder" && parts(text).contains(&"..") => {
+                Err(format!("found the folder {}, expected one without `..`", quoted(text)))
+            }
             // SageMaker's SDK passes texts in quotes.
             Value::String(text) => match serde_json::from_str::<String>(text) {
                 Ok(decoded) => self.check_text(&decoded),
@@ -155,9 +187,36 @@ impl Scope<'_> {
         }
     }
 
+    /// The files of jobs and models can be read, but only the cluster writes them: it trusts what is there.
+    fn check_outputs(&self, spec: &Value) -> Result<(), String> {
+        let is_ours = |uri: &&str| {
+            let (scheme, path) = uri.split_once("://").unwrap_or_default();
+            let root = if scheme == "file" { "/" } else { "" };
+            let plain = format!("{scheme}://{root}{}", parts(path).join("/"));
+            let top = below(&plain, &self.store).and_then(|key| key.split('/').next());
+            matches!(top, Some("jobs" | "imported"))
+        };
+        match texts(spec, &OUTPUTS).into_iter().find(is_ours) {
+            Some(uri) => Err(format!(
+                "{} is among the cluster's own files: write to a bucket or a folder of project `{}`",
+                quoted(uri),
+                self.project
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Where they are if the store is a folder.
     fn buckets(&self) -> String {
         format!("{}/buckets", self.store)
+    }
+
+    /// The place that the project always has.
+    fn files(&self) -> String {
+        match self.store.starts_with("s3://") {
+            true => format!("`{}/files/projects/{}/`", self.store, self.project),
+            false => format!("`s3://{OWN_BUCKET}/projects/{}/`", self.project),
+        }
     }
 
     fn check_text(&self, text: &str) -> Result<(), String> {
@@ -174,9 +233,10 @@ impl Scope<'_> {
         };
         is_own.then_some(()).ok_or_else(|| {
             format!(
-                "{} does not belong to project `{project}`: use one of its buckets; an administrator adds one with \
+                "{} does not belong to project `{project}`: use {} or one of its buckets; an administrator adds one with \
                  `cluster project set {project} --bucket NAME`",
-                quoted(text)
+                quoted(text),
+                self.files()
             )
         })
     }
@@ -188,11 +248,13 @@ impl Scope<'_> {
 
     fn check_path(&self, uri: &str, path: &str) -> Result<(), String> {
         let project = self.project;
-        let parts = Vec::from_iter(path.split('/').filter(|part| !matches!(*part, "" | ".")));
+        let parts = parts(path);
         let path = format!("/{}", parts.join("/"));
         let plain = format!("file://{path}");
+        if parts.contains(&"..") || !uri.starts_with("file:///") {
+            return Err(format!("found {}, expected an absolute path without `..`", quoted(uri)));
+        }
         let is_own = match (below(&plain, &self.buckets()), below(&plain, &self.store)) {
-            _ if parts.contains(&"..") || !uri.starts_with("file:///") => false,
             (Some(object), _) => self.has_object(&format!("s3://{object}/")),
             (_, Some(key)) => self.has_key(key),
             // It contains the store.
@@ -204,9 +266,10 @@ impl Scope<'_> {
         };
         is_own.then_some(()).ok_or_else(|| {
             format!(
-                "{} is not in a folder of project `{project}`: put the data into a bucket, or have an administrator run \
+                "{} is not in a folder of project `{project}`: put the data into {} or a bucket, or have an administrator run \
                  `cluster project set {project} --folder FOLDER`",
-                quoted(uri)
+                quoted(uri),
+                self.files()
             )
         })
     }
@@ -236,26 +299,26 @@ impl Scope<'_> {
         holders.map(|it| it.project().to_owned()).collect()
     }
 
-    /// Checks the folder of a model.
+    /// Checks the folder of a model. Whoever may read the model reads all below it, and what its lists of files name.
     fn check_files(&self, key: &str) -> Result<(), String> {
-        let is_new = match Vec::from_iter(key.split('/'))[..] {
-            [""] => true,
-            ["imported", _, ..] if key.split('/').any(|part| matches!(part, "" | "." | "..")) => {
-                false
+        let is_new = |folder: &str| match folder.rsplit_once("-compiled-") {
+            Some((id, ms)) if ms.len() < NONCE_DIGITS && ms.parse::<u64>().is_ok() => {
+                // Another project may have had an optimization of this name.
+                let found = self.records.read::<Envelope>(Optimization::NAME, id).ok().flatten();
+                found.is_some_and(|(_, it)| {
+                    it.project() == self.project && it.created_ms.to_string() == ms
+                })
             }
-            ["imported", folder, ..] => match folder.rsplit_once("-compiled-") {
-                Some((id, ms)) if ms.len() < NONCE_DIGITS && ms.parse::<u64>().is_ok() => {
-                    project_of(self.records, Optimization::NAME, id)
-                        .is_some_and(|it| it == self.project)
-                }
-                // Only who has the files knows their digest, or the nonce of their folder.
-                _ => {
-                    is_secret(folder) && (model::may_be_shared(key) || self.holders(key).is_empty())
-                }
-            },
+            // Only who has the files knows their digest, or the nonce of their folder.
+            _ => is_secret(folder) && (model::may_be_shared(key) || self.holders(key).is_empty()),
+        };
+        let is_own = match Vec::from_iter(key.split('/'))[..] {
+            _ if key.split('/').any(|part| matches!(part, "" | "." | "..")) => false,
+            ["imported", folder, ..] => is_new(folder) || self.has_key(key),
+            ["jobs", _, "model", ..] => self.has_key(key),
             _ => false,
         };
-        match is_new || self.has_key(key) {
+        match is_own {
             true => Ok(()),
             false => {
                 Err(format!("the files {} are no model of project `{}`", quoted(key), self.project))
@@ -281,7 +344,8 @@ impl Scope<'_> {
             return Ok(());
         }
         let groups = if kind == KIND_ENDPOINT { texts(spec, &["features"]) } else { Vec::new() };
-        for group in groups {
+        // `GROUP=FIELD` names the field with the id.
+        for group in groups.iter().filter_map(|text| text.split('=').next()) {
             let owner = project_of(self.records, FeatureGroup::NAME, name_of(group).as_str());
             if owner.is_none_or(|owner| owner != self.project) {
                 return Err(format!(
@@ -309,6 +373,8 @@ impl Scope<'_> {
     }
 }
 
+/// The keys of the addresses at which the cluster writes for a record.
+const OUTPUTS: [&str; 6] = ["capture", "failures", "manifests", "offline", "output", "outputs"];
 /// The keys of topics, in triggers and in endpoints.
 const TOPICS: [&str; 2] = ["topic", "topics"];
 

@@ -126,6 +126,7 @@ impl<'a> Engine<'a> {
             environment: active.cloned().collect(),
             is_fresh: self.spec.is_fresh,
             now_ms: self.view.now.0,
+            tenant: None,
         };
         self.tasks.borrow_mut().push(Task { name, work: LOOK_UP, input: json!(lookup) });
     }

@@ -57,6 +57,9 @@ impl Kind for Key {
             key.spec.user.clone_from(&view.user);
         }
         let user = &key.spec.user;
+        if user.is_empty() {
+            return Err(Refusal::Invalid("a key needs a user: name one with --user".into()));
+        }
         if read::<User>(view.records(), user).is_none() {
             return Err(Refusal::NotFound(format!(
                 "no user {}: name one with --user, or add one with `cluster user add`",
