@@ -54,7 +54,7 @@ pub(crate) async fn run(raft: RaftHandle, leadership: Leadership, store: StoreSe
             (0, Vec::new())
         });
         let read = Instant::now();
-        for one in all.iter().filter(|one| one.item.kept_by.is_none()) {
+        for one in all.iter().filter(|one| one.is_free) {
             let (records, item) = (raft.records(), &one.item);
             // An administrator who takes a rule back must not wait for the round.
             if cleanup::rules(&records) != rules || read.elapsed() > TRUSTED_FOR {

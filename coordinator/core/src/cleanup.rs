@@ -17,7 +17,7 @@ use crate::kinds::model_group::ModelGroup;
 use crate::kinds::{self, KINDS, Kind, RecordOf, team};
 use crate::names;
 use crate::records::Records;
-use crate::transaction::RecordKey;
+use crate::transaction::{RecordKey, Write};
 
 const CLEANED: [&str; 3] = [KIND_JOB, KIND_COMMAND, KIND_MODEL];
 
@@ -28,17 +28,20 @@ pub struct Candidate {
     pub item: Item,
     /// The folder of its files, if it is a model.
     pub model_folder: Option<String>,
+    /// Whether nothing refers to it now. Otherwise it is kept, or waits until the rules have deleted what refers to it.
+    pub is_free: bool,
     name: String,
     /// The words that mean it.
     words: Vec<String>,
-    /// Those that mean it, except in the runs and versions of its own name.
+    /// Those that mean it, except in the ended runs and the versions of its own name.
     family_words: Vec<String>,
 }
 
 /// A record that may refer to others.
 struct Holder<'a> {
     key: &'a RecordKey,
-    name: String,
+    /// Its name, if it is a model or a run that has ended.
+    family: Option<String>,
     words: BTreeSet<String>,
 }
 
@@ -49,7 +52,7 @@ impl Candidate {
 
     fn is_kept_by(&self, holder: &Holder<'_>) -> bool {
         let has = |words: &[String]| words.iter().any(|word| holder.words.contains(word));
-        let is_family = holder.name == self.name && CLEANED.contains(&holder.key.kind.as_str());
+        let is_family = holder.family.as_ref() == Some(&self.name);
         !self.is(holder.key) && (has(&self.words) || !is_family && has(&self.family_words))
     }
 
@@ -68,6 +71,17 @@ impl Candidate {
 pub fn rules(records: &Records) -> BTreeMap<String, Rules> {
     let all = team::projects(records).into_iter().map(|it| (it.id, it.spec.cleanup));
     all.filter(|(_, rules)| !rules.is_empty()).collect()
+}
+
+/// The writes that turn all rules off.
+pub fn switch_off(records: &Records) -> Vec<Write> {
+    let all = team::projects(records).into_iter().filter(|it| !it.spec.cleanup.is_empty());
+    let write = |mut project: RecordOf<team::Project>| {
+        project.spec.cleanup = Rules::default();
+        let json = serde_json::json!(project).to_string().into_bytes();
+        Write::Put { key: RecordKey::new(team::Project::NAME, project.id), json }
+    };
+    all.map(write).collect()
 }
 
 /// What is old enough for these rules, each with a record that keeps it. It reads the archive, so it is not for the leader's loop.
@@ -90,7 +104,11 @@ pub fn candidates(
         }
     }
     let mut meant = BTreeMap::<String, Vec<usize>>::new();
+    let (mut due, mut after) = (BTreeMap::new(), BTreeMap::<usize, BTreeSet<usize>>::new());
     for (at, one) in all.iter().enumerate() {
+        if one.item.storage_class.is_none() {
+            due.insert(RecordKey::new(&one.item.kind, &one.item.id), at);
+        }
         for word in one.words.iter().chain(&one.family_words) {
             meant.entry(word.clone()).or_default().push(at);
         }
@@ -101,13 +119,40 @@ pub fn candidates(
             let Some(holder) = read else { continue };
             for at in holder.words.iter().filter_map(|word| meant.get(word)).flatten() {
                 if all[*at].item.kept_by.is_none() && all[*at].is_kept_by(&holder) {
-                    all[*at].item.kept_by = Some(key.to_string());
+                    match due.get(&key) {
+                        Some(other) => after.entry(*at).or_default().extend([*other]),
+                        None => all[*at].item.kept_by = Some(key.to_string()),
+                    }
                 }
             }
         }
     }
     records.sound()?;
+    follow(&mut all, after);
     Ok(all)
+}
+
+/// A dry run must also name what goes in later rounds. `after`: for each candidate, those that refer to it and are due.
+fn follow(all: &mut [Candidate], mut after: BTreeMap<usize, BTreeSet<usize>>) {
+    for (at, one) in all.iter_mut().enumerate() {
+        one.is_free = one.item.kept_by.is_none() && !after.contains_key(&at);
+    }
+    after.retain(|at, _| all[*at].item.kept_by.is_none());
+    let mut goes: Vec<bool> = all.iter().map(|one| one.is_free).collect();
+    let mut left = usize::MAX;
+    while after.len() < left {
+        left = after.len();
+        after.retain(|at, others| {
+            others.retain(|other| !goes[*other]);
+            goes[*at] = others.is_empty();
+            !goes[*at]
+        });
+    }
+    for (at, others) in after {
+        let key = |other: &usize| format!("{}/{}", all[*other].item.kind, all[*other].item.id);
+        let first = others.first().map(key);
+        all[at].item.kept_by = first;
+    }
 }
 
 fn candidate(
@@ -144,7 +189,7 @@ fn candidate(
         };
         let served = found.status.served.iter().map(|it| it.until_ms.unwrap_or(now.0));
         since = served.fold(since.max(found.status.updated_ms), u64::max);
-        words.push(group_word(&name));
+        words.extend([group_word(&name), models_word(job.as_str())]);
         family_words.push(job.to_string());
         (delete_after, model_folder) = (rules.delete_models_after, Some(files.fact.key.clone()));
         kept_by = None;
@@ -158,7 +203,7 @@ fn candidate(
     };
     let (project, kind, id) = (record.project().to_owned(), key.kind.clone(), key.id.clone());
     let item = Item { project, kind, id, unused_since_ms: since, storage_class, kept_by };
-    Ok(Some(Candidate { item, model_folder, name, words, family_words }))
+    Ok(Some(Candidate { item, model_folder, is_free: false, name, words, family_words }))
 }
 
 /// A group of the registry refers to all versions of its name.
@@ -166,16 +211,29 @@ fn group_word(name: &str) -> String {
     format!("@{name}")
 }
 
+/// Means the models of a run, as their folder `jobs/RUN/model` does.
+fn models_word(run: &str) -> String {
+    format!("{run}:model")
+}
+
 fn holder<'a>(key: &'a RecordKey, json: &[u8]) -> serde_json::Result<Option<Holder<'a>>> {
     if kinds::named(&key.kind).is_none() || team::has_kind(&key.kind) {
         return Ok(None);
     }
     let (mut record, mut words) = (serde_json::from_slice::<AnyRecord>(json)?, BTreeSet::new());
+    let mut is_family = key.kind == KIND_MODEL;
+    if is_family {
+        // The versions of one run do not keep each other.
+        record.spec.pointer_mut("/files/fact/key").map(Value::take);
+    }
     if Spec::KINDS.contains(&key.kind.as_str()) {
+        is_family = !record.status["ended_ms"].is_null();
         // An endpoint itself names the models to which it can return.
-        if key.kind == KIND_REPLICAS && !record.status["ended_ms"].is_null() {
+        if key.kind == KIND_REPLICAS && is_family {
             return Ok(None);
         }
+        // `cluster tag NAME` tags the run, whose model has the same name.
+        words.extend(record.tags.contains_key(KEEP_TAG).then(|| models_word(&key.id)));
         // Its status names the model that it has made, and its own name is no reference.
         record.status = record.status.get_mut("tracking").map(Value::take).unwrap_or_default();
         record.spec.get_mut("name").map(Value::take);
@@ -184,18 +242,18 @@ fn holder<'a>(key: &'a RecordKey, json: &[u8]) -> serde_json::Result<Option<Hold
     for part in [&record.spec, &record.status, &serde_json::json!(record.tags)] {
         add_words(part, &mut words);
     }
-    Ok(Some(Holder { key, name: record.name.to_string(), words }))
+    Ok(Some(Holder { key, family: is_family.then(|| record.name.to_string()), words }))
 }
 
-/// Names, and pairs `NAME:VERSION`. SageMaker's names can have capitals.
+/// Names, and pairs `NAME:VERSION`, also from `NAME/VERSION` in MLflow's addresses. SageMaker's names can have capitals.
 fn add_words(value: &Value, words: &mut BTreeSet<String>) {
     match value {
         Value::Array(items) => items.iter().for_each(|item| add_words(item, words)),
         Value::Object(fields) => fields.values().for_each(|field| add_words(field, words)),
         Value::String(text) => {
             let text = text.to_ascii_lowercase();
-            for word in text.split(|it: char| !(it.is_ascii_alphanumeric() || "-:".contains(it))) {
-                let parts: Vec<&str> = word.split(':').collect();
+            for word in text.split(|it: char| !(it.is_ascii_alphanumeric() || "-:/".contains(it))) {
+                let parts: Vec<&str> = word.split([':', '/']).collect();
                 words.extend(parts.windows(2).map(|pair| pair.join(":")));
                 words.extend(parts.into_iter().map(str::to_owned));
             }

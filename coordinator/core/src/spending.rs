@@ -205,7 +205,10 @@ fn checked(request: &Request, now: Millis) -> Result<(Day, Day, Vec<String>), Re
     let day = |text: &Option<String>| text.as_deref().map(Day::parse).transpose();
     let to = day(&request.to)?.map_or(Day::of(now), |(_, last)| last);
     let from = day(&request.from)?.map_or(to.first_of_month(), |(first, _)| first);
-    if to < from || to.0 - from.0 >= REPORT_DAYS_MAX {
+    if to < from {
+        return Err(Refusal::Invalid(format!("the first day, {from}, is after the last, {to}")));
+    }
+    if to.0 - from.0 >= REPORT_DAYS_MAX {
         return Err(Refusal::Invalid(format!(
             "found the time from {from} to {to}: expected 1 to {REPORT_DAYS_MAX} days"
         )));

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
-//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [publishes] [app]     started TASK
+//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [publishes] [app] [program=TEXT]     started TASK
 //! [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100] with both; [gpus=1] with command; [zone=a] [kinds=A100,L4] with hello
 //! cost [REQUEST as JSON] | cleanup     what was spent and is idle; what the rules would do
 //! queue     what waits and why
@@ -986,8 +986,9 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
     let is_limit =
         |(name, _): &(&&str, _)| serde_json::from_value::<Limit>((**name).into()).is_ok();
     let limits: BTreeMap<_, _> = words.pairs.iter().filter(is_limit).collect();
+    let argv = [words.pairs.get("program").unwrap_or(&"train")];
     let spec = serde_json::json!({
-        "name": name, "argv": ["train"], "ranks": ranks, "retries": retries, "instance": instance,
+        "name": name, "argv": argv, "ranks": ranks, "retries": retries, "instance": instance,
         "limits": limits, "rules": rules(words), "app": words.has("app"),
         "queue": queueing(words), "resources": { "gpus": words.number("gpus").unwrap_or(0) },
     });
