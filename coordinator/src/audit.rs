@@ -12,5 +12,5 @@ mod pending;
 mod witness;
 
 pub(crate) use self::log::AuditLog;
-pub(crate) use self::pending::{Appender, Attempt};
+pub(crate) use self::pending::{Appender, Attempt, who_is_refused};
 pub(crate) use self::witness::Witness;

@@ -196,8 +196,7 @@ impl Coordinator {
         filled
     }
 
-    /// Creates the Raft folder of a coordinator from the records in a backup. `origin` is the id of the backup, and `term` that
-    /// in which it was made.
+    /// Creates the Raft folder of a coordinator from the records in a backup. `term` is that in which it was made.
     ///
     /// # Errors
     /// If the folder exists already, or cannot be written.
@@ -205,7 +204,7 @@ impl Coordinator {
         config: &ClusterConfig,
         records: coordinator_core::Records,
         term: u64,
-        origin: &str,
+        origin: &coordinator_core::restored::Restored,
     ) -> Result<(), CoordinatorError> {
         let options = raft_options(config, &Secret::new("unused"))?;
         crate::raft_node::restore(&options, records, term, origin).map_err(|error| {

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::Secret;
-use api::audit::Sink;
+use api::audit::{Sink, Who};
 use api::caller::{Caller, Proof};
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
+use coordinator_core::kinds::team::{self, Key};
 use coordinator_core::rights::Rights;
 use coordinator_core::{Millis, Records};
 use store::Credential;
@@ -207,7 +208,14 @@ impl Gate {
         refused: Refused,
     ) -> Refused {
         if !matches!(refused.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) {
-            self.0.audit.refused(caller, what, target, &refused.message);
+            let mut who = Who::from(caller);
+            // Without rights, a key has no user yet.
+            if let Proof::Key(id) = &caller.proof
+                && let Some(key) = team::read::<Key>(&self.records(), id)
+            {
+                who.user = key.spec.user;
+            }
+            self.0.audit.refused(who, what, target, &refused.message);
         }
         refused
     }

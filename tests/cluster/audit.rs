@@ -44,11 +44,19 @@ fn a_changed_or_removed_entry_is_found_and_a_restored_cluster_continues_the_chai
     let before = search(dir, &[]);
     assert_eq!(texts(&before, "action"), ["submit", "undrain"]);
     assert_eq!(texts(&before, "outcome"), ["changed", "refused"]);
+    assert_eq!(before[1]["target"], "worker/absent");
     let fields = ["target", "key", "project", "front", "address"].map(|name| &before[0][name]);
     assert_eq!(fields, ["command/one", "token", "default", "cli", "127.0.0.1"]);
     assert_eq!(verify().expect_code(0).last_json()["entries"], 2);
     assert_eq!(search(dir, &[]), before);
     group("early");
+    ask(dir, &["project", "add", "gone"]).expect_code(0);
+    ask(dir, &["project", "set", "gone", "--budget", "1", "--budget-warn", "0"]).expect_code(2);
+    ask(dir, &["project", "remove", "gone"]).expect_code(0);
+    let mut details = texts(&search(dir, &["--project", "gone"]), "detail");
+    assert_eq!(details.len(), 3, "{details:?}");
+    details.retain(|it| it.contains("found a warning at 0 %"));
+    assert_eq!(details.len(), 1);
     cluster.stop();
 
     // The store gets further than this copy of the records.
@@ -127,6 +135,8 @@ fn an_encrypted_store_hides_logs_and_buckets_and_its_key_is_renewed_while_it_run
         let [script, at] = [script, dir.as_path()].map(|path| path.to_str().expect("UTF-8"));
         client(&python, dir, &[script, env!("CARGO_BIN_EXE_cluster"), at]).expect_code(0).stdout
     };
+    // All that S3 offers works as in a plain store.
+    boto3(&repository("tests/cluster/sagemaker/buckets.py"));
     let (job, script) = (&small_job(folder, ""), folder.join("put.py"));
     let text = folder.join("text.txt");
     let put =
@@ -150,8 +160,10 @@ fn an_encrypted_store_hides_logs_and_buckets_and_its_key_is_renewed_while_it_run
     ask(dir, &["renew-key"]).expect_code(0);
     fs::write(&key, &new).expect("written");
     assert_eq!(train("after", "in"), weights);
-    // All that S3 offers works as in a plain store.
-    boto3(&repository("tests/cluster/sagemaker/buckets.py"));
+    // A job that waits has a checkpoint under the former key.
+    let more = ["--set", "stop.max_steps=4", "--set", "resources.ranks=8"];
+    ask(dir, &[&["resume", "before"][..], &more].concat()).expect_code(0);
+    ask(dir, &["backup", folder.join("backup").to_str().expect("UTF-8")]).expect_code(0);
     ask(dir, &["audit", "--verify"]).expect_code(0);
     assert_eq!(search(dir, &["--action", "renew-key"]).len(), 1);
     for name in ["before", "after"] {

@@ -281,6 +281,8 @@ fn a_host_joins_with_an_invitation_until_it_expires() {
     let late = join("late", &invite("0s")).finish().expect_code(6);
     assert!(late.stderr.contains("the invitation has expired"), "{late:?}");
     assert!(!folder.join("late").exists(), "{late:?}");
+    let logged = common::ask(&dir, &["audit", "--action", "join"]).expect_code(0).stdout;
+    assert_eq!(logged.matches("127.0.0.1").count(), 1, "the token has left: {logged}");
     let token = dir.join("token");
     let wrong = join("wrong", token.to_str().expect("UTF-8")).finish().expect_code(2);
     assert!(wrong.stderr.contains("the invitation is invalid or incomplete"), "{wrong:?}");

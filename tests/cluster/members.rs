@@ -224,6 +224,7 @@ fn a_backup_of_a_running_cluster_restores_to_new_hosts_unless_it_is_damaged() {
     fs::write(dir.join("store/buckets/data/a b%20ü.csv"), "1").expect("written");
     let modified = |at: &Path| at.join("store/buckets/data/a b%20ü.csv").metadata()?.modified();
     let written = modified(&dir).expect("a time");
+    ask(&dir, &["project", "set", "default", "--delete-runs-after", "90d"]).expect_code(0);
     let mut following = submit(&job, &dir, &["stop.max_steps=400", "checkpoint.every_steps=50"]);
     following.wait_for_checkpoint(50);
     let backup = folder.join("backup");
@@ -248,7 +249,8 @@ fn a_backup_of_a_running_cluster_restores_to_new_hosts_unless_it_is_damaged() {
     }
     assert!(!elsewhere.join("c1").exists() && !elsewhere.join("store").exists());
     for config in &configs {
-        assert_eq!(ask(config, &["restore", name]).expect_code(0).stderr, "");
+        let told = ask(config, &["restore", name]).expect_code(0).stderr;
+        assert!(told.lines().count() == 1 && told.contains("`default` are now off"), "{told}");
     }
     assert_refused(ask(&configs[0], &["restore", name]), 4, "has the records of a cluster already");
 
@@ -260,6 +262,13 @@ fn a_backup_of_a_running_cluster_restores_to_new_hosts_unless_it_is_damaged() {
     assert_eq!(status(&client, "small")["model"]["sha256"], expected);
     assert_eq!(status(&client, "ended")["phase"], "succeeded");
     assert!(elsewhere.join("store/jobs/ended/model/g1/model.safetensors").exists());
+    assert!(!ask(&client, &["get", "project", "default"]).expect_code(0).stdout.contains("90d"));
+    let logged = ask_json(&client, &["audit", "--action", "restore"]).expect_code(0).stdout;
+    assert_eq!(logged.lines().count(), 1, "{logged}");
+    // The former cluster may have used this name after the backup, and left files under it.
+    ask(&client, &["run", "--name", "new", "true"]).expect_code(0);
+    assert!(!elsewhere.join("store/jobs/new").exists());
+    assert_ne!(ask_json(&client, &["job", "new"]).last_json()["id"], "new");
     assert!(elsewhere.join("store/buckets/empty").is_dir());
     assert_eq!(modified(elsewhere).expect("it is there"), written);
 }

@@ -55,7 +55,8 @@ pub async fn audit(global: &Global, args: Audit) -> Result<()> {
     if args.since.zip(until_ms).is_some_and(|(since, until)| since >= until) {
         return Err(CliError::usage("--since must be earlier than --until"));
     }
-    let client = Reader::find(global).await?;
+    // The project may have been removed.
+    let client = Reader::find(&Global { project: None, ..global.clone() }).await?;
     if args.verify {
         let Page { head, problems, entries: notes, .. } = client.audit(None).await?;
         let note = |Entry { event, .. }: &Entry| format!("`{}`: {}", event.target, event.detail);

@@ -65,6 +65,13 @@ impl Copy {
         Ok(is_whole)
     }
 
+    /// Copies the store's former keys, without which older objects cannot be read.
+    async fn add_keys(&mut self) -> Result<()> {
+        let mark = copy_all(&self.from, Some(&self.to), vec![KEYS.to_owned()]).await?;
+        self.objects.extend(mark.into_iter().filter_map(|(key, sum)| Some((key, sum?))));
+        Ok(())
+    }
+
     /// Copies the trees of a command again, which are replaced in place, and then their content. False if they have changed
     /// meanwhile, because content that they named may be gone then.
     async fn add_files(&mut self, command: &Name) -> Result<bool> {
@@ -124,10 +131,10 @@ impl Copy {
 /// Makes the backup.
 pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let (access, section) = Access::find(global)?;
-    let client = Reader::open(global, &access).await?;
-    let mut reply = client.backup().await?;
     // A key reaches only parts of the store.
     let token = access.cluster_token()?;
+    let client = Reader::open(global, &access).await?;
+    let mut reply = client.backup().await?;
     let from = open_raw(&section, &access.store_uri)?;
     let folder = open_empty(&section, &from, &access.store_uri, &args.to).await?;
     let readable = Store::open(&section, &folder.objects_uri)?;
@@ -137,6 +144,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let mut round = 1;
     let (count, missing) = loop {
         let records = coordinator::unpack_records(&reply.records).map_err(CliError::internal)?;
+        copy.add_keys().await?;
         let missing = copy.add_needed(&records, readable).await?;
         let is_whole = args.without_store || (copy.add("").await? && round >= ROUNDS_MIN);
         if (is_whole && missing.is_empty()) || round == ROUNDS_MAX {
@@ -150,8 +158,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
         (reply, round) = (client.backup().await?, round + 1);
     };
 
-    let mark = copy_all(&copy.from, Some(&copy.to), vec![KEYS.to_owned()]).await?;
-    copy.objects.extend(mark.into_iter().filter_map(|(key, sum)| Some((key, sum?))));
+    copy.add_keys().await?;
     let root = copy.from.folder().filter(|_| !args.without_store);
     let buckets =
         root.map(|root| Details::find(root, &copy.objects)).transpose()?.unwrap_or_default();

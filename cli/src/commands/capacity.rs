@@ -212,7 +212,7 @@ async fn round(
     listed: &BTreeSet<Name>,
 ) -> Result<()> {
     // In this order, work that is placed in between gets no machine of its own.
-    let workers = client.workers().await?;
+    let workers = client.workers().await.inspect_err(|_| scaler.leader_failed())?;
     let waiting = client.queue().await?.waiting;
     let mut failure = None;
     for step in scaler.decide(listed, &workers, &waiting, Millis(api::now_ms())) {

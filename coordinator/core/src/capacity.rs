@@ -155,6 +155,11 @@ impl Scaler {
         self.pause(now);
     }
 
+    /// The leader has not answered. Workers go on without one, and need time to find the next.
+    pub fn leader_failed(&mut self) {
+        self.machines.values_mut().for_each(|machine| machine.absent = None);
+    }
+
     fn pause(&mut self, now: Millis) {
         if now >= self.paused_until {
             self.paused_until = now.plus((PAUSE_MS << self.failures.min(8)).min(PAUSE_MAX_MS));

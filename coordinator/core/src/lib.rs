@@ -21,6 +21,7 @@ pub mod members;
 pub mod migrate;
 mod names;
 pub mod records;
+pub mod restored;
 pub mod retention;
 pub mod rights;
 pub mod spending;

@@ -20,7 +20,9 @@ use serde_json::Value;
 
 use crate::decision::Refusal;
 use crate::draft::Draft;
-use crate::kinds::{experiment, model_group, run};
+use crate::kinds::team::Key;
+use crate::kinds::{Kind, experiment, model_group, run};
+use crate::members::Members;
 use crate::records::Records;
 use crate::text::{list, quoted};
 use crate::transaction::RecordKey;
@@ -120,7 +122,10 @@ pub(crate) fn new_id(draft: &mut Draft, records: &Records, spec: &Spec, number: 
     let (kind, name) = (spec.kind(), spec.name());
     let last = name.as_str().rsplit('-').next().unwrap_or_default();
     let looks_like_id = last.bytes().all(|byte| byte.is_ascii_digit()) || run::is_id(name.as_str());
-    let id = match looks_like_id || records.head().has_lost || is_used(records, name) {
+    // After a restore, the store can have the files of workloads that the backup does not know.
+    let is_restored = || Members::of(records).is_some_and(|it| !it.origin.is_empty());
+    let may_be_used = records.head().has_lost || is_used(records, name) || is_restored();
+    let id = match looks_like_id || may_be_used {
         true => name.numbered(number),
         false => name.clone(),
     };
@@ -188,6 +193,10 @@ fn not_found(records: &Records, kind: &str, text: &str) -> String {
     // Their ids would be no help.
     if [KIND_RUN, KIND_EXPERIMENT].contains(&kind) {
         return format!("no {kind} {}: `cluster {kind}s` lists them", quoted(text));
+    }
+    // All their ids are alike, and who follows a suggestion revokes the wrong one.
+    if kind == Key::NAME {
+        return format!("no key {}: `cluster key list` lists them", quoted(text));
     }
     let aliased = text.split_once('@').filter(|(name, _)| kind == KIND_MODEL && !name.is_empty());
     if let Some((name, alias)) = aliased {

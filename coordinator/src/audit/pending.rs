@@ -1,10 +1,11 @@
 //! The events that are in Raft, and not yet in the store.
 
 use api::audit::{Event, Outcome, Sink, Who};
-use api::caller::Caller;
+use api::caller::{Caller, Proof};
 use api::protocol::command::Command;
-use coordinator_core::rights::project_of;
-use coordinator_core::{RecordKey, Records, Refusal, Transaction, Write};
+use coordinator_core::kinds::team::{self, Key};
+use coordinator_core::rights::{Rights, project_of, project_of_workload};
+use coordinator_core::{Millis, RecordKey, Records, Refusal, Transaction, Write, locate};
 use serde::Deserialize;
 use tonic::Status;
 
@@ -63,6 +64,13 @@ impl Appender {
         [write].into_iter().chain(super::log::name_folder(records)).collect()
     }
 
+    /// The writes that note a restore. Without them, nothing would show that entries were lost with the former cluster.
+    pub(crate) fn restored(mut self, records: &Records, backup: &str) -> Vec<Write> {
+        let (who, target) = (Who::unknown("cluster", ""), format!("backup/{backup}"));
+        let detail = "changes after this backup are undone";
+        self.append(records, &[Event::new(who, Outcome::Changed, "restore", &target, detail)])
+    }
+
     /// Refuses a command for whose events there is no room. What runs can always be stopped.
     pub(crate) fn check(&self, records: &Records, command: &Command) -> Result<(), Status> {
         let pending = first(records).map_or(0, |first| self.next.saturating_sub(first));
@@ -80,10 +88,12 @@ impl Appender {
 
 /// What is noted of a command before it is decided. Nothing else of it is logged, because it may have secrets.
 pub(crate) struct Attempt {
-    who: Who,
+    caller: Caller,
     action: &'static str,
     target: String,
     detail: String,
+    /// Whether the message of a refusal could quote a secret.
+    may_quote: bool,
 }
 
 impl Attempt {
@@ -109,29 +119,65 @@ impl Attempt {
             }
             _ => String::new(),
         };
-        Some(Self { who: caller.into(), action: command.name(), target: target(command), detail })
+        let may_quote = match command {
+            Command::Apply(apply) => !OF_TEAM.contains(&apply.kind.as_str()),
+            Command::Stop { .. } | Command::Delete { .. } => false,
+            Command::Drain { .. } | Command::Undrain { .. } => false,
+            _ => true,
+        };
+        let (caller, action) = (caller.clone(), command.name());
+        Some(Self { caller, action, target: target(command), detail, may_quote })
     }
 
     /// The event for its transaction. `records`: those before it.
     pub(crate) fn accepted(mut self, records: &Records, transaction: &Transaction) -> Event {
+        let mut who = Who::from(&self.caller);
         if let Some(subject) = &transaction.subject {
             self.target = subject.to_string();
-            self.who.project = project(records, transaction, subject).unwrap_or_default();
+            who.project = project(records, transaction, subject).unwrap_or_default();
         }
-        Event::new(self.who, Outcome::Changed, self.action, &self.target, &self.detail)
+        Event::new(who, Outcome::Changed, self.action, &self.target, &self.detail)
     }
 
-    pub(crate) fn refused(self, sink: &Sink, refusal: &Refusal) {
-        // The other messages may quote the specification.
+    pub(crate) fn refused(self, records: &Records, sink: &Sink, refusal: &Refusal) {
         let reason = match refusal {
             Refusal::Denied(denied) => denied.message.as_str(),
+            Refusal::Conflict(why) | Refusal::Invalid(why) if !self.may_quote => why.as_str(),
             Refusal::NotFound(_) => "not found",
             Refusal::Conflict(_) => "not possible in the present state",
             Refusal::Invalid(_) => "not valid",
             Refusal::Unavailable(_) => return,
         };
-        sink.refused(self.who, self.action, &self.target, reason);
+        let who = who_is_refused(records, &self.caller, self.action, &self.target);
+        sink.refused(who, self.action, &self.target, reason);
     }
+}
+
+/// A caller with its user, and with the project of the target, or else its own. Searches need both.
+pub(crate) fn who_is_refused(records: &Records, caller: &Caller, what: &str, target: &str) -> Who {
+    // Anybody can cause a refusal, so it must not read the archive.
+    let (records, mut who) = (&records.live_only(), Who::from(caller));
+    if let Proof::Key(id) = &caller.proof
+        && let Some(key) = team::read::<Key>(records, id)
+    {
+        who.user = key.spec.user;
+    }
+    // A submission has only the name of an earlier workload.
+    let found = target.split_once('/').filter(|_| what != "submit");
+    let found = found.and_then(|(kind, name)| match kind {
+        "project" => Some(name.to_owned()),
+        _ if team::SHARED.contains(&kind) => Some(String::new()),
+        "run" | api::records::KIND_WORKLOAD => project_of_workload(records, name),
+        _ => project_of(records, kind, &locate(records, kind, name)?.id),
+    });
+    let own = || {
+        let rights = Rights::of(records, caller, Millis(api::now_ms())).ok()?;
+        match rights.roles.len() == 1 && caller.project.is_empty() {
+            true => rights.roles.into_keys().next(),
+            false => (what == "submit").then(|| rights.project().to_owned()),
+        }
+    };
+    Who { project: found.or_else(own).unwrap_or_else(|| caller.project.clone()), ..who }
 }
 
 /// The project of a record that a transaction writes or deletes.

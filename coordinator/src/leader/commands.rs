@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use api::audit::Who;
 use api::caller::{Caller, Proof, Role};
 use api::protocol::command::{COMMAND_BYTES_MAX, Command};
 use api::protocol::query::{Condition, Operator, Page, Query, Wanted};
@@ -102,7 +103,11 @@ impl Commands {
                 return reply(to_json(&entrance.seal(rights.project(), name, value)?));
             }
             Command::Delete { kind, name, .. } if kind == Project::NAME => {
-                self.check_empty(name).await?
+                if let Err(status) = self.check_empty(name).await {
+                    let who = Who { project: name.clone(), ..Who::from(&rights.caller) };
+                    entrance.audit.refused(who, what, &target(&command), status.message());
+                    return Err(status);
+                }
             }
             Command::Cost { request } => {
                 let report = cost::report(&self.raft, &leadership, rights, request.clone());
@@ -207,6 +212,14 @@ pub(crate) fn target(command: &Command) -> String {
         | Command::Stop { kind, name }
         | Command::Delete { kind, name, .. } => {
             format!("{kind}/{name}")
+        }
+        Command::Resume { name, .. } => format!("{KIND_WORKLOAD}/{name}"),
+        Command::Register { name, .. } => format!("{}/{name}", api::records::KIND_MODEL),
+        Command::Drain { worker, .. } | Command::Undrain { worker } => format!("worker/{worker}"),
+        Command::Log(log) => format!("run/{}", log.run),
+        Command::Experiment(edit) => {
+            let name = edit.id.as_deref().or(edit.title.as_deref());
+            format!("experiment/{}", name.unwrap_or_default())
         }
         _ => String::new(),
     }

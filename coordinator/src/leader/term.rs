@@ -25,6 +25,7 @@ use coordinator_core::flight::{evidence, suspect};
 use coordinator_core::kinds::experiment;
 use coordinator_core::members::Members;
 use coordinator_core::migrate::migrate;
+use coordinator_core::restored::Restored;
 use coordinator_core::{
     Decision, Effect, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
     Transaction,
@@ -177,11 +178,17 @@ impl Term {
         checked.map_err(|error| coordinator_core::Unavailable(error.to_string()))?;
         let migrated = migrate(&records).map_err(|error| TermEnded::Unreadable(error.to_string()));
         let default = experiment::create_default(&records, Millis(api::now_ms()));
-        for mut transaction in migrated?.0.into_iter().chain(default) {
-            tie(&records, &mut transaction);
-            committed(records.apply(records.applied() + 1, &transaction))?;
-            let applied = options.raft.begin(&transaction)?.await;
-            committed(applied.unwrap_or(Err(ProposeError::Stopped))?)?;
+        for transaction in migrated?.0.into_iter().chain(default) {
+            prepare(&options.raft, &mut records, transaction).await?;
+        }
+        if let Some(restored) = Restored::of(&records) {
+            let skips = restored.skip_time(&records, Millis(api::now_ms()));
+            let mut last = Appender::new(&records).restored(&records, &restored.backup);
+            last.push(restored.remove());
+            for writes in skips.into_iter().map(|write| vec![write]).chain([last]) {
+                let transaction = Transaction { writes, ..Transaction::default() };
+                prepare(&options.raft, &mut records, transaction).await?;
+            }
         }
         let clock = Clock::start();
         let now = clock.now();
@@ -479,7 +486,9 @@ impl Term {
         }
         let Decision { mut transaction, effects, reply, reason } = decision;
         match (self.attempt.take(), &reply, &mut transaction) {
-            (Some(attempt), Some(Err(refusal)), _) => attempt.refused(&self.options.audit, refusal),
+            (Some(attempt), Some(Err(refusal)), _) => {
+                attempt.refused(&self.records, &self.options.audit, refusal);
+            }
             (Some(attempt), _, Some(transaction)) => {
                 let event = attempt.accepted(&self.records, transaction);
                 transaction.writes.extend(self.appender.append(&self.records, &[event]));
@@ -641,6 +650,18 @@ struct Decided {
     /// Something is to be committed.
     has_written: bool,
     reply: Option<Result<RecordKey, coordinator_core::Refusal>>,
+}
+
+/// Commits a transaction before the first decision of a term.
+async fn prepare(
+    raft: &RaftHandle,
+    records: &mut Records,
+    mut transaction: Transaction,
+) -> Result<(), TermEnded> {
+    tie(records, &mut transaction);
+    committed(records.apply(records.applied() + 1, &transaction))?;
+    let applied = raft.begin(&transaction)?.await;
+    committed(applied.unwrap_or(Err(ProposeError::Stopped))?)
 }
 
 /// The leader is the only writer: a conflict is a bug, or another leader has written.

@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use coordinator_core::Records;
 use coordinator_core::members::Members;
+use coordinator_core::restored::Restored;
+use coordinator_core::{Records, cleanup};
 use raft::eraftpb::{HardState, Snapshot};
 
 use super::folder::{FolderError, io, sync_folder};
@@ -11,8 +12,8 @@ use super::options::RaftOptions;
 use super::snapshot;
 use super::storage::{Batch, LogStore};
 
-/// Terms and changes of the members continue this far after the backup. The former cluster may have used the next ones, and
-/// objects in its store are named after terms.
+/// Terms, entries and changes of the members continue this far after the backup. The former cluster may have used the next
+/// ones. Objects in its store are named after terms, and the ids of workloads after entries.
 const JUMP: u64 = 1_000_000;
 
 /// The records as a backup has them.
@@ -30,19 +31,26 @@ pub fn unpack_records(packed: &[u8]) -> Result<Records, String> {
     Ok(records)
 }
 
-/// Creates the folder, which must not exist, for the members in `options`. All of them get the same log. `origin` names the
-/// backup, and `term` is that in which it was made.
+/// Creates the folder, which must not exist, for the members in `options`. All of them get the same log. `term` is that in
+/// which the backup was made.
 pub(crate) fn restore(
     options: &RaftOptions,
     mut records: Records,
     term: u64,
-    origin: &str,
+    origin: &Restored,
 ) -> Result<(), FolderError> {
     let changes = Members::of(&records).map_or(0, |former| former.changes) + JUMP;
-    let members =
-        Members { changes, origin: origin.to_owned(), ..Members::first(&options.section.members) };
-    let (index, term) = (records.applied() + 1, term + JUMP);
-    records.apply(index, &members.transaction());
+    let members = Members {
+        changes,
+        origin: origin.backup.clone(),
+        ..Members::first(&options.section.members)
+    };
+    let (index, term) = (records.applied() + JUMP, term + JUMP);
+    let mut transaction = members.transaction();
+    transaction.writes.push(origin.set());
+    // They would at once delete again what the backup brings back.
+    transaction.writes.extend(cleanup::switch_off(&records));
+    records.apply(index, &transaction);
     let data = pack_records(&records)
         .map_err(|cause| FolderError::Unreadable { path: options.dir.clone(), cause })?;
 

@@ -4,6 +4,8 @@
 use std::path::PathBuf;
 
 use api::Secret;
+use api::audit::Sink;
+use api::caller::{Caller, Front};
 use api::config::ClusterConfig;
 use api::pb;
 use api::protocol::invitation::{EXPIRY, WorkerSettings};
@@ -13,6 +15,7 @@ use tonic::{Request, Response, Status};
 pub(crate) struct EnrolmentService {
     pub(crate) token: Secret,
     pub(crate) config: ClusterConfig,
+    pub(crate) audit: Sink,
 }
 
 #[tonic::async_trait]
@@ -47,6 +50,8 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         };
         let json = serde_json::to_vec(&WorkerSettings { token: self.token.clone(), tls, config });
         let json = json.map_err(|error| Status::internal(error.to_string()))?;
+        let host = Caller::default().at(Front::Cluster, gate::address(request.extensions()));
+        self.audit.changed(&host, "join", "token");
         Ok(Response::new(pb::JoinReply { json }))
     }
 }

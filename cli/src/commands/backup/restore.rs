@@ -8,6 +8,7 @@ use api::{ExitClass, NodeId};
 use clap::Args;
 use client::ClusterClient;
 use coordinator::Coordinator;
+use coordinator_core::restored::Restored;
 use serde_json::json;
 use store::Store;
 
@@ -80,7 +81,15 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     if let Some(root) = store.folder() {
         manifest.buckets.restore(root, &present)?;
     }
-    Coordinator::restore(&config, records, manifest.term, &id)?;
+    let ruled = coordinator_core::cleanup::rules(&records);
+    let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
+    Coordinator::restore(&config, records, manifest.term, &origin)?;
+    for project in ruled.keys() {
+        eprintln!(
+            "warning: the rules for old runs and models of project `{project}` are now off, because they would delete \
+             what was restored: tag that with `keep`, and set them again"
+        );
+    }
 
     let token_file = &config.cluster.token_file;
     if !read_token(token_file).is_ok_and(|token| token_id(&token) == manifest.token_id) {

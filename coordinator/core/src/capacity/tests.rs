@@ -141,6 +141,18 @@ fn machines_that_never_join_are_stopped_and_the_pause_grows() {
 }
 
 #[test]
+fn time_without_a_leader_does_not_count_against_a_worker() {
+    let mut world = World::new(1, 1);
+    world.after(0, &[]);
+    world.join(2);
+    world.after(1, &[]);
+    world.workers.clear();
+    assert_eq!(world.after(1, &[]), [0; 3], "it has not found the new leader yet");
+    world.scaler.leader_failed();
+    assert_eq!([60, 30].map(|it| world.after(it, &[])), [[0; 3], [0, 0, 1]]);
+}
+
+#[test]
 fn in_random_histories_a_pool_keeps_its_limits_and_ends_at_its_minimum() {
     for seed in 0..20 {
         let (mut random, mut world) = (ChaCha8Rng::seed_from_u64(seed), World::new(1, 5));
