@@ -16,14 +16,18 @@ use std::sync::Arc;
 
 use api::protocol::session::Assignment;
 use api::protocol::tenant::{Reach, Tenant};
+use api::records::DEFAULT_PROJECT;
+use api::records::place;
 use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, SEARCH_PATHS};
 use api::{Secret, TaskId};
 use nix::unistd::geteuid;
+use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE};
+use store::buckets::default_uri;
 use store::{Credential, Identity, open_secret};
 
 pub(crate) use self::acting::Acting;
 pub(crate) use self::jail::{Jail, give};
-pub(crate) use self::paths::is_stored_model;
+pub(crate) use self::paths::is_stored_data;
 use crate::exec::{Client, Confinement, HostCache};
 use crate::tasks::surroundings::Surroundings;
 
@@ -61,6 +65,7 @@ const INHERITED_PREFIXES: [&str; 7] =
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
 const ENDPOINT: &str = "AWS_ENDPOINT_URL";
+const REGIONS: [&str; 2] = ["AWS_DEFAULT_REGION", "AWS_REGION"];
 /// What SageMaker's API and analyses have given to jobs while roles were off: the keys of their user, or those of the store.
 const FORMER_SECRETS: [&str; 5] =
     [KEY_ID, SECRET_KEY, "AWS_SESSION_TOKEN", ENDPOINT, "AWS_ENDPOINT_URL_S3"];
@@ -95,7 +100,7 @@ impl Tenancy {
             Jail::new(&tenant, shared.folders.folder(&task.workload), store, secrets.clone())
         });
         Self {
-            reach: paths::reach(&tenant, &shared.store.uri, &secrets),
+            reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
             jail,
             paths: paths::of_assignment(assignment, store),
             credential: Credential::of_task(&shared.token, task),
@@ -152,6 +157,7 @@ impl Tenancy {
             url: self.url.clone(),
             key: self.credential.text().reveal().to_owned(),
             ca,
+            files: default_uri(&shared.store.uri, &place(&self.reach.project, "")),
         }
     }
 
@@ -166,7 +172,7 @@ impl Tenancy {
         let of_store = shared.store.s3.secret_access_key.as_ref().map(Secret::reveal);
         let is_former = secrets.get(SECRET_KEY).is_some_and(|key| Some(key.as_str()) == of_store)
             || secrets.get(KEY_ID).is_some_and(|id| id.starts_with("COHORT"));
-        if is_former || spec.request.is_some() {
+        if is_former {
             secrets.retain(|name, _| !FORMER_SECRETS.contains(&name.as_str()));
         }
         let is_set =
@@ -174,22 +180,30 @@ impl Tenancy {
         if self.url.is_empty() || [KEY_ID, ENDPOINT, "AWS_PROFILE"].iter().any(is_set) {
             return;
         }
-        let has_region = ["AWS_DEFAULT_REGION", "AWS_REGION"].iter().any(is_set);
+        let has_region = REGIONS.iter().any(is_set);
         let region = (!has_region).then(|| ("AWS_DEFAULT_REGION", "us-east-1".to_owned()));
         let ca = client.ca_file().filter(|_| self.url.starts_with("https:"));
         let ca = ca.map(|file| ("AWS_CA_BUNDLE", file.to_string_lossy().into_owned()));
+        let has_settings = is_set(&SDK_ADMIN_VARIABLE) || Path::new(SDK_ADMIN_FILE).exists();
+        let settings = client.sdk_file().to_string_lossy().into_owned();
+        let settings = (!has_settings).then_some((SDK_ADMIN_VARIABLE, settings));
         let own = [
             (KEY_ID, self.credential.id.clone()),
             (SECRET_KEY, self.credential.secret.reveal().to_owned()),
             (ENDPOINT, self.url.clone()),
         ];
-        let all = own.into_iter().chain(region).chain(ca);
+        let all = own.into_iter().chain(region).chain(ca).chain(settings);
         secrets.extend(all.map(|(name, value)| (name.to_owned(), value)));
     }
 }
 
-/// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs.
-/// `project`: that of the command, if roles are on.
+/// Whether the credentials of the task take the place of this secret of a command, while roles are on.
+pub(crate) fn is_replaced(spec: &CommandSpec, name: &str) -> bool {
+    spec.request.is_some() && FORMER_SECRETS.contains(&name)
+}
+
+/// Decrypts a secret of a command. One that the leader has encrypted begins with its project, between two NULs. Any other
+/// belongs to the default project. `project`: that of the command, if roles are on.
 pub(crate) fn open_for(
     project: Option<&str>,
     token: &Secret,
@@ -200,7 +214,9 @@ pub(crate) fn open_for(
     let value = open_secret(token, name, sealed).filter(|_| !name.starts_with("webhook "))?;
     match value.reveal().strip_prefix('\0').and_then(|rest| rest.split_once('\0')) {
         Some((own, value)) => project.is_none_or(|it| it == own).then(|| value.to_owned()),
-        None => Some(value.reveal().to_owned()),
+        // SageMaker's API and analyses pass the region in this way.
+        None if REGIONS.contains(&name) => Some(value.reveal().to_owned()),
+        None => project.is_none_or(|it| it == DEFAULT_PROJECT).then(|| value.reveal().to_owned()),
     }
 }
 
@@ -222,7 +238,10 @@ mod tests {
             ("A", "\0b\0x", Some("b"), Some("x")),
             ("A", "\0b\0x", Some("a"), None),
             ("A", "\0b\0x", None, Some("x")),
-            ("A", "x", Some("a"), Some("x")),
+            ("A", "x", Some("a"), None),
+            ("A", "x", Some("default"), Some("x")),
+            ("A", "x", None, Some("x")),
+            ("AWS_REGION", "x", Some("a"), Some("x")),
             ("webhook http://host", "x", Some("a"), None),
         ] {
             let sealed = store::seal_secret(&token, name, &Secret::new(value)).expect("sealed");

@@ -5,37 +5,25 @@ use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
 use api::protocol::session::Assignment;
-use api::protocol::tenant::{Reach, Tenant};
-use api::records::DEFAULT_PROJECT;
-use store::buckets::default_uri;
-use store::reach::{check, without_links};
+use api::protocol::tenant::Reach;
+use store::reach::{address, check, without_links};
 
-fn address(path: &Path) -> String {
-    format!("file://{}/", without_links(path).to_string_lossy().trim_end_matches('/'))
+/// The parts of the key of a path in the folder of the store. Empty: it is not there.
+fn key_parts<'a>(path: &'a Path, store: Option<&Path>) -> Vec<&'a str> {
+    let key = store.and_then(|store| path.strip_prefix(store).ok());
+    let key = key.filter(|key| key.components().all(|part| matches!(part, Component::Normal(_))));
+    key.into_iter().flatten().map(|part| part.to_str().unwrap_or_default()).collect()
 }
 
-/// `store`: the address of the cluster's store. `secrets`: the files and folders of the cluster on this host.
-pub(super) fn reach(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
-    let bucket = |name: &String| format!("s3://{name}/");
-    let mut allowed: Vec<String> = tenant.folders.iter().map(|path| address(path)).collect();
-    allowed.extend(tenant.buckets.iter().map(bucket));
-    allowed.push(default_uri(store, &format!("projects/{}/", tenant.project)));
-    let mut denied: Vec<String> = secrets.iter().map(|path| address(path)).collect();
-    denied.extend([format!("{}/", store.trim_end_matches('/')), default_uri(store, "projects/")]);
-    if tenant.project == DEFAULT_PROJECT {
-        // It has all that nobody has claimed.
-        allowed.extend(["s3://".to_owned(), default_uri(store, "")]);
-        denied.extend(tenant.other_buckets.iter().map(bucket));
-    }
-    Reach { project: tenant.project.clone(), allowed, denied }
+/// Whether a path is that of a step's output in the folder of the store. The leader has checked whose pipeline it is.
+fn is_stored_output(path: &Path, store: Option<&Path>) -> bool {
+    matches!(key_parts(path, store)[..], ["pipelines", _, "runs", _, ..])
 }
 
-/// Whether a path is that of a model in the folder of the store. The leader has checked whose model it is.
-pub(crate) fn is_stored_model(path: &Path, store: Option<&Path>) -> bool {
-    let Some(key) = store.and_then(|store| path.strip_prefix(store).ok()) else { return false };
-    let parts: Vec<_> = key.iter().map(|part| part.to_str().unwrap_or_default()).collect();
-    key.components().all(|part| matches!(part, Component::Normal(_)))
-        && matches!(parts[..], ["jobs", _, "model", ..] | ["imported", _, ..])
+/// The same, or that of a model, whose owner the leader has checked, too.
+pub(crate) fn is_stored_data(path: &Path, store: Option<&Path>) -> bool {
+    is_stored_output(path, store)
+        || matches!(key_parts(path, store)[..], ["jobs", _, "model", ..] | ["imported", _, ..])
 }
 
 /// The local paths that a rank or replica uses. A program opens its own.
@@ -48,9 +36,13 @@ pub(super) fn of_assignment(assignment: &Assignment, store: Option<&Path>) -> Ve
         }
         Assignment::Command(_) => Vec::new(),
     };
-    let is_rank = matches!(assignment, Assignment::Train(_));
+    // A transform also writes, and must not do that to a model.
+    let is_checked = match assignment {
+        Assignment::Train(_) => is_stored_data,
+        _ => is_stored_output,
+    };
     let paths = uris.iter().filter_map(|uri| uri.strip_prefix("file://").map(PathBuf::from));
-    paths.filter(|path| !(is_rank && is_stored_model(path, store))).collect()
+    paths.filter(|path| !is_checked(path, store)).collect()
 }
 
 /// Refuses a path unless all that is below it, and all that its links lead to, is the project's.
@@ -90,6 +82,9 @@ pub(super) fn check_all(reach: &Reach, path: &Path) -> io::Result<()> {
 mod tests {
     use std::process::Command;
 
+    use api::protocol::tenant::Tenant;
+    use store::reach::of as reach;
+
     use super::*;
 
     #[test]
@@ -111,13 +106,13 @@ mod tests {
                 "default",
                 "file:///store",
                 "s3://free/x s3://cohort/x",
-                "s3://theirs/x s3://cohort/projects/a/x",
+                "s3://theirs/x s3://%74heirs/x s3://THEIRS/x s3:///theirs/x s3://cohort/projects/a/x",
             ),
             (
                 "default",
                 "s3://s",
                 "s3://free/x s3://s/files/x",
-                "s3://s/jobs/x s3://s/files/projects/a/x",
+                "s3://s/jobs/x s3://s/files/projects/a/x s3://s/files//projects/a/x",
             ),
         ] {
             let (buckets, other_buckets) = (vec!["mine".into()], vec!["theirs".into()]);

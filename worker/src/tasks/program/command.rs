@@ -29,7 +29,7 @@ use crate::provenance::Inquiry;
 use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders};
 use crate::tasks::surroundings::Surroundings;
-use crate::tenant::{Tenancy, open_for};
+use crate::tenant::{Tenancy, is_replaced, open_for};
 
 /// `replica`: its assignment as a replica, if it serves a model.
 pub(super) fn program(
@@ -103,8 +103,9 @@ pub(super) fn program(
     };
     let of_app = spec.app.then(|| app_secret(&shared.token, &task.workload, generation));
     let of_app = of_app.map(|secret| Ok((SECRET_VARIABLE.to_owned(), secret.reveal().to_owned())));
+    let sealed = spec.secrets.iter().filter(|it| tenancy.is_none() || !is_replaced(&spec, it.0));
     let mut secrets: Result<BTreeMap<String, String>, String> =
-        spec.secrets.iter().map(open).chain(of_app).collect();
+        sealed.map(open).chain(of_app).collect();
     if let (Some(tenancy), Some(client), Ok(secrets)) = (tenancy, &client, &mut secrets) {
         tenancy.add_credentials(&spec, client, shared, secrets);
     }
