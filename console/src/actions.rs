@@ -44,7 +44,7 @@ pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Mark
         ("stop", "Stop", is_active && is_going && phase != Phase::Stopping && !is_model),
         ("delete", "Delete", !(is_default || is_going && (is_workload || kind == KIND_ENDPOINT))),
     ];
-    let may_change = visit.may(Role::Member, kind, id);
+    let may_change = visit.may_change(kind, id);
     html! {
         (crate::lineage::button(kind, id))
         @for (action, name, _) in offered.into_iter().filter(|(.., is_offered)| may_change && *is_offered) {

@@ -36,11 +36,13 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             tr {
                 th scope="row" { (number) }
                 td { (parts::ago(event.time_ms)) }
-                td { (parts::clipped(&event.who.shown(), 50)) }
+                @let who = event.who.shown();
+                @let (user, proof) = who.split_at(who.rfind(" (").unwrap_or(who.len()));
+                td { (parts::clipped(user, 30)) br; small.muted { (parts::clipped(proof, 30)) } }
                 td { (event.who.project) }
-                td { (event.who.front) " " (event.who.address) }
-                td { (parts::clipped(&event.action, 40)) }
-                td { (parts::clipped(&event.target, 50)) }
+                td { (event.who.front) br; small.muted { (event.who.address) } }
+                td { (parts::clipped(&event.action, 24)) }
+                td { (parts::clipped(&event.target, 32)) }
                 td { span.state.failed[event.outcome == Outcome::Refused] { (event.outcome.name()) } }
                 td.prose { (parts::clipped(&event.note(), 120)) }
             }

@@ -10,6 +10,11 @@ use crate::visit::Visit;
 /// Lines that are shown.
 const SHOWN_MAX: usize = 500;
 
+/// A heading of the command line's tables, as the console writes them.
+fn capital(name: &str) -> String {
+    name.chars().take(1).flat_map(char::to_uppercase).chain(name.chars().skip(1)).collect()
+}
+
 pub(crate) async fn show(visit: Visit) -> Result<Page> {
     let given = |name| visit.query.get(name).map(|text| text.trim().to_owned());
     let by = given("by").unwrap_or_else(|| "project".into());
@@ -36,7 +41,7 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             }
         }
     };
-    let header = report.by.iter().map(String::as_str).chain(Line::HEADER);
+    let header = report.by.iter().map(String::as_str).chain(Line::HEADER).map(capital);
     let sums = html! {
         @if report.lines.is_empty() { p.muted { "Nothing has run in this time." } }
         @else { (parts::table("Spent", header, lines)) }
@@ -63,8 +68,8 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             (figure("GPU-hours", gpu_hours, ""))
         }
         (card("Spent", sums))
-        @if !report.budgets.is_empty() { (card("Budgets", parts::table("Budgets", BudgetLine::HEADER, budgets))) }
-        @if !report.idle.is_empty() { (card("Idle", parts::table("Idle", Idle::HEADER, idle))) }
+        @if !report.budgets.is_empty() { (card("Budgets", parts::table("Budgets", BudgetLine::HEADER.map(capital), budgets))) }
+        @if !report.idle.is_empty() { (card("Idle", parts::table("Idle", Idle::HEADER.map(capital), idle))) }
     };
     let command =
         ["cost", "--by", by.as_str(), "--from", report.from.as_str(), "--to", report.to.as_str()];

@@ -90,7 +90,8 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     let header = ["Variant", "Model", "Ready replicas", "Scaling", "Share of requests"];
     let chains = containers::of(visit, &endpoint).await?;
     let places = many::of(visit, &endpoint).await?;
-    page.actions = html! { (crate::model::rollback(&endpoint)) (page.actions) };
+    let may_change = visit.may_change(KIND_ENDPOINT, &endpoint.id);
+    page.actions = html! { (crate::model::rollback(visit, &endpoint)) (page.actions) };
     page.body = html! {
         @if let Some(failure) = &status.failure { p.notice.warning { "The last failure: " (parts::sentence(failure)) } }
         (card("Variants", parts::table("Variants", header, html! { @for row in rows { (row) } })))
@@ -110,9 +111,9 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         (scaling::section(visit, &endpoint).await?)
         (capture::section(visit, &endpoint).await?)
         (crate::monitor::of_endpoint(visit, &endpoint.id).await?)
-        (form(&name, &html! { (containers::choice(&chains)) (many::choice(&places)) }))
+        @if may_change { (form(&name, &html! { (containers::choice(&chains)) (many::choice(&places)) })) }
     };
-    page.assets.extend(crate::charts::ASSETS.into_iter().chain(["try.js"]));
+    page.assets.extend(crate::charts::ASSETS.into_iter().chain(may_change.then_some("try.js")));
     page.command =
         ["metrics", &endpoint.id, "--endpoint", "--since", &format!("{shown}m"), "--plot"]
             .map(str::to_owned)

@@ -5,11 +5,11 @@ mod edit;
 mod form;
 mod preview;
 
-use api::Name;
 use api::caller::Role;
 use api::protocol::command::Expected;
 use api::protocol::query::{Condition, Operator, Query};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::{Name, Secret};
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
@@ -152,7 +152,15 @@ async fn carry_out(visit: &Visit, opened: &Opened, form: &Fields) -> Result<Stri
         Some("reload") => preview::end(visit, name).await?,
         _ => {
             let mut draft = draft.clone();
-            place = draft.change(place, form, &visit.options.token).map_err(Problem::invalid)?;
+            place = draft.change(place, form).map_err(Problem::invalid)?;
+            // Not for a removal, after which the place is another one.
+            let password = form.get("password").filter(|_| form.get("action").is_none());
+            if let Some((secret, password)) = draft.secret(&place).zip(password) {
+                // Its name must be valid first. The leader binds it to the flow's project.
+                draft.flow.check().map_err(Problem::invalid)?;
+                let sealed = client.seal(&secret, &Secret::new(password)).await?;
+                draft.secrets.insert(secret, sealed);
+            }
             let (spec, expected) =
                 (draft.spec().map_err(Problem::invalid)?, Expected::Revision(*revision));
             client.apply::<Saved>(name.clone(), &spec, Default::default(), expected).await?;
@@ -197,14 +205,17 @@ async fn render(visit: &Visit, opened: &Opened, refused: Option<(&Fields, &str)>
     let mut command = ["flow", "run", &format!("{name}.toml")].map(str::to_owned).to_vec();
     command.extend(draft.output.iter().flat_map(|uri| ["--output".to_owned(), uri.clone()]));
     let mut page = Page::new(name.as_str(), body).placed(LIST, command);
+    let may_change = visit.may_change(Saved::NAME, name.as_str());
     page.actions = html! {
-        form.row method="post" {
-            (revision_field)
-            button.primary name="action" value="run" { "Run" }
-            button name="action" value="reload" { "Read the data again" }
+        @if may_change {
+            form.row method="post" {
+                (revision_field)
+                button.primary name="action" value="run" { "Run" }
+                button name="action" value="reload" { "Read the data again" }
+            }
         }
         a.button href={ (path(name.as_str())) "/file" } { "Download" }
-        a.button href={ (path_of(Saved::NAME, name.as_str())) "/delete" } { "Delete" }
+        @if may_change { a.button href={ (path_of(Saved::NAME, name.as_str())) "/delete" } { "Delete" } }
     };
     page.is_live = matches!(answer, Answer::Starting(_));
     page.assets.extend(["flow.css", "flow.js"]);

@@ -39,7 +39,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         @if status.items > 0 { (figures(&spec, &status)) }
         (card("Task", parts::facts(facts)))
     };
-    if is_open {
+    if is_open && visit.may_change(&entry.kind, &entry.envelope.id) {
         page.actions =
             html! { a.button.primary href={ "/apps/" (name) } { "Label" } (page.actions) };
     }

@@ -72,7 +72,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
             tr {
                 th scope="row" { @if endpoint.is_some() { (link(KIND_ENDPOINT, served.endpoint.as_str())) } @else { (served.endpoint) } }
                 td { (parts::ago(served.from_ms)) }
-                td { @match served.until_ms { Some(time) => (parts::ago(time)), None => { "now " @if let Some(it) = endpoint { (rollback(it)) } } } }
+                td { @match served.until_ms { Some(time) => (parts::ago(time)), None => { "now " @if let Some(it) = endpoint { (rollback(visit, it)) } } } }
             }
         }
     };
@@ -81,8 +81,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     if model::has_approval(&version) || group.is_some() {
         page.beside = html! { (page.beside) (badge(approval)) };
     }
-    let may_decide = visit.may(api::caller::Role::Approver, &entry.kind, &entry.envelope.id);
-    page.actions = html! { @if may_decide { (decisions(&version)) } (page.actions) };
+    page.actions = html! { (decisions(visit, &version)) (page.actions) };
     page.command = vec!["models".into(), version.id.clone()];
     page.body = html! {
         @if approval == Approval::Rejected && !serving.is_empty() {
@@ -117,7 +116,7 @@ pub(crate) async fn group_pictures(visit: &Visit, entry: &Entry, page: &mut Page
             tr {
                 th scope="row" { (link(KIND_ENDPOINT, &endpoint.id)) }
                 td.prose { (parts::sentence(&endpoint.status.reason)) }
-                td { (rollback(endpoint)) }
+                td { (rollback(visit, endpoint)) }
             }
         }
     };
@@ -166,7 +165,7 @@ async fn versions(visit: &Visit, name: &Name, group: Option<&Group>) -> Result<M
                 td { (links(&model::serving(version))) }
                 @for name in &metrics { td { @if let Some(value) = values.get(name) { (shown::metric(*value)) } } }
                 td { (parts::ago(version.created_ms)) }
-                @if group.is_some() { td { .row { (decisions(version)) } } }
+                @if group.is_some() { td { .row { (decisions(visit, version)) } } }
             }
         }
     };
@@ -212,7 +211,10 @@ fn badge(approval: Approval) -> Markup {
 }
 
 /// Links to the decisions that would change something.
-fn decisions(version: &Version) -> Markup {
+fn decisions(visit: &Visit, version: &Version) -> Markup {
+    if !visit.may(api::caller::Role::Approver, KIND_MODEL, &version.id) {
+        return html! {};
+    }
     let (path, approval) = (path_of(KIND_MODEL, &version.id), model::approval(version));
     html! {
         @if approval != Approval::Approved { a.button href={ (path) "/approve" } { "Approve" } }
@@ -221,6 +223,7 @@ fn decisions(version: &Version) -> Markup {
 }
 
 /// A link to the rollback of an endpoint, if it has served another model or is trying one.
-pub(crate) fn rollback(endpoint: &EndpointRecord) -> Markup {
-    html! { @if !endpoint.status.earlier.is_empty() || endpoint.status.rollout().is_some() { a.button href={ (path_of(KIND_ENDPOINT, &endpoint.id)) "/rollback" } { "Roll back" } } }
+pub(crate) fn rollback(visit: &Visit, endpoint: &EndpointRecord) -> Markup {
+    let can = !endpoint.status.earlier.is_empty() || endpoint.status.rollout().is_some();
+    html! { @if can && visit.may_change(KIND_ENDPOINT, &endpoint.id) { a.button href={ (path_of(KIND_ENDPOINT, &endpoint.id)) "/rollback" } { "Roll back" } } }
 }

@@ -146,7 +146,7 @@ pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
     };
     page.actions = html! {
         @if let Some((run, _)) = checked { (report_link(run, "Report", true)) }
-        a.button.primary href={ (path_of(Monitor::NAME, &id)) "/run" } { "Run now" }
+        @if visit.may_change(Monitor::NAME, &id) { a.button.primary href={ (path_of(Monitor::NAME, &id)) "/run" } { "Run now" } }
         (page.actions)
     };
     page.assets.push("monitor.css");

@@ -138,11 +138,12 @@ async fn of_run(visit: &Visit, run: RecordOf<PipelineRun>, page: &mut Page) -> R
         }
     };
     let waiting = all().filter(|it| it.status.state == StepState::Waiting);
+    let may_change = visit.may_change(KIND_PIPELINE_RUN, &run.id);
     let parameters = run.spec.parameters.iter().map(|(name, value)| (name, shown(value)));
     page.section = format!("/records/{KIND_PIPELINE}");
     page.command = ["pipeline", "show", &run.id].map(str::to_owned).into();
     page.actions = html! {
-        @if matches!(run.status.phase, Phase::Failed | Phase::Stopped) {
+        @if may_change && matches!(run.status.phase, Phase::Failed | Phase::Stopped) {
             form method="post" action=(target) { button.primary { "Retry" } }
         }
         a.button href=(path_of(KIND_PIPELINE, run.spec.pipeline.as_str())) { "Pipeline" }
@@ -153,9 +154,11 @@ async fn of_run(visit: &Visit, run: RecordOf<PipelineRun>, page: &mut Page) -> R
             form.notice.warning.row method="post" action=(target) {
                 span.grow { "The step " code { (step.name) } " waits for an answer. " @if !step.status.arguments.is_null() { (shown(&step.status.arguments)) } }
                 input type="hidden" name="token" value=(token);
-                input name="note" aria-label="Why" placeholder="Why";
-                button.primary name="answer" value="continue" { "Continue" }
-                button name="answer" value="fail" { "Fail" }
+                @if may_change {
+                    input name="note" aria-label="Why" placeholder="Why";
+                    button.primary name="answer" value="continue" { "Continue" }
+                    button name="answer" value="fail" { "Fail" }
+                }
             }
         }
         .columns {

@@ -1,6 +1,7 @@
 //! A list and a page for every kind of record. A kind adds its pictures in [`pictures`], and nothing else.
 
 use api::Spec;
+use api::caller::Role;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_ENDPOINT, KIND_MODEL, KIND_REPLICAS, Record};
 use api::shown::clip;
@@ -9,7 +10,7 @@ use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use client::Entry;
 use coordinator_core::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_RUN};
-use coordinator_core::kinds::{self, KINDS};
+use coordinator_core::kinds::{self, KINDS, team};
 use maud::{Markup, html};
 
 use crate::list::List;
@@ -40,6 +41,8 @@ async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
         "transform" => crate::transform::pictures(visit, entry, page).await,
         "labeling" => crate::labeling::pictures(visit, entry, page).await,
         "optimization" => crate::optimization::pictures(visit, entry, page).await,
+        "project" => crate::team::project(visit, entry, page).await,
+        "user" => crate::team::user(entry, page),
         _ => Ok(()),
     }
 }
@@ -132,8 +135,12 @@ fn beginning(kind: &str) -> (&'static str, &'static str) {
 
 /// "Endpoint configs".
 fn plural(kind: &str) -> String {
-    let kind = if kind == "labeling" { "labeling job" } else { kind };
-    capital(&format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" }))
+    match kind {
+        "labeling" => "Labeling jobs".to_owned(),
+        "analysis" => "Analyses".to_owned(),
+        "pipeline-copy" => "Pipeline copies".to_owned(),
+        _ => capital(&format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" })),
+    }
 }
 
 pub(crate) fn capital(name: &str) -> String {
@@ -143,7 +150,8 @@ pub(crate) fn capital(name: &str) -> String {
 
 pub(crate) fn title(entry: &Entry) -> &str {
     let title = entry.row.columns.get("title").and_then(|title| title.as_str());
-    title.filter(|title| !title.is_empty()).unwrap_or(&entry.envelope.id)
+    // People can choose their titles at a provider, so only the name says who a user is.
+    title.filter(|title| !title.is_empty() && entry.kind != "user").unwrap_or(&entry.envelope.id)
 }
 
 pub(crate) async fn kinds() -> Page {
@@ -181,11 +189,13 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
     let command = ["get".to_owned(), kind.clone()].into_iter().chain(list.flags());
     let page =
         Page { is_live: found.is_ok(), ..Page::new(plural(&kind), body) }.placed(&path, command);
+    let rights = visit.pass.rights();
+    let may_create = rights.is_administrator || rights.roles.values().any(|it| *it >= Role::Member);
     let actions = html! {
         @match kind.as_str() {
             KIND_MODEL => { a.button href="/records/model-group" { "Groups" } a.button href="/records/optimization" { "Optimizations" } },
-            "flow" => a.button.primary href="/flows" { "New flow" },
-            "notebook" => a.button.primary href="/notebooks" { "New notebook" },
+            "flow" if may_create => a.button.primary href="/flows" { "New flow" },
+            "notebook" if may_create => a.button.primary href="/notebooks" { "New notebook" },
             "feature-group" => a.button href="/feature-search" { "Search features" },
             _ => {},
         }
@@ -215,6 +225,10 @@ fn cell(entry: &Entry, column: &str) -> Markup {
         ("bytes", Some(bytes)) => html! { (api::shown::bytes(bytes)) },
         ("alarm", _) if entry.kind == "alarm" => crate::alarm::badge(&text),
         ("updated", Some(time)) => parts::ago(time),
+        ("expires", time) if entry.kind == "key" => html! { (crate::team::expiry(time)) },
+        ("cost", _) => {
+            html! { (api::spending::money(value.and_then(|it| it.as_f64()))) }
+        }
         ("duration", Some(ms)) => html! { (parts::span(ms)) },
         ("experiment", _) if text == DEFAULT_EXPERIMENT => {
             html! { a href=(path_of(column, &text)) { "Default" } }
@@ -232,13 +246,17 @@ fn cell(entry: &Entry, column: &str) -> Markup {
 fn has_state(kind: &str) -> bool {
     Spec::KINDS.contains(&kind)
         || kind == KIND_RUN
-        || kinds::named(kind).is_some_and(|it| it.is_active())
+        || kinds::named(kind).is_some_and(|it| it.is_active()) && !team::has_kind(kind)
 }
 
 /// Records of one kind. The headings of a `list` sort it.
 pub(crate) fn table(kind: &str, entries: &[Entry], list: Option<List<'_>>) -> Markup {
     let mut columns = columns(kind);
     columns.retain(|column| entries.iter().any(|entry| entry.row.columns.contains_key(*column)));
+    let is_mixed = entries.iter().any(|it| it.envelope.project != entries[0].envelope.project);
+    if is_mixed && !team::SHARED.contains(&kind) {
+        columns.push("project");
+    }
     let heading = |field: &str| {
         let name = column_name(field);
         list.map_or_else(|| html! { (name) }, |list| list.heading(&name, field))
@@ -290,7 +308,7 @@ pub(crate) async fn show(
         ("Created".to_owned(), parts::ago(row.created_ms)),
         ("User".to_owned(), html! { (entry.cell("user")) }),
     ];
-    if !entry.envelope.project.is_empty() {
+    if !entry.envelope.project.is_empty() && !team::SHARED.contains(&kind.as_str()) {
         facts.push(("Project".to_owned(), html! { (entry.envelope.project) }));
     }
     facts.extend(parent.iter().map(|it| {

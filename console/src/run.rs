@@ -47,7 +47,7 @@ async fn render(visit: &Visit, id: &str, tab: &str) -> Result<Page> {
     page.is_live = !run.phase.is_terminal();
     page.beside = parts::state(run.phase);
     page.actions = html! {
-        @if let Some(model) = model_of(&run).filter(|_| visit.may(api::caller::Role::Member, run.kind, id)) {
+        @if let Some(model) = model_of(&run).filter(|_| visit.may_change(run.kind, id)) {
             a.button.primary href={ "/records/" (KIND_MODEL) "/" (segment(&model)) "/deploy" } { "Deploy" }
         }
         (crate::notebook_run::button(&run))

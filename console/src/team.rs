@@ -9,8 +9,8 @@ use api::{Name, now_ms};
 use axum::body::Bytes;
 use axum::http::header;
 use axum::response::{IntoResponse, Redirect, Response};
-use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::team::{Key, KeySpec, Project, ProjectSpec, User, UserSpec};
+use client::{ClientError, ClusterClient, Entry};
+use coordinator_core::kinds::team::{Bucket, Key, KeySpec, Project, ProjectSpec, User, UserSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::rights::Rights;
 use maud::{Markup, html};
@@ -114,6 +114,41 @@ fn user_table(rights: &Rights, users: &[RecordOf<User>]) -> Markup {
     parts::table("Users", ["Name", "Title", "Roles", "Action"], rows)
 }
 
+/// When a key expires.
+pub(crate) fn expiry(time_ms: Option<u64>) -> String {
+    match time_ms.map(|time| time.saturating_sub(now_ms())) {
+        None => "never".to_owned(),
+        Some(0) => "expired".to_owned(),
+        Some(left) => format!("in {}", parts::span(left)),
+    }
+}
+
+/// What the page of a project adds.
+pub(crate) async fn project(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+    let RecordOf::<Project> { id, spec, status, .. } = serde_json::from_str(entry.json.get())?;
+    let buckets = all::<Bucket>(&visit.client.in_project(&id)).await?;
+    let list = |names: Vec<String>| if names.is_empty() { "none".into() } else { names.join(", ") };
+    let facts = [
+        ("Quota", spec.queue.to_string()),
+        ("Budget", spec.budget.to_string()),
+        ("Buckets", list(buckets.into_iter().map(|it| it.id).collect())),
+        ("Folders", list(spec.folders.iter().map(|it| it.display().to_string()).collect())),
+    ];
+    page.body = html! {
+        @if let Some(text) = &status.warning { p.notice.warning { (parts::sentence(text)) } }
+        (card("What it may use", parts::facts(facts)))
+    };
+    Ok(())
+}
+
+/// What the page of a user adds.
+pub(crate) fn user(entry: &Entry, page: &mut Page) -> Result<()> {
+    let RecordOf::<User> { spec, .. } = serde_json::from_str(entry.json.get())?;
+    page.body =
+        html! { p.lead { @if !spec.title.is_empty() { (spec.title) ": " } (spec.summary()) } };
+    Ok(())
+}
+
 fn key_table(keys: &[RecordOf<Key>]) -> Markup {
     let rows = html! {
         @for key in keys {
@@ -121,15 +156,9 @@ fn key_table(keys: &[RecordOf<Key>]) -> Markup {
                 th scope="row" { (key.name) }
                 td { code { (key.id) } }
                 td { (key.spec.user) }
+                td { (expiry(key.spec.expires_ms)) }
                 td {
-                    @match key.spec.expires_ms.map(|time| time.saturating_sub(now_ms())) {
-                        None => "never",
-                        Some(0) => "expired",
-                        Some(left) => { "in " (parts::span(left)) },
-                    }
-                }
-                td {
-                    @if let Some(endpoint) = &key.spec.endpoint { "only endpoint " (endpoint) " " }
+                    @if let Some(endpoint) = &key.spec.endpoint { "only endpoint " (endpoint) @if key.spec.rate.is_some() { ", " } }
                     @if let Some(rate) = key.spec.rate { (rate) " requests/s" }
                 }
                 td { a href={ (path_of(Key::NAME, &key.id)) "/delete" } aria-label={ "Revoke " (key.name) } { "Revoke" } }

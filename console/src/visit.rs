@@ -59,6 +59,11 @@ impl Visit {
         self.pass.rights().allow(&self.pass.records(), Action::Record(role, kind, id)).is_ok()
     }
 
+    /// Whether to offer what changes a record.
+    pub(crate) fn may_change(&self, kind: &str, id: &str) -> bool {
+        self.may(Role::Member, kind, id)
+    }
+
     /// The same with this project for new records.
     pub(crate) fn in_project(&self, project: &str) -> Self {
         Self { client: self.client.in_project(project), ..self.clone() }

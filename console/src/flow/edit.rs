@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use api::Secret;
 use coordinator_core::kinds::flow::FlowSpec;
 use python::flow::{Flow, Keys, StepType, description, is_server};
 use serde_json::{Value, json};
@@ -112,7 +111,7 @@ impl Draft {
     }
 
     /// Follows the form of a place, and returns the place to show next.
-    pub(super) fn change(&mut self, place: Place, form: &Fields, token: &Secret) -> Result<Place> {
+    pub(super) fn change(&mut self, place: Place, form: &Fields) -> Result<Place> {
         let steps = &mut self.flow.steps;
         match (form.get("action"), place) {
             (None, Place::Step(number)) => {
@@ -136,15 +135,15 @@ impl Draft {
                 Ok(Place::Step(number + 1))
             }
             (None, Place::Source) => {
-                self.flow.source = self.source(None, form, token)?;
+                self.flow.source = source(None, form)?;
                 Ok(Place::Source)
             }
-            (None, Place::Table(name)) => self.set_table(name, form, token),
+            (None, Place::Table(name)) => self.set_table(name, form),
             (None, Place::NewTable) => match form.get("name").unwrap_or_default().trim() {
                 name if self.flow.tables.contains_key(name) => {
                     Err(format!("the table `{name}` already exists: choose another name"))
                 }
-                name => self.set_table(name.to_owned(), form, token),
+                name => self.set_table(name.to_owned(), form),
             },
             (Some("remove"), Place::Table(name)) => {
                 self.flow.tables.remove(&name);
@@ -155,30 +154,20 @@ impl Draft {
         }
     }
 
-    fn set_table(&mut self, name: String, form: &Fields, token: &Secret) -> Result<Place> {
-        let keys = self.source(Some(&name), form, token)?;
+    fn set_table(&mut self, name: String, form: &Fields) -> Result<Place> {
+        let keys = source(Some(&name), form)?;
         self.flow.tables.insert(name.clone(), keys);
         Ok(Place::Table(name))
     }
 
-    /// The keys of the source or of a table. Keeps the password in the form.
-    fn source(&mut self, table: Option<&str>, form: &Fields, token: &Secret) -> Result<Keys> {
-        let mut keys = form::read(&description().source, form);
-        make_absolute(&mut keys)?;
-        if let Some(password) = form.get("password") {
-            let usual = format!("PASSWORD_{}", table.unwrap_or("source").to_uppercase());
-            let name = keys.entry("secret").or_insert(usual.into());
-            let name = name.as_str().unwrap_or_default().to_owned();
-            // The token also encrypts invitations and the keys of webhooks, under names of their own.
-            if name == api::protocol::invitation::EXPIRY || name.contains(' ') {
-                return Err(format!(
-                    "a secret cannot have the name `{name:.80}`: choose another one"
-                ));
-            }
-            let sealed = store::seal_secret(token, &name, &Secret::new(password));
-            self.secrets.insert(name, sealed.ok_or("the password has more than 64 KiB")?);
-        }
-        Ok(keys)
+    /// The name of the secret with the password of the source or of a table.
+    pub(super) fn secret(&self, place: &Place) -> Option<String> {
+        let keys = match place {
+            Place::Source => &self.flow.source,
+            Place::Table(name) => self.flow.tables.get(name)?,
+            _ => return None,
+        };
+        keys.get("secret")?.as_str().map(str::to_owned)
     }
 
     fn set_result(&mut self, form: &Fields) -> Result<()> {
@@ -198,6 +187,17 @@ impl Draft {
         keys.extend(self.output.iter().map(|uri| ("output".to_owned(), json!(uri))));
         keys
     }
+}
+
+/// The keys of the source or of a table. They name a secret if the form has a password.
+fn source(table: Option<&str>, form: &Fields) -> Result<Keys> {
+    let mut keys = form::read(&description().source, form);
+    make_absolute(&mut keys)?;
+    if form.get("password").is_some() {
+        let usual = format!("PASSWORD_{}", table.unwrap_or("source").to_uppercase());
+        keys.entry("secret").or_insert(usual.into());
+    }
+    Ok(keys)
 }
 
 fn step(of: &str, form: &Fields) -> Result<Keys> {
@@ -235,7 +235,7 @@ mod tests {
     fn send(draft: &mut Draft, requests: &[(&str, &str)]) -> Result<Place> {
         requests.iter().try_fold(Place::Source, |_, (query, form)| {
             let place = Place::of(&Fields::parse(query.as_bytes()), &draft.flow);
-            draft.change(place, &Fields::parse(form.as_bytes()), &Secret::new("token"))
+            draft.change(place, &Fields::parse(form.as_bytes()))
         })
     }
 
@@ -261,15 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_kept_encrypted_while_a_source_needs_it() {
+    fn a_password_is_kept_while_a_source_needs_it() {
         let mut draft = Draft::default();
         send(&mut draft, &[("", "key.uri=postgresql://u@h/d&key.table=t&password=open+sesame")])
             .expect("valid");
+        assert_eq!(draft.secret(&Place::Source).as_deref(), Some("PASSWORD_SOURCE"));
+        draft.secrets.insert("PASSWORD_SOURCE".into(), "sealed".into());
         let spec = draft.spec().expect("valid");
-        assert!(
-            spec.secrets.contains_key("PASSWORD_SOURCE")
-                && !json!(spec).to_string().contains("sesame")
-        );
+        assert!(spec.secrets.len() == 1 && !json!(spec).to_string().contains("sesame"));
         send(&mut draft, &[("", "key.uri=/a.csv")]).expect("valid");
         assert!(draft.spec().expect("valid").secrets.is_empty());
     }

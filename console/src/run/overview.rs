@@ -231,6 +231,9 @@ async fn details(visit: &Visit, run: &Run) -> Vec<(&'static str, Markup)> {
             html! { (parts::ago(run.created_ms)) @if !run.user.is_empty() { " by " (run.user) } },
         ),
     ];
+    let project = coordinator_core::rights::project_of_workload(&visit.pass.records(), &run.id);
+    let project = project.filter(|it| it != api::records::DEFAULT_PROJECT);
+    rows.extend(project.map(|it| ("Project", html! { (it) })));
     rows.extend(run.ended_ms.map(|ended| ("Ended", parts::ago(ended))));
     for (name, id) in
         [("Parent", run.tags.get(PARENT_TAG).map(String::as_str)), ("Repeats", run.repeats())]

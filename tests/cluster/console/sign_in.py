@@ -142,15 +142,17 @@ def journey(browser, url, old_link):
     # An app is open only while its user is a member of its project.
     linked.goto(f"{url}apps/lab")
     says(linked, "is not ready yet")
-    ada.goto(f"{url}team")
-    check(ada, "team")
+    for name in ("queue", "cost", "audit", "team"):
+        ada.goto(url + name)
+        check(ada, name)
     ada.get_by_label("Name of the user").fill("ann")
     ada.locator("select[name=role]").select_option("viewer")
     ada.get_by_label("In the project").select_option("speech")
     press(ada, "Save user")
     says(linked, "this needs the role member in project `speech`")
     says(typed, "Details", f"{url}records/notebook/lab")
-    expect(typed.get_by_role("link", name="Delete")).to_have_count(0)
+    for name in ("Delete", "Open JupyterLab"):
+        expect(typed.get_by_role("link", name=name)).to_have_count(0)
 
     # Sessions end with their key. Roles follow the groups at the next sign-in.
     press(ada, "Revoke laptop", "link")
