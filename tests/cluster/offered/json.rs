@@ -14,7 +14,9 @@ use crate::common::{
 };
 
 /// Objects whose keys are data, such as the names of metrics.
-const MAPS: [&str; 11] = [
+const MAPS: [&str; 13] = [
+    "labels",
+    "host_labels",
     "values",
     "matched",
     "parameters",
@@ -50,7 +52,9 @@ impl Fields<'_> {
     fn start(&self, name: &str, arguments: &str) -> Running {
         let words: Vec<&str> =
             ["--json", name, arguments].into_iter().flat_map(str::split_whitespace).collect();
-        Running::start(command(Path::new("cluster"), &words).current_dir(self.folder))
+        let mut command = command(Path::new("cluster"), &words);
+        // Without a user, some fields are left out.
+        Running::start(command.env("USER", "ann").current_dir(self.folder))
     }
 
     fn run(&mut self, name: &str, arguments: &str) -> Finished {
