@@ -1,7 +1,7 @@
 //! Network isolation: a program gets a network namespace in which it reaches only the other processes of its command.
 //!
 //! Libraries such as Gloo and NCCL connect to any port of their peers. So each process has an address in a private network,
-//! on a TUN device. A child process carries its packets to the other hosts, in datagrams between the addresses that the
+//! on a TUN device. Its parent carries its packets to the other hosts, in datagrams between the addresses that the
 //! leader has given to the processes. That needs neither root nor a firewall.
 //!
 //! Sources: `Documentation/networking/tuntap.rst` of Linux, and the manual page `netdevice(7)`.
@@ -15,15 +15,17 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::{set_dumpable, set_pdeathsig};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, raise};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
-use nix::unistd::{ForkResult, fork};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::{ForkResult, Pid, fork};
 use serde::{Deserialize, Serialize};
 
 use super::namespace;
@@ -40,6 +42,8 @@ const PACKET_BYTES: i32 = 8_900;
 const RECEIVER_AT: usize = 16;
 /// Room for datagrams that arrive at once. The host may allow less.
 const BUFFER_BYTES: usize = 8 << 20;
+/// A peer has ended if it leaves so many packets in a row unanswered, which takes about 1.5 s.
+const ATTEMPTS_MAX: u32 = 3;
 
 /// The processes of an isolated command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -102,7 +106,7 @@ impl Network {
         Ok(())
     }
 
-    /// Cuts this process off. It must have only one thread.
+    /// Cuts this process off. It must have only one thread. With peers, only a child of it returns.
     pub(super) fn enter(&self) -> io::Result<()> {
         let at = |step: String| {
             move |error: io::Error| io::Error::other(format!("cannot {step}: {error}"))
@@ -139,18 +143,18 @@ impl Network {
         set(&inner, libc::SIOCSIFMTU as _, INTERFACE, &PACKET_BYTES.to_ne_bytes())?;
         set(&inner, libc::SIOCSIFFLAGS as _, INTERFACE, &up)?;
         setsockopt(&outer, sockopt::RcvBuf, &BUFFER_BYTES)?;
+        // A program that is told to stop still needs its peers.
+        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
         // SAFETY: this process has one thread, so the child finds no lock held.
-        if let ForkResult::Child = unsafe { fork() }? {
-            self.carry(&device, &outer);
+        if let ForkResult::Parent { child } = unsafe { fork() }? {
+            self.carry(&device, &outer, child);
         }
-        Ok(())
+        set_pdeathsig(Signal::SIGKILL)?;
+        Ok(mask.thread_set_mask()?)
     }
 
-    /// Passes packets on until the program has ended.
-    fn carry(&self, device: &File, outer: &UdpSocket) -> ! {
-        let _ = set_pdeathsig(Signal::SIGKILL);
-        // A program that is told to stop still needs its peers.
-        let _ = SigSet::all().thread_block();
+    /// Passes packets on, and ends as the program does. It is the parent, because the worker kills what a program leaves.
+    fn carry(&self, device: &File, outer: &UdpSocket, program: Pid) -> ! {
         let size = usize::from(u16::MAX);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -162,14 +166,48 @@ impl Network {
                     }
                 }
             });
-            let (mut device, mut packet) = (device, vec![0; size]);
-            while let Ok(bytes) = device.read(&mut packet) {
-                if let Some(peer) = self.receiver(&packet[..bytes]) {
-                    let _ = outer.send_to(&packet[..bytes], peer);
+            scope.spawn(|| {
+                let (mut device, mut packet) = (device, vec![0; size]);
+                while let Ok(bytes) = device.read(&mut packet) {
+                    if let Some(peer) = self.receiver(&packet[..bytes]) {
+                        let _ = outer.send_to(&packet[..bytes], peer);
+                    }
                 }
+            });
+            std::process::exit(wait_for(program))
+        })
+    }
+}
+
+/// The exit code of the program, when its last bytes have arrived. If a signal has ended it, that also ends this process.
+fn wait_for(program: Pid) -> i32 {
+    match waitpid(program, None) {
+        Ok(WaitStatus::Exited(_, 0)) => {
+            let read =
+                |name| fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default();
+            while ["tcp", "tcp6"].map(read).iter().flat_map(|all| all.lines()).any(is_sending) {
+                std::thread::sleep(Duration::from_millis(10));
             }
-        });
-        std::process::exit(1)
+            0
+        }
+        Ok(WaitStatus::Exited(_, code)) => code,
+        Ok(WaitStatus::Signaled(_, signal, _)) => {
+            let _ = SigSet::from(signal).thread_unblock().and_then(|()| raise(signal));
+            128 + signal as i32
+        }
+        _ => 1,
+    }
+}
+
+/// Whether a line of `/proc/net/tcp` is a closed connection that still has something for a peer that answers.
+fn is_sending(line: &str) -> bool {
+    let is_few = |text: &str| u32::from_str_radix(text, 16).is_ok_and(|count| count < ATTEMPTS_MAX);
+    match Vec::from_iter(line.split_whitespace())[..] {
+        // The states FIN_WAIT1, LAST_ACK and CLOSING.
+        [_, _, _, "04" | "09" | "0B", _, _, repeats, _, probes, ..] => {
+            is_few(repeats) && is_few(probes)
+        }
+        _ => false,
     }
 }
 
