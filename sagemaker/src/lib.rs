@@ -64,7 +64,7 @@ pub use front::router;
 pub use hosting::import_model;
 pub use keys::{variables, variables_of};
 pub use models::current_model;
-pub use packages::{SDK_MODULE, SDK_SETTINGS};
+pub use packages::SDK_MODULE;
 pub use pipelines::describe_step;
 pub use prepare::prepare;
 pub use rerun::{is_reserved, renamed, repeated, set_hyperparameter};

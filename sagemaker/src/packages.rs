@@ -20,8 +20,6 @@ pub(crate) const SETUP: &str = "setup.py";
 const LIST: &str = "requirements.txt";
 /// The Python module that keeps the SageMaker SDK from asking AWS.
 pub const SDK_MODULE: &str = include_str!("sdk.py");
-/// The SDK's settings: its default bucket, and no telemetry.
-pub const SDK_SETTINGS: &str = include_str!("sdk.yaml");
 
 /// Writes what takes the place of an image to the folder `to`. `own`: the folder in it with the user's
 /// `requirements.txt` and `setup.py`. They are not read here, because they may be links.
@@ -44,7 +42,7 @@ pub(crate) fn write_environment(own: &Path, image: &Environment, to: &Path) -> i
             write(&format!("site/{path}"), text)?;
         }
         write("site/cohort_sdk.py", SDK_MODULE)?;
-        write("site/sagemaker.yaml", SDK_SETTINGS)?;
+        write("site/sagemaker.yaml", &python::sdk_settings(None))?;
     }
     write("bin/conda", include_str!("conda.py"))?;
     fs::set_permissions(to.join(FOLDER).join("bin/conda"), Permissions::from_mode(0o755))?;

@@ -40,7 +40,8 @@ pub async fn publish(
     staging: &Path,
     publication: &Publication,
 ) -> Result<(), StoreError> {
-    let publisher = Publisher::begin(section, staging, &publication.command).await?;
+    let mut publisher = Publisher::begin(section, staging, &publication.command).await?;
+    publisher.is_shared = publication.is_shared;
     let mut result = Ok(());
     for output in &publication.outputs {
         result = result.and(publisher.write(publication, output).await);
@@ -59,6 +60,8 @@ struct Publisher {
     /// The key that names the task, and its name.
     token: (String, String),
     saved: Tree,
+    /// As in a [`Publication`].
+    is_shared: bool,
 }
 
 impl Publisher {
@@ -75,7 +78,7 @@ impl Publisher {
             with_retries(|| store.put(&token.0, token.1.clone().into())).await?;
         }
         let saved = Tree::of_saved(&store, command).await?;
-        Ok(Self { store, buckets, own, token, saved })
+        Ok(Self { store, buckets, own, token, saved, is_shared: false })
     }
 
     /// Fails if another task has begun. If that one is a former leader's, this one is tried again.
@@ -186,8 +189,8 @@ impl Publisher {
             return Ok(());
         }
         // Objects have no owner, and the programs of a project close their files to others.
-        let mut readable = tree.clone();
-        for entry in readable.entries.values_mut().filter(|_| uri.starts_with("s3://")) {
+        let (mut readable, is_shared) = (tree.clone(), self.is_shared || uri.starts_with("s3://"));
+        for entry in readable.entries.values_mut().filter(|_| is_shared) {
             if let Entry::File(file) = entry {
                 file.mode |= 0o444;
             }
@@ -378,6 +381,7 @@ mod tests {
                 is_last: false,
                 checkpoints: None,
                 model: None,
+                is_shared: false,
             };
             Self { folder, section: StoreSection { uri, ..StoreSection::default() }, publication }
         }

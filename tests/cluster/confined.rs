@@ -11,14 +11,14 @@ use crate::common::{
     Finished, ask, command, eventually, run, scratch, small_job, up, up_with_config,
 };
 
-/// Says of each of its arguments, a line for a shell, whether it works.
+/// Says of each of its arguments, a line for a shell, whether it works. It numbers them, because the worker expands them.
 const TRY: &str = r#"
 s3() {
     curl -fsS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" \
         -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$AWS_ENDPOINT_URL/$1"
 }
 for line; do
-    if said=$(eval "$line" 2>&1); then echo "works: $line"; else echo "fails: $line"; echo "$said" >&2; fi
+    if said=$(eval "$line" 2>&1); then echo "$((n += 1)) works"; else echo "$((n += 1)) fails: $said"; fi
 done
 echo "key $(cat "$COHORT_DIR/key")"
 "#;
@@ -98,6 +98,7 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
         "$COHORT_PROGRAM job prober".to_owned(),
         "echo a > $CLUSTER_MODEL_DIR/weights".to_owned(),
         "echo a > /dev/stderr".to_owned(),
+        "grep projects/a/sagemaker $SAGEMAKER_ADMIN_CONFIG_OVERRIDE".to_owned(),
     ];
     let (token, config) = (dir.join("token"), folder.join("cluster.toml"));
     let mut fails = vec![
@@ -138,10 +139,9 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
         "sh",
     ];
     let told = all(run(command(&dir, &line).args(&works).args(&fails)).expect_code(0));
-    for (result, lines) in [("works", &works[..]), ("fails", &fails)] {
-        lines.iter().for_each(|line| {
-            assert!(told.contains(&format!("{result}: {line}\n")), "{line}\n{told}")
-        });
+    for (at, line) in works.iter().chain(&fails).enumerate() {
+        let result = format!("{} {}", at + 1, if at < works.len() { "works" } else { "fails" });
+        assert!(told.lines().any(|it| it.starts_with(&result)), "{result}: {line}\n{told}");
     }
     let key = told.split_once("key job_").and_then(|(_, rest)| rest.lines().next()).expect("a key");
     run(command(&dir, &["job", "prober"]).env("COHORT_KEY", format!("job_{key}"))).expect_code(6);
@@ -168,7 +168,8 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
         let text = fs::read_to_string(&job).expect("read").replace("text.txt", channel);
         let path = job.with_file_name("refused.toml");
         write(&path, &text.replace("small", &channel.replace('.', "-")));
-        let refused = ask(&dir, &["--project", "a", "submit", path.to_str().expect("UTF-8")]);
+        let refused =
+            ask(&dir, &["--project", "a", "submit", "--follow", path.to_str().expect("UTF-8")]);
         assert_ne!(refused.code, 0);
         all(refused)
     };
@@ -178,7 +179,16 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
     assert!(
         refusal("list.manifest").contains("s3://of-b/object is not in a bucket of project `a`")
     );
-    does(&dir, &format!("--project a submit {} --set stop.max_steps=2", job.display()));
+    does(&dir, &format!("--project a submit {} --follow --set stop.max_steps=2", job.display()));
+
+    // A step reads what the one before has left in the store.
+    let pipeline = folder.join("a/steps/pipeline.toml");
+    let steps = r#"
+        steps.one.run = { command = "sh -c 'echo a > $CLUSTER_OUTPUT_DIR/file'" }
+        steps.two.run = { command = "grep a $CLUSTER_DATA_ONE/file", data = { one = "{steps.one.output}" } }
+    "#;
+    write(&pipeline, steps);
+    does(&dir, &format!("--project a pipeline run {}", pipeline.display()));
 
     if geteuid().is_root() {
         isolated_processes_reach_only_each_other(&dir);

@@ -126,6 +126,9 @@ pub struct Publication {
     /// The key of the model of a job. Its ranks have packed it already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
+    /// Whether roles are on, so that other users than the leader's read the files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_shared: bool,
 }
 
 /// How the last publication of a command has ended.

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use api::ExitClass;
 use api::records::{DEFAULT_PROJECT, place, project_name};
-use sagemaker::{SDK_MODULE, SDK_SETTINGS, jumpstart, variables, variables_of};
-use store::buckets::{default_uri, split};
+use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE, sdk_settings};
+use sagemaker::{SDK_MODULE, jumpstart, variables, variables_of};
+use store::buckets::default_uri;
 use store::{Credential, Identity};
 
 use crate::args::{Env, Global};
@@ -15,7 +16,6 @@ use crate::error::{CliError, Context, Result};
 use crate::{http, output};
 
 const S3_VARIABLE: &str = "AWS_ENDPOINT_URL_S3";
-const ADMIN_SETTINGS: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";
 
 /// Where Debian, Red Hat and SUSE keep the public certificate authorities.
 const SYSTEM_BUNDLES: [&str; 3] = [
@@ -114,12 +114,12 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let paths = std::env::join_paths([&*python].into_iter().chain(paths));
     let paths = paths.or_usage("PYTHONPATH")?;
     // Notebooks replace the user's file with their own. The SDK also reads the administrator's.
-    let has_admin_file = match std::env::var_os(ADMIN_SETTINGS) {
+    let has_admin_file = match std::env::var_os(SDK_ADMIN_VARIABLE) {
         Some(file) => !Path::new(&file).ends_with("sagemaker.yaml"),
-        None => Path::new("/etc/xdg/sagemaker/config.yaml").exists(),
+        None => Path::new(SDK_ADMIN_FILE).exists(),
     };
     if !has_admin_file {
-        variables.push((ADMIN_SETTINGS, settings.to_string_lossy().into_owned()));
+        variables.push((SDK_ADMIN_VARIABLE, settings.to_string_lossy().into_owned()));
     }
     variables.extend([
         ("SAGEMAKER_USER_CONFIG_OVERRIDE", settings.to_string_lossy().into_owned()),
@@ -149,21 +149,6 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         return Ok(());
     }
     export(variables)
-}
-
-/// The settings of SageMaker's SDK. `files`: where it puts what the user names no place for, if that is not the bucket `cohort`.
-fn sdk_settings(files: Option<&str>) -> String {
-    match files.and_then(split).filter(|(_, prefix)| !prefix.is_empty()) {
-        Some((bucket, prefix)) => {
-            // The SDK lists its prefix without a slash, and `projects/a` is also the beginning of `projects/ab`.
-            let prefix = format!("{prefix}/sagemaker");
-            let [bucket, prefix] = [bucket, prefix.as_str()].map(serde_json::Value::from);
-            let place =
-                format!("DefaultS3Bucket: {bucket}\n        DefaultS3ObjectKeyPrefix: {prefix}");
-            SDK_SETTINGS.replace("DefaultS3Bucket: cohort", &place)
-        }
-        None => SDK_SETTINGS.to_owned(),
-    }
 }
 
 fn export(variables: Vec<(&str, String)>) -> Result<()> {

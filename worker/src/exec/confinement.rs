@@ -15,6 +15,7 @@ use api::Address;
 use api::config::{StoreSection, TlsSection};
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::tenant::Reach;
+use python::sdk_settings;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use store::StoreError;
@@ -22,10 +23,11 @@ use store::StoreError;
 use super::driver::DEVICE_VARIABLES;
 use super::{ExecPlan, Fetched};
 use crate::tasks::process::input_of;
-use crate::tenant::{Jail, is_stored_model};
+use crate::tenant::{Jail, is_stored_data};
 
 const KEY_FILE: &str = "key";
 const CA_FILE: &str = "ca.pem";
+const SDK_FILE: &str = "sagemaker.yaml";
 
 /// What the first `cluster exec` needs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,6 +55,8 @@ pub(crate) struct Client {
     pub(crate) key: String,
     /// The cluster's certificate authority.
     pub(crate) ca: Option<String>,
+    /// The address of the files for which its project names no place.
+    pub(crate) files: String,
 }
 
 impl Confinement {
@@ -61,7 +65,7 @@ impl Confinement {
         store::reach::limit(self.reach.clone());
         let store = plan.store.uri.strip_prefix("file://").map(Path::new);
         // The leader cannot see whether a path is a link.
-        let is_checked = |path: &str| !is_stored_model(Path::new(path), store);
+        let is_checked = |path: &str| !is_stored_data(Path::new(path), store);
         let uris = plan.channels.values();
         uris.filter(|uri| uri.strip_prefix("file://").is_some_and(is_checked))
             .try_for_each(|uri| store::reach::check(&self.reach, uri))
@@ -112,7 +116,7 @@ impl Confinement {
         // Any other path is one that the user has named, and must be able to open.
         let is_ours = |name: &String, path: &Path| {
             let named = plan.channels.get(name).and_then(|uri| uri.strip_prefix("file://"));
-            named.map(Path::new) != Some(path) || is_stored_model(path, jail.store.as_deref())
+            named.map(Path::new) != Some(path) || is_stored_data(path, jail.store.as_deref())
         };
         let data = fetched.channels.iter().filter(|(name, path)| is_ours(name, path));
         let data = data.map(|(_, path)| path).chain(&fetched.model).chain(&plan.models);
@@ -137,6 +141,10 @@ impl Client {
         self.ca.as_ref().map(|_| self.folder.join(CA_FILE))
     }
 
+    pub(crate) fn sdk_file(&self) -> PathBuf {
+        self.folder.join(SDK_FILE)
+    }
+
     /// `client.json` is read by `cli/src/context.rs`.
     pub(super) fn write(&self) -> io::Result<()> {
         fs::create_dir_all(self.folder.join("bin"))?;
@@ -147,7 +155,11 @@ impl Client {
             "coordinators": self.coordinators, "tls": tls, "http": self.url, "store_uri": "", "pid": 0,
             "token_file": self.folder.join(KEY_FILE).to_string_lossy(),
         });
-        let files = [(KEY_FILE, self.key.clone()), ("client.json", client.to_string())];
+        let files = [
+            (KEY_FILE, self.key.clone()),
+            ("client.json", client.to_string()),
+            (SDK_FILE, sdk_settings(Some(&self.files))),
+        ];
         for (name, text) in files.into_iter().chain(self.ca.clone().map(|ca| (CA_FILE, ca))) {
             let draft = self.folder.join(format!("{name}.{}", std::process::id()));
             let file = fs::File::options()

@@ -54,7 +54,8 @@ pub(super) fn reconcile<S>(
         conclude(status, result.clone().err(), view.now);
         return Plan::default();
     }
-    let input = json!(Publication { command, outputs, is_last, checkpoints, model });
+    let input =
+        json!(Publication { command, outputs, is_last, checkpoints, model, is_shared: false });
     let wake = (!is_last).then_some(Millis((round + 1) * INTERVAL_MS));
     Plan { tasks: vec![Task { name, work: PUBLISH, input }], wake, ..Plan::default() }
 }
