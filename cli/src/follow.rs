@@ -61,9 +61,7 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
 /// Shows the progress of a record that is no workload until it ends, and returns it. With `json`, each change is an event.
 pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) -> Result<Entry> {
     let bar = if json { ProgressBar::hidden() } else { ProgressBar::new(0) };
-    if let Ok(style) = ProgressStyle::with_template("  [{bar:24}] {percent}% {wide_msg}") {
-        bar.set_style(style.progress_chars("=> "));
-    }
+    set_template(&bar, "  [{bar:24}] {percent}% {wide_msg}");
     let (mut said, mut said_at) = (String::new(), None::<Instant>);
     #[allow(clippy::borrowed_box, reason = "the type of the watched records")]
     let has_ended = |record: &Box<RawValue>| {
@@ -141,6 +139,12 @@ pub fn with_first_cause(error: CliError, status: &JobStatus) -> CliError {
     }
 }
 
+fn set_template(bar: &ProgressBar, template: &str) {
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style.progress_chars("=> "));
+    }
+}
+
 /// One of the three ways to show events.
 enum View {
     Json,
@@ -172,12 +176,9 @@ impl View {
             return Self::Json;
         }
         if std::io::stderr().is_terminal() {
-            let bar = ProgressBar::new(0);
-            let style =
-                ProgressStyle::with_template("{prefix:>9} [{bar:32}] {pos}/{len} {msg} eta {eta}");
-            if let Ok(style) = style {
-                bar.set_style(style.progress_chars("=> "));
-            }
+            // Until the first step, there is no progress to show.
+            let bar = ProgressBar::no_length();
+            set_template(&bar, "{prefix:>9} {wide_msg}");
             bar.enable_steady_tick(Duration::from_millis(200));
             return Self::Bar(bar, Rate::default());
         }
@@ -212,7 +213,7 @@ impl View {
             Self::Json => {}
             Self::Bar(bar, _) => {
                 bar.set_prefix(status.phase.to_string());
-                if status.phase != Phase::Running {
+                if status.phase != Phase::Running || bar.length().is_none() {
                     bar.set_message(output::cell(&status.reason));
                 }
             }
@@ -234,6 +235,10 @@ impl View {
         match self {
             Self::Json => {}
             Self::Bar(bar, rate) => {
+                if bar.length().is_none() {
+                    set_template(bar, "{prefix:>9} [{bar:32}] {pos}/{len} {msg} eta {eta}");
+                    bar.reset_eta();
+                }
                 bar.set_length(last_step);
                 bar.set_position(step);
                 bar.set_message(format!("{loss}{:.1} steps/s", rate.update(step)));

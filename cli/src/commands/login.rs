@@ -79,6 +79,11 @@ pub async fn save(
                 CliError::from(error)
                     .with_hint("if the cluster has certificates, add --ca with its ca.pem")
             }
+            Some(_) if matches!(error, client::ClientError::Unreachable { .. }) => {
+                CliError::from(error).with_hint(
+                    "expected a coordinator's own port (7070, not the HTTP port), and the ca.pem of this cluster",
+                )
+            }
             _ => error.into(),
         },
     )?;

@@ -64,6 +64,11 @@ pub(super) async fn ready(
             // Through a coordinator, unchanged data have another fingerprint than on its host.
             if section.s3.coordinator.is_none() {
                 found = sagemaker::current_model(client, &Buckets::of(&section), found).await?;
+            } else if found.spec.source.is_some() && !found.spec.is_registered {
+                let id = &found.id;
+                eprintln!(
+                    "note: using `{id}` as it was imported, even if its data in S3 have changed since"
+                );
             }
         }
         let has_ended = |model: &RecordOf<Model>| model::state(model) != State::Importing;

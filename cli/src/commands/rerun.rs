@@ -117,8 +117,7 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
     let Some(started) = run::Started::again(&submitted) else {
         let status = follow(&client, &id, global.json).await?;
         warnings.tell_changes(&client, &id).await?;
-        let (store_uri, _) = crate::context::store_and_project(global).await;
-        return submit::conclude(global, name, &status, &store_uri);
+        return submit::conclude(global, name, &status, &access).await;
     };
     let can_continue = io::stdin().is_terminal() && io::stderr().is_terminal();
     let ended = run::follow(global, &client, &started, &mut Signals::new()?, can_continue).await?;

@@ -11,7 +11,7 @@ use store::{Store, Tree, largest, save_source};
 use worker::{IGNORE_FILE, source_files};
 
 use crate::args::Global;
-use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT};
+use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, LOGIN_FILE};
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -62,7 +62,7 @@ pub(super) fn list_for(folder: &Path, access: &Access) -> Result<Tree> {
 }
 
 /// What is sent: everything except what `.gitignore` and `.clusterignore` name. `secrets`: the folders with the keys of
-/// the cluster. Of these, only files that others may read are sent.
+/// the cluster. Of these, and of all that `certs` or `login` has written, only files that others may read are sent.
 fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
     let mut tree = Tree::default();
     let is_cluster = |path: &Path| path.join(CLIENT_FILE).is_file() && path.join("store").is_dir();
@@ -73,13 +73,18 @@ fn list(folder: &Path, secrets: &[PathBuf]) -> Result<Tree> {
         let is_secret = || {
             let found = path.parent().and_then(|parent| parent.canonicalize().ok());
             let is_private = path.metadata().is_ok_and(|found| found.mode() & 0o077 == 0);
-            is_private && found.is_some_and(|parent| secrets.contains(&parent))
+            is_private && found.is_some_and(|parent| secrets.contains(&parent) || has_keys(&parent))
         };
         if entry.depth() > 0 && !is_secret() {
             tree.add(folder, path)?;
         }
     }
     Ok(tree)
+}
+
+fn has_keys(folder: &Path) -> bool {
+    let has = |name: &str| folder.join(name).is_file();
+    has(LOGIN_FILE) || has("ca.pem") && (has("token") || has("ca.key"))
 }
 
 fn unreadable(error: ignore::Error) -> CliError {
@@ -111,6 +116,9 @@ mod tests {
             (".git/config", ""),
             ("tls/token", ""),
             ("tls/ca.pem", ""),
+            ("keys/token", ""),
+            ("ada/login.json", ""),
+            ("ada/token", ""),
             ("venv/pyvenv.cfg", ""),
             ("venv/bin/python", ""),
         ];
@@ -118,16 +126,17 @@ mod tests {
             let path = folder.path().join(name);
             fs::create_dir_all(path.parent().expect("one")).expect("created");
             fs::write(&path, text).expect("written");
-            let mode = if name == "tls/token" { 0o600 } else { 0o644 };
+            let mode = if name.ends_with("/token") { 0o600 } else { 0o644 };
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set");
         }
-        let secrets = [folder.path().join("tls").canonicalize().expect("there")];
+        let secrets = [folder.path().join("keys").canonicalize().expect("there")];
         let tree = list(folder.path(), &secrets).expect("listed");
         let sent: Vec<&String> = tree.files().map(|(path, _)| path).collect();
         let expected = [
             IGNORE_FILE,
             ".gitignore",
             ".hidden",
+            "ada/login.json",
             "data/words",
             "sub/.gitignore",
             "sub/model.bin",

@@ -177,8 +177,7 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     client.submit(&spec).await?;
     if args.follow {
         let status = follow(&client, name, global.json).await?;
-        let (store_uri, _) = crate::context::store_and_project(global).await;
-        return conclude(global, name, &status, &store_uri);
+        return conclude(global, name, &status, &access).await;
     }
     let reports = match &found {
         Some(found) => found.iter().map(|report| format!("{report}\n")).collect(),
@@ -229,8 +228,7 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
         if !is_job {
             return outcome(name, &status);
         }
-        let (store_uri, _) = crate::context::store_and_project(global).await;
-        return conclude(global, name, &status, &store_uri);
+        return conclude(global, name, &status, &access).await;
     }
     let document = serde_json::json!({ "job": name, "state": "queued" });
     output::result(global, &document, &format!("`{name}` is queued again"));
@@ -297,7 +295,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
             client.delete(KIND_JOB, name).await?;
             return Err(error);
         }
-        let concluded = conclude(global, name, &status, &access.store_uri);
+        let concluded = conclude(global, name, &status, &access).await;
         if status.phase == Phase::Stopped && !global.json {
             eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
         }
@@ -373,13 +371,17 @@ async fn changed(
 
 /// Prints where the model is and how to serve it. Returns an error if the job failed or was
 /// stopped. With --json, the last line contains `state`, `model` and `sha256`.
-pub(super) fn conclude(
+pub(super) async fn conclude(
     global: &Global,
     name: &str,
     status: &JobStatus,
-    store_uri: &str,
+    access: &Access,
 ) -> Result<()> {
-    let fact = status.model.as_ref();
+    let (fact, is_login) = (status.model.as_ref(), access.store_uri.is_empty());
+    let store_uri = &match is_login {
+        true => crate::context::store_and_project(global).await.0,
+        false => access.store_uri.clone(),
+    };
     // The path of the weights file, or its URI on S3.
     let store = store_uri.strip_prefix("file://").unwrap_or(store_uri).trim_end_matches('/');
     let folder = fact.map(|fact| format!("{store}/{}", fact.key));
@@ -404,9 +406,17 @@ pub(super) fn conclude(
     } else if let (Some(fact), Some(folder)) = (fact, folder) {
         let (step, metrics) = (fact.step.0, output::metrics(&fact.metrics));
         output::line(&format!("job `{name}` succeeded at step {step}: {metrics}"));
-        output::line(&format!("model: {folder}/model.safetensors"));
+        // A login cannot open the files of the store.
+        let (model, command) = match is_login {
+            true => {
+                let model = format!("{name}:{}", status.model_version.unwrap_or(1));
+                (model.clone(), format!("deploy {model}"))
+            }
+            false => (format!("{folder}/model.safetensors"), format!("serve {folder}")),
+        };
+        output::line(&format!("model: {model}"));
         output::line(&format!("sha256: {}", fact.sha256));
-        output::line(&format!("serve it with: cluster serve {folder}"));
+        output::line(&format!("serve it with: cluster {command}"));
     }
     outcome(name, status).map_err(CliError::told_by_result)
 }

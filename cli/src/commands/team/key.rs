@@ -6,8 +6,9 @@ use std::time::Duration;
 use api::Name;
 use api::units::Span;
 use clap::{Args, Subcommand};
-use client::ClusterClient;
+use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::endpoint::Endpoint;
 use coordinator_core::kinds::team::{Key, KeySpec};
 use serde_json::{Value, json};
 
@@ -127,6 +128,11 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
     if !global.json {
         let (user, expiry) = (&key.spec.user, expiry(expires_ms));
         eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");
+        if let Some(name) = &spec.endpoint
+            && let Err(ClientError::NotFound(_)) = client.record::<Endpoint>(name.as_str()).await
+        {
+            eprintln!("warning: there is no endpoint `{name}` yet");
+        }
     }
     Ok(())
 }
