@@ -6,7 +6,7 @@
 mod envelope;
 mod timeline;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -231,9 +231,9 @@ pub struct JobStatus {
     /// How often it was preempted.
     #[serde(skip_serializing_if = "envelope::is_default")]
     pub preemptions: u32,
-    /// The queued workloads that it has started ahead of, with their generations. It gives way to them.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub overtook: BTreeMap<Name, Generation>,
+    /// Digests of the queued workloads that it has started ahead of, which may be of other projects. It gives way to them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub overtook: BTreeSet<u64>,
     /// Number of generations after the first.
     pub restarts: u64,
     /// How many of them continued from the state that ranks had in memory.

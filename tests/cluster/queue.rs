@@ -37,7 +37,8 @@ fn a_preempted_job_saves_its_state_and_ends_with_the_same_bits() {
     assert!(text.contains("preempted for `urgent`, which has a higher priority"), "{text}");
     assert!(text.contains("training continues from step"), "{text}");
 
-    ask(&dir, &["project", "add", "lab", "--cpus", "1"]).expect_code(0);
+    let text = ask(&dir, &["project", "add", "lab", "--cpus", "1"]).expect_code(0).stderr;
+    assert!(text.contains("warning: `default` has no quota"), "{text}");
     let refused = ask(&dir, &["run", "--project", "lab", "--name", "wide", "--ranks", "2", "true"]);
     let text = refused.expect_code(2).stderr;
     assert!(

@@ -19,7 +19,7 @@ pub struct QuotaFlags {
     #[arg(long, value_name = "true|false", hide_possible_values = true)]
     borrow: Option<bool>,
     /// Its share of what is not guaranteed, compared with other projects [default: unchanged; at first 1].
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = weight)]
     weight: Option<NonZeroU32>,
     /// The highest priority that its jobs may have [default: unchanged; at first none].
     #[arg(long, value_name = "N|none", allow_negative_numbers = true)]
@@ -27,6 +27,11 @@ pub struct QuotaFlags {
 }
 
 impl QuotaFlags {
+    /// Whether they guarantee something.
+    pub fn guarantee(&self) -> bool {
+        [self.gpus, self.cpus].into_iter().flatten().any(|given| given.0.is_some())
+    }
+
     /// Changes what the flags name.
     pub fn apply(&self, quota: &mut Quota) {
         quota.gpus = self.gpus.map_or(quota.gpus, |given| given.0);
@@ -83,6 +88,10 @@ impl QueueFlags {
         }
         queue.check().map(|()| queue)
     }
+}
+
+fn weight(text: &str) -> Result<NonZeroU32, &'static str> {
+    text.parse().map_err(|_| "expected a whole number from 1")
 }
 
 /// The key and the value of a label.

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use api::protocol::query::Query;
+use api::queue::Cause;
 use api::records::{
     Desired, JobStatus, KIND_ENDPOINT, KIND_REPLICAS, Phase, Record, ReplicasRecord,
 };
@@ -224,6 +225,11 @@ async fn conclude(
         );
     }
     output::result(global, &document, &text);
+    // The endpoint serves, also if the queue cannot be read.
+    let waiting = client.queue().await.unwrap_or_default().waiting;
+    if let Some(it) = waiting.iter().find(|it| it.id == replicas.id && it.cause == Cause::Quota) {
+        eprintln!("warning: `{name}` cannot have all its replicas, and {}", it.reason);
+    }
     Ok(())
 }
 

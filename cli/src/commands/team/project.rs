@@ -84,7 +84,10 @@ impl Settings {
             let bucket = bucket.trim_start_matches("s3://").trim_end_matches('/');
             match client.record::<Bucket>(bucket).await {
                 Ok(known) if known.project() == self.name.as_str() => continue,
-                Ok(_) => drop(client.delete(Bucket::NAME, bucket).await?),
+                Ok(known) => {
+                    client.delete(Bucket::NAME, bucket).await?;
+                    eprintln!("note: project `{}` loses the bucket `{bucket}`", known.project());
+                }
                 Err(ClientError::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -133,7 +136,27 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
     args.take_buckets(&client).await?;
     let document = document(&project.id, &project.spec, &all::<Bucket>(&client).await?);
     output::result(global, &document, &format!("{done} project `{}`", project.id));
+    if args.quota.guarantee() && !global.json {
+        warn_of_unlimited(all::<Project>(&client).await?);
+    }
     Ok(())
+}
+
+/// A guarantee holds only against projects that have a quota, or against work that can be preempted.
+fn warn_of_unlimited(projects: Vec<RecordOf<Project>>) {
+    let mut quotas = BTreeMap::from_iter(projects.into_iter().map(|it| (it.id, it.spec.queue)));
+    quotas.entry(DEFAULT_PROJECT.to_owned()).or_default();
+    quotas.retain(|_, quota| quota.cpus.or(quota.gpus).is_none());
+    if let Some(first) = quotas.keys().next() {
+        let others = match quotas.len() - 1 {
+            0 => "has".to_owned(),
+            others => format!("and {} have", output::count(others, "other project")),
+        };
+        eprintln!(
+            "warning: `{first}` {others} no quota, so endpoints and work that is not preemptible there can keep \
+             what others are guaranteed: `cluster project set {first} --gpus N --cpus N` limits them"
+        );
+    }
 }
 
 async fn list(global: &Global, client: &ClusterClient) -> Result<()> {

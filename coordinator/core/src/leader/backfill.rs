@@ -1,4 +1,5 @@
-//! What a workload may use while one before it in the line waits for room.
+//! What a workload may use while one before it in the line waits for room. Without quotas, only other hosts than
+//! those that the first has named. With quotas:
 //!
 //! - What the first cannot use, in whatever order the others end: other hosts, or the processors beside its GPUs.
 //! - What it does not need before the time at which it has room, if the others run until their time limits.

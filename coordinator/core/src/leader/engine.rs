@@ -5,7 +5,7 @@
 //! without may be placed. What happens while tasks run depends on the kind: `train.rs`, `replicas.rs`,
 //! `policy/command.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::{JobEvent, ModelFact};
@@ -175,7 +175,7 @@ impl Leader {
         draft: &mut Draft,
         workload: &Workload,
         gang: Vec<Placement>,
-        overtook: BTreeMap<Name, Generation>,
+        overtook: BTreeSet<u64>,
         now: Millis,
     ) {
         let (name, generation) = (workload.id.clone(), workload.generation().next());

@@ -9,7 +9,7 @@ use api::spec::limit::Limit;
 
 use super::Leader;
 use super::index::Workload;
-use super::line::{Entry, Shapes};
+use super::line::Entry;
 use super::pass::{Pass, Step, what_it_needs};
 use super::preempt::called;
 use super::room::{self, Asks};
@@ -22,7 +22,7 @@ impl Leader {
     /// The line, and what the projects use.
     pub fn queue(&self, now: Millis) -> QueueView {
         let usage = self.usage_for_line();
-        let (mut pass, mut shapes) = (Pass::new(self, usage.as_ref()), Shapes::default());
+        let mut pass = Pass::new(self, usage.as_ref());
         let mut waiting = Vec::new();
         let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
             let Asks { cpus, memory, gpus, hosts } = workload.asks();
@@ -43,7 +43,7 @@ impl Leader {
             });
         };
         for entry in self.line(usage.as_ref(), usize::MAX, now) {
-            let why = self.why(&mut pass, &mut shapes, &entry, now);
+            let why = self.why(&mut pass, &entry, now);
             add(entry.workload, entry.workload.tasks().0, why);
         }
         let served = self.index.active().filter(|it| it.spec.kind() == KIND_REPLICAS);
@@ -56,24 +56,20 @@ impl Leader {
         QueueView { projects: self.shares(&waiting), waiting }
     }
 
-    fn why<'a>(
-        &self,
-        pass: &mut Pass<'a>,
-        shapes: &mut Shapes,
-        entry: &Entry<'a>,
-        now: Millis,
-    ) -> (Cause, String) {
+    fn why<'a>(&self, pass: &mut Pass<'a>, entry: &Entry<'a>, now: Millis) -> (Cause, String) {
         let workload = entry.workload;
         if entry.is_barred() {
-            return entry.bar(self);
+            let (cause, text) = entry.bar(self);
+            let first = entry.behind.map(|first| format!("; `{}` is before it", first.name));
+            return (cause, text + &first.unwrap_or_default());
         }
         let waits = match pass.step(entry, now) {
             Step::Start(..) => return (Cause::Soon, "it is about to start".into()),
             Step::Preempt(_) => return (Cause::Soon, "others are being preempted for it".into()),
             Step::Wait(waits) => Some(waits),
             Step::Behind => self.is_unready(workload, now).or_else(|| {
-                let is_large = pass.rooms.is_empty() || !shapes.could_run(self, workload);
-                is_large.then(|| self.is_out_of_reach(workload, &pass.rooms, now)).flatten()
+                let is_large = pass.rooms.is_empty() || !pass.shapes.could_run(self, workload);
+                is_large.then(|| pass.is_out_of_reach(workload, now)).flatten()
             }),
         };
         let behind = || {
@@ -91,9 +87,11 @@ impl Leader {
         missing: u32,
     ) -> (Cause, String) {
         let asks = endpoint.asks();
-        if self.allowance(endpoint) == 0 {
+        let has_room = pass.rooms.values().any(|room| room.fits(&asks) > 0);
+        // While some may start and have no room, more workers would help.
+        if self.allowance(endpoint) < if has_room { missing } else { 1 } {
             (Cause::Quota, over_quota(endpoint, self.quota(endpoint.project())))
-        } else if pass.rooms.values().any(|room| room.fits(&asks) > 0) {
+        } else if has_room {
             (Cause::Soon, "its replicas start one after another".into())
         } else {
             let slots = count(missing, "slot");

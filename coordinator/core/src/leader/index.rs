@@ -19,7 +19,7 @@ use crate::transaction::RecordKey;
 
 /// A workload of any kind; a clone shares it.
 #[derive(Clone, Debug)]
-pub(super) struct Workload(Arc<records::Workload<Spec>>);
+pub(super) struct Workload(Arc<records::Workload<Spec>>, u64);
 
 impl Deref for Workload {
     type Target = records::Workload<Spec>;
@@ -30,7 +30,12 @@ impl Deref for Workload {
 
 impl From<records::Workload<Spec>> for Workload {
     fn from(record: records::Workload<Spec>) -> Self {
-        Self(Arc::new(record))
+        let status = &record.status;
+        let text = format!("{} {} {}", record.id, status.submitted_ms, status.generation.0);
+        let hash = blake3::hash(text.as_bytes());
+        // Six bytes are a number that every reader of JSON keeps whole.
+        let digest = hash.as_bytes()[..6].iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
+        Self(Arc::new(record), digest)
     }
 }
 
@@ -38,6 +43,11 @@ impl Workload {
     /// The record, to be changed.
     pub(super) fn to_record(&self) -> records::Workload<Spec> {
         records::Workload::clone(&self.0)
+    }
+
+    /// Stands for its present generation in the records of others, which must not have its name.
+    pub(super) fn digest(&self) -> u64 {
+        self.1
     }
 
     pub(super) fn key(&self) -> RecordKey {

@@ -170,7 +170,7 @@ impl Leader {
         let mut known: Option<(i32, Amount)> = None;
         for entry in entries.iter_mut().filter(|entry| !entry.is_barred()) {
             let (workload, needs) = (entry.workload, entry.workload.needs());
-            let is_overtaken = usage.overtaken.contains(&workload.id);
+            let is_overtaken = usage.overtaken.contains(&workload.digest());
             let kept = match known {
                 Some((priority, kept)) if priority == workload.priority() && !is_overtaken => kept,
                 _ => usage.kept_from(workload, quota),
@@ -197,7 +197,8 @@ impl Leader {
             }
             (entry.share, entry.behind) = (share, first);
             // One that may never borrow could wait for an endpoint, so it holds nobody up.
-            if (is_allowed || !quota.borrows()) && could_start(workload) {
+            let has_turn = is_allowed || !quota.borrows() && !workload.is_above(quota);
+            if has_turn && could_start(workload) {
                 first.get_or_insert(workload);
                 let count = |counts: bool| if counts { needs } else { Amount::default() };
                 within = within + count(fits);

@@ -2,7 +2,7 @@
 //! decisions and `cluster queue` have the same reasons.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::queue::Cause;
@@ -14,7 +14,7 @@ use api::units::Span;
 use super::Leader;
 use super::backfill::{Head, Stay};
 use super::index::Workload;
-use super::line::Entry;
+use super::line::{Entry, Shapes};
 use super::preempt::{Claim, Victim};
 use super::room::{self, Asks, Room, Rooms};
 use super::schedule::place;
@@ -36,8 +36,8 @@ const PROMISED_MAX: usize = 64;
 
 /// What a queued workload does next.
 pub(super) enum Step {
-    /// With its places, and the workloads that it overtakes.
-    Start(Vec<Placement>, BTreeMap<Name, Generation>),
+    /// With its places, and the digests of the workloads that it overtakes.
+    Start(Vec<Placement>, BTreeSet<u64>),
     Preempt(Victim),
     Wait(Waits),
     /// It waits because one before it does.
@@ -84,13 +84,26 @@ pub(super) struct Pass<'a> {
     pub(super) gives: BTreeMap<Name, u32>,
     candidates: usize,
     searches: usize,
+    pub(super) shapes: Shapes,
 }
 
 impl<'a> Pass<'a> {
     pub(super) fn new(leader: &'a Leader, usage: Option<&'a Usage<'a>>) -> Self {
         let (soon, has_kept, heads, holder, gives, candidates, searches) = Default::default();
-        let rooms = leader.rooms();
-        Self { leader, usage, rooms, soon, has_kept, heads, holder, gives, candidates, searches }
+        let (rooms, shapes) = (leader.rooms(), Shapes::default());
+        Self {
+            leader,
+            usage,
+            rooms,
+            soon,
+            has_kept,
+            heads,
+            holder,
+            gives,
+            candidates,
+            searches,
+            shapes,
+        }
     }
 
     /// The workload that one waits behind.
@@ -157,7 +170,9 @@ impl<'a> Pass<'a> {
         }
         // A quota does not wait for the first in line, but gives way to it.
         let has_right = entry.is_guaranteed() && workload.is_preemptible();
-        let stay = (!is_first && !has_right).then(|| workload.stay(now));
+        let backfills = leader.has_quotas();
+        let stay = if backfills { workload.stay(now) } else { Stay::ForGood };
+        let stay = (!is_first && !has_right).then_some(stay);
         let quota = leader.quota(workload.project());
         let allowed = self.usage.map_or(u32::MAX, |usage| usage.allowance(workload, quota));
         if available.min(allowed) >= needs
@@ -165,7 +180,7 @@ impl<'a> Pass<'a> {
         {
             return step;
         }
-        if let Some(waits) = leader.is_out_of_reach(workload, &self.rooms, now) {
+        if let Some(waits) = self.is_out_of_reach(workload, now) {
             return Step::Wait(waits);
         }
         // Without time limits: nobody is preempted for a workload that could be preempted in turn.
@@ -206,7 +221,8 @@ impl<'a> Pass<'a> {
             return Step::Wait(Waits::shortly("waits for other preemptions to end".into()));
         }
         let is_head = is_first && allowed >= needs && self.heads.len() < HEADS_MAX;
-        let waits = (is_head || allowed < needs).then(|| Waits { holds_queue: false, ..waits() });
+        let holds_queue = !backfills && asks.hosts.is_any();
+        let waits = (is_head || allowed < needs).then(|| Waits { holds_queue, ..waits() });
         self.searches += usize::from(searches);
         self.heads.extend(is_head.then(|| Head::new(workload)));
         waits.map_or(Step::Behind, Step::Wait)
@@ -240,9 +256,8 @@ impl<'a> Pass<'a> {
         room::assign(&mut rooms, &mut gang, &asks);
         let heads = self.heads.iter().filter(|head| head.competes(&rooms, &asks));
         let overtaken = heads.map(|head| head.workload).chain(entry.behind);
-        let overtaken = overtaken.filter(|_| workload.is_preemptible());
-        let overtook = overtaken.map(|other| (other.id.clone(), other.generation())).collect();
-        Some(Step::Start(gang, overtook))
+        let gives_way = workload.is_preemptible() && self.leader.has_quotas();
+        Some(Step::Start(gang, overtaken.filter(|_| gives_way).map(Workload::digest).collect()))
     }
 
     /// Keeps room for a workload, if it has some as soon as those that are ending have ended.
@@ -291,40 +306,40 @@ impl Leader {
         let text = format!("it starts again {wait} after its last failure");
         Some(Waits { holds_queue: false, ..Waits::shortly(text) })
     }
+}
 
+impl Pass<'_> {
     /// Why a workload that has no room would have none if others ended, or waits for the check of a host.
-    pub(super) fn is_out_of_reach(
-        &self,
-        workload: &Workload,
-        rooms: &Rooms,
-        now: Millis,
-    ) -> Option<Waits> {
-        let kept_back = self.kept_back().map(|(worker, failed)| match failed {
+    pub(super) fn is_out_of_reach(&mut self, workload: &Workload, now: Millis) -> Option<Waits> {
+        let leader = self.leader;
+        let kept_back = leader.kept_back().map(|(worker, failed)| match failed {
             None => Waits::shortly(format!("waiting for the check of the host of `{worker}`")),
             Some(why) => Waits::for_slots(format!(
                 "waiting for slots: `{worker}` failed its health check: {why}"
             )),
         });
-        if rooms.is_empty() {
+        if self.rooms.is_empty() {
             let text = "no worker is attached".to_owned();
-            let none = Waits { is_recorded: self.is_past_grace(now), ..Waits::for_slots(text) };
+            let none = Waits { is_recorded: leader.is_past_grace(now), ..Waits::for_slots(text) };
             return Some(kept_back.unwrap_or(none));
         }
-        let (asks, needs) = (workload.asks(), workload.tasks().0);
-        let others = self.fit_beside_endpoints(&asks);
-        if needs <= others {
+        if self.shapes.could_run(leader, workload) {
             return kept_back.filter(|waits| waits.cause == Cause::Soon);
         }
-        let why = match self.fit_in_all(&asks) {
+        let (asks, needs) = (workload.asks(), workload.tasks().0);
+        let why = match leader.fit_in_all(&asks) {
+            0 if !asks.hosts.is_any() => {
+                "but the cluster has none: compare with `cluster workers`, or add workers".into()
+            }
             total if needs > total => format!("but the cluster has only {total}: add workers"),
             total => format!(
                 "but endpoints use {} of the cluster's {total}: stop an endpoint or add workers",
-                total - others
+                total - leader.fit_beside_endpoints(&asks)
             ),
         };
         let text = format!("{}, {why}; other workloads may run first", what_it_needs(workload));
         // Right after an election the cluster only looks small.
-        let holds_queue = !self.is_past_grace(now);
+        let holds_queue = !leader.is_past_grace(now);
         Some(Waits { holds_queue, ..kept_back.unwrap_or_else(|| Waits::for_slots(text)) })
     }
 }

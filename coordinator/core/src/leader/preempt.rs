@@ -39,7 +39,7 @@ pub(super) struct Victim {
 pub(super) fn called(other: &Workload, by: &Workload) -> String {
     match other.project() == by.project() {
         true => format!("`{}`", other.name),
-        false => format!("a workload of project `{}`", other.project()),
+        false => "a workload of another project".into(),
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::{Generation, Name, Rank};
+use api::ids::{Name, Rank};
 use api::queue::Cause;
 use api::records::{Phase, Placement};
 
@@ -68,10 +68,10 @@ fn is_outdated(reason: &str) -> bool {
 
 /// What is written about a queued workload.
 enum Change {
-    Begin(Vec<Placement>, BTreeMap<Name, Generation>),
+    Begin(Vec<Placement>, BTreeSet<u64>),
     Preempt(Victim),
-    /// With the free slots.
-    GiveUp(BTreeMap<Name, u32>),
+    /// With the free slots, and why its project does not let it start, if that is so.
+    GiveUp(BTreeMap<Name, u32>, Option<String>),
     Reason(String),
 }
 
@@ -134,7 +134,7 @@ impl Leader {
                 self.turns.promised.insert(workload.id.clone());
                 self.preempt(draft, victim);
             }
-            Change::GiveUp(free) => self.give_up(draft, &workload, &free, now),
+            Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar, now),
             Change::Reason(text) => self.change(draft, &workload, |status| status.reason = text),
         }
     }
@@ -174,8 +174,10 @@ impl Leader {
                 found.disappointed.push(workload.id.clone());
             }
             let give_up = || {
-                (lacks_room && self.has_waited_enough(workload, now))
-                    .then(|| Change::GiveUp(room::fits(&pass.rooms, &workload.asks())))
+                (lacks_room && self.has_waited_enough(workload, now)).then(|| {
+                    let bar = entry.is_barred().then(|| entry.bar(self).1);
+                    Change::GiveUp(room::fits(&pass.rooms, &workload.asks()), bar)
+                })
             };
             let reason = reason.filter(|text| *text != workload.status.reason).map(Change::Reason);
             if let Some(change) = change.or_else(give_up).or(reason) {

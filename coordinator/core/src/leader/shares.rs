@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
 
-use api::ids::Name;
 use api::protocol::events::ModelFact;
 use api::queue::{Queueing, Quota};
 use api::records::{JobStatus, Phase, Placement, Record};
@@ -44,7 +43,8 @@ pub(super) fn terms(records: &Records) -> BTreeMap<String, Terms> {
         let warning = record["status"]["warning"].as_str().map(str::to_owned);
         Some((key.id.clone(), Terms { quota, held, warning }))
     });
-    all.filter(|(_, terms)| !terms.quota.is_empty() || terms.warning.is_some()).collect()
+    let says = |it: &Terms| !it.quota.is_empty() || it.held.is_some() || it.warning.is_some();
+    all.filter(|(_, terms)| says(terms)).collect()
 }
 
 /// Processors and GPUs, as they count for a quota.
@@ -142,6 +142,11 @@ impl Workload {
         self.each().times(self.tasks().0)
     }
 
+    /// Whether it needs more than the whole quota, which must have been lowered since its submission.
+    pub(super) fn is_above(&self, quota: Quota) -> bool {
+        self.needs().fits(quota, Amount::default()) == 0
+    }
+
     /// The places whose tasks have not completed.
     pub(super) fn places(&self) -> impl Iterator<Item = &Placement> {
         self.gang().iter().filter(|place| !self.status.completed.contains(&place.rank))
@@ -158,7 +163,7 @@ impl Workload {
 
     /// Whether it has started while the other one was before it in the line.
     pub(super) fn has_overtaken(&self, other: &Self) -> bool {
-        self.status.overtook.get(&other.id) == Some(&other.generation())
+        self.status.overtook.contains(&other.digest())
     }
 
     /// Whether it makes room for the other one, as far as their places in the line matter.
@@ -180,8 +185,8 @@ pub(super) struct Holder<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Usage<'a> {
     pub(super) projects: BTreeMap<&'a str, Vec<Holder<'a>>>,
-    /// The workloads that some of them have overtaken.
-    pub(super) overtaken: BTreeSet<&'a Name>,
+    /// The digests of the workloads that some of them have overtaken.
+    pub(super) overtaken: BTreeSet<u64>,
     /// The lowest of their priorities.
     pub(super) lowest: Option<i32>,
 }
@@ -233,6 +238,9 @@ impl<'a> Usage<'a> {
 pub(super) fn over_quota(workload: &Workload, quota: Quota) -> String {
     let quota = Quota { cpus: quota.cpus, gpus: quota.gpus, ..Quota::default() };
     let why = match workload.is_preemptible() {
+        _ if workload.is_above(quota) => {
+            "it needs more than all of it, and cannot start unless an administrator raises it"
+        }
         true => "the project does not borrow",
         false => "it cannot be preempted, so it does not borrow",
     };
@@ -246,9 +254,13 @@ impl Leader {
 
     /// Whether a workload of this priority can neither preempt nor exceed a quota, whatever runs.
     pub(super) fn is_equal_to_all(&self, priority: i32) -> bool {
-        priority <= 0
-            && !self.index.has_yielding()
-            && self.terms.values().all(|terms| terms.quota.is_empty())
+        priority <= 0 && !self.index.has_yielding() && !self.has_quotas()
+    }
+
+    /// Whether an administrator has divided the cluster. Until then nothing overtakes on the same hosts, so that nothing is
+    /// preempted unless users set priorities.
+    pub(super) fn has_quotas(&self) -> bool {
+        self.terms.values().any(|terms| !terms.quota.is_empty())
     }
 
     pub(super) fn usage(&self) -> Usage<'_> {
@@ -259,7 +271,7 @@ impl Leader {
             let uses = workload.places().map(of).fold(Amount::default(), Add::add);
             let holder = Holder { workload, uses, is_guaranteed: false };
             usage.projects.entry(workload.project()).or_default().push(holder);
-            usage.overtaken.extend(workload.status.overtook.keys());
+            usage.overtaken.extend(&workload.status.overtook);
             let priority = workload.priority();
             usage.lowest = Some(usage.lowest.map_or(priority, |lowest| lowest.min(priority)));
         }

@@ -14,6 +14,7 @@ use api::units::Span;
 use super::Leader;
 use super::engine::leave_gang;
 use super::index::Workload;
+use super::pass::what_it_needs;
 use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::text::count;
@@ -110,18 +111,18 @@ impl Leader {
         workload.has_reached(Limit::Queued, now) && self.is_past_grace(now)
     }
 
-    /// Ends a queued workload that has waited for as long as it may.
+    /// Ends a queued workload that has waited for as long as it may. `bar`: why its project has not let it start.
     pub(super) fn give_up(
         &mut self,
         draft: &mut Draft,
         workload: &Workload,
         free: &BTreeMap<Name, u32>,
+        bar: Option<String>,
         now: Millis,
     ) {
         let waited = Span::millis(used_ms(Limit::Queued, &workload.status, now) / 1_000 * 1_000);
         let setting = if workload.is_group() { "stop.max_wait =" } else { "--max-wait" };
         let limit = workload.limit(Limit::Queued).unwrap_or(waited);
-        let needs = count(workload.tasks().0 as usize, "slot");
         let there = match free.len() {
             0 => "no worker accepts tasks".to_owned(),
             workers => {
@@ -133,11 +134,11 @@ impl Leader {
             Some(fact) => format!("continues from step {}", fact.step.0),
             None => "queues it again".to_owned(),
         };
-        let reason = format!(
-            "waited {waited} for slots ({setting} {limit}): needs {needs}, {there}; `cluster \
-             resume {}` {then}",
-            workload.id
-        );
+        let why = match bar {
+            Some(bar) => format!("({setting} {limit}) {}", bar.trim_start_matches("waits ")),
+            None => format!("for slots ({setting} {limit}): {}, {there}", what_it_needs(workload)),
+        };
+        let reason = format!("waited {waited} {why}; `cluster resume {}` {then}", workload.id);
         self.change(draft, workload, |status| {
             leave_gang(status, Phase::Stopped, reason, now);
             status.exceeded = Some(Limit::Queued);

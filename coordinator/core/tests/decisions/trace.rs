@@ -115,10 +115,9 @@ fn trace(setting: Setting) -> Vec<Job> {
     jobs
 }
 
-/// Without quotas, nothing has a priority or can be preempted, so the leader keeps the order of arrival.
+/// Without quotas, nothing has a priority either, so the leader keeps the order of arrival.
 fn spec(number: usize, job: &Job, has_quotas: bool) -> Spec {
-    let queue =
-        json!({ "priority": if has_quotas { job.priority } else { 0 }, "preemptible": has_quotas });
+    let queue = json!({ "priority": if has_quotas { job.priority } else { 0 } });
     let (name, limit) = (format!("j{number:05}"), job.limit_ms.map(Span::millis));
     if job.is_program {
         let each = job.gpus.min(HOST_GPUS);
@@ -333,7 +332,7 @@ pub fn lasting_leader(records: &Records, now: Millis) -> Leader {
 struct Measured {
     /// The part of the GPUs that computes while jobs wait.
     busy: f64,
-    /// For the project that fares worst: what it gets of its quota, or of its work if that is less.
+    /// For the project that fares worst: what it gets of its quota while it has work for all of it.
     least_quota: f64,
 }
 
@@ -356,6 +355,7 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
     }
     let (mut busy, mut queued, mut tick) = (0.0, 0.0, 0);
     let (mut got, mut due) = ([0.0; PROJECTS.len()], [0.0; PROJECTS.len()]);
+    let last_arrival = cluster.jobs.last().map_or(0, |job| job.arrival_ms);
     while let Some((time, number, epoch, event)) = cluster.events.first().copied() {
         let next = time.min(tick);
         let passed = (next - cluster.now) as f64;
@@ -364,10 +364,11 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
             busy += passed * f64::from(cluster.computing.iter().sum::<u32>());
             queued += passed * f64::from(setting.gpus);
         }
-        for project in 0..PROJECTS.len() {
-            got[project] +=
-                passed * f64::from(cluster.computing[project].min(setting.quota(project)));
-            due[project] += passed * f64::from(cluster.wanted[project].min(setting.quota(project)));
+        // What a project borrows at one time does not make up for what it lacks at another.
+        for (project, wanted) in cluster.wanted.into_iter().enumerate() {
+            let quota = Some(setting.quota(project)).filter(|quota| *quota <= wanted).unwrap_or(0);
+            got[project] += passed * f64::from(cluster.computing[project].min(quota));
+            due[project] += passed * f64::from(quota);
         }
         if tick <= time {
             let starts = cluster.starts;
@@ -378,12 +379,14 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
         }
     }
     let (mut waits, mut preemptions) = (Vec::new(), Vec::new());
-    let mut longest = [0.0_f64; PROJECTS.len()];
+    let (mut longest, mut widest) = ([0.0_f64; PROJECTS.len()], 0.0_f64);
     for (number, job) in cluster.jobs.iter().enumerate() {
         let status = cluster.record(number).status;
         assert_eq!((status.phase, status.failures), (Phase::Succeeded, 0), "{status:?}");
+        assert!(has_quotas || status.preemptions == 0, "{status:?}");
         let wait = status.goodput.queued_ms as f64 / HOUR_MS;
         longest[job.project] = longest[job.project].max(wait);
+        widest = widest.max(if job.gpus >= 32 { wait } else { 0.0 });
         waits.push(wait);
         preemptions.push(status.preemptions);
     }
@@ -392,11 +395,13 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
     let parts: Vec<f64> = parts.collect();
     let busy = busy / queued;
     println!(
-        "{}: {:.0} h in all; {:.1} % of the GPUs compute while jobs wait; the projects get {:.1?} % of their quotas\n  \
-         hours in the queue: median {:.2}, mean {:.2}, 99 % {:.1}, longest of each project {longest:.1?}\n  \
+        "{}: {:.0} h in all, jobs arrive for {:.0} h and wait for {:.0} h; {:.1} % of the GPUs compute while jobs wait; the projects get {:.1?} % of their quotas\n  \
+         hours in the queue: median {:.2}, mean {:.2}, 99 % {:.1}, longest of each project {longest:.1?}, with 32 GPUs or more {widest:.1}\n  \
          {} preemptions, at most {} of one job",
         if has_quotas { "with quotas" } else { "in the order of arrival" },
         cluster.now as f64 / HOUR_MS,
+        last_arrival as f64 / HOUR_MS,
+        queued / f64::from(setting.gpus) / HOUR_MS,
         busy * 100.0,
         Vec::from_iter(parts.iter().map(|part| part * 100.0)),
         waits[waits.len() / 2],
@@ -410,8 +415,10 @@ fn play(setting: Setting, has_quotas: bool) -> Measured {
 
 #[test]
 fn every_job_of_a_trace_ends_and_projects_get_their_quotas() {
-    let found = play(Setting { jobs: 100, gpus: 40, seed: 1, tick_ms: 1_800_000 }, true);
-    assert!(found.busy > 0.8 && found.least_quota > 0.8, "see above");
+    let setting = Setting { jobs: 100, gpus: 40, seed: 6, tick_ms: 1_800_000 };
+    let (found, plain) = (play(setting, true), play(setting, false));
+    assert!(found.busy > 0.8 && found.least_quota > 0.95, "see above");
+    assert!(plain.least_quota < 0.8, "the trace does not need quotas");
 }
 
 #[test]
