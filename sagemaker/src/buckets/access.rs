@@ -26,6 +26,8 @@ use crate::context::Api;
 use crate::error::ApiError;
 use crate::{jumpstart, keys};
 
+/// Why a request is refused before its caller is known.
+pub(super) const WRONG_KEY: &str = "the access key or the signature is wrong";
 pub(super) const COPY_SOURCE: &str = "x-amz-copy-source";
 /// Operations after which nobody sees a change.
 const PREPARATIONS: [&str; 4] =
@@ -278,7 +280,7 @@ impl Visit {
     /// Notes a refusal that has come before any decision here.
     pub(super) fn refused(&self, what: &str) {
         if self.decided.get().is_none() {
-            self.gate.refuse(&self.unknown(), what, "the access key or the signature is wrong");
+            self.gate.refuse(&self.unknown(), what, WRONG_KEY);
         }
     }
 

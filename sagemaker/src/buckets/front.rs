@@ -14,7 +14,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
 use store::{Buckets, Credential, STORE_BUCKET};
 
-use super::access::{Access, Visit};
+use super::access::{Access, Visit, WRONG_KEY};
 use super::forward::Forward;
 use super::objects::Objects;
 use super::server::Unquoted;
@@ -113,7 +113,14 @@ fn finish(answer: Response<s3s::Body>) -> Response {
             Some(vec![("<ETag>\"", "<ETag>".to_owned()), ("\"</ETag>", "</ETag>".to_owned())])
         }
         None if head.status.is_success() => None,
-        None => Some(vec![("</Error>", format!("<RequestId>{id}</RequestId></Error>"))]),
+        None => Some(vec![
+            // s3s gives this error no message.
+            (
+                "NotMatch</Code></Error>",
+                format!("NotMatch</Code><Message>{WRONG_KEY}</Message></Error>"),
+            ),
+            ("</Error>", format!("<RequestId>{id}</RequestId></Error>")),
+        ]),
     };
     if let (Some(change), Some(xml)) = (change, body.bytes()) {
         let xml = String::from_utf8_lossy(&xml).into_owned();
