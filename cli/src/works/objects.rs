@@ -13,7 +13,7 @@ use coordinator_core::kinds::starter::Facts;
 use coordinator_core::kinds::trigger::{Look, Looked, Objects};
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use store::buckets::{find_keys, path_of};
+use store::buckets::{find_keys, folder_of, path_of};
 use store::{Bucket, Buckets, Object, Store, StoreError};
 
 /// The first byte of a list.
@@ -92,6 +92,8 @@ async fn list(
         Some(rest) => {
             let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
             let uri = format!("s3://{bucket}/");
+            // This creates the cluster's own bucket, which is the only one of a new project.
+            folder_of(&uri, section);
             let folder = match Buckets::of(section) {
                 Buckets::Folder(all) => {
                     Some(path_of(&all, &uri).ok_or_else(|| absent(&format!("bucket `{bucket}`")))?)
