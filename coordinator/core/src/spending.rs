@@ -20,9 +20,9 @@ use crate::kinds::team;
 use crate::records::Records;
 use crate::text::quoted;
 
-/// The kind of the [`Entry`]s. An id begins with the day.
+/// The kind of the entries of the ledger. An id begins with the day.
 pub const KIND_USAGE: &str = "usage";
-/// The kind of [`Spent`]. The id is the project.
+/// The kind of what a project has spent. The id is the project.
 pub const KIND_SPENT: &str = "spent";
 pub(crate) const DAY_MS: u64 = 86_400_000;
 /// The days of a month. If a cluster has been stopped for longer, the rest counts for the first of them.

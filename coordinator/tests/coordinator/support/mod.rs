@@ -447,7 +447,11 @@ pub fn folder_holds(folder: &Path, needle: &[u8]) -> bool {
         if path.is_dir() {
             return folder_holds(&path, needle);
         }
-        let bytes = std::fs::read(&path).expect("a file");
+        let bytes = match std::fs::read(&path) {
+            // The coordinator still runs, and renames what it has written.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return false,
+            read => read.expect("a file"),
+        };
         bytes.windows(needle.len()).any(|window| window == needle)
     })
 }
