@@ -64,7 +64,10 @@ impl Asker {
                 result => break result,
             }
         };
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).retain(|other| *other != place);
+        // A model that ends takes its answers with it, and these records may be the cause.
+        if result.as_ref().err().is_none_or(|fault| fault.has_cause) {
+            self.open.lock().unwrap_or_else(PoisonError::into_inner).retain(|it| *it != place);
+        }
         let is_alone = group.format.records == 1;
         let fault = match result {
             Ok(answer) if is_counted(batch, &group.format) => {
