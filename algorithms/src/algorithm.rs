@@ -1,7 +1,6 @@
 //! The interface of an algorithm: how it is trained and how its models are served.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use api::JobSpec;
 use api::data_report::ChannelReport;
@@ -16,10 +15,13 @@ use crate::base::BaseModel;
 use crate::block::Model;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
+use crate::generation::{GenerateInput, Written};
+use crate::import::Source;
 use crate::parameters::Entry;
-use crate::shaping::Shaping;
 use crate::sizes::TransformerSizes;
-use data::{Dataset, LocalChannels, Message};
+use crate::transformer::Writer;
+use crate::weights::{ADAPTERS, WeightFile};
+use data::{Dataset, LocalChannels};
 
 /// Something that can be trained and served.
 pub trait Algorithm: Send + Sync {
@@ -48,19 +50,19 @@ pub trait Algorithm: Send + Sync {
         Ok(None)
     }
 
-    /// Rebuilds a trained model for serving. `weights` are the bytes of `model.safetensors`.
+    /// Rebuilds a trained model for serving.
     fn predictor(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
         device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError>;
 
-    /// A trained model for other software. `weights` are the bytes of `model.safetensors`.
+    /// A trained model for other software.
     fn export(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
     ) -> Result<ExportedModel, AlgorithmError>;
 }
 
@@ -126,7 +128,13 @@ impl Problem {
         seed: u64,
         place: usize,
     ) -> Result<Vec<f32>, AlgorithmError> {
-        match &self.base {
+        let name = &entry.spec.name;
+        // A new adapter is not in the file.
+        match self
+            .base
+            .as_ref()
+            .filter(|base| !name.starts_with(ADAPTERS) || base.weights.has(name))
+        {
             Some(base) => Ok(entry.own(&base.values(&entry.spec)?, place)),
             None => Ok(entry.initial(seed, place)),
         }
@@ -149,6 +157,9 @@ pub struct ModelDescriptor {
     /// What the console draws of the model.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pictures: Vec<Picture>,
+    /// Where an imported model was published.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<Source>,
 }
 
 impl ModelDescriptor {
@@ -159,7 +170,8 @@ impl ModelDescriptor {
     pub fn new(algorithm: &str, parameters: &impl Serialize) -> Self {
         let parameters = serde_json::to_value(parameters).expect("plain numbers and text");
         let (algorithm, version) = (algorithm.into(), Self::VERSION);
-        Self { algorithm, version, parameters, answers_with_list: false, pictures: Vec::new() }
+        let (answers_with_list, pictures, source) = Default::default();
+        Self { algorithm, version, parameters, answers_with_list, pictures, source }
     }
 
     /// The parameters of a model of this algorithm.
@@ -179,6 +191,7 @@ impl ModelDescriptor {
 
 /// One request to a model.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "an image is larger than either")]
 pub enum Request {
     /// An image to classify.
     Image(ImageInput),
@@ -209,56 +222,6 @@ pub enum ImageInput {
     Encoded(Vec<u8>),
 }
 
-/// What a language model continues.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Prompt {
-    /// A text.
-    Text(String),
-    /// A conversation, to be continued by the assistant.
-    Chat(Vec<Message>),
-}
-
-impl From<String> for Prompt {
-    fn from(text: String) -> Self {
-        Self::Text(text)
-    }
-}
-
-impl From<&str> for Prompt {
-    fn from(text: &str) -> Self {
-        Self::Text(text.to_owned())
-    }
-}
-
-impl Prompt {
-    /// Bytes of text.
-    pub(crate) fn bytes(&self) -> usize {
-        match self {
-            Self::Text(text) => text.len(),
-            Self::Chat(messages) => {
-                messages.iter().map(|message| message.role.len() + message.content.len()).sum()
-            }
-        }
-    }
-}
-
-/// A text to continue.
-#[derive(Clone, Debug, PartialEq)]
-pub struct GenerateInput {
-    /// Not empty.
-    pub prompt: Prompt,
-    /// Largest number of tokens to generate.
-    pub max_tokens: u32,
-    /// 0: always the most likely token; absent: the model's own, or 1.
-    pub temperature: Option<f32>,
-    /// Choose among this many of the most likely tokens; absent: the model's own number, or all.
-    pub top_k: Option<u32>,
-    /// Penalties and the nucleus; what is absent is the model's own.
-    pub shaping: Shaping,
-    /// The same seed and request give the same text; absent: a random one.
-    pub seed: Option<u64>,
-}
-
 /// A model's answer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -273,28 +236,10 @@ pub enum Response {
         probabilities: Vec<(String, f32)>,
     },
     /// A generated text.
-    Text {
-        /// What was generated, without the prompt.
-        text: String,
-        /// Tokens generated.
-        tokens: u32,
-        /// Tokens of the prompt.
-        #[serde(skip)]
-        prompt_tokens: u32,
-        /// Tokens at the beginning that the model did not see at the end, because its context was full.
-        #[serde(default, skip_serializing_if = "is_zero")]
-        forgotten: u32,
-        /// `stop` at the end of the text, `length` after `max_tokens` or at the end of the context, or
-        /// `stopped` when the caller left.
-        finish_reason: String,
-    },
+    Text(Written),
     /// What comes back for a whole body.
     #[serde(skip)]
     Body(Result<Answer, Refusal>),
-}
-
-fn is_zero(count: &u32) -> bool {
-    *count == 0
 }
 
 /// A request that this model cannot answer: the caller's mistake.
@@ -307,12 +252,10 @@ pub trait Predictor: Send {
     /// Answers requests together; one result per request, in order.
     fn predict(&mut self, requests: Vec<Request>) -> Vec<Result<Response, RequestError>>;
 
-    /// Generates text piece by piece, until `emit` breaks. A model of images returns an error.
-    fn generate(
-        &mut self,
-        input: &GenerateInput,
-        emit: &mut dyn FnMut(&str) -> ControlFlow<()>,
-    ) -> Result<Response, RequestError>;
+    /// A language model, which can also write texts step by step.
+    fn writer(&mut self) -> Option<&mut Writer> {
+        None
+    }
 
     /// Content types it accepts.
     fn request_types(&self) -> Vec<String>;

@@ -8,7 +8,7 @@
 use burn::tensor::{Int, Tensor};
 
 use data::BlockInput;
-use ops::{Flat, Mode, TensorGroup};
+use ops::{Flat, Mode, Sequences, TensorGroup};
 
 /// The initial values of a parameter, as a pure function of (seed, parameter name).
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -21,6 +21,11 @@ pub enum Init {
     Normal {
         /// Standard deviation.
         std: f32,
+    },
+    /// Uniform between `-bound` and `bound`.
+    Uniform {
+        /// The largest size.
+        bound: f32,
     },
 }
 
@@ -72,12 +77,19 @@ pub struct Context {
     pub mode: Mode,
     /// The ranks that divide the weights among them.
     pub group: TensorGroup,
+    /// Where the examples of a packed microbatch begin and end.
+    pub sequences: Option<Sequences>,
 }
 
 impl Context {
     /// A pass of a rank that has all weights.
     pub fn alone(mode: Mode) -> Self {
-        Self { mode, group: TensorGroup::alone() }
+        Self { mode, group: TensorGroup::alone(), sequences: None }
+    }
+
+    /// The positions that see each other, in an input of `batch` samples with `length` tokens.
+    pub(crate) fn sequences(&self, batch: usize, length: usize) -> Sequences {
+        self.sequences.clone().unwrap_or_else(|| Sequences::even(batch, length))
     }
 }
 
@@ -87,6 +99,8 @@ type Forward = dyn Fn(&[Tensor<1>], BlockInput, &Context) -> Tensor<2> + Send;
 pub struct Block {
     /// Its parameters, in the order in which [`Block::forward`] takes them.
     pub params: Vec<ParamSpec>,
+    /// Weights that are not trained. [`Block::forward`] takes them before the parameters.
+    pub frozen: Vec<ParamSpec>,
     forward: Box<Forward>,
 }
 
@@ -96,7 +110,12 @@ impl Block {
         params: Vec<ParamSpec>,
         forward: impl Fn(&[Tensor<1>], BlockInput, &Context) -> Tensor<2> + Send + 'static,
     ) -> Self {
-        Self { params, forward: Box::new(forward) }
+        Self { params, frozen: Vec::new(), forward: Box::new(forward) }
+    }
+
+    /// The same block, in which these other parameters are trained instead of its own.
+    pub(crate) fn freeze(self, params: Vec<ParamSpec>) -> Self {
+        Self { params, frozen: self.params, ..self }
     }
 
     /// The output `[batch, features]`. `params[i]` is a flat tensor with the elements of
@@ -123,6 +142,11 @@ pub struct Model {
 }
 
 impl Model {
+    /// Whether one of the first so many blocks has something to train.
+    pub(crate) fn learns_within(&self, blocks: usize) -> bool {
+        self.blocks[..blocks].iter().any(|block| !block.params.is_empty())
+    }
+
     /// The last block's output. `params` holds the tensors of each block.
     pub fn forward(
         &self,

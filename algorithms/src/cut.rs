@@ -20,6 +20,7 @@ impl Table {
     /// The table of one of `ranks` that divide the parameters among them.
     pub fn divided(mut self, ranks: usize) -> Self {
         self.len = 0;
+        self.frozen = self.frozen.map(|frozen| frozen.divided(ranks).into());
         for entry in &mut self.entries {
             if let Cut::ByHeads(heads, cut) = &entry.spec.cut {
                 entry.spec.cut =

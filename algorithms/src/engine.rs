@@ -7,18 +7,19 @@
 //! bring the weights of a block when they are needed.
 //!
 //! The head of the model is computed together with the loss and its gradient, for some targets at a time. So the
-//! logits of a whole microbatch, which can be larger than all other activations, are never in memory.
+//! logits of a whole microbatch, which can be larger than all other activations, are never in memory. Positions without a target
+//! skip the head.
 
 use std::ops::Range;
 
 use api::job::Recompute;
 use burn::tensor::Tensor;
 
-use crate::block::{Context, Model, ParamSpec};
+use crate::block::{Block, Context, Model, ParamSpec};
 use crate::parameters::Table;
 use crate::sums::PendingSums;
-use data::{BlockInput, Microbatch};
-use ops::{Flat, Matrices, PostponedGradient, stand_in, with_gradient};
+use data::{BlockInput, Microbatch, Packing};
+use ops::{Flat, Matrices, PostponedGradient, stand_in, take_rows, with_gradient};
 
 /// Targets whose logits are in memory together, on the processor. Fewer would be slow, because each chunk adds a whole
 /// gradient of the head. The bits depend on it.
@@ -33,7 +34,7 @@ pub fn targets_at_once_on_gpu(classes: usize) -> usize {
 
 /// Where a pass takes weights from, and where its gradients go.
 pub trait BlockHost {
-    /// The tensors of a block's parameters. An error ends the pass at once.
+    /// The tensors of a block's frozen weights and parameters. An error ends the pass at once.
     fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, Abandoned>;
 
     /// Adds to the gradient of an entry of the model's [`Table`].
@@ -72,6 +73,8 @@ pub enum Upstream<'a> {
 enum Kept {
     Graph(Graph, Tensor<2>),
     Input(BlockInput),
+    /// Neither it nor a block before it is trained.
+    Nothing,
 }
 
 /// A computed block, without its output.
@@ -112,9 +115,14 @@ impl Activations {
         for index in blocks.clone() {
             let weights = host.weights(index)?;
             let output = match keep.filter(|keep| !keep.recompute.includes(index)) {
+                _ if !model.learns_within(index + 1) => {
+                    kept.extend(keep.map(|_| Kept::Nothing));
+                    model.blocks[index].forward(&weights, input, &context)
+                }
                 Some(Keep { matrices, .. }) => {
+                    let place = (index, blocks.start);
                     let (graph, output) =
-                        Graph::compute(model, index, weights, input, &context, !matrices);
+                        Graph::compute(model, place, weights, input, &context, !matrices);
                     kept.push(Kept::Graph(graph, output.clone()));
                     output.without_autodiff()
                 }
@@ -182,11 +190,17 @@ impl Activations {
         };
         let Self { blocks, context, kept, output } = self;
         drop(output);
-        for (index, kept) in blocks.zip(kept).rev() {
+        for (index, kept) in blocks.clone().zip(kept).rev() {
             let (graph, output) = match kept {
                 Kept::Graph(graph, output) => (graph, output),
                 Kept::Input(input) => {
-                    Graph::compute(model, index, host.weights(index)?, input, &context, false)
+                    let (place, weights) = ((index, blocks.start), host.weights(index)?);
+                    Graph::compute(model, place, weights, input, &context, false)
+                }
+                Kept::Nothing => {
+                    upstream = None;
+                    hand_over(index, Vec::new(), host)?;
+                    continue;
                 }
             };
             let lent = if graph.is_partial { host.weights(index)? } else { Vec::new() };
@@ -210,7 +224,8 @@ impl Activations {
     ) -> (Tensor<2>, Found, PendingSums) {
         let (mut of_input, mut of_weights) = (Vec::new(), vec![Flat::default(); weights.len()]);
         let forward = |input| {
-            Graph::compute(model, self.blocks.end, weights.clone(), input, &self.context, false)
+            let place = (self.blocks.end, self.blocks.end);
+            Graph::compute(model, place, weights.clone(), input, &self.context, false)
         };
         let sums = self.in_chunks((model, batch), forward, |graph, loss| {
             let (input, found) = graph.backward(model, loss, Vec::new(), false);
@@ -221,7 +236,14 @@ impl Activations {
         });
         let found = of_weights.into_iter().enumerate().filter(|(_, sum)| !sum.is_empty());
         let found = found.map(|(param, sum)| (param, Gradient::Known(sum.tensor()))).collect();
-        (Flat::joined(of_input).tensor().reshape(self.output.dims()), found, sums)
+        let mut gradient = Flat::joined(of_input).tensor();
+        if let Some(Packing { sequences, counted }) = &batch.packing {
+            let mut places = vec![None; sequences.rows()];
+            counted.iter().enumerate().for_each(|(place, &row)| places[row] = Some(place));
+            let width = gradient.dims()[0] / counted.len();
+            gradient = Flat::from(take_rows(gradient, width, places)).tensor();
+        }
+        (gradient.reshape(self.output.dims()), found, sums)
     }
 
     /// For some targets at a time, `forward` computes the logits from the head's input, and `then` gets their loss.
@@ -233,7 +255,14 @@ impl Activations {
     ) -> PendingSums {
         let ([count], [samples, features]) = (batch.targets.dims(), self.output.dims());
         let at_once = self.targets_at_once(model);
-        let inputs = self.output().reshape([count, samples * features / count]).split(at_once, 0);
+        let inputs = match &batch.packing {
+            None => self.output().reshape([count, samples * features / count]),
+            Some(Packing { sequences, counted }) => {
+                let (all, width) = (samples * features, samples * features / sequences.rows());
+                take_rows(self.output().reshape([all]), width, counted.iter().copied().map(Some))
+            }
+        };
+        let inputs = inputs.split(at_once, 0);
         let mut sums = PendingSums::new(batch);
         for (input, targets) in inputs.into_iter().zip(batch.targets.clone().split(at_once, 0)) {
             let (kept, logits) = forward(BlockInput::Features(input));
@@ -249,7 +278,8 @@ impl Activations {
             return TARGETS_AT_ONCE;
         }
         // The classes are one extent of the head's matrix. If the other one is longer, the logits only take less memory.
-        let extents = model.blocks[self.blocks.end].params.iter().flat_map(|param| &param.shape);
+        let Block { params, frozen, .. } = &model.blocks[self.blocks.end];
+        let extents = params.iter().chain(frozen).flat_map(|param| &param.shape);
         targets_at_once_on_gpu(
             extents.max().map_or(0, |classes| classes / self.context.group.ranks()),
         )
@@ -305,15 +335,19 @@ impl Later {
 }
 
 impl Graph {
+    /// Of the block `index`, in a pass whose `first` block always finds the gradient of its input.
     fn compute(
         model: &Model,
-        index: usize,
-        weights: Vec<Tensor<1>>,
+        (index, first): (usize, usize),
+        mut weights: Vec<Tensor<1>>,
         mut input: BlockInput,
         context: &Context,
         is_partial: bool,
     ) -> (Self, Tensor<2>) {
-        let params = &model.blocks[index].params;
+        let Block { params, frozen, .. } = &model.blocks[index];
+        let frozen: Vec<_> = weights.drain(..frozen.len()).map(Tensor::autodiff).collect();
+        // Adapters are small, so their graphs keep them.
+        let is_partial = is_partial && frozen.is_empty();
         // A view would keep the memory of the whole block. So the vectors are copied, together.
         let vectors =
             weights.iter().zip(params).filter(|(_, param)| is_partial && param.shape.len() == 1);
@@ -340,14 +374,17 @@ impl Graph {
         // The backward pass of an embedding does not read its table.
         let is_partial = is_partial && matches!(input, BlockInput::Features(_));
         let mut leaf = None;
-        // The data need no gradient.
+        // The data need no gradient, and neither does the output of frozen blocks.
         if let BlockInput::Features(x) = &mut input
             && index > 0
         {
-            *x = x.clone().autodiff().require_grad();
-            leaf = Some(x.clone());
+            *x = x.clone().autodiff();
+            if index == first || model.learns_within(index) {
+                *x = x.clone().require_grad();
+                leaf = Some(x.clone());
+            }
         }
-        let output = model.blocks[index].forward(&tracked, input, context);
+        let output = model.blocks[index].forward(&[&frozen[..], &tracked].concat(), input, context);
         (Self { block: index, weights: tracked, leaf, is_partial }, output)
     }
 
@@ -360,7 +397,9 @@ impl Graph {
         postpones: bool,
     ) -> (Option<Tensor<2>>, Found) {
         let mut matrices = Matrices::lend(self.weights.iter().zip(lent));
-        let params = self.weights.iter().zip(&model.blocks[self.block].params);
+        let Block { params, frozen, .. } = &model.blocks[self.block];
+        // The gradients of adapters cost too little to be worth it.
+        let (params, postpones) = (self.weights.iter().zip(params), postpones && frozen.is_empty());
         let postponed = params.filter(|(_, param)| postpones && param.shape.len() > 1);
         postponed.for_each(|(weight, _)| matrices.postpone(weight));
         let (mut gradients, mut found) = (root.backward(), Vec::new());

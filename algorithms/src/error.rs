@@ -19,6 +19,9 @@ pub enum AlgorithmError {
     /// Its hyperparameters do not fit each other.
     #[error("{0}")]
     Hyperparameters(String),
+    /// The adapters of a model cannot be changed in this way.
+    #[error("{0}")]
+    Adapter(String),
     /// A model file cannot be used.
     #[error("model `{path}`: {message}")]
     Model {

@@ -11,12 +11,15 @@ use ops::random;
 /// every machine.
 pub(crate) fn initial_values(seed: u64, spec: &ParamSpec) -> Vec<f32> {
     let mut values = vec![0.0; spec.elements()];
+    let parts: [&[u8]; 2] = [&seed.to_le_bytes(), spec.name.as_bytes()];
+    let mut generator = random::stream("cohort initial values", &parts);
     match spec.init {
         Init::Zeros => {}
         Init::Ones => values.fill(1.0),
+        Init::Uniform { bound } => {
+            values.fill_with(|| (2.0 * random::unit(&mut generator) - 1.0) as f32 * bound);
+        }
         Init::Normal { std } => {
-            let parts: [&[u8]; 2] = [&seed.to_le_bytes(), spec.name.as_bytes()];
-            let mut generator = random::stream("cohort initial values", &parts);
             for pair in values.chunks_mut(2) {
                 let radius = (-2.0 * libm::log(random::unit(&mut generator))).sqrt();
                 let angle = TAU * random::unit(&mut generator);

@@ -1,7 +1,5 @@
 //! The algorithms of the crate `learners`, as jobs and replicas see them.
 
-use std::ops::ControlFlow;
-
 use api::JobSpec;
 use api::schema::AlgorithmSchema;
 use data::LocalChannels;
@@ -9,10 +7,11 @@ use learners::{Job, Method, Model, Saved};
 use ops::Device;
 
 use crate::algorithm::{
-    Algorithm, GenerateInput, ModelDescriptor, Predictor, Request, RequestError, Response, Training,
+    Algorithm, ModelDescriptor, Predictor, Request, RequestError, Response, Training,
 };
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
+use crate::weights::WeightFile;
 
 /// An algorithm that brings its own loss and update.
 pub(crate) struct Learned(pub(crate) &'static dyn Method);
@@ -29,7 +28,7 @@ impl Algorithm for Learned {
     fn predictor(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
         _device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError> {
         let AlgorithmSchema { name, request_types, .. } = self.schema();
@@ -37,7 +36,11 @@ impl Algorithm for Learned {
         Ok(Box::new(LearnedPredictor { model, request_types }))
     }
 
-    fn export(&self, model: &ModelDescriptor, _: &[u8]) -> Result<ExportedModel, AlgorithmError> {
+    fn export(
+        &self,
+        model: &ModelDescriptor,
+        _: &WeightFile,
+    ) -> Result<ExportedModel, AlgorithmError> {
         let name = &model.algorithm;
         Err(AlgorithmError::descriptor(format!(
             "`{name}` is no neural network: use `--format files`"
@@ -68,14 +71,6 @@ impl Predictor for LearnedPredictor {
             _ => Err(self.unread()),
         };
         requests.into_iter().map(answer).collect()
-    }
-
-    fn generate(
-        &mut self,
-        _input: &GenerateInput,
-        _emit: &mut dyn FnMut(&str) -> ControlFlow<()>,
-    ) -> Result<Response, RequestError> {
-        Err(self.unread())
     }
 
     fn request_types(&self) -> Vec<String> {

@@ -10,6 +10,8 @@ mod cut;
 mod engine;
 mod error;
 mod export;
+mod frozen;
+mod generation;
 mod image;
 pub mod import;
 mod init;
@@ -27,21 +29,28 @@ mod transformer;
 mod weights;
 
 pub use algorithm::{
-    Algorithm, GenerateInput, ImageInput, ModelDescriptor, OtherNetwork, Predictor, Problem,
-    Prompt, Request, RequestError, Response, Training,
+    Algorithm, ImageInput, ModelDescriptor, OtherNetwork, Predictor, Problem, Request,
+    RequestError, Response, Training,
 };
 pub use base::{BASE_CHANNEL, BaseModel};
 pub use block::{Block, Context, Cut, Init, Loss, Model, ParamSpec};
-pub use data::{Message, is_blank, read_messages};
+pub use data::{
+    Conversation, Message, Tool, ToolCall, is_blank, json_mistake, read_messages, read_tools,
+};
 pub use engine::{
     Abandoned, Activations, BlockHost, Keep, Later, TARGETS_AT_ONCE, Upstream,
     free_abandoned_passes, targets_at_once_on_gpu,
 };
 pub use error::AlgorithmError;
 pub use export::{ExportedFile, ExportedModel};
+pub use frozen::Frozen;
+pub use generation::{Adapter, GenerateInput, Part, Prompt, Scored, Written};
 pub use learned_files::{import_learned, write_exports, write_model};
 pub use parameters::{Entry, Table};
 pub use registry::{algorithm, algorithms, convert};
 pub use shaping::Shaping;
 pub use sizes::TransformerSizes;
 pub use sums::{PendingSums, SUMS, Sums};
+pub use transformer::{Adapting, CallForm, Loose, is_peft_folder};
+pub use transformer::{Draft, Event, Reader, Writer};
+pub use weights::WeightFile;

@@ -32,12 +32,16 @@ pub struct Table {
     pub blocks: Vec<Vec<usize>>,
     /// Elements in all.
     pub len: usize,
+    /// The table of the weights that are not trained, if there are any. They are in no flat buffer.
+    pub frozen: Option<Box<Table>>,
 }
 
 impl Table {
     /// The table of a model.
     pub fn of(model: &Model) -> Self {
-        Self::new(model.blocks.iter().map(|block| block.params.clone()))
+        let frozen = Self::new(model.blocks.iter().map(|block| block.frozen.clone()));
+        let frozen = (frozen.len > 0).then(|| frozen.into());
+        Self { frozen, ..Self::new(model.blocks.iter().map(|block| block.params.clone())) }
     }
 
     /// The table of blocks with these parameters. A block shares a parameter with an earlier one by
@@ -59,6 +63,12 @@ impl Table {
             table.blocks.push(uses);
         }
         table
+    }
+
+    /// The elements that a block computes with, also the shared and the frozen ones.
+    pub fn size_of(&self, block: usize) -> usize {
+        let own = self.blocks[block].iter().map(|&entry| self.entries[entry].range.len());
+        own.chain(self.frozen.as_ref().map(|frozen| frozen.size_of(block))).sum()
     }
 
     /// The entries that a block is the first to use.

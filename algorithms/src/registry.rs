@@ -46,12 +46,7 @@ pub fn convert(
     model: ForeignModel,
     weights: &mut dyn Write,
 ) -> Result<ModelDescriptor, AlgorithmError> {
-    let found = &model.config["model_type"];
-    if found.as_str().is_some_and(|found| transformer::MODEL_TYPES.contains(&found)) {
-        return transformer::convert(model, weights);
-    }
-    let supported = transformer::MODEL_TYPES.join(", ");
-    Err(AlgorithmError::config(format!("`model_type` is {found}, supported are {supported}")))
+    transformer::convert(model, weights)
 }
 
 fn all() -> Vec<Arc<dyn Algorithm>> {

@@ -11,6 +11,10 @@ pub struct TransformerSizes {
     pub heads: usize,
     /// Heads of keys and values; fewer than `heads` if several heads share them.
     pub key_value_heads: usize,
+    /// Features of each head.
+    pub head_size: usize,
+    /// Whether the queries and keys of each head go through a norm.
+    pub head_norms: bool,
     /// Features inside the perceptron.
     pub mlp_width: usize,
     /// Whether the perceptron has a third matrix (SwiGLU), and the layers no biases.
@@ -21,6 +25,8 @@ pub struct TransformerSizes {
     pub tied: bool,
     /// Tokens of context.
     pub sequence_length: usize,
+    /// Parameters of the adapter in each layer, if only that is trained; else 0.
+    pub adapter: usize,
 }
 
 impl TransformerSizes {

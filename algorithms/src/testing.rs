@@ -97,8 +97,10 @@ pub(crate) fn logits_in(
     mut input: BlockInput,
 ) -> Tensor<2> {
     let mut host = Whole { weights: weights.to_vec(), gradients: Vec::new() };
-    let (context, head) =
-        (Context { mode: Mode::Evaluate, group: group.clone() }, model.blocks.len() - 1);
+    let (context, head) = (
+        Context { group: group.clone(), ..Context::alone(Mode::Evaluate) },
+        model.blocks.len() - 1,
+    );
     for blocks in [0..head / 2, head / 2..head] {
         let pass = Activations::forward(model, blocks, input, (context.clone(), None), &mut host);
         input = BlockInput::Features(pass.expect("not abandoned").output());
@@ -194,7 +196,7 @@ pub(crate) fn gradients_on(
         let mut weights = table.tensors(values);
         weights.iter_mut().flatten().for_each(moved);
         let mut host = Whole { weights, gradients: vec![Flat::default(); table.entries.len()] };
-        let context = Context { group: group.clone(), ..Context::alone(TRAIN) };
+        let context = Context { mode: TRAIN, group: group.clone(), sequences: batch.sequences() };
         let (blocks, input) = (0..model.blocks.len(), batch.input.clone());
         let pass = Activations::forward(model, blocks, input, (context, keep), &mut host);
         let pass = pass.expect("not abandoned");
@@ -309,7 +311,7 @@ pub(crate) fn check_rounded(model: &Model, batch: &Microbatch) {
 }
 
 /// The bytes of `model.safetensors` with these values.
-pub(crate) fn safetensors(model: &Model, values: &[f32]) -> Vec<u8> {
+pub(crate) fn safetensors(model: &Model, values: &[f32]) -> crate::WeightFile {
     let table = Table::of(model);
     let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
     let views = table.entries.iter().map(|entry| {
@@ -317,7 +319,8 @@ pub(crate) fn safetensors(model: &Model, values: &[f32]) -> Vec<u8> {
         let view = TensorView::new(Dtype::F32, entry.spec.shape.clone(), bytes);
         (entry.spec.name.as_str(), view.expect("sizes fit"))
     });
-    ::safetensors::serialize(views, None).expect("serialisable")
+    let bytes = ::safetensors::serialize(views, None).expect("serialisable");
+    crate::WeightFile::new(bytes.into()).expect("valid")
 }
 
 /// Has PyTorch and ONNX Runtime run an exported model, and compares with what it gives here for the

@@ -15,6 +15,7 @@ pub mod data_report;
 pub mod diagnosis;
 pub mod document;
 pub mod exit;
+pub mod fingerprint;
 mod hex;
 pub mod histogram;
 pub mod ids;

@@ -55,6 +55,9 @@ pub struct Global {
     /// Log more: -v info, -vv debug, -vvv trace. The variable COHORT_LOG sets a filter instead.
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
+    /// Whether the work runs with --local, so that it needs no cluster.
+    #[arg(skip)]
+    pub is_local: bool,
 }
 
 /// `cluster start-on-host`.
@@ -221,7 +224,7 @@ pub enum CheckpointCommand {
 /// `cluster serve`.
 #[derive(Debug, Args)]
 pub struct Serve {
-    /// A registered model, or a folder with model.safetensors and model.json.
+    /// A registered model, `hf://ORG/NAME`, or a folder with model.safetensors and model.json.
     pub model: String,
     /// Address to listen on [default: serve.listen in cluster.toml].
     #[arg(long)]
@@ -237,7 +240,7 @@ pub struct Serve {
 /// `cluster predict`.
 #[derive(Debug, Args)]
 pub struct Predict {
-    /// An endpoint or its URL, a registered model, or a folder with model.safetensors and
+    /// An endpoint or its URL, a registered model, `hf://ORG/NAME`, or a folder with model.safetensors and
     /// model.json.
     pub model: String,
     /// File with the request (.json, .jsonl, .csv, .png, .jpg or .txt); `-` for standard input.
@@ -295,8 +298,12 @@ pub struct Export {
     /// What to write.
     #[arg(long, value_enum)]
     pub format: ExportFormat,
-    /// File or folder to write; it must not exist yet [default: MODEL.onnx, MODEL-safetensors or
-    /// MODEL-pytorch in the current folder].
+    /// The adapter of a language model that is written, or merged into the weights; `base`: none [default: the
+    /// model's default adapter].
+    #[arg(long, value_name = "NAME")]
+    pub adapter: Option<String>,
+    /// File or folder to write; it must not exist yet [default: MODEL.onnx or MODEL-FORMAT in the
+    /// current folder].
     #[arg(long, short, value_name = "PATH")]
     pub output: Option<PathBuf>,
 }
@@ -304,14 +311,31 @@ pub struct Export {
 /// `cluster import`.
 #[derive(Debug, Args)]
 pub struct Import {
-    /// A folder as Hugging Face stores models (config.json, tokenizer.json, *.safetensors), or a .gguf file.
+    /// A model on the Hugging Face hub as `hf://ORG/NAME[@REVISION][/FILE.gguf]`, a folder as the hub stores models
+    /// (config.json, tokenizer.json, *.safetensors), or a .gguf file.
     pub path: PathBuf,
-    /// The model's name [default: that of the file or folder].
+    /// The model's name [default: that of the repository, file or folder].
     #[arg(long)]
     pub name: Option<Name>,
+    /// Convert the weights to this type [default: they keep theirs].
+    #[arg(long, value_enum, value_name = "TYPE")]
+    pub weights: Option<Weights>,
     /// Import the model although its generation_config.json asks for something that is not supported.
     #[arg(long)]
     pub ignore_generation_config: bool,
+}
+
+/// To what `cluster import` converts weights.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Weights {
+    /// Floats of 32 bits.
+    F32,
+    /// Floats of 16 bits.
+    Bf16,
+    /// 8.5 bits: Q8_0 of llama.cpp.
+    Int8,
+    /// 4.5 bits: Q4_0 of llama.cpp, with Q8_0 for the output layer.
+    Int4,
 }
 
 /// What `cluster export` writes.
@@ -324,6 +348,8 @@ pub enum ExportFormat {
     Onnx,
     /// The folder of `safetensors`, with a model.py for models that `transformers` does not know.
     Pytorch,
+    /// A folder with only an adapter of a language model, which PEFT loads.
+    Peft,
     /// The files that a command of `cluster run` left in CLUSTER_MODEL_DIR, or those of a built-in
     /// algorithm such as `kmeans`. For `blazingtext` they are fastText's.
     Files,

@@ -290,6 +290,12 @@ impl Access {
         self.pid != 0
     }
 
+    /// Whether it is a cluster of `cluster up` that does not run now.
+    pub fn is_stopped(&self, global: &Global) -> bool {
+        self.is_here()
+            && !Embedded::is_running(global.dir.as_deref().unwrap_or(DIR_DEFAULT.as_ref()))
+    }
+
     /// The cluster's token, or the key that is used in its place.
     pub fn token(&self) -> Result<Secret> {
         Ok(self.key.clone().map_or_else(|| read_token(&self.token_file), Ok)?)

@@ -40,6 +40,12 @@ pub fn start(
                 .map(drop)
                 .map_err(|error| error.to_string())
         },
+        convert_text: |model| {
+            let converting = crate::commands::for_sagemaker(model);
+            Box::pin(async {
+                converting.await.map_err(|it| it.to_string().replace("\nhint: ", "; "))
+            })
+        },
         store: section.clone(),
     };
     // If the store is S3, SageMaker's API needs its keys in cluster.toml: it gives them to its clients.

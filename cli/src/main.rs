@@ -19,6 +19,7 @@ mod error;
 mod follow;
 mod fronts;
 mod http;
+mod hub;
 mod output;
 mod plot;
 mod processes;

@@ -13,6 +13,8 @@ macro_rules! assets {
 const ASSETS: &[(&str, &str)] = assets![
     "charts.css",
     "charts.js",
+    "chat.css",
+    "chat.js",
     "console.css",
     "console.js",
     "flow.css",

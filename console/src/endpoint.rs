@@ -2,6 +2,7 @@
 
 mod capture;
 mod changes;
+pub(crate) mod chat;
 pub(crate) mod containers;
 mod many;
 mod queue;
@@ -91,7 +92,11 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     let chains = containers::of(visit, &endpoint).await?;
     let places = many::of(visit, &endpoint).await?;
     let may_change = visit.may_change(KIND_ENDPOINT, &endpoint.id);
-    page.actions = html! { (crate::model::rollback(visit, &endpoint)) (page.actions) };
+    page.actions = html! {
+        @if may_change { (chat::link(visit, &endpoint).await?) }
+        (crate::model::rollback(visit, &endpoint))
+        (page.actions)
+    };
     page.body = html! {
         @if let Some(failure) = &status.failure { p.notice.warning { "The last failure: " (parts::sentence(failure)) } }
         (card("Variants", parts::table("Variants", header, html! { @for row in rows { (row) } })))

@@ -92,6 +92,7 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/alarms/{name}", get(alarm::chart))
         .route("/traffic/{endpoint}", get(endpoint::traffic))
         .route("/try/{endpoint}", post(endpoint::try_request))
+        .route("/chat/{endpoint}", get(endpoint::chat::show).post(endpoint::chat::answer))
         .route("/apps/{name}", get(apps::hand_over))
         .route("/team", get(team::show))
         .route("/team/keys", post(team::create_key))

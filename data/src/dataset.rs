@@ -1,11 +1,13 @@
 //! Where microbatches come from. Which samples one holds is decided by the trainer from (seed,
 //! step, index); a data set only fetches and prepares them.
 
+use std::sync::Arc;
+
 use api::data_report::ChannelReport;
 use burn::tensor::{Int, Tensor};
 
 use crate::error::DataError;
-use ops::StepKey;
+use ops::{Sequences, StepKey};
 
 /// The input of a block.
 #[derive(Clone, Debug)]
@@ -34,12 +36,30 @@ impl BlockInput {
 pub struct Microbatch {
     /// The input of the first block.
     pub input: BlockInput,
-    /// The right answers: a class per image, or a token per position.
+    /// The right answers: a class per image, or a token per position that counts.
     pub targets: Tensor<1, Int>,
     /// Samples in it.
     pub samples: u64,
     /// Tokens in it; 0 where samples have none.
     pub tokens: u64,
+    /// Of whole examples, whose tokens are one row of the input. None: every row is a sample, and every position counts.
+    pub packing: Option<Packing>,
+}
+
+impl Microbatch {
+    /// Where its examples begin and end, if it is packed.
+    pub fn sequences(&self) -> Option<Sequences> {
+        self.packing.as_ref().map(|packing| packing.sequences.clone())
+    }
+}
+
+/// How examples lie in a microbatch.
+#[derive(Clone, Debug)]
+pub struct Packing {
+    /// The tokens of each example.
+    pub sequences: Sequences,
+    /// For each target, the place of the token before it. They ascend, and each example has one.
+    pub counted: Arc<[usize]>,
 }
 
 /// A data set held or mapped in memory.
@@ -59,6 +79,11 @@ pub trait Dataset: Send + Sync {
         indices: &[u64],
         augment: Option<StepKey>,
     ) -> Result<Microbatch, DataError>;
+
+    /// Whether its microbatches have a [`Packing`], which all blocks need.
+    fn is_packed(&self) -> bool {
+        false
+    }
 
     /// BLAKE3 over what was read (file names excluded, contents and order included), hex. Part of
     /// the job's identity: a resume on other data is refused.

@@ -72,6 +72,28 @@ impl Findings {
         self.unusable(format!("{}: {reason}", place.into()));
     }
 
+    /// An example with more than `most` tokens.
+    pub(crate) fn long_sample(&mut self, what: String, most: usize, advice: &str) {
+        self.unusable_samples += 1;
+        let reason = format!("more than {most} tokens: {advice}");
+        self.first_unusable.get_or_insert_with(|| format!("{what}, {reason}"));
+        self.not_data(&reason, what);
+    }
+
+    /// Warns of a character that the tokenizer has left out, if there is one.
+    pub(crate) fn unknown_character(&mut self, letter: Option<char>) {
+        if let Some(letter) = letter {
+            self.warn(format!(
+                "characters for which the tokenizer has no token are left out, such as {letter:?}"
+            ));
+        }
+    }
+
+    /// Whether a sample could not be used.
+    pub(crate) fn lacks_samples(&self) -> bool {
+        self.unusable_samples > 0
+    }
+
     /// Reasons may differ from sample to sample, so they are listed with the names.
     fn unusable(&mut self, what: String) {
         self.first_unusable.get_or_insert_with(|| what.clone());

@@ -371,6 +371,7 @@ impl Dataset for ImageDataset {
             targets: Tensor::<1, Int>::from_data(targets, &Device::flex()),
             samples: indices.len() as u64,
             tokens: 0,
+            packing: None,
         })
     }
 

@@ -22,7 +22,7 @@ mod tokenizer;
 
 pub use channel::{Channel, LocalChannels};
 pub use check::{check, holds_other_rows};
-pub use dataset::{BlockInput, Dataset, Microbatch};
+pub use dataset::{BlockInput, Dataset, Microbatch, Packing};
 pub use error::DataError;
 pub use files::decoded::Decoded;
 pub use files::source::{Source, has_extension};
@@ -39,14 +39,17 @@ pub use rows::columns::{LABELS, canonical_label, is_index};
 pub use rows::parquet::{number as parquet_number, text as parquet_text};
 pub use rows::parquet_file::{Cells, Column as ParquetColumn, ParquetFile};
 pub use rows::parquet_records::parquet_records;
-pub use text::conversation::{Message, is_blank, read_messages};
+pub use text::SEPARATOR;
+pub use text::answers::Tuning;
+pub use text::conversation::{Conversation, Message, is_blank, read_messages};
 pub use text::crates::{crate_sources, read_crate_names};
-pub use text::layout::{Marks, Render, TextLayout};
+pub use text::layout::{Marks, Part, Render, TextLayout};
 pub use text::packer::open_tokenizer;
 pub use text::packer::{PackOptions, PackReport, pack};
 pub use text::recipe::ensure_recipe;
 pub use text::tokens::open_text;
 pub use text::tokens::{TokenDataset, open_tokens};
+pub use text::tools::{Tool, ToolCall, json_mistake, read_tools};
 pub use tokenizer::{TOKENIZER_BYTES_MAX, TextStream, TextTokenizer};
 #[doc(hidden)]
 pub use tokenizer::{byte_level_json, json_with_start};

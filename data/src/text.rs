@@ -1,9 +1,11 @@
 //! Finds the texts in files and folders, in an order that is the same on every machine. Every file
 //! is used or listed in the findings.
 
+pub(crate) mod answers;
 pub(crate) mod blocks;
 pub(crate) mod conversation;
 pub(crate) mod crates;
+pub(crate) mod examples;
 pub(crate) mod json_rows;
 pub(crate) mod layout;
 pub(crate) mod pack;
@@ -11,6 +13,7 @@ pub(crate) mod packer;
 pub(crate) mod recipe;
 pub(crate) mod text_rows;
 pub(crate) mod tokens;
+pub(crate) mod tools;
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +31,10 @@ use crate::text::layout::{Text, TextLayout};
 use crate::text::text_rows::TextRows;
 
 /// The byte between two texts of byte-level tokens; no text holds it.
-pub(crate) const SEPARATOR: u8 = 0;
+pub const SEPARATOR: u8 = 0;
+
+/// The first rows of a file, which show what its rows hold.
+const SHAPE_ROWS: usize = 10;
 
 /// A file that may hold text.
 #[derive(Debug)]
@@ -91,7 +97,7 @@ impl TextFile {
     ) -> Result<(), DataError> {
         let name = self.name.as_str();
         if has_extension(&self.path, &["parquet"]) {
-            return TextRows { file: name, findings, each }.read_parquet(&self.path);
+            return TextRows { file: name, layout, findings, each }.read_parquet(&self.path);
         }
         let source = Source::channel(name, &self.path);
         let content = match source.read(CHANNEL_BYTES_MAX) {
@@ -136,12 +142,12 @@ impl TextFile {
                 ("line", Box::new(lines))
             }
         };
-        let first = rows.next();
-        match Shape::of(first.map_or("", |(_, row)| row), layout) {
+        let first: Vec<_> = rows.by_ref().take(SHAPE_ROWS).collect();
+        match Shape::of_rows(first.iter().map(|(_, row)| *row), layout) {
             Ok(Some(shape)) => {
                 findings.note_file(&shape.note(), name);
-                let mut reader = TextRows { file: name, findings, each };
-                return reader.read_json(first.into_iter().chain(rows), unit, shape, layout.render);
+                let mut reader = TextRows { file: name, layout, findings, each };
+                return reader.read_json(first.into_iter().chain(rows), unit, shape);
             }
             Err(reason) => findings.unusable_file(&reason, name),
             // Who trains a model further hardly wants it to learn the brackets.

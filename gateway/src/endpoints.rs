@@ -1,4 +1,4 @@
-//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/chat/completions` and `/endpoints/NAME/ping`: chooses a variant,
+//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/…` and `/endpoints/NAME/ping`: chooses a variant,
 //! and sends the request to one of its replicas after another until one answers.
 //!
 //! Inference has no side effects, so a request can be sent again even if a replica has begun to
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use serde_json::json;
@@ -61,6 +61,9 @@ impl Endpoints {
         Router::new()
             .route("/endpoints/{name}/invocations", post(invoke))
             .route("/endpoints/{name}/v1/chat/completions", post(invoke))
+            .route("/endpoints/{name}/v1/completions", post(invoke))
+            .route("/endpoints/{name}/v1/models", get(models))
+            .route("/endpoints/{name}/v1/models/{*id}", get(models))
             .route("/endpoints/{name}/ping", get(ping))
             .with_state(Arc::new(self))
     }
@@ -181,10 +184,7 @@ async fn invoke(
         };
         head.headers.remove(header::CONTENT_ENCODING);
     }
-    let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    let is_chat = head.uri.path().ends_with("/completions");
-    let path = if is_chat { "/v1/chat/completions" } else { "/invocations" };
-    let path = format!("{path}{query}");
+    let path = at_replica(&head.uri);
     let size = bytes.len();
     let question = Question::new(head.method, path, head.headers, bytes.into());
     let shadow = endpoints.directory.shadow(&name);
@@ -197,6 +197,23 @@ async fn invoke(
         Some(copy) => copy.beside(answer),
         None => answer,
     }
+}
+
+/// The path and the query behind `/endpoints/NAME`.
+fn at_replica(uri: &Uri) -> String {
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    format!("/{}{query}", uri.path().splitn(4, '/').nth(3).unwrap_or_default())
+}
+
+/// Only a replica knows the adapters of its model.
+async fn models(
+    State(endpoints): State<Arc<Endpoints>>,
+    Path(parts): Path<Vec<String>>,
+    request: Request,
+) -> Response {
+    let (head, name) = (request.into_parts().0, parts.first().map_or("", String::as_str));
+    let question = Question::new(Method::GET, at_replica(&head.uri), head.headers, Bytes::new());
+    endpoints.ask(name, &question, endpoints.turns.next(""), endpoints.wait).await
 }
 
 async fn ping(

@@ -251,15 +251,17 @@ async fn ping() -> axum::Json<serde_json::Value> {
 
 async fn no_such_path(uri: Uri) -> Response {
     let message = format!(
-        "there is nothing at `{}`: send requests for an endpoint to /endpoints/NAME/invocations or /endpoints/NAME/v1/chat/completions",
+        "there is nothing at `{}`: send requests for an endpoint to /endpoints/NAME/invocations or, for OpenAI's API, to /endpoints/NAME/v1/chat/completions, …/v1/completions or …/v1/models",
         uri.path()
     );
     refuse(StatusCode::NOT_FOUND, &message)
 }
 
 async fn wrong_method(uri: Uri) -> Response {
-    let message =
-        format!("wrong method for `{}`: use POST for invocations and GET for ping", uri.path());
+    let message = format!(
+        "wrong method for `{}`: use POST for invocations and GET for ping and models",
+        uri.path()
+    );
     refuse(StatusCode::METHOD_NOT_ALLOWED, &message)
 }
 

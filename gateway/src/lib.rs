@@ -38,7 +38,9 @@ pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_
 pub use front::{AppsPort, Fronts, Gateway, GatewayError, GatewayOptions};
 pub use meter::{Report, TOOK_HEADER};
 pub use pool::Pool;
-pub use prometheus::{Collector, Expose, Exposition, Family, Responses, register_worker};
+pub use prometheus::{
+    Collector, Expose, Exposition, Family, Latencies, Responses, register_worker,
+};
 pub use refusal::{FAULT_HEADER, Fault, openai_error, openai_errors, refuse, retry_later};
 pub use relay::Relay;
 pub use scrape::serve_metrics;

@@ -75,22 +75,48 @@ impl IntoResponse for Exposition {
     }
 }
 
+/// Counts durations by their length.
+#[derive(Debug, Default)]
+pub struct Latencies {
+    buckets: [u64; LATENCY_EDGES.len()],
+    count: u64,
+    seconds: f64,
+}
+
+impl Latencies {
+    /// Counts one.
+    pub fn add(&mut self, took: Duration) {
+        self.count += 1;
+        self.seconds += took.as_secs_f64();
+        for (bucket, edge) in self.buckets.iter_mut().zip(LATENCY_EDGES) {
+            *bucket += u64::from(took.as_secs_f64() <= edge);
+        }
+    }
+
+    /// Adds them as a histogram.
+    pub fn expose(&self, name: &str, help: &str, to: &mut Exposition) {
+        let mut latency = to.family(name, "histogram", help);
+        for (edge, count) in LATENCY_EDGES.iter().zip(self.buckets) {
+            latency.add_part("_bucket", &[("le", &edge.to_string())], count);
+        }
+        latency.add_part("_bucket", &[("le", "+Inf")], self.count);
+        latency.add_part("_sum", &[], self.seconds);
+        latency.add_part("_count", &[], self.count);
+    }
+}
+
 /// Counts the answers of a server by their status and their latency.
 #[derive(Debug, Default)]
 pub struct Responses {
     by_status: BTreeMap<u16, u64>,
-    buckets: [u64; LATENCY_EDGES.len()],
-    seconds: f64,
+    latencies: Latencies,
 }
 
 impl Responses {
     /// One request was answered.
     pub fn add(&mut self, status: u16, took: Duration) {
         *self.by_status.entry(status).or_default() += 1;
-        self.seconds += took.as_secs_f64();
-        for (bucket, edge) in self.buckets.iter_mut().zip(LATENCY_EDGES) {
-            *bucket += u64::from(took.as_secs_f64() <= edge);
-        }
+        self.latencies.add(took);
     }
 
     /// Adds `PREFIX_responses_total` and `PREFIX_latency_seconds`.
@@ -100,15 +126,7 @@ impl Responses {
         for (status, count) in &self.by_status {
             responses.add(&[("status", &status.to_string())], count);
         }
-        let name = format!("{prefix}_latency_seconds");
-        let mut latency = to.family(&name, "histogram", "Time until the answer.");
-        for (edge, count) in LATENCY_EDGES.iter().zip(self.buckets) {
-            latency.add_part("_bucket", &[("le", &edge.to_string())], count);
-        }
-        let count: u64 = self.by_status.values().sum();
-        latency.add_part("_bucket", &[("le", "+Inf")], count);
-        latency.add_part("_sum", &[], self.seconds);
-        latency.add_part("_count", &[], count);
+        self.latencies.expose(&format!("{prefix}_latency_seconds"), "Time until the answer.", to);
     }
 }
 

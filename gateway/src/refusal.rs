@@ -97,7 +97,10 @@ pub async fn openai_errors(request: Request, next: Next) -> Response {
         Some(Message(message)) => message.clone(),
         // A replica has written its own.
         None if response.headers().contains_key(header::CONTENT_TYPE) => return response,
-        None => format!("{status} at `{path}`: language models answer POST /v1/chat/completions"),
+        None => format!(
+            "{status} at `{path}`: built-in language models answer POST /v1/chat/completions, \
+             POST /v1/completions and GET /v1/models"
+        ),
     };
     let (mut head, _) = response.into_parts();
     head.headers.remove(header::CONTENT_LENGTH);

@@ -3,6 +3,8 @@
 //! The attention weights are computed for some rows at a time, only up to the diagonal, and never kept:
 //! the backward pass computes them again (Rabe and Staats 2021).
 
+use std::ops::Range;
+
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use rayon::prelude::*;
@@ -10,6 +12,7 @@ use rayon::prelude::*;
 use crate::fused::{FusedOp, apply, from_values, input, values};
 use crate::matmul::{Factor, Matrix, Plus, columns_of};
 use crate::parallel::unwritten;
+use crate::sequences::Sequences;
 use crate::vector::{LANES, dot, softmax_in_place};
 use crate::{gpu, vectorized};
 
@@ -55,40 +58,50 @@ impl Heads {
     }
 }
 
-/// Attends within each sequence. `packed` is `[batch · sequence, heads.packed()]` with queries, keys
-/// and values side by side; the result is `[batch · sequence, heads.width()]`.
-pub fn causal_attention(packed: Tensor<2>, sequence: usize, heads: Heads) -> Tensor<2> {
-    let packed = input(packed);
+/// Attends within each sequence. `packed` is `[sequences.rows(), heads.packed()]` with queries, keys
+/// and values side by side; the result is `[sequences.rows(), heads.width()]`.
+pub fn causal_attention(packed: Tensor<2>, sequences: &Sequences, heads: Heads) -> Tensor<2> {
+    let (packed, sequences) = (input(packed), sequences.clone());
     match packed.gpu() {
-        Some(gpu) => apply(gpu::attention::Attention { gpu, sequence, heads }, [packed]),
-        None => apply(Attention { sequence, heads }, [packed]),
+        Some(gpu) => apply(gpu::attention::Attention { gpu, sequences, heads }, [packed]),
+        None => apply(Attention { sequences, heads }, [packed]),
     }
 }
 
 #[derive(Clone, Debug)]
 struct Attention {
-    sequence: usize,
+    sequences: Sequences,
     heads: Heads,
 }
 
-/// One sequence of a matrix: its values from the first row on, and the distance between rows.
+/// One sequence of a matrix: its values, and the distance between rows.
 #[derive(Clone, Copy)]
 struct Sequence<'a> {
     values: &'a [f32],
     stride: usize,
 }
 
-impl Attention {
-    /// The columns of one head in a sequence, `[sequence, size]`. Heads are numbered through: queries, then keys, then values.
-    fn head<'a>(&self, Sequence { values, stride }: Sequence<'a>, head: usize) -> Matrix<'a> {
-        let size = self.heads.size;
-        Matrix::strided(&values[head * size..], [self.sequence, size], [stride, 1])
+impl<'a> Sequence<'a> {
+    fn of(matrix: &'a FlexTensor, rows: &Range<usize>, stride: usize) -> Self {
+        Self { values: &values(matrix)[rows.start * stride..rows.end * stride], stride }
     }
 
-    /// Parts of a sequence, as the first row and the row behind the last.
-    fn parts(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
-        let sequence = self.sequence;
-        (0..sequence).step_by(ROWS).map(move |first| (first, (first + ROWS).min(sequence)))
+    fn len(self) -> usize {
+        self.values.len() / self.stride
+    }
+
+    /// Its parts, as the first row and the row behind the last.
+    fn parts(self) -> impl Iterator<Item = (usize, usize)> + use<> {
+        let len = self.len();
+        (0..len).step_by(ROWS).map(move |first| (first, (first + ROWS).min(len)))
+    }
+}
+
+impl Attention {
+    /// The columns of one head in a sequence, `[sequence, size]`. Heads are numbered through: queries, then keys, then values.
+    fn head<'a>(&self, sequence: Sequence<'a>, head: usize) -> Matrix<'a> {
+        let (Sequence { values, stride }, size) = (sequence, self.heads.size);
+        Matrix::strided(&values[head * size..], [sequence.len(), size], [stride, 1])
     }
 
     /// Writes the attention weights of rows `first..end` to `weights`, which has `end` columns; 0 above the diagonal.
@@ -141,10 +154,8 @@ impl FusedOp<1> for Attention {
         let Heads { queries, keys, size } = self.heads;
         let (width, stride) = (self.heads.width(), self.heads.packed());
         let mut out = unwritten(values(packed).len() / stride * width);
-        let sequences = values(packed).par_chunks(self.sequence * stride);
-        let outputs = out.par_chunks_mut(self.sequence * width);
-        sequences.zip(outputs).for_each(|(values, out)| {
-            let sequence = Sequence { values, stride };
+        self.sequences.divide(&mut out, width).into_par_iter().for_each(|(rows, out)| {
+            let sequence = Sequence::of(packed, &rows, stride);
             let mut rows: Vec<&mut [f32]> = out.chunks_exact_mut(width).collect();
             let heads = columns_of(&mut rows, size).into_par_iter().enumerate();
             heads.for_each(|(head, mut out)| {
@@ -152,8 +163,8 @@ impl FusedOp<1> for Attention {
                 let keys_of = Factor::kept(self.head(sequence, key).transposed());
                 let values_of = Factor::kept(self.head(sequence, key + keys));
                 let queries = self.head(sequence, head);
-                let mut weights = vec![0f32; ROWS * self.sequence];
-                for (first, end) in self.parts() {
+                let mut weights = vec![0f32; ROWS * sequence.len()];
+                for (first, end) in sequence.parts() {
                     let weights = &mut weights[..(end - first) * end];
                     self.weights(&queries, &keys_of, weights, first, end);
                     let weights = Matrix::dense(weights, end);
@@ -174,12 +185,9 @@ impl FusedOp<1> for Attention {
         let Heads { queries, keys, size } = self.heads;
         let (width, stride) = (self.heads.width(), self.heads.packed());
         let mut out = vec![0f32; values(&packed).len()];
-        let sequences = values(&packed).par_chunks(self.sequence * stride);
-        let gradients = values(&gradient).par_chunks(self.sequence * width);
-        let outputs = out.par_chunks_mut(self.sequence * stride);
-        sequences.zip(gradients).zip(outputs).for_each(|((values, gradient), out)| {
-            let sequence = Sequence { values, stride };
-            let gradient = Sequence { values: gradient, stride: width };
+        self.sequences.divide(&mut out, stride).into_par_iter().for_each(|(rows, out)| {
+            let sequence = Sequence::of(&packed, &rows, stride);
+            let gradient = Sequence::of(&gradient, &rows, width);
             let mut rows: Vec<&mut [f32]> = out.chunks_exact_mut(stride).collect();
             let mut d_queries = columns_of(&mut rows, size);
             let mut d_keys = d_queries.split_off(queries);
@@ -194,13 +202,13 @@ impl FusedOp<1> for Attention {
                     Factor::kept(values_of.transposed()),
                     Factor::kept(keys_of),
                 ];
-                let mut weights = vec![0f32; ROWS * self.sequence];
+                let mut weights = vec![0f32; ROWS * sequence.len()];
                 let mut d_weights = weights.clone();
                 for (member, d_queries) in d_queries.iter_mut().enumerate() {
                     let head = key * self.heads.group() + member;
                     let (queries, gradient) =
                         (self.head(sequence, head), self.head(gradient, head));
-                    for (first, end) in self.parts() {
+                    for (first, end) in sequence.parts() {
                         let weights = &mut weights[..(end - first) * end];
                         self.weights(&queries, &factors[0], weights, first, end);
                         let d_weights = &mut d_weights[..weights.len()];

@@ -38,7 +38,7 @@ pub(crate) struct Mask {
 }
 
 impl Mask {
-    fn new(rate: f32, place: &str, key: StepKey) -> Self {
+    pub(crate) fn new(rate: f32, place: &str, key: StepKey) -> Self {
         let (step, microbatch) = (key.step.to_le_bytes(), key.microbatch.to_le_bytes());
         let parts = [&key.seed.to_le_bytes()[..], &step, &microbatch, place.as_bytes()];
         Self {
@@ -48,7 +48,7 @@ impl Mask {
         }
     }
 
-    fn factors(self, elements: usize) -> Vec<f32> {
+    pub(crate) fn factors(self, elements: usize) -> Vec<f32> {
         let mut generator = ChaCha8Rng::from_seed(self.seed);
         let keep = |draw: u32| if u64::from(draw) < self.dropped { 0.0 } else { self.scale };
         (0..elements).map(|_| keep(generator.next_u32())).collect()

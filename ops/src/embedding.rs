@@ -8,6 +8,7 @@ use burn::tensor::{Int, Tensor};
 use crate::fused::{FusedOp, apply, from_values, input, values};
 use crate::gpu;
 use crate::hook::leave_group;
+use crate::sequences::Sequences;
 use crate::sum::add;
 use crate::tensor::class_ids;
 use crate::tensor_group::TensorGroup;
@@ -16,25 +17,29 @@ use crate::vectorized;
 
 /// Looks up every token and adds its position's vector, if there are any. `tokens` is `[batch, sequence]`
 /// with values below the vocabulary; `table` holds `[vocabulary, width]`, or the rows of this rank, and
-/// `positions` at least `[sequence, width]`, both flat. The result is `[batch · sequence, width]`.
+/// `positions` a row for each position of its sequences, both flat. The result is `[batch · sequence, width]`.
 pub fn embedding(
     tokens: Tensor<2, Int>,
     table: Tensor<1>,
-    positions: Option<Tensor<1>>,
+    positions: Option<(Tensor<1>, &Sequences)>,
     width: usize,
     group: &TensorGroup,
 ) -> Tensor<2> {
     let [batch, sequence] = tokens.dims();
-    let ids = tokens.reshape([batch * sequence]);
-    let rows = leave_group(look_up(ids, table, width, group), group);
-    let Some(positions) = positions else { return rows };
-    let ids = Tensor::arange(0..sequence as i64, &rows.device()).repeat_dim(0, batch);
-    add(rows, look_up(ids, positions, width, &TensorGroup::alone()))
+    let (ids, held) = (class_ids(&tokens.reshape([batch * sequence])), table.dims()[0] / width);
+    let own = ids.into_iter().map(|id| group.own(id, held));
+    let rows = leave_group(take_rows(table, width, own), group);
+    let Some((positions, sequences)) = positions else { return rows };
+    add(rows, take_rows(positions, width, sequences.positions().map(Some)))
 }
 
-fn look_up(ids: Tensor<1, Int>, table: Tensor<1>, width: usize, group: &TensorGroup) -> Tensor<2> {
-    let held = table.dims()[0] / width;
-    let rows = class_ids(&ids).into_iter().map(|id| group.own(id, held)).collect();
+/// A matrix of these rows of a flat `table`, with zeros where there is no row.
+pub fn take_rows(
+    table: Tensor<1>,
+    width: usize,
+    rows: impl IntoIterator<Item = Option<usize>>,
+) -> Tensor<2> {
+    let (held, rows) = (table.dims()[0] / width, rows.into_iter().collect());
     let table = input(table);
     match table.gpu() {
         Some(gpu) => apply(gpu::embedding::Embedding { gpu, rows, held, width }, [table]),

@@ -16,8 +16,10 @@ mod flat;
 mod fused;
 pub mod gpu;
 mod group_norm;
+mod head_norms;
 mod hook;
 mod linear;
+mod low_rank;
 mod matmul;
 mod matrices;
 mod mode;
@@ -28,6 +30,7 @@ mod pooling;
 pub mod random;
 mod rotary;
 mod row;
+mod sequences;
 mod sum;
 mod tensor;
 mod tensor_group;
@@ -37,17 +40,23 @@ mod vector;
 #[cfg(test)]
 mod tests;
 
+/// The version of the arithmetic, a part of a job's numeric fingerprint. Raise it whenever a change gives any job other
+/// bits. `tests/cluster/losses.rs` has the digests of each version.
+pub const ARITHMETIC: u32 = 1;
+
 pub use attention::{Heads, causal_attention};
 pub use cache::KeyValueCache;
 pub use convolution::{Convolution, convolution, convolution_of_images};
 pub use cross_entropy::cross_entropy;
 pub use device::Device;
 pub use dropout::dropout;
-pub use embedding::embedding;
+pub use embedding::{embedding, take_rows};
 pub use flat::Flat;
 pub use group_norm::{EPSILON as GROUP_NORM_EPSILON, GroupNorm, group_norm};
+pub use head_norms::head_norms;
 pub use hook::{enter_group, leave_group, with_gradient};
 pub use linear::{Activation, CUBE as GELU_CUBE, SLOPE as GELU_SLOPE, linear, linear_transposed};
+pub use low_rank::{LowRank, adapted_linear};
 pub use matmul::{Factor, Matrix, Plus, bf16_instructions, multiply, product, round_factors};
 pub use matrices::{Matrices, PostponedGradient, stand_in};
 pub use mode::{Mode, StepKey};
@@ -55,6 +64,7 @@ pub use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};
 pub use optimizer::Formula;
 pub use pooling::mean_over_pixels;
 pub use rotary::{Turns, rotary};
+pub use sequences::Sequences;
 pub use sum::{add, add_bias};
 pub use tensor::{tensor_from_slice, tensor_from_vec, tensor_into_vec, with_slice};
 pub use tensor_group::TensorGroup;

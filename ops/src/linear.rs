@@ -89,6 +89,21 @@ fn gelu(x: f32, s: f32) -> [f32; 2] {
 }
 
 impl Activation {
+    /// The outputs for sums of this shape. If it is to `keep` them, also the slopes.
+    pub(crate) fn apply(
+        self,
+        mut sums: Vec<f32>,
+        shape: [usize; 2],
+        keep: bool,
+    ) -> (FlexTensor, Option<FlexTensor>) {
+        if self == Self::None {
+            return (from_values(sums, &shape), None);
+        }
+        let out = self.forward(&mut sums, shape[1]);
+        let width = out.len() / shape[0];
+        (from_values(out, &[shape[0], width]), keep.then(|| from_values(sums, &shape)))
+    }
+
     /// Returns the outputs for rows of `width` inputs. Replaces each input by its slope, for the backward pass.
     fn forward(self, rows: &mut [f32], width: usize) -> Vec<f32> {
         let columns = if self == Self::SwiGlu { width / 2 } else { width };
@@ -152,14 +167,8 @@ impl<const N: usize> FusedOp<N> for Linear {
             let (x, weight) = (Matrix::dense(values(x), inputs), self.matrix(weight, inputs));
             out = product(&x, &weight, bias);
         }
-        let mut slopes = None;
-        if self.activation != Activation::None {
-            let activated = self.activation.forward(&mut out, outputs);
-            slopes = keep.then(|| from_values(out, &[rows, outputs]));
-            out = activated;
-        }
-        let width = out.len() / rows;
-        (from_values(out, &[rows, width]), Saved { x: x.clone(), weight: weight.clone(), slopes })
+        let (out, slopes) = self.activation.apply(out, [rows, outputs], keep);
+        (out, Saved { x: x.clone(), weight: weight.clone(), slopes })
     }
 
     fn backward(
@@ -195,17 +204,22 @@ impl<const N: usize> FusedOp<N> for Linear {
     }
 
     fn begin(&self, saved: &mut Saved, gradient: &mut FlexTensor) {
-        let Some(mut slopes) = saved.slopes.take() else { return };
-        let (width, columns) = (slopes.layout().shape()[1], gradient.layout().shape()[1]);
-        by_rows(values_mut(&mut slopes), width, |first, slopes| {
-            let upstream = values(gradient)[first * columns..].chunks_exact(columns);
-            vectorized!(for (row, upstream) in slopes.chunks_exact_mut(width).zip(upstream) {
-                // SwiGLU has two inputs for each output.
-                for part in row.chunks_exact_mut(columns) {
-                    part.iter_mut().zip(upstream).for_each(|(slope, d)| *slope *= d);
-                }
-            });
-        });
-        *gradient = slopes;
+        before_activation(saved.slopes.take(), gradient);
     }
+}
+
+/// Turns the gradient of an activation with these slopes into that of its inputs.
+pub(crate) fn before_activation(slopes: Option<FlexTensor>, gradient: &mut FlexTensor) {
+    let Some(mut slopes) = slopes else { return };
+    let (width, columns) = (slopes.layout().shape()[1], gradient.layout().shape()[1]);
+    by_rows(values_mut(&mut slopes), width, |first, slopes| {
+        let upstream = values(gradient)[first * columns..].chunks_exact(columns);
+        vectorized!(for (row, upstream) in slopes.chunks_exact_mut(width).zip(upstream) {
+            // SwiGLU has two inputs for each output.
+            for part in row.chunks_exact_mut(columns) {
+                part.iter_mut().zip(upstream).for_each(|(slope, d)| *slope *= d);
+            }
+        });
+    });
+    *gradient = slopes;
 }

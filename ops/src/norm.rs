@@ -29,14 +29,14 @@ pub fn rms_norm(x: Tensor<2>, weight: Tensor<1>, epsilon: f32) -> Tensor<2> {
 }
 
 #[derive(Clone, Debug)]
-struct Norm {
+pub(crate) struct Norm {
     /// Whether the mean is subtracted.
-    centred: bool,
-    epsilon: f32,
+    pub(crate) centred: bool,
+    pub(crate) epsilon: f32,
 }
 
 #[derive(Clone, Debug)]
-struct Saved {
+pub(crate) struct Saved {
     x: FlexTensor,
     weight: FlexTensor,
     /// Of every row, what is subtracted and then multiplied.

@@ -14,6 +14,7 @@ use cuda::{Buffer, Gpu};
 use crate::attention::Heads;
 use crate::fused::{FusedOp, apply, input, values_mut};
 use crate::parallel::by_rows;
+use crate::sequences::Sequences;
 use crate::{gpu, vectorized};
 
 /// Cosine and sine of the angles of some positions, half as many per position as a head has
@@ -22,6 +23,8 @@ use crate::{gpu, vectorized};
 pub struct Turns {
     table: Arc<Table>,
     range: Range<usize>,
+    /// The rows that are turned; none: each sequence has all positions.
+    sequences: Option<Sequences>,
 }
 
 #[derive(Debug)]
@@ -38,7 +41,16 @@ impl Turns {
     pub fn view(&self, range: Range<usize>) -> Self {
         assert!(range.end <= self.len(), "{range:?} is inside of {} turns", self.len());
         let start = self.range.start;
-        Self { table: Arc::clone(&self.table), range: start + range.start..start + range.end }
+        Self { range: start + range.start..start + range.end, ..self.clone() }
+    }
+
+    /// For the rows of these sequences, each of which begins with the first position.
+    pub fn restarting(self, sequences: &Sequences) -> Self {
+        Self { sequences: Some(sequences.clone()), ..self }
+    }
+
+    pub(crate) fn sequences(&self) -> Option<&Sequences> {
+        self.sequences.as_ref()
     }
 
     pub(crate) fn on(&self, gpu: Gpu) -> Buffer {
@@ -52,7 +64,7 @@ impl Turns {
 impl FromIterator<[f32; 2]> for Turns {
     fn from_iter<I: IntoIterator<Item = [f32; 2]>>(turns: I) -> Self {
         let table = Table { turns: turns.into_iter().collect(), uploaded: Mutex::default() };
-        Self { range: 0..table.turns.len(), table: Arc::new(table) }
+        Self { range: 0..table.turns.len(), table: Arc::new(table), sequences: None }
     }
 }
 
@@ -66,7 +78,7 @@ impl Deref for Turns {
 
 /// Turns the queries and keys of `packed`, which is laid out as for
 /// [`causal_attention`](crate::causal_attention). Each sequence has as many rows as `turns` has
-/// positions.
+/// positions, unless they are [`Turns::restarting`].
 pub fn rotary(packed: Tensor<2>, heads: Heads, turns: Turns) -> Tensor<2> {
     let packed = input(packed);
     match packed.gpu() {
@@ -87,10 +99,16 @@ impl Rotary {
         let Heads { queries, keys, size } = self.heads;
         let turned = (queries + keys) * size;
         let (half, width) = (size / 2, turned + keys * size);
+        let positions: Option<Vec<usize>> =
+            self.turns.sequences().map(|sequences| sequences.positions().collect());
         by_rows(values_mut(packed), width, |first, rows| {
             vectorized!({
                 for (row, values) in rows.chunks_exact_mut(width).enumerate() {
-                    let turns = &self.turns[(first + row) * half % self.turns.len()..][..half];
+                    let start = match &positions {
+                        Some(positions) => positions[first + row] * half,
+                        None => (first + row) * half % self.turns.len(),
+                    };
+                    let turns = &self.turns[start..][..half];
                     for head in values[..turned].chunks_exact_mut(size) {
                         let (first, second) = head.split_at_mut(half);
                         for ((a, b), &[cosine, sine]) in first.iter_mut().zip(second).zip(turns) {

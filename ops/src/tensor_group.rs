@@ -32,7 +32,7 @@ impl TensorGroup {
     }
 
     /// This rank's place among them, from 0.
-    pub(crate) fn place(&self) -> usize {
+    pub fn place(&self) -> usize {
         self.place
     }
 

@@ -12,10 +12,12 @@ use api::{Address, Secret};
 use client::ClusterClient;
 use coordinator_core::kinds::child::Sender;
 use coordinator_core::rights::Action;
+use futures::future::LocalBoxFuture;
 use gate::Pass;
 use store::{Buckets, Store, StoreError};
 
 use crate::error::ApiError;
+use crate::hosting::TextModel;
 
 /// Account number in the names of resources.
 pub(crate) const ACCOUNT: &str = "000000000000";
@@ -45,6 +47,8 @@ pub struct ApiOptions {
     /// Adds the files of an algorithm's model to a folder with a model of other software, if the algorithm reads that. It
     /// blocks.
     pub convert: fn(&str, &Path) -> Result<(), String>,
+    /// Converts a language model of other software. It blocks, too.
+    pub convert_text: fn(TextModel) -> LocalBoxFuture<'static, Result<(), String>>,
 }
 
 /// What requests are answered with.

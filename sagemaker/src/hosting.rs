@@ -1,5 +1,7 @@
 //! Imports the models of SageMaker's API: their files, and the program that serves them.
 
+mod text;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,6 +20,8 @@ use crate::error::ApiError;
 use crate::images::Algorithm;
 use crate::values::{name_of, text};
 use crate::{built_in, images, packages};
+pub(crate) use text::check as check_text_generation;
+pub use text::{TextModel, TextSource};
 
 /// Where the SDK puts the user's functions: an archive in S3, or a folder in the model.
 pub(crate) const SOURCE_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";
@@ -65,7 +69,8 @@ pub(crate) async fn present_fingerprint(
 
 /// Where the data and the code of all containers are in S3.
 fn all_sources(request: &Value) -> Result<Vec<&str>, ApiError> {
-    Ok(containers(request)?.into_iter().flat_map(sources).flatten().collect())
+    let all = |container| sources(container).into_iter().chain([text::in_s3(container)]);
+    Ok(containers(request)?.into_iter().flat_map(all).flatten().collect())
 }
 
 fn data_uri(container: &Value) -> &str {
@@ -146,6 +151,9 @@ async fn import_container(
     let [data, scripts] = sources(container);
     if let Some(data) = data {
         unpack(options, data, folder.path()).await?;
+    }
+    if let Some(settings) = text::Settings::of(container) {
+        return text::import(options, (name, key), settings, folder.path()).await;
     }
     let code = folder.path().join(CODE);
     if code.symlink_metadata().is_ok_and(|found| !found.is_dir()) {

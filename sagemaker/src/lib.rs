@@ -61,7 +61,7 @@ mod values;
 pub use buckets::Buckets;
 pub use context::ApiOptions;
 pub use front::router;
-pub use hosting::import_model;
+pub use hosting::{TextModel, TextSource, import_model};
 pub use keys::{variables, variables_of};
 pub use models::current_model;
 pub use packages::SDK_MODULE;

@@ -128,6 +128,7 @@ pub(crate) fn check(api: &Api, request: &Value) -> Result<(), ApiError> {
             ("A ModelPackageName as one of several containers", is_package),
         ])?;
         images::check(&api.options, text(container, "Image"))?;
+        hosting::check_text_generation(container)?;
         if let Some(name) = names.replace(hosting::hostname(container, index)) {
             return Err(ApiError::validation(format!(
                 "Two containers have the ContainerHostname {name}: give each its own."

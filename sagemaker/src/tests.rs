@@ -54,6 +54,7 @@ impl Cluster {
             instance_types: self.config.instance_types.clone(),
             algorithms: [].into(),
             convert: |_, _| Ok(()),
+            convert_text: |_| Box::pin(async { Ok(()) }),
         };
         Api::new(options).expect("folders")
     }

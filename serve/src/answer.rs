@@ -68,8 +68,8 @@ pub fn write_answers(form: AnswerForm, answers: &[Response]) -> (&'static str, S
             .map(|answer| match answer {
                 Response::Class { label, probability, .. } => format!("{label},{probability}\n"),
                 Response::Body(_) => String::new(),
-                Response::Text { text, .. } => {
-                    serde_json::Value::from(text.as_str()).to_string() + "\n"
+                Response::Text(written) => {
+                    serde_json::Value::from(written.text.as_str()).to_string() + "\n"
                 }
             })
             .collect(),

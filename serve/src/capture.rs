@@ -142,7 +142,8 @@ pub(crate) async fn layer(
     request: Request,
     next: Next,
 ) -> Response {
-    let is_invocation = matches!(request.uri().path(), "/invocations" | "/v1/chat/completions");
+    let is_invocation =
+        matches!(request.uri().path(), "/invocations" | "/v1/chat/completions" | "/v1/completions");
     if !(is_invocation && capture.is_chosen()) {
         return next.run(request).await;
     }

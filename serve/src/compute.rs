@@ -1,8 +1,8 @@
 //! The thread that computes: it checks new jobs, chooses some requests, computes them, and begins
 //! again.
 //!
-//! It computes either a batch of images, with an equal share for every waiting job, or one text.
-//! Between batches, and between the tokens of a text, it drops the jobs of callers who have left.
+//! It computes either a batch of images, with an equal share for every waiting job, or a step of all
+//! running texts. Between batches and steps, it drops the jobs of callers who have left.
 //! If the model panics or its GPU fails, its callers get an error, and nothing more is computed. If the GPU only has too
 //! little memory for some requests, the others are still answered.
 
@@ -11,10 +11,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
-use algorithms::{Predictor, Request};
+use algorithms::Predictor;
 
 use crate::metrics::Metrics;
 use crate::queue::{Job, QueueOptions, Refusal, Shared};
+use crate::texts::Texts;
 
 /// The state of the computing thread.
 pub(crate) struct Compute {
@@ -25,6 +26,7 @@ pub(crate) struct Compute {
     /// Jobs that the model is computing. They are not on the stack, so that their callers can get
     /// an error after a panic.
     busy: Vec<Job>,
+    texts: Texts,
 }
 
 impl Compute {
@@ -34,7 +36,8 @@ impl Compute {
         options: QueueOptions,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self { predictor, shared, options, metrics, busy: Vec::new() }
+        let texts = Texts::new(options.section.queue_wait.0, Arc::clone(&metrics));
+        Self { predictor, shared, options, metrics, busy: Vec::new(), texts }
     }
 
     /// Computes until the queue is closed or the model fails.
@@ -47,10 +50,15 @@ impl Compute {
             Err(payload) => self.shared.set_broken(format!("panicked: {}", text_of(&*payload))),
         }
         self.busy.drain(..).for_each(|job| job.refuse(Refusal::Broken));
+        self.texts.refuse_all(&Refusal::Broken);
         self.shared.refuse_all();
     }
 
     fn turns_while_gpu_works(&mut self) -> Result<(), String> {
+        if let Some(writer) = self.predictor.writer() {
+            writer.configure(&self.options.section);
+            self.texts.report(writer.state());
+        }
         loop {
             let error = match cuda::catch(|| self.turns()) {
                 Ok(ended) => return ended,
@@ -58,22 +66,24 @@ impl Compute {
             };
             self.busy.drain(..).for_each(|job| job.refuse(Refusal::Gpu(error.clone())));
             if !matches!(error, cuda::Error::OutOfMemory { .. }) {
+                self.texts.refuse_all(&Refusal::Gpu(error.clone()));
                 return Err(format!("could not use its GPU: {error}"));
             }
-            // A request changes no weight, and every text begins with an empty context.
+            // A request changes no weight.
             eprintln!("cluster: warning: a request was refused: {error}");
         }
     }
 
     fn turns(&mut self) -> Result<(), String> {
-        while self.shared.wait() {
+        while !self.texts.is_empty() || self.shared.wait() {
+            if let Some(writer) = self.predictor.writer() {
+                self.texts.step(writer, &self.shared);
+            }
             self.admit();
-            let front = |jobs: &mut std::collections::VecDeque<Job>| jobs.front().map(images_ahead);
-            let left = match self.shared.with_ready(front) {
-                None => continue,
-                Some(0) => self.generate(),
-                Some(_) => self.predict()?,
-            };
+            if self.shared.with_ready(|jobs| jobs.is_empty()) {
+                continue;
+            }
+            let left = self.predict()?;
             // Jobs that arrived meanwhile go before those that have had a turn.
             self.admit();
             left.into_iter().for_each(|job| self.shared.ready(job));
@@ -103,18 +113,16 @@ impl Compute {
     /// Computes a batch of images; returns the jobs that have more.
     fn predict(&mut self) -> Result<Vec<Job>, String> {
         let batch_max = self.options.batch_max;
-        let deadline = Instant::now() + self.options.batch_wait;
+        let deadline = Instant::now() + self.options.section.batch_wait.0;
         let waiting = |shared: &Shared| -> usize {
-            shared.with_ready(|jobs| jobs.iter().map(images_ahead).sum())
+            shared.with_ready(|jobs| jobs.iter().map(requests_left).sum())
         };
         while waiting(&self.shared) < batch_max && self.shared.wait_for_arrival(deadline) {
             self.admit();
         }
-        self.busy = self.shared.with_ready(|jobs| {
-            let run = jobs.iter().take_while(|job| images_ahead(job) > 0).count();
-            jobs.drain(..run.min(batch_max)).collect()
-        });
-        let shares = shares(&self.busy.iter().map(images_ahead).collect::<Vec<_>>(), batch_max);
+        self.busy =
+            self.shared.with_ready(|jobs| jobs.drain(..jobs.len().min(batch_max)).collect());
+        let shares = shares(&self.busy.iter().map(requests_left).collect::<Vec<_>>(), batch_max);
         let mut requests = Vec::with_capacity(batch_max);
         for (job, share) in self.busy.iter_mut().zip(&shares) {
             requests.extend(job.take(*share));
@@ -133,23 +141,10 @@ impl Compute {
         let left = jobs.map(|(job, share)| job.absorb(answers.by_ref().take(share).collect()));
         Ok(left.flatten().collect())
     }
-
-    /// Generates the next text of the first job; returns the job if it has more.
-    fn generate(&mut self) -> Vec<Job> {
-        self.busy = self.shared.with_ready(|jobs| jobs.pop_front()).into_iter().collect();
-        let Some(Request::Generate(input)) = self.busy.first_mut().and_then(Job::next) else {
-            return Vec::new();
-        };
-        let Some(job) = self.busy.first() else { return Vec::new() };
-        self.metrics.batch(1);
-        let ended = self.predictor.generate(&input, &mut |text| job.emit(text));
-        self.busy.pop().and_then(|job| job.absorb(vec![ended])).into_iter().collect()
-    }
 }
 
-/// How many images or whole bodies come next in a job; 0: a text is next.
-fn images_ahead(job: &Job) -> usize {
-    job.waiting().iter().take_while(|request| !matches!(request, Request::Generate(_))).count()
+fn requests_left(job: &Job) -> usize {
+    job.waiting().len()
 }
 
 /// Divides `max` places among jobs, one each in turn, up to the number that each one wants.

@@ -33,7 +33,7 @@ use crate::many::Many;
 use crate::metrics::{Attended, Metrics, Waiting};
 use crate::model;
 use crate::program::Program;
-use crate::queue::Refused;
+use crate::queue::Refusal;
 use crate::server::{BuiltIn, refuse_queue};
 use crate::transform::Preferences;
 
@@ -185,7 +185,7 @@ async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> R
     };
     let begin = Instant::now();
     let response = match read {
-        Ok(_) if is_late => refuse_queue(Refused::Closed),
+        Ok(_) if is_late => refuse_queue(Refusal::Closed),
         Ok(body) => {
             let example = match &body {
                 Payload::Held(body) => state.examples.copy(&head.headers, &body.bytes),

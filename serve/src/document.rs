@@ -16,6 +16,7 @@ use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
 
 use crate::request::check_count;
 
@@ -28,6 +29,7 @@ pub(crate) struct Document {
     pub(crate) top_k: Option<u32>,
     pub(crate) seed: Option<u64>,
     pub(crate) stream: Option<bool>,
+    pub(crate) adapter: Option<String>,
 }
 
 /// The input for the model.
@@ -59,6 +61,7 @@ enum Key {
     TopK,
     Seed,
     Stream,
+    Adapter,
     Instances,
     #[serde(alias = "data", alias = "features", alias = "values", alias = "parameters")]
     Inputs,
@@ -86,6 +89,7 @@ impl Document {
         put(&mut self.temperature, other.temperature, "`temperature`")?;
         put(&mut self.top_k, other.top_k, "`top_k`")?;
         put(&mut self.seed, other.seed, "`seed`")?;
+        put(&mut self.adapter, other.adapter, "`adapter`")?;
         put(&mut self.stream, other.stream, "`stream`")
     }
 }
@@ -134,8 +138,9 @@ impl<'de> Visitor<'de> for DocumentVisitor {
                     ..nothing
                 },
                 Key::Messages => {
-                    let messages = read_messages("messages", object.next_value()?);
-                    Input::Prompt(Prompt::Chat(messages.map_err(A::Error::custom)?)).into()
+                    let messages =
+                        read_messages("messages", object.next_value::<&RawValue>()?.get());
+                    Input::Prompt(Prompt::Chat(messages.map_err(A::Error::custom)?.into())).into()
                 }
                 Key::Image => match object.next_value()? {
                     Document { input: Some(Input::Text(text)), .. } => {
@@ -149,6 +154,7 @@ impl<'de> Visitor<'de> for DocumentVisitor {
                 Key::Temperature => Document { temperature: object.next_value()?, ..nothing },
                 Key::TopK => Document { top_k: object.next_value()?, ..nothing },
                 Key::Seed => Document { seed: object.next_value()?, ..nothing },
+                Key::Adapter => Document { adapter: object.next_value()?, ..nothing },
                 Key::Stream => Document { stream: object.next_value()?, ..nothing },
             };
             document.add(said).map_err(A::Error::custom)?;

@@ -25,7 +25,7 @@ use crate::container::{Around, Payload};
 use crate::error::ServeError;
 use crate::metrics::Metrics;
 use crate::program;
-use crate::queue::Refused;
+use crate::queue::Refusal;
 use crate::server::{header_text, refuse_queue};
 
 /// The script that they run.
@@ -167,7 +167,7 @@ impl Handlers {
         let (reply, answer) = oneshot::channel();
         match self.asks.try_send(Ask { head, body, reply }) {
             Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return Some(refuse_queue(Refused::Full)),
+            Err(mpsc::error::TrySendError::Full(_)) => return Some(refuse_queue(Refusal::Full)),
             Err(mpsc::error::TrySendError::Closed(_)) => return None,
         }
         answer.await.ok()

@@ -33,7 +33,7 @@ use self::source::Source;
 use crate::container::{Around, Container, Payload};
 use crate::error::ServeError;
 use crate::program;
-use crate::queue::Refused;
+use crate::queue::Refusal;
 use crate::server::refuse_queue;
 use crate::transform::Preferences;
 
@@ -148,7 +148,7 @@ impl Container for Many {
         Box::pin(async move {
             let lease = match self.lease(&head.headers).await {
                 Ok(Some(lease)) => lease,
-                Ok(None) => return refuse_queue(Refused::Full),
+                Ok(None) => return refuse_queue(Refusal::Full),
                 Err(failure) => return failure.into_response(),
             };
             let model = (&*lease.model.found.name, &lease.model.loaded);

@@ -5,10 +5,12 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use algorithms::Written;
 use api::histogram::Histogram;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use gateway::{Exposition, Responses};
+use gateway::{Exposition, Latencies, Responses};
+use inference::Load;
 
 /// The percentiles of an interval are those of this many requests, the latest ones.
 const LATENCIES_MAX: usize = 65_536;
@@ -25,9 +27,42 @@ struct Counters {
     batches: u64,
     batched: u64,
     abandoned: u64,
+    /// Only if a language model is served.
+    texts: Option<Texts>,
     interval: Interval,
     /// Values that every report has.
     levels: BTreeMap<&'static str, f64>,
+}
+
+/// Sums over the language models of a server.
+#[derive(Debug, Default)]
+struct Texts {
+    /// Pages that are used, kept and free; texts that run and wait; texts that were put back.
+    load: [u64; 6],
+    /// Of prompts, those of them from the cache, and generated ones.
+    tokens: [u64; 3],
+    first_token: Latencies,
+}
+
+impl Texts {
+    fn expose(&self, page: &mut Exposition) {
+        let [used, kept, free, running, waiting, put_back] = self.load;
+        let mut pages = page.gauge("cohort_serve_cache_pages", "Pages of 16 tokens.");
+        for (state, count) in [("used", used), ("kept", kept), ("free", free)] {
+            pages.add(&[("state", state)], count);
+        }
+        let mut texts = page.gauge("cohort_serve_texts", "Texts that are not complete.");
+        texts.add(&[("state", "running")], running);
+        texts.add(&[("state", "waiting")], waiting);
+        let help = "Texts that had to give up their pages.";
+        page.counter("cohort_serve_preemptions_total", help).add(&[], put_back);
+        let mut tokens = page.counter("cohort_serve_tokens_total", "Tokens of complete texts.");
+        for (kind, count) in ["prompt", "cached", "generated"].into_iter().zip(self.tokens) {
+            tokens.add(&[("kind", kind)], count);
+        }
+        let help = "Time until the first token of a text.";
+        self.first_token.expose("cohort_serve_first_token_seconds", help, page);
+    }
 }
 
 /// The requests since the last report.
@@ -142,6 +177,7 @@ impl Metrics {
         page.gauge("cohort_serve_queue_depth", "Requests waiting now.").add(&[], waiting.depth);
         let help = "Bytes of request bodies held now.";
         page.gauge("cohort_serve_queue_bytes", help).add(&[], waiting.bytes);
+        counters.texts.iter().for_each(|texts| texts.expose(&mut page));
         page.into_response()
     }
 
@@ -157,6 +193,37 @@ impl Metrics {
         let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         counters.batches += 1;
         counters.batched += size as u64;
+    }
+
+    fn with_texts(&self, change: impl FnOnce(&mut Texts)) {
+        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        change(counters.texts.get_or_insert_default());
+    }
+
+    /// The pages and texts of one language model have changed.
+    pub(crate) fn load(&self, before: Load, now: Load) {
+        let [before, now] = [before, now].map(|it| {
+            let Load { pages_used, pages_kept, pages_free, running, waiting, put_back, .. } = it;
+            [pages_used, pages_kept, pages_free, running, waiting, put_back as usize]
+        });
+        self.with_texts(|texts| {
+            for (sum, (before, now)) in texts.load.iter_mut().zip(before.into_iter().zip(now)) {
+                *sum = *sum + now as u64 - before as u64;
+            }
+        });
+    }
+
+    /// The prompt of a text has been read.
+    pub(crate) fn first_token(&self, took: Duration) {
+        self.with_texts(|texts| texts.first_token.add(took));
+    }
+
+    /// A text is complete.
+    pub(crate) fn written(&self, written: &Written) {
+        let counts = [written.prompt_tokens, written.cached_tokens, written.tokens];
+        self.with_texts(|texts| {
+            texts.tokens.iter_mut().zip(counts).for_each(|(sum, count)| *sum += u64::from(count));
+        });
     }
 
     /// Something has happened. The report says how often.

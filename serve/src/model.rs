@@ -1,16 +1,21 @@
 //! Loads a trained model: `model.safetensors` and `model.json` side by side.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
 use std::path::Path;
 
-use algorithms::{ModelDescriptor, Predictor};
+use algorithms::{ModelDescriptor, Predictor, WeightFile};
 use api::config::StoreSection;
 use api::protocol::events::ModelFact;
 use cuda::Gpu;
+use futures::TryStreamExt;
+use inference::Bytes;
 use ops::Device;
 use sha2::{Digest, Sha256};
 use store::Store;
 
+use crate::dialect::Dialect;
 use crate::error::ServeError;
 
 /// Weights, by name.
@@ -30,6 +35,8 @@ pub struct LoadedModel {
     pub sha256: String,
     /// Where it computes; absent: on the processor.
     pub gpu: Option<Gpu>,
+    /// The format of the image of SageMaker that it stands for.
+    pub dialect: Option<Dialect>,
 }
 
 impl std::fmt::Debug for LoadedModel {
@@ -41,30 +48,40 @@ impl std::fmt::Debug for LoadedModel {
     }
 }
 
-/// A trained model's files as they were read.
+/// A trained model's files.
 pub struct ModelFiles {
     /// How to rebuild it.
     pub descriptor: ModelDescriptor,
-    /// The bytes of `model.safetensors`.
-    pub weights: Vec<u8>,
+    /// `model.safetensors`.
+    pub weights: WeightFile,
+    /// Of the weights, if it was checked.
+    sha256: Option<String>,
+    dialect: Option<Dialect>,
 }
 
 impl ModelFiles {
     /// From a folder, or from its weights file.
     pub fn read(path: &Path) -> Result<Self, ServeError> {
         let folder = if path.is_file() { path.parent().unwrap_or(path) } else { path };
-        let read = |name: &str| {
-            let path = folder.join(name);
-            std::fs::read(&path).map_err(|source| ServeError::Unreadable { path, source })
-        };
-        Self::new(&read(DESCRIPTOR_FILE)?, read(WEIGHTS_FILE)?)
+        let path = folder.join(DESCRIPTOR_FILE);
+        let json =
+            std::fs::read(&path).map_err(|source| ServeError::Unreadable { path, source })?;
+        Self::new(&json, map(&folder.join(WEIGHTS_FILE))?)
     }
 
-    /// From the folder `key` of the cluster's store.
-    pub async fn fetch(store: &Store, key: &str) -> Result<Self, ServeError> {
-        let descriptor = store.get(&format!("{key}/{DESCRIPTOR_FILE}")).await?;
-        let weights = store.get(&format!("{key}/{WEIGHTS_FILE}")).await?;
-        Self::new(&descriptor, weights.into())
+    /// From the cluster's store. The weights must be those that were registered.
+    pub async fn fetch(store: &Store, fact: &ModelFact) -> Result<Self, ServeError> {
+        let descriptor = store.get(&format!("{}/{DESCRIPTOR_FILE}", fact.key)).await?;
+        let file = format!("{}/{WEIGHTS_FILE}", fact.key);
+        let files = Self::new(&descriptor, map_object(store, &file).await?)?;
+        let (found, expected) = (sha256_of(&files.weights), &fact.sha256);
+        if found != *expected {
+            let message = format!(
+                "sha256 is {found}, expected {expected}: the file changed after it was registered"
+            );
+            return Err(ServeError::Malformed { file, message });
+        }
+        Ok(Self { sha256: Some(found), ..files })
     }
 
     /// From the folder of a model that a command has saved.
@@ -76,11 +93,12 @@ impl ModelFiles {
             found.map(|(_, file)| file.key.clone()).ok_or_else(missing)
         };
         let (descriptor, weights) = (key_of(DESCRIPTOR_FILE)?, key_of(WEIGHTS_FILE)?);
-        Self::new(&store.get(&descriptor).await?, store.get(&weights).await?.into())
+        Self::new(&store.get(&descriptor).await?, map_object(store, &weights).await?)
     }
 
-    fn new(descriptor: &[u8], weights: Vec<u8>) -> Result<Self, ServeError> {
-        Ok(Self { descriptor: read_descriptor(descriptor)?, weights })
+    fn new(descriptor: &[u8], weights: Bytes) -> Result<Self, ServeError> {
+        let descriptor = read_descriptor(descriptor)?;
+        Ok(Self { descriptor, weights: WeightFile::new(weights)?, sha256: None, dialect: None })
     }
 
     /// Gives a learner the variables of its endpoint or transform, such as `DEEPAR_INFERENCE_CONFIG`.
@@ -88,6 +106,8 @@ impl ModelFiles {
         mut self,
         environment: &BTreeMap<String, String>,
     ) -> Result<Self, ServeError> {
+        self.dialect = Dialect::of(environment)
+            .map_err(|message| ServeError::Malformed { file: "Environment".into(), message })?;
         let ModelDescriptor { algorithm, parameters, .. } = &mut self.descriptor;
         if let Some(parameters) = parameters.as_object_mut().filter(|_| !environment.is_empty())
             && algorithms::algorithm(algorithm)?.schema().engine == api::schema::Engine::Learner
@@ -100,14 +120,58 @@ impl ModelFiles {
     /// Rebuilds the model, ready to answer, on a GPU or on the processor.
     pub fn load(self, gpu: Option<Gpu>) -> Result<LoadedModel, ServeError> {
         let algorithm = algorithms::algorithm(&self.descriptor.algorithm)?;
+        let sha256 = self.sha256.unwrap_or_else(|| sha256_of(&self.weights));
         let (device, bytes) = (gpu.map_or(Device::Processor, Device::Gpu), self.weights.len());
         let loaded = cuda::catch(|| algorithm.predictor(&self.descriptor, &self.weights, &device));
         let predictor = loaded.map_err(|error| match error {
             cuda::Error::OutOfMemory { .. } => ServeError::TooLarge { bytes, error },
             error => error.into(),
         })??;
-        let sha256 = api::hex(Sha256::digest(&self.weights));
-        Ok(LoadedModel { descriptor: self.descriptor, predictor, sha256, gpu })
+        Ok(LoadedModel {
+            descriptor: self.descriptor,
+            predictor,
+            sha256,
+            gpu,
+            dialect: self.dialect,
+        })
+    }
+}
+
+fn sha256_of(weights: &WeightFile) -> String {
+    let mut hasher = Sha256::new();
+    weights.pieces().for_each(|piece| hasher.update(&*piece));
+    api::hex(hasher.finalize())
+}
+
+fn map(path: &Path) -> Result<Bytes, ServeError> {
+    let mapped = File::open(path).and_then(|file| Bytes::map(&file));
+    mapped.map_err(|source| ServeError::Unreadable { path: path.to_owned(), source })
+}
+
+/// Maps the file of an object, or else a copy. The copy has no name, so it goes with this process.
+async fn map_object(store: &Store, key: &str) -> Result<Bytes, ServeError> {
+    // This refuses a key that leads out of the store.
+    let object = store.open_object(key).await?;
+    if let Some(folder) = store.plain_folder() {
+        return map(&folder.join(key));
+    }
+    let copying = async {
+        let (mut file, mut pieces) = (tempfile::tempfile()?, object.read(0..object.bytes));
+        loop {
+            match pieces.try_next().await {
+                Ok(Some(piece)) => file.write_all(&piece)?,
+                Ok(None) => return Bytes::map(&file).map(Ok),
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+    };
+    match copying.await {
+        Ok(copied) => Ok(copied?),
+        Err(error) => {
+            let folder = std::env::temp_dir();
+            tracing::warn!(%error, ?folder, "cannot copy the weights to TMPDIR, keeping them in memory");
+            Ok(Vec::from(store.get(key).await?).into())
+        }
     }
 }
 
@@ -118,18 +182,7 @@ pub(crate) async fn load(
     gpu: Option<Gpu>,
 ) -> Result<LoadedModel, ServeError> {
     let store = Store::open(store, &store.uri)?;
-    let files = ModelFiles::fetch(&store, &fact.key).await?;
-    let model = files.with_environment(&fact.environment)?.load(gpu)?;
-    if model.sha256 == fact.sha256 {
-        return Ok(model);
-    }
-    Err(ServeError::Malformed {
-        file: format!("{}/model.safetensors", fact.key),
-        message: format!(
-            "sha256 is {}, expected {}: the file changed after it was registered",
-            model.sha256, fact.sha256
-        ),
-    })
+    ModelFiles::fetch(&store, fact).await?.with_environment(&fact.environment)?.load(gpu)
 }
 
 /// Reads the content of `model.json`.

@@ -2,23 +2,27 @@
 //!
 //! A *job* is one body's requests on their way to answers. It waits here until some of its requests
 //! are computed, and then waits here again for the others, behind jobs that arrived meanwhile. So
-//! no body blocks the model. `compute` takes the jobs.
+//! no body blocks the model. `compute` takes the jobs. Texts are tokenised first, on other threads,
+//! and then wait in the scheduler of the language model.
 
 use std::collections::VecDeque;
-use std::ops::ControlFlow;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use algorithms::{GenerateInput, Predictor, Request, RequestError, Response};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use algorithms::{
+    GenerateInput, Part, Predictor, Reader, Request, RequestError, Response, Written,
+};
+use api::config::ServeSection;
+use futures::stream::{self, BoxStream, StreamExt};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::compute::Compute;
 use crate::metrics::Metrics;
+use crate::texts::{Caller, TextJob};
 
-/// Pieces of a streamed text besides one per token: the rest of an unfinished character, and the
-/// end.
-const STREAM_PIECES_SPARE: usize = 2;
+/// Bodies that are tokenised at once. More would take the processors from the model.
+const READERS_MAX: usize = 4;
 
 /// Why a job has no answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,85 +40,159 @@ pub enum Refusal {
     Gpu(cuda::Error),
     /// The server stopped before the job's turn.
     Closed,
+    /// Too many jobs wait.
+    Full,
+    /// None of its texts has begun in this time.
+    Waited(Duration),
 }
 
 /// Answers in the order of the requests, or why there are none.
 pub type Answer = Result<Vec<Response>, Refusal>;
 
-/// A piece of a streamed answer.
+/// A piece of streamed answers.
 #[derive(Debug)]
 pub enum Piece {
-    /// Some more text.
-    Text(String),
-    /// The end: the whole answer, or why there is none.
-    End(Result<Response, Refusal>),
-}
-
-/// Why a job cannot be queued.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// Try again in a moment.
-    Full,
-    /// The server is stopping or broken.
-    Closed,
+    /// Some more of a text.
+    Part {
+        /// Which text of the body, from 0.
+        at: usize,
+        /// What is new.
+        part: Part,
+    },
+    /// The end of a text.
+    End {
+        /// Which text of the body, from 0.
+        at: usize,
+        /// All of it.
+        written: Written,
+    },
+    /// No more pieces come, for any text.
+    Failed(Refusal),
 }
 
 /// How the computing thread batches.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct QueueOptions {
     /// Most requests computed together.
     pub batch_max: usize,
-    /// Longest wait for others to join.
-    pub batch_wait: Duration,
-    /// Jobs that may wait.
-    pub queue_max: usize,
+    /// The other settings.
+    pub section: ServeSection,
 }
 
-/// Hands requests to the computing thread, which ends when this is dropped.
+impl QueueOptions {
+    /// The model of a learner reads one body at a time.
+    pub fn of(section: &ServeSection, is_learned: bool) -> Self {
+        let batch_max = if is_learned { 1 } else { section.batch_max.max(1) as usize };
+        Self { batch_max, section: section.clone() }
+    }
+}
+
+/// Hands requests to the computing thread, which ends when this is dropped and its texts are written.
 pub struct Queue {
     shared: Arc<Shared>,
+    reader: Option<Arc<Reader>>,
+    reading: Arc<Semaphore>,
 }
 
 impl Queue {
     /// Starts the computing thread around a model.
     pub fn start(
-        predictor: Box<dyn Predictor>,
+        mut predictor: Box<dyn Predictor>,
         options: QueueOptions,
         metrics: Arc<Metrics>,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             state: Mutex::default(),
             changed: Condvar::new(),
-            queue_max: options.queue_max.max(1),
+            queue_max: options.section.queue_max.max(1) as usize,
             broken: CancellationToken::new(),
             broken_reason: OnceLock::new(),
         });
+        let reader = predictor.writer().map(|writer| Arc::clone(writer.reader()));
         let compute = Compute::new(predictor, Arc::clone(&shared), options, metrics);
         std::thread::Builder::new().name("predict".into()).spawn(move || compute.run())?;
-        Ok(Self { shared })
+        Ok(Self { shared, reader, reading: Arc::new(Semaphore::new(READERS_MAX)) })
     }
 
-    /// Queues requests to be computed, together with others. `share` is what their body holds of
-    /// the byte budget. Dropping the receiver abandons the job.
-    pub fn ask(
-        &self,
-        requests: Vec<Request>,
-        share: OwnedSemaphorePermit,
-    ) -> Result<oneshot::Receiver<Answer>, Refused> {
-        let (sender, receiver) = oneshot::channel();
-        self.shared.add(Job::new(requests, Reply::Whole(sender), share))?;
-        Ok(receiver)
+    /// What a language model knows of tokens, templates and adapters.
+    pub fn reader(&self) -> Option<&Reader> {
+        self.reader.as_deref()
     }
 
-    /// Queues a text to be generated piece by piece. The channel has room for all pieces, so that
-    /// the model does not wait for a slow reader. Dropping the receiver ends the generation.
-    pub fn stream(
+    /// Computes requests, together with others. `share` is what their body holds of the byte
+    /// budget. Dropping the future abandons the job.
+    pub async fn ask(&self, requests: Vec<Request>, share: OwnedSemaphorePermit) -> Answer {
+        let is_text = matches!(requests.first(), Some(Request::Generate(_)));
+        let Some(reader) = self.reader.as_ref().filter(|_| is_text) else {
+            let (reply, answer) = oneshot::channel();
+            let requests = requests.into_iter();
+            let job = Job { requests, answers: Vec::new(), reply, _share: share };
+            self.shared.add(|state| state.arrived.push_back(job))?;
+            return answer.await.unwrap_or(Err(Refusal::Broken));
+        };
+        let inputs = requests.into_iter().enumerate().map(|(at, request)| {
+            request.into_text().map_err(|error| Refusal::Mistake { at, error })
+        });
+        let inputs = inputs.collect::<Result<Vec<_>, _>>()?;
+        let mut answers = vec![None; inputs.len()];
+        let mut pieces = self.write(reader, inputs, false).await?;
+        while let Some(piece) = pieces.recv().await {
+            match piece {
+                Piece::Part { .. } => {}
+                Piece::End { at, written } => answers[at] = Some(Response::Text(written)),
+                Piece::Failed(refusal) => return Err(refusal),
+            }
+        }
+        answers.into_iter().collect::<Option<_>>().ok_or(Refusal::Broken)
+    }
+
+    /// Generates texts piece by piece. It returns when the first piece is there, so that a refusal
+    /// can still be a status. Dropping the future or the stream ends the generation.
+    pub async fn stream(
         &self,
-        input: GenerateInput,
+        inputs: Vec<GenerateInput>,
         share: OwnedSemaphorePermit,
-    ) -> Result<mpsc::Receiver<Piece>, Refused> {
-        let (sender, receiver) = mpsc::channel(input.max_tokens as usize + STREAM_PIECES_SPARE);
-        self.shared.add(Job::new(vec![Request::Generate(input)], Reply::Pieces(sender), share))?;
+    ) -> Result<BoxStream<'static, Piece>, Refusal> {
+        let Some(reader) = &self.reader else {
+            // The model says what it takes instead.
+            let refused = self.ask(inputs.into_iter().map(Request::Generate).collect(), share);
+            return Err(refused.await.err().unwrap_or(Refusal::Broken));
+        };
+        let mut pieces = self.write(reader, inputs, true).await?;
+        let first = match pieces.recv().await {
+            Some(Piece::Failed(refusal)) => return Err(refusal),
+            first => first.ok_or(Refusal::Broken)?,
+        };
+        let rest = stream::poll_fn(move |context| {
+            let _held = &share;
+            pieces.poll_recv(context)
+        });
+        Ok(stream::iter([first]).chain(rest).boxed())
+    }
+
+    async fn write(
+        &self,
+        reader: &Arc<Reader>,
+        inputs: Vec<GenerateInput>,
+        wants_parts: bool,
+    ) -> Result<mpsc::UnboundedReceiver<Piece>, Refusal> {
+        let (came, reader) = (Instant::now(), Arc::clone(reader));
+        // If there is no room, it is not worth tokenising.
+        self.shared.add(|_| ())?;
+        let turn = Arc::clone(&self.reading).acquire_owned().await;
+        let read = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            reader.read(inputs)
+        });
+        // The model is not harmed by a panic of its tokenizer.
+        let unread = |error| (0, RequestError(format!("the prompt cannot be read: {error}")));
+        let read = read.await.unwrap_or_else(|error| Err(unread(error)));
+        let drafts = read.map_err(|(at, error)| Refusal::Mistake { at, error })?;
+        let (pieces, receiver) = mpsc::unbounded_channel();
+        let caller = Caller { pieces, wants_parts, came, open: drafts.len() };
+        if !drafts.is_empty() {
+            self.shared.add(|state| state.texts.push(TextJob { drafts, caller }))?;
+        }
         Ok(receiver)
     }
 
@@ -144,29 +222,15 @@ impl Drop for Queue {
 pub(crate) struct Job {
     requests: std::vec::IntoIter<Request>,
     answers: Vec<Response>,
-    reply: Reply,
+    reply: oneshot::Sender<Answer>,
     /// Given back when the job is dropped.
     _share: OwnedSemaphorePermit,
 }
 
-enum Reply {
-    Whole(oneshot::Sender<Answer>),
-    Pieces(mpsc::Sender<Piece>),
-}
-
 impl Job {
-    fn new(requests: Vec<Request>, reply: Reply, share: OwnedSemaphorePermit) -> Self {
-        Self { requests: requests.into_iter(), answers: Vec::new(), reply, _share: share }
-    }
-
     /// Requests not yet taken, in order.
     pub(crate) fn waiting(&self) -> &[Request] {
         self.requests.as_slice()
-    }
-
-    /// Takes the next request.
-    pub(crate) fn next(&mut self) -> Option<Request> {
-        self.requests.next()
     }
 
     /// Takes the next requests.
@@ -176,28 +240,7 @@ impl Job {
 
     /// Whether the caller is gone.
     pub(crate) fn is_abandoned(&self) -> bool {
-        match &self.reply {
-            Reply::Whole(sender) => sender.is_closed(),
-            Reply::Pieces(sender) => sender.is_closed(),
-        }
-    }
-
-    /// Sends a piece of text; breaks if the caller has left.
-    pub(crate) fn emit(&self, text: &str) -> ControlFlow<()> {
-        let Reply::Pieces(sender) = &self.reply else {
-            return if self.is_abandoned() {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            };
-        };
-        // The last place is for the end. A model that emits more pieces than it was asked for is
-        // stopped.
-        if sender.capacity() > 1 && sender.try_send(Piece::Text(text.to_owned())).is_ok() {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        self.reply.is_closed()
     }
 
     /// Adds the results of computed requests. Returns the job if it has more requests; the first
@@ -228,15 +271,7 @@ impl Job {
 
     fn finish(self, answer: Answer) {
         // If the receiver is gone, the answer is dropped.
-        match self.reply {
-            Reply::Whole(sender) => {
-                let _ = sender.send(answer);
-            }
-            Reply::Pieces(sender) => {
-                let end = answer.and_then(|mut answers| answers.pop().ok_or(Refusal::Broken));
-                let _ = sender.try_send(Piece::End(end));
-            }
-        }
+        let _ = self.reply.send(answer);
     }
 }
 
@@ -256,15 +291,20 @@ struct State {
     arrived: VecDeque<Job>,
     /// Checked jobs, some of them partly computed, in the order in which they are computed.
     ready: VecDeque<Job>,
+    /// Texts that the language model has not taken yet.
+    texts: Vec<TextJob>,
+    /// Jobs that it has taken, but not begun.
+    waiting_texts: usize,
     closed: bool,
 }
 
 impl State {
     fn depth(&self) -> usize {
-        self.arrived.len() + self.ready.len()
+        self.arrived.len() + self.ready.len() + self.texts.len() + self.waiting_texts
     }
 
     fn forget_abandoned(&mut self) {
+        self.texts.retain(|job| !job.caller.pieces.is_closed());
         self.arrived.retain(|job| !job.is_abandoned());
         self.ready.retain(|job| !job.is_abandoned());
     }
@@ -275,18 +315,19 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, job: Job) -> Result<(), Refused> {
+    /// Calls `push` if there is room for a job.
+    fn add(&self, push: impl FnOnce(&mut State)) -> Result<(), Refusal> {
         let mut state = self.lock();
         if state.closed {
-            return Err(Refused::Closed);
+            return Err(Refusal::Closed);
         }
         if state.depth() >= self.queue_max {
             state.forget_abandoned();
         }
         if state.depth() >= self.queue_max {
-            return Err(Refused::Full);
+            return Err(Refusal::Full);
         }
-        state.arrived.push_back(job);
+        push(&mut state);
         self.changed.notify_one();
         Ok(())
     }
@@ -315,6 +356,17 @@ impl Shared {
     /// The next new job.
     pub(crate) fn next_arrived(&self) -> Option<Job> {
         self.lock().arrived.pop_front()
+    }
+
+    /// The new texts. They count as waiting until [`Self::set_waiting_texts`].
+    pub(crate) fn take_texts(&self) -> Vec<TextJob> {
+        let mut state = self.lock();
+        state.waiting_texts += state.texts.len();
+        std::mem::take(&mut state.texts)
+    }
+
+    pub(crate) fn set_waiting_texts(&self, jobs: usize) {
+        self.lock().waiting_texts = jobs;
     }
 
     /// Queues a job for computing. It had a place in the queue before, so the queue exceeds its
@@ -347,5 +399,6 @@ impl Shared {
             arrived.drain(..).chain(ready.drain(..)).collect()
         };
         jobs.into_iter().for_each(|job| job.refuse(Refusal::Closed));
+        self.take_texts().into_iter().for_each(|job| job.caller.refuse(Refusal::Closed));
     }
 }

@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 
-use algorithms::{GenerateInput, ImageInput, Prompt, Request};
+use algorithms::{Adapter, GenerateInput, ImageInput, Prompt, Request};
 use axum::body::Bytes;
 use futures::{FutureExt, future, stream};
 use multer::Multipart;
@@ -40,6 +40,16 @@ pub struct Body {
     pub form: AnswerForm,
     /// Whether to stream the text.
     pub stream: bool,
+}
+
+impl Body {
+    /// Its requests to a language model.
+    pub(crate) fn prompts(&self) -> impl Iterator<Item = &GenerateInput> {
+        self.requests.iter().filter_map(|request| match request {
+            Request::Generate(input) => Some(input),
+            Request::Image(_) | Request::Body { .. } => None,
+        })
+    }
 }
 
 /// Why a body cannot be read.
@@ -258,12 +268,10 @@ pub(crate) fn check_count(count: usize, what: &str) -> Result<(), String> {
 }
 
 /// Refuses a body whose requests ask for more tokens than one body may.
-pub fn check_tokens(requests: &[Request]) -> Result<(), String> {
-    let tokens = |request: &Request| match request {
-        Request::Generate(input) => u64::from(input.max_tokens),
-        Request::Image(_) | Request::Body { .. } => 0,
-    };
-    let asked: u64 = requests.iter().map(tokens).sum();
+pub(crate) fn check_tokens<'a>(
+    inputs: impl Iterator<Item = &'a GenerateInput>,
+) -> Result<(), String> {
+    let asked: u64 = inputs.map(|input| u64::from(input.max_tokens)).sum();
     if asked <= BODY_TOKENS_MAX {
         return Ok(());
     }
@@ -289,7 +297,7 @@ fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
         Some(Input::Prompt(prompt)) => prompt,
     };
     let max_tokens = match prompt {
-        Prompt::Text(_) => MAX_TOKENS_DEFAULT,
+        Prompt::Text(_) | Prompt::Tokens(_) => MAX_TOKENS_DEFAULT,
         Prompt::Chat(_) => CHAT_TOKENS_DEFAULT,
     };
     Ok(Request::Generate(GenerateInput {
@@ -297,24 +305,27 @@ fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
         max_tokens: document.max_tokens.unwrap_or(max_tokens),
         temperature: document.temperature,
         top_k: document.top_k,
-        shaping: Default::default(),
         seed: document.seed,
+        adapter: document.adapter.map_or(Adapter::Default, Adapter::Named),
+        ..GenerateInput::default()
     }))
 }
 
-/// A prompt as the JSON document that [`parse_body`] reads.
-pub(crate) fn prompt_json(input: &GenerateInput) -> String {
+/// A prompt as the JSON document that [`parse_body`] reads, if it has that form.
+pub(crate) fn prompt_json(input: &GenerateInput) -> Option<String> {
     let mut document = serde_json::json!({
-        "max_tokens": input.max_tokens,
+        "max_tokens": input.max_tokens.max(1),
         "temperature": input.temperature,
         "top_k": input.top_k,
         "seed": input.seed,
     });
     match &input.prompt {
         Prompt::Text(text) => document["prompt"] = text.as_str().into(),
-        Prompt::Chat(messages) => document["messages"] = serde_json::json!(messages),
+        Prompt::Chat(talk) => document["messages"] = serde_json::json!(talk.messages),
+        Prompt::Tokens(_) => return None,
     }
-    document.to_string()
+    // Whole, the prompt might be too long.
+    input.truncate.is_none().then(|| document.to_string())
 }
 
 #[cfg(test)]
@@ -352,10 +363,7 @@ mod tests {
         Request::Generate(GenerateInput {
             prompt: text.into(),
             max_tokens,
-            temperature: None,
-            top_k: None,
-            shaping: Default::default(),
-            seed: None,
+            ..GenerateInput::default()
         })
     }
 
@@ -542,11 +550,11 @@ mod tests {
             parse("application/json", &format!(r#"{{"instances":[{documents}]}}"#))
         };
         let full = several(REQUESTS_MAX, r#"{"prompt":"a"}"#).expect("as many as there may be");
-        assert_eq!(check_tokens(&full.requests), Ok(()));
+        assert_eq!(check_tokens(full.prompts()), Ok(()));
         let error = several(REQUESTS_MAX + 1, r#"{"prompt":"a"}"#).expect_err("one more");
         assert!(error.contains("more than 1024 instances"), "{error}");
         let greedy = several(1024, r#"{"prompt":"a","max_tokens":8192}"#).expect("well-formed");
-        let error = check_tokens(&greedy.requests).expect_err("too many tokens");
+        let error = check_tokens(greedy.prompts()).expect_err("too many tokens");
         assert!(error.contains("8388608") && error.contains("at most 65536"), "{error}");
     }
 
@@ -557,10 +565,10 @@ mod tests {
             max_tokens: 5,
             temperature: Some(0.7),
             top_k: Some(3),
-            shaping: Default::default(),
             seed: Some(9),
+            ..GenerateInput::default()
         };
-        let body = parse("application/json", &prompt_json(&input)).expect("valid");
+        let body = parse("application/json", &prompt_json(&input).expect("a text")).expect("valid");
         assert_eq!(body.requests, [Request::Generate(input)]);
     }
 }

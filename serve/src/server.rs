@@ -1,48 +1,52 @@
-//! The HTTP server of one model: `GET /ping`, `POST /invocations`, `GET /metrics`.
+//! The HTTP server of one model: `GET /ping`, `POST /invocations`, `GET /metrics`, and OpenAI's
+//! routes below `/v1/`.
 //!
 //! A caller's mistake is answered with 4xx and a JSON body that says what was found and expected; a
 //! full queue is 503 with Retry-After; while stopping, running requests finish and new ones are
 //! answered 503, so that a gateway sends them elsewhere. A model that fails on a request answers it
 //! 500, and then the server ends: `/ping` is 500 until it has.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use algorithms::{GenerateInput, Request};
+use algorithms::{Reader, Request};
 use api::Name;
 use api::config::{ServeSection, TlsSection};
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::from_fn;
-use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::future::BoxFuture;
-use futures::{StreamExt, stream};
-use gateway::{HeldBody, Intake, openai_errors, refuse, retry_later};
+use gateway::{HeldBody, Intake, openai_errors, refuse};
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::answer::{AnswerForm, write_answers};
-use crate::chat::{self, Chat};
 use crate::container::{Container, Payload};
+use crate::content::text;
+use crate::dialect::Dialect;
 use crate::error::ServeError;
 use crate::example::Examples;
 use crate::front::Front;
 use crate::metrics::{Attended, Metrics, Waiting};
 use crate::model::LoadedModel;
-use crate::queue::{Piece, Queue, QueueOptions, Refusal, Refused};
+use crate::openai::models::Models;
+use crate::openai::{chat, completions};
+use crate::queue::{Queue, QueueOptions, Refusal};
 use crate::request::{BodyError, REQUESTS_MAX, check_tokens, parse_body, prompt_json};
+use crate::settings::Settings;
 use crate::transform::Preferences;
+use crate::writing::{Failure, Framing, Order, Plain, write};
 
 /// Where conversations in the form of OpenAI's API are continued.
 const CHAT_PATH: &str = "/v1/chat/completions";
+/// The same for texts.
+const COMPLETIONS_PATH: &str = "/v1/completions";
 /// Most prompts in a request of a transform.
 const PROMPTS_AT_ONCE: u32 = 4;
 
@@ -67,6 +71,7 @@ struct ServerState {
     metrics: Arc<Metrics>,
     examples: Arc<Examples>,
     description: Value,
+    models: Models,
     stopping: CancellationToken,
 }
 
@@ -79,6 +84,8 @@ pub(crate) struct BuiltIn {
     is_learned: bool,
     /// If it reads tables: whether it finds their columns by their names.
     has_names: Option<bool>,
+    /// The format of `/invocations`, if it is not ours.
+    dialect: Option<Dialect>,
     body_max: u64,
 }
 
@@ -97,11 +104,7 @@ impl BuiltIn {
         let types = model.predictor.request_types();
         let answers_with_list = model.descriptor.answers_with_list;
         let is_learned = model.predictor.learned().is_some();
-        let options = QueueOptions {
-            batch_max: if is_learned { 1 } else { section.batch_max.max(1) as usize },
-            batch_wait: section.batch_wait.0,
-            queue_max: section.queue_max as usize,
-        };
+        let options = QueueOptions::of(section, is_learned);
         let queue = Queue::start(model.predictor, options, metrics)
             .map_err(|e| ServeError::Server(format!("cannot start the computing thread: {e}")))?;
         Ok(Self {
@@ -110,6 +113,7 @@ impl BuiltIn {
             answers_with_list,
             is_learned,
             has_names: has_names(&model.descriptor.parameters),
+            dialect: model.dialect,
             body_max: section.body_max.0,
         })
     }
@@ -132,7 +136,8 @@ impl BuiltIn {
     fn limits(&self) -> Preferences {
         // A language model writes for a long time, and the tokens of a request are limited.
         let writes = !self.is_learned && self.types.iter().any(|kind| kind == "text/plain");
-        let records_max = Some(if writes { PROMPTS_AT_ONCE } else { REQUESTS_MAX as u32 });
+        let prompts = if self.dialect.is_some() { 1 } else { PROMPTS_AT_ONCE };
+        let records_max = Some(if writes { prompts } else { REQUESTS_MAX as u32 });
         Preferences {
             concurrency: Some(8),
             records_max,
@@ -196,7 +201,8 @@ impl Server {
         let model = BuiltIn::start(model, &section, Arc::clone(&metrics))?;
         let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
         let (stopping, examples) = (front.stopping().clone(), Arc::clone(front.examples()));
-        let state = ServerState { model, intake, metrics, examples, description, stopping };
+        let models = Models::of(model.queue.reader());
+        let state = ServerState { model, intake, metrics, examples, description, models, stopping };
         Ok(Self { front, state: Arc::new(state) })
     }
 
@@ -226,6 +232,9 @@ impl Server {
             .route("/ping", get(ping))
             .route("/invocations", post(invoke))
             .route(CHAT_PATH, post(invoke))
+            .route(COMPLETIONS_PATH, post(invoke))
+            .route("/v1/models", get(list_models))
+            .route("/v1/models/{*id}", get(show_model))
             .route("/metrics", get(render_metrics))
             .layer(from_fn(openai_errors))
             .with_state(Arc::clone(&self.state));
@@ -254,6 +263,14 @@ async fn ping(State(state): State<Arc<ServerState>>) -> Response {
     axum::Json(&state.description).into_response()
 }
 
+async fn list_models(State(state): State<Arc<ServerState>>) -> Response {
+    axum::Json(state.models.list()).into_response()
+}
+
+async fn show_model(State(state): State<Arc<ServerState>>, Path(id): Path<String>) -> Response {
+    axum::Json(state.models.find(&id)).into_response()
+}
+
 async fn render_metrics(State(state): State<Arc<ServerState>>) -> Response {
     let waiting = Waiting { depth: state.model.queue.depth(), bytes: state.intake.held_bytes() };
     state.metrics.response(waiting)
@@ -270,8 +287,11 @@ async fn invoke(
     let read = state.intake.read(&head.headers, body).await;
     let begin = Instant::now();
     let response = match read {
-        Ok(_) if is_late => refuse_queue(Refused::Closed),
-        Ok(body) if head.uri.path() == CHAT_PATH => converse(&state, body).await,
+        Ok(_) if is_late => refuse_queue(Refusal::Closed),
+        Ok(body) if head.uri.path() == CHAT_PATH => answer_openai(&state, body, chat::read).await,
+        Ok(body) if head.uri.path() == COMPLETIONS_PATH => {
+            answer_openai(&state, body, completions::read).await
+        }
         Ok(body) => {
             let example = state.examples.copy(&head.headers, &body.bytes);
             let response = answer(&state.model, &head.headers, body).await;
@@ -289,10 +309,7 @@ async fn answer_whole(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> R
     let [content_type, accept] =
         [header::CONTENT_TYPE, header::ACCEPT].map(|name| header_text(headers, name).to_string());
     let request = Request::Body { content_type, accept, bytes: body.bytes };
-    let answers = match state.queue.ask(vec![request], body.share) {
-        Ok(answers) => answers.await.unwrap_or(Err(Refusal::Broken)),
-        Err(refused) => return refuse_queue(refused),
-    };
+    let answers = state.queue.ask(vec![request], body.share).await;
     match answers.map(|mut answers| answers.pop()) {
         Ok(Some(algorithms::Response::Body(Ok(answer)))) => {
             ([(header::CONTENT_TYPE, answer.content_type)], answer.body).into_response()
@@ -305,7 +322,7 @@ async fn answer_whole(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> R
             };
             refuse(status, &refusal.to_string())
         }
-        other => refuse_job(&other.err().unwrap_or(Refusal::Broken), false),
+        other => refuse_queue(other.err().unwrap_or(Refusal::Broken)),
     }
 }
 
@@ -314,6 +331,11 @@ async fn answer(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> Respons
         return answer_whole(state, headers, body).await;
     }
     let HeldBody { bytes, share } = body;
+    if let Some(dialect) = state.dialect {
+        let order = read_order(state, bytes, move |keys, reader| dialect.read(keys, reader));
+        let written = async { write(&state.queue, order.await?, share).await };
+        return written.await.unwrap_or_else(|failure| dialect.refuse(failure));
+    }
     let parsed = match parse_body(&header_text(headers, header::CONTENT_TYPE), &bytes, &state.types)
     {
         Ok(parsed) => parsed,
@@ -324,13 +346,15 @@ async fn answer(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> Respons
     };
     // From here on, the share is for the parsed requests.
     drop(bytes);
-    if let Err(error) = check_tokens(&parsed.requests) {
+    if let Err(error) = check_tokens(parsed.prompts()) {
         return refuse(StatusCode::BAD_REQUEST, &error);
     }
     if parsed.stream
         && let [Request::Generate(input)] = parsed.requests.as_slice()
     {
-        return stream_text(state, input.clone(), share, plain_parts).await;
+        let (inputs, framing) = (vec![input.clone()], Some(Framing::EventsAndDone));
+        let order = Order { inputs, framing, reply: Box::new(Plain) };
+        return write(&state.queue, order, share).await.into_response();
     }
     let form = match parsed.form.accepted_by(&header_text(headers, header::ACCEPT)) {
         Ok(form) => form,
@@ -339,50 +363,48 @@ async fn answer(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> Respons
     let several = parsed.requests.len() > 1;
     let is_plain = form == AnswerForm::Single && !several;
     let form = if state.answers_with_list && is_plain { AnswerForm::List } else { form };
-    let answers = match state.queue.ask(parsed.requests, share) {
-        Ok(answers) => answers,
-        Err(refused) => return refuse_queue(refused),
-    };
-    match answers.await.unwrap_or(Err(Refusal::Broken)) {
+    match state.queue.ask(parsed.requests, share).await {
         Ok(answers) => {
             let (content_type, body) = write_answers(form, &answers);
             ([(header::CONTENT_TYPE, content_type)], body).into_response()
         }
-        Err(refusal) => refuse_job(&refusal, several),
+        Err(refusal) => Failure::of(&refusal, several).into_response(),
     }
 }
 
+/// Reads a body of another server's format on another thread: a schema can take a second.
+async fn read_order(
+    state: &BuiltIn,
+    bytes: Vec<u8>,
+    read: impl FnOnce(Settings, Option<&Reader>) -> Result<Order, String> + Send + 'static,
+) -> Result<Order, Failure> {
+    let queue = Arc::clone(&state.queue);
+    let work = move || read(Settings::read("the body", &text("", &bytes)?)?, queue.reader());
+    let order = tokio::task::spawn_blocking(work).await.map_err(|error| Failure {
+        status: StatusCode::INTERNAL_SERVER_ERROR,
+        message: format!("the request could not be read: {error}"),
+    })?;
+    Ok(order?)
+}
+
 /// Answers as OpenAI's API does.
-async fn converse(state: &ServerState, HeldBody { bytes, share }: HeldBody) -> Response {
-    let Chat { input, stream, mut style } = match chat::parse(&bytes) {
-        Ok(chat) => chat,
-        Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
+async fn answer_openai(
+    state: &ServerState,
+    HeldBody { bytes, share }: HeldBody,
+    read: fn(Settings, Option<&Reader>) -> Result<Order, String>,
+) -> Response {
+    let order = match read_order(&state.model, bytes, read).await {
+        Ok(order) => order,
+        Err(failure) => return failure.into_response(),
     };
-    drop(bytes);
     // In the form in which another replica takes it at its other address.
     let json = HeaderValue::from_static("application/json");
     let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
-    let example = state.examples.copy(&headers, prompt_json(&input).as_bytes());
-    if stream {
-        let response =
-            stream_text(&state.model, input, share, move |piece| style.parts(piece)).await;
-        state.examples.answered(example, response.status());
-        return response;
-    }
-    let answers = match state.model.queue.ask(vec![Request::Generate(input)], share) {
-        Ok(answers) => answers,
-        Err(refused) => return refuse_queue(refused),
-    };
-    let answers = answers.await.unwrap_or(Err(Refusal::Broken));
-    if answers.is_ok() {
-        state.examples.answered(example, StatusCode::OK);
-    }
-    match answers {
-        Ok(answers) => {
-            axum::Json(answers.first().map(|answer| style.whole(answer))).into_response()
-        }
-        Err(refusal) => refuse_job(&refusal, false),
-    }
+    let example = order.inputs.first().and_then(prompt_json);
+    let example = example.and_then(|body| state.examples.copy(&headers, body.as_bytes()));
+    let response = write(&state.model.queue, order, share).await.into_response();
+    state.examples.answered(example, response.status());
+    response
 }
 
 /// A header's values, which may come in several lines; empty if there is none.
@@ -392,73 +414,6 @@ pub(crate) fn header_text(headers: &HeaderMap, name: HeaderName) -> String {
     values.collect::<Vec<_>>().join(",")
 }
 
-/// A part of a streamed answer: `{"text": …}`, and the finish at the end.
-fn plain_parts(piece: &Piece) -> Vec<Value> {
-    vec![match piece {
-        Piece::Text(text) => json!({ "text": text }),
-        Piece::End(Ok(answer)) => {
-            let mut end = json!(answer);
-            end.as_object_mut().and_then(|keys| keys.remove("text"));
-            end
-        }
-        Piece::End(Err(refusal)) => json!({ "error": describe(refusal, false) }),
-    }]
-}
-
-/// Server-sent events: what `parts` makes of each piece, then `[DONE]` unless the model has failed.
-async fn stream_text(
-    state: &BuiltIn,
-    input: GenerateInput,
-    share: OwnedSemaphorePermit,
-    mut parts: impl FnMut(&Piece) -> Vec<Value> + Send + 'static,
-) -> Response {
-    let mut pieces = match state.queue.stream(input, share) {
-        Ok(pieces) => pieces,
-        Err(refused) => return refuse_queue(refused),
-    };
-    // The first piece decides between an answer and an error.
-    let first = match pieces.recv().await {
-        Some(Piece::End(Err(refusal))) => return refuse_job(&refusal, false),
-        Some(first) => first,
-        None => return refuse_job(&Refusal::Broken, false),
-    };
-    let pieces = stream::iter([first]).chain(ReceiverStream::new(pieces));
-    let events = pieces.flat_map(move |piece| {
-        let end = matches!(piece, Piece::End(Ok(_))).then(|| "[DONE]".to_owned());
-        let data = parts(&piece).into_iter().map(|value| value.to_string()).chain(end);
-        stream::iter(data.map(|data| Ok::<_, Infallible>(Event::default().data(data))))
-    });
-    Sse::new(events).into_response()
-}
-
-pub(crate) fn refuse_queue(refused: Refused) -> Response {
-    let message = match refused {
-        Refused::Full => "the queue is full: try again in a moment",
-        Refused::Closed => "the server is stopping",
-    };
-    retry_later(refuse(StatusCode::SERVICE_UNAVAILABLE, message))
-}
-
-fn refuse_job(refusal: &Refusal, several: bool) -> Response {
-    let message = describe(refusal, several);
-    match refusal {
-        Refusal::Mistake { .. } => refuse(StatusCode::BAD_REQUEST, &message),
-        Refusal::Broken | Refusal::Gpu(_) => refuse(StatusCode::INTERNAL_SERVER_ERROR, &message),
-        Refusal::Closed => retry_later(refuse(StatusCode::SERVICE_UNAVAILABLE, &message)),
-    }
-}
-
-pub(crate) fn describe(refusal: &Refusal, several: bool) -> String {
-    match refusal {
-        Refusal::Mistake { at, error } if several => format!("request {}: {error}", at + 1),
-        Refusal::Mistake { error, .. } => error.to_string(),
-        Refusal::Broken => {
-            "the model failed while it computed this request: the server ends".into()
-        }
-        Refusal::Gpu(error @ cuda::Error::OutOfMemory { .. }) => {
-            format!("{error}; send a shorter text or fewer images, or use a GPU with more memory")
-        }
-        Refusal::Gpu(error) => error.to_string(),
-        Refusal::Closed => "the server is stopping".into(),
-    }
+pub(crate) fn refuse_queue(refusal: Refusal) -> Response {
+    Failure::of(&refusal, false).into_response()
 }

@@ -167,7 +167,7 @@ impl Store {
     }
 
     /// The folder, if the store is one and does not encrypt: its files can be used directly.
-    pub(crate) fn plain_folder(&self) -> Option<&FsPath> {
+    pub fn plain_folder(&self) -> Option<&FsPath> {
         self.folder().filter(|_| self.keys.is_none())
     }
 

@@ -5,7 +5,7 @@
 
 mod check;
 mod counts;
-mod meshes;
+pub mod meshes;
 mod nccl;
 mod nvrtc;
 mod serving;

@@ -51,11 +51,11 @@ fn a_model_of_other_software_is_imported_asked_and_trained_further() {
     assert_eq!(weights_digest(&together), weights_digest(&alone), "the same bits with 2 ranks");
     let other = tune(&["name=other", "hyperparameters.layers=3"]).expect_code(2);
     assert!(other.stderr.contains("hyperparameters.layers = 3"), "{other:?}");
-    let talk = r#"{"messages": [{"role": "user", "content": "fn step_"}]}"#;
+    let talk = r#"{"messages": [{"role": "user", "content": "fn"}, {"role": "assistant", "content": "step"}]}"#;
     std::fs::write(folder.join("talks.jsonl"), format!("{talk}\n").repeat(9)).expect("written");
     std::fs::write(&job, settings.replace("text.txt", "talks.jsonl")).expect("written");
     let checked = ask(&["data", "check", job.to_str().expect("UTF-8")]).expect_code(0);
-    assert_eq!(checked.last_json()["tokens"], 9 * "fn step_\n".len(), "as the template has them");
+    assert_eq!(checked.last_json()["tokens"], 9 * "fn\nstep\n\0".len(), "as the template has them");
     // Also while the cluster is stopped.
     up.kill();
     ask(&["import", foreign, "--name", "late"]).expect_code(0);
@@ -83,5 +83,5 @@ fn chat(endpoint: &Value) {
     assert!(body.contains("data: [DONE]"), "{body}");
     let (status, body) = ask(r#""tools": [{"type": "function"}]"#);
     let answer: Value = serde_json::from_str(&body).expect("JSON");
-    assert_eq!((status, &answer["error"]["param"]), (400, &"tools".into()), "{body}");
+    assert_eq!((status, &answer["error"]["param"]), (400, &"tools[0]".into()), "{body}");
 }

@@ -59,7 +59,7 @@ pub(crate) fn precision(precision: Precision) -> cuda::Precision {
 /// What the bits of the result depend on besides the job: device, instruction set, precision, versions. The number of threads does
 /// not matter.
 ///
-/// A strict job continues only with the fingerprint with which it began.
+/// [`api::fingerprint`] decides whether a job can continue with it.
 pub(crate) fn fingerprint(resources: &Resources, device: &Device) -> String {
     let rounding = match (resources.precision, device) {
         (Precision::F32, _) => String::new(),
@@ -67,13 +67,17 @@ pub(crate) fn fingerprint(resources: &Resources, device: &Device) -> String {
         (Precision::Bf16, Device::Gpu(_)) => "+bf16".into(),
         (Precision::Bf16, Device::Processor) => format!("+{}", ops::bf16_instructions()),
     };
-    let arithmetic = match device {
+    let host = match device {
         Device::Processor => {
             format!("cpu {} {}{rounding}", std::env::consts::ARCH, instruction_set())
         }
         Device::Gpu(gpu) => of_gpu(*gpu, &rounding),
     };
-    format!("{arithmetic} cohort={} burn=0.22.1", env!("CARGO_PKG_VERSION"))
+    format!(
+        "{host} arithmetic={} cohort={} burn=0.22.1",
+        ops::ARITHMETIC,
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 /// cuBLAS repeats its bits only within one version, and on GPUs with the same number of multiprocessors.
@@ -126,8 +130,11 @@ mod tests {
         };
         let (host, short) =
             (format!("{} {}", std::env::consts::ARCH, instruction_set()), ops::bf16_instructions());
-        assert_eq!(of(Precision::F32), format!("cpu {host} cohort=0.1.0 burn=0.22.1"));
-        assert_eq!(of(Precision::Bf16), format!("cpu {host}+{short} cohort=0.1.0 burn=0.22.1"));
+        assert_eq!(of(Precision::F32), format!("cpu {host} arithmetic=1 cohort=0.1.0 burn=0.22.1"));
+        assert_eq!(
+            of(Precision::Bf16),
+            format!("cpu {host}+{short} arithmetic=1 cohort=0.1.0 burn=0.22.1")
+        );
     }
 
     #[test]

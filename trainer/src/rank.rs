@@ -155,6 +155,7 @@ fn run(
         spec,
         training,
         table,
+        frozen: Default::default(),
         optimizer,
         device,
         gpu,

@@ -5,6 +5,7 @@
 //! optimiser applies it. A step does not need the coordinator. Between two steps the ranks agree, in one
 //! small all-reduce, on stopping and on finished checkpoint shards.
 
+mod adapted;
 mod archive;
 pub(crate) mod divergence;
 mod ending;

@@ -9,7 +9,7 @@ mod weights;
 
 pub(crate) use graph::{Operand, float, integer, integers};
 pub(crate) use onnx::{FLOAT, Graph, INTEGER, Size};
-pub(crate) use weights::{Weight, read};
+pub(crate) use weights::{Weight, read, safetensors};
 
 use serde::Serialize;
 
@@ -46,7 +46,7 @@ impl ExportedModel {
     /// If the weights cannot be written as safetensors.
     pub fn into_weights(self) -> Result<Vec<ExportedFile>, AlgorithmError> {
         let mut files = self.documents;
-        files.push(weights::safetensors(&self.weights)?);
+        files.push(safetensors(&self.weights)?);
         Ok(files)
     }
 

@@ -8,7 +8,7 @@ use super::ExportedFile;
 use crate::block::{Model, ParamSpec};
 use crate::error::AlgorithmError;
 use crate::parameters::Table;
-use crate::weights::load_weights;
+use crate::weights::{WeightFile, load_weights};
 use ops::tensor_into_vec;
 
 /// A tensor of 32-bit floats.
@@ -53,21 +53,20 @@ impl Weight {
     }
 }
 
-/// The weights of `model` from the bytes of its `model.safetensors`, each named and laid out by
-/// `convert`.
+/// The weights of `model` from its file, each named and laid out by `convert`.
 pub(crate) fn read(
     model: &Model,
-    bytes: &[u8],
+    file: &WeightFile,
     convert: impl Fn(&ParamSpec, Tensor<1>) -> Vec<Weight>,
 ) -> Result<Vec<Weight>, AlgorithmError> {
     let table = Table::of(model);
-    let params = load_weights(&table, bytes, &ops::Device::Processor)?;
+    let params = load_weights(&table, file, &ops::Device::Processor)?;
     let entries = table.entries.iter().zip(params);
     Ok(entries.flat_map(|(entry, values)| convert(&entry.spec, values)).collect())
 }
 
 /// The weights as a safetensors file that says it is PyTorch's, as `transformers` expects.
-pub(super) fn safetensors(weights: &[Weight]) -> Result<ExportedFile, AlgorithmError> {
+pub(crate) fn safetensors(weights: &[Weight]) -> Result<ExportedFile, AlgorithmError> {
     let refuse = |error: safetensors::SafeTensorError| {
         AlgorithmError::weights(format!("cannot be written again: {error}"))
     };

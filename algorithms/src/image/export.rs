@@ -12,6 +12,7 @@ use crate::export::{
     ExportedFile, ExportedModel, FLOAT, Graph, Operand, Size, Weight, float, integer, integers,
     read,
 };
+use crate::weights::WeightFile;
 use Operand::{Floats, Integers, Named};
 use data::ImageGeometry;
 use ops::GROUP_NORM_EPSILON;
@@ -132,7 +133,7 @@ impl<'a> Config<'a> {
 /// The model for other software.
 pub(super) fn export(
     descriptor: &ModelDescriptor,
-    weights: &[u8],
+    weights: &WeightFile,
 ) -> Result<ExportedModel, AlgorithmError> {
     let Parameters { network, geometry } = Parameters::read(descriptor)?;
     let config = Config::new(&network, &geometry);
@@ -169,7 +170,7 @@ mod tests {
     /// projections.
     const NETWORK: Network = Network { width: 12, stages: 2, blocks: 2, stem_stride: 0 };
 
-    fn trained() -> (ModelDescriptor, Vec<u8>) {
+    fn trained() -> (ModelDescriptor, WeightFile) {
         let geometry = geometry([17, 18, 3], 3, (90.0, 70.0));
         let model = NETWORK.model(&geometry);
         let weights = safetensors(&model, &perturbed(&model, 0.1));

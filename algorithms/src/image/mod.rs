@@ -17,6 +17,7 @@ use ops::Device;
 use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem, Training};
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
+use crate::weights::WeightFile;
 use data::{Channel, Dataset, LocalChannels, open_listed_images};
 use predictor::ImagePredictor;
 use settings::{LISTS, NAME, Parameters, Setup, check_classes};
@@ -64,7 +65,7 @@ impl Algorithm for ImageClassification {
     fn predictor(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
         device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError> {
         Ok(Box::new(ImagePredictor::load(descriptor, weights, device)?))
@@ -73,7 +74,7 @@ impl Algorithm for ImageClassification {
     fn export(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
     ) -> Result<ExportedModel, AlgorithmError> {
         export::export(descriptor, weights)
     }

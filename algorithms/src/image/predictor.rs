@@ -1,18 +1,15 @@
 //! A trained image classifier.
 
-use std::ops::ControlFlow;
-
 use burn::tensor::{Device, Tensor};
 
 use crate::algorithm::{
-    GenerateInput, ImageInput, ModelDescriptor, OtherNetwork, Predictor, Request, RequestError,
-    Response,
+    ImageInput, ModelDescriptor, OtherNetwork, Predictor, Request, RequestError, Response,
 };
 use crate::block::Model;
 use crate::error::AlgorithmError;
 use crate::image::settings::{self, Parameters};
 use crate::parameters::Table;
-use crate::weights::load_weights;
+use crate::weights::{WeightFile, load_weights};
 use data::{BlockInput, ImageGeometry};
 use ops::{Mode, tensor_from_vec, tensor_into_vec};
 
@@ -32,7 +29,7 @@ pub(super) struct ImagePredictor {
 impl ImagePredictor {
     pub(super) fn load(
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
         device: &ops::Device,
     ) -> Result<Self, AlgorithmError> {
         let Parameters { network, geometry } = Parameters::read(descriptor)?;
@@ -114,14 +111,6 @@ impl Predictor for ImagePredictor {
         let mut answers = answers.into_iter();
         let mut answer = |_: Vec<f32>| answers.next().expect("one answer per image");
         inputs.into_iter().map(|input| input.and_then(&mut answer)).collect()
-    }
-
-    fn generate(
-        &mut self,
-        _input: &GenerateInput,
-        _emit: &mut dyn FnMut(&str) -> ControlFlow<()>,
-    ) -> Result<Response, RequestError> {
-        Err(wrong_kind())
     }
 
     fn use_network(&mut self, network: OtherNetwork) -> bool {

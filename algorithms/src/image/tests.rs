@@ -5,9 +5,7 @@ use burn::tensor::{Device, Int, Tensor};
 use super::ImageClassification;
 use super::architecture::Network;
 use super::settings::{NAME, Parameters};
-use crate::algorithm::{
-    Algorithm, GenerateInput, ImageInput, ModelDescriptor, Predictor, Request, Response,
-};
+use crate::algorithm::{Algorithm, ImageInput, ModelDescriptor, Predictor, Request, Response};
 use crate::parameters::Table;
 use crate::testing::{
     Descent, check_gradients, check_on_gpu, check_rounded, check_threads, descend, geometry,
@@ -36,7 +34,13 @@ fn microbatch(geometry: &ImageGeometry, samples: usize) -> Microbatch {
     }
     let images = tensor_from_slice(&pixels, &device).reshape([samples, features]);
     let targets = Tensor::<1, Int>::from_ints(classes.as_slice(), &device);
-    Microbatch { input: BlockInput::Features(images), targets, samples: samples as u64, tokens: 0 }
+    Microbatch {
+        input: BlockInput::Features(images),
+        targets,
+        samples: samples as u64,
+        tokens: 0,
+        packing: None,
+    }
 }
 
 fn pixels(values: &[f32]) -> Request {
@@ -47,7 +51,7 @@ fn descriptor(network: Network, geometry: ImageGeometry) -> ModelDescriptor {
     ModelDescriptor::new(NAME, &Parameters { network, geometry })
 }
 
-fn predictor(descriptor: &ModelDescriptor, weights: &[u8]) -> Box<dyn Predictor> {
+fn predictor(descriptor: &ModelDescriptor, weights: &crate::WeightFile) -> Box<dyn Predictor> {
     ImageClassification.predictor(descriptor, weights, &ops::Device::Processor).expect("loads")
 }
 
@@ -101,11 +105,11 @@ fn an_image_is_computed_alone() {
     let model = NETWORK.model(&geometry);
     let values = perturbed(&model, 0.2);
     let batch = microbatch(&geometry, 4);
-    let images = batch.input.features();
+    let images = batch.input.clone().features();
     let at = |from: usize, count: usize| {
         let input = BlockInput::Features(images.clone().narrow(0, from, count));
         let targets = batch.targets.clone().narrow(0, from, count);
-        loss(&model, &values, &Microbatch { input, targets, ..batch }, Mode::Evaluate)
+        loss(&model, &values, &Microbatch { input, targets, ..batch.clone() }, Mode::Evaluate)
     };
     let apart: f64 = (0..4).map(|i| at(i, 1)).sum();
     assert!((apart - at(0, 4)).abs() < 1e-4);
@@ -131,7 +135,7 @@ fn names_and_sizes_follow_from_network_and_images() {
 }
 
 /// A descriptor and the weights of a model trained on [`microbatch`].
-fn trained() -> (ModelDescriptor, Vec<u8>) {
+fn trained() -> (ModelDescriptor, crate::WeightFile) {
     let geometry = geometry([8, 8, 1], 4, SCALE);
     let model = NETWORK.model(&geometry);
     let Descent { after, values, .. } = descend(&model, &microbatch(&geometry, 32), 0.01, 60, true);
@@ -185,14 +189,7 @@ fn an_encoded_image_is_brought_to_the_trained_geometry() {
         model.predict(vec![Request::Image(ImageInput::Encoded(png)), pixels(&[90.0; 64])]);
     assert!(answers[0].is_ok());
     assert_eq!(answers[0], answers[1]);
-    let prompt = GenerateInput {
-        prompt: "x".into(),
-        max_tokens: 1,
-        temperature: None,
-        top_k: None,
-        shaping: Default::default(),
-        seed: None,
-    };
+    let prompt = crate::GenerateInput { prompt: "x".into(), max_tokens: 1, ..Default::default() };
     let error = model.check(&Request::Generate(prompt)).expect_err("refused");
     assert!(error.0.contains("send pixels or an image"), "{error}");
 }

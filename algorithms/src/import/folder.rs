@@ -1,12 +1,11 @@
-//! Reads the folder of a model on the Hugging Face hub, as `git clone` or `huggingface-cli download`
-//! makes it.
+//! Reads the folder of a model on the Hugging Face hub, as `git clone` or `hf download` makes it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use burn::tensor::{DType, TensorData};
+use inference::Format;
 use safetensors::Dtype;
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde_json::Value;
@@ -20,6 +19,12 @@ const HEADER_BYTES_MAX: u64 = 100_000_000;
 /// The files of PEFT.
 const ADAPTER_FILES: [&str; 3] =
     ["adapter_config.json", "adapter_model.safetensors", "adapter_model.bin"];
+
+/// Weights in PyTorch's own format, in one file or in several.
+pub const PICKLES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
+/// What is said about one of them.
+pub const ONLY_PICKLES: &str = "holds the weights as a pickle, which can run code, expected \
+    safetensors: load the model with `transformers`, call `save_pretrained`, and import that folder";
 
 /// Opens the model in `folder`.
 ///
@@ -38,8 +43,8 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
             .map_err(|error| refuse(name, format!("is not JSON: {error}"))),
     };
     if let Some(name) = ADAPTER_FILES.into_iter().find(|name| folder.join(name).exists()) {
-        let message = "belongs to an adapter, which is not supported: merge it into the model \
-                       (PEFT's `merge_and_unload`) and save that to a new folder";
+        let message = "belongs to an adapter: import the model that it was trained for, and add \
+                       the adapter with `cluster adapt`";
         return Err(refuse(name, message.into()));
     }
     let config = json("config.json")?;
@@ -68,6 +73,11 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
             files
         }
     };
+    if !folder.join(files.first().unwrap_or(&"")).exists()
+        && let Some(name) = PICKLES.into_iter().find(|name| folder.join(name).exists())
+    {
+        return Err(refuse(name, ONLY_PICKLES.into()));
+    }
     let mut tensors = FolderTensors::default();
     for name in files {
         if Path::new(name).file_name() != Some(name.as_ref()) {
@@ -102,6 +112,7 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
         left_out,
         chat_template,
         tensors,
+        format: None,
     })
 }
 
@@ -162,28 +173,29 @@ impl ForeignTensors for FolderTensors {
         self.places.iter().map(shape).collect()
     }
 
-    fn read(&mut self, name: &str) -> Result<Vec<f32>, AlgorithmError> {
-        let Some((file, start, info)) = self.places.get(name) else {
+    fn format(&self, name: &str) -> Result<Format, AlgorithmError> {
+        let Some((file, _, info)) = self.places.get(name) else {
             return Err(AlgorithmError::weights(format!("tensor `{name}` is missing")));
         };
+        match info.dtype {
+            Dtype::F32 => Ok(Format::F32),
+            Dtype::F16 => Ok(Format::F16),
+            Dtype::BF16 => Ok(Format::Bf16),
+            other => Err(AlgorithmError::foreign(
+                &self.files[*file].0,
+                format!("tensor `{name}` has the type {other:?}, supported are F32, F16 and BF16"),
+            )),
+        }
+    }
+
+    fn rows(&mut self, name: &str) -> Result<(Format, Vec<u8>), AlgorithmError> {
+        let format = self.format(name)?;
+        let (file, start, TensorInfo { data_offsets: (from, to), .. }) = &self.places[name];
         let (path, file) = &mut self.files[*file];
-        let refuse = |message: String| AlgorithmError::foreign(&*path, message);
-        let kind = match info.dtype {
-            Dtype::F32 => DType::F32,
-            Dtype::F16 => DType::F16,
-            Dtype::BF16 => DType::BF16,
-            other => {
-                return Err(refuse(format!(
-                    "tensor `{name}` has the type {other:?}, supported are F32, F16 and BF16"
-                )));
-            }
-        };
-        let (from, to) = info.data_offsets;
         let mut bytes = vec![0; to - from];
-        file.seek(SeekFrom::Start(start + from as u64))
+        file.seek(SeekFrom::Start(start + *from as u64))
             .and_then(|_| file.read_exact(&mut bytes))
-            .map_err(|error| refuse(format!("cannot be read: {error}")))?;
-        let data = TensorData::from_bytes_vec(bytes, info.shape.clone(), kind).convert::<f32>();
-        data.try_into_vec().map_err(|error| refuse(format!("tensor `{name}`: {error:?}")))
+            .map_err(|error| AlgorithmError::foreign(&*path, format!("cannot be read: {error}")))?;
+        Ok((format, bytes))
     }
 }

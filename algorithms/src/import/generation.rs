@@ -33,8 +33,7 @@ const REFUSED: [(&str, Option<f64>); 20] = [
 ];
 
 /// Keys that only keep unlikely tokens from being drawn.
-const FILTERS: [(&str, Option<f64>); 5] = [
-    ("min_p", Some(0.0)),
+const FILTERS: [(&str, Option<f64>); 4] = [
     ("typical_p", Some(1.0)),
     ("top_h", None),
     ("epsilon_cutoff", Some(0.0)),
@@ -97,6 +96,7 @@ impl ForeignModel {
         let number = |key: &str, neutral| self.generation[key].as_f64().filter(|n| *n != neutral);
         let shaping = Shaping {
             top_p: number("top_p", 1.0).filter(|_| self.is_sampled()),
+            min_p: number("min_p", 0.0).filter(|_| self.is_sampled()),
             repetition_penalty: number("repetition_penalty", 1.0),
             presence_penalty: number("presence_penalty", 0.0),
             frequency_penalty: number("frequency_penalty", 0.0),

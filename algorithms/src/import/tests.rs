@@ -1,29 +1,31 @@
 //! Models of `transformers`: those that are exported here, and published ones.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
 use serde_json::json;
 
-use super::open_folder;
-use crate::algorithm::{Algorithm, GenerateInput, ModelDescriptor, Response};
+use super::{ForeignModel, Format, open_folder};
+use crate::algorithm::{Algorithm, ModelDescriptor, Request, Response};
 use crate::error::AlgorithmError;
 use crate::export::ExportedFile;
+use crate::generation::{GenerateInput, Written};
+use crate::parameters::Table;
 use crate::registry::convert;
 use crate::testing::{perturbed, safetensors};
 use crate::transformer::Transformer;
 use crate::transformer::tests::{TINY, TINY_LLAMA, logits};
+use crate::weights::WeightFile;
 use data::{byte_level_json, json_with_start};
 
-fn import(folder: &Path) -> Result<(ModelDescriptor, Vec<u8>), AlgorithmError> {
+fn import(folder: &Path) -> Result<(ModelDescriptor, WeightFile), AlgorithmError> {
     let mut weights = Vec::new();
     let descriptor = convert(open_folder(folder)?, &mut weights)?;
-    Ok((descriptor, weights))
+    Ok((descriptor, WeightFile::new(weights.into())?))
 }
 
-fn export(folder: &Path, descriptor: &ModelDescriptor, weights: &[u8]) -> Vec<ExportedFile> {
+fn export(folder: &Path, descriptor: &ModelDescriptor, weights: &WeightFile) -> Vec<ExportedFile> {
     let files = Transformer.export(descriptor, weights).and_then(|model| model.into_weights());
     let files = files.expect("exports");
     for file in &files {
@@ -46,11 +48,44 @@ fn an_exported_model_can_be_imported() {
         let descriptor = ModelDescriptor::new("transformer", &parameters);
         let files = export(folder.path(), &descriptor, &weights);
         let (again, same) = import(folder.path()).expect("imports");
-        assert!(same == weights, "the bytes of the weights changed");
         for key in ["chat_template", "start_token", "has_start", "end_tokens"] {
             assert_eq!(again.parameters[key], parameters[key]);
         }
         assert_eq!(export(folder.path(), &again, &same), files);
+    }
+}
+
+#[test]
+fn weights_are_converted_to_the_type_that_is_asked_for() {
+    for mut architecture in [TINY, TINY_LLAMA] {
+        (architecture.vocabulary, architecture.width, architecture.mlp_width) = (257, 96, 40);
+        let model = architecture.model(0.0);
+        let weights = safetensors(&model, &perturbed(&model, 0.1));
+        let parameters = json!({ "architecture": architecture, "tokenizer": byte_level_json() });
+        let folder = tempfile::tempdir().expect("a folder");
+        export(folder.path(), &ModelDescriptor::new("transformer", &parameters), &weights);
+        // The head gets 8 bits, and a matrix with 40 inputs has no blocks.
+        let mixed = [Format::Q4_0, Format::Q8_0, Format::F32];
+        for (formats, error) in [(&[Format::Bf16][..], 0.004), (&mixed, 0.13)] {
+            let foreign = ForeignModel {
+                format: Some(formats[0]),
+                ..open_folder(folder.path()).expect("opens")
+            };
+            let mut bytes = Vec::new();
+            convert(foreign, &mut bytes).expect("imports");
+            let converted = WeightFile::new(bytes.into()).expect("valid");
+            assert_eq!(converted.formats(), formats);
+            for entry in &Table::of(&model).entries {
+                let [old, new] =
+                    [&weights, &converted].map(|it| it.values(&entry.spec).expect("there"));
+                let most = error * old.iter().fold(0.0, |most, value| value.abs().max(most));
+                assert!(
+                    old.iter().zip(new).all(|(old, new)| (old - new).abs() <= most),
+                    "{}",
+                    entry.spec.name
+                );
+            }
+        }
     }
 }
 
@@ -81,7 +116,7 @@ fn what_is_not_supported_is_named() {
         ("model_type", json!("bert"), "`model_type` is \"bert\", supported are gpt2, llama"),
         ("hidden_act", json!("gelu"), "`hidden_act` is \"gelu\", supported is \"silu\""),
         ("attention_bias", json!(true), "`attention_bias` is true, supported is false"),
-        ("head_dim", json!(8), "`head_dim` is 8, supported is 4"),
+        ("head_dim", json!(7), "head_size = 7 is odd"),
         ("rope_scaling", json!({"type": "yarn"}), "`rope_scaling` is {\"type\":\"yarn\"}"),
         ("partial_rotary_factor", json!(0.5), "`partial_rotary_factor` is 0.5"),
         ("rope_theta", json!("1e6"), "`rope_theta` is \"1e6\", expected a number"),
@@ -126,19 +161,19 @@ fn no_tensor_and_no_special_token_is_lost() {
     }
     set("generation_config.json", "temperature", json!(0.5));
     set("generation_config.json", "top_p", json!(0.9));
-    set("generation_config.json", "min_p", json!(0.1));
+    set("generation_config.json", "typical_p", json!(0.1));
     set("generation_config.json", "repetition_penalty", json!(1.1));
     set("tokenizer_config.json", "add_bos_token", json!(true));
     let warnings = open_folder(folder).expect("opens").warnings();
     assert_eq!(
         warnings,
         [
-            "the model recommends `min_p` = 0.1, which is not used",
+            "the model recommends `typical_p` = 0.1, which is not used",
             "`add_bos_token` contradicts tokenizer.json: prompts get no start token"
         ]
     );
     let (descriptor, same) = import(folder).expect("imports");
-    assert!(same == weights, "the head is its own");
+    assert!(descriptor.parameters["architecture"]["tied"].is_null(), "the head is its own");
     export(folder, &descriptor, &same);
     let generation = read("generation_config.json");
     assert_eq!(generation["eos_token_id"], json!([257, 5]));
@@ -188,16 +223,11 @@ fn compare_with_transformers(name: &str) {
         Transformer.predictor(&descriptor, &weights, &ops::Device::Processor).expect("a predictor");
     let answers = prompts.map(|prompt| {
         let (prompt, started) = (prompt.into(), Instant::now());
-        let input = GenerateInput {
-            prompt,
-            max_tokens: 30,
-            temperature: Some(0.0),
-            top_k: None,
-            shaping: Default::default(),
-            seed: None,
-        };
-        let answer = model.generate(&input, &mut |_| ControlFlow::Continue(()));
-        let Response::Text { text, tokens, finish_reason, .. } = answer.expect("answers") else {
+        let input =
+            GenerateInput { prompt, max_tokens: 30, temperature: Some(0.0), ..Default::default() };
+        let answer = model.predict(vec![Request::Generate(input)]).remove(0);
+        let Response::Text(Written { text, tokens, finish_reason, .. }) = answer.expect("answers")
+        else {
             panic!("a text")
         };
         let speed = f64::from(tokens) / started.elapsed().as_secs_f64();

@@ -18,7 +18,7 @@ const STD: f32 = 0.02;
 pub(crate) struct Architecture {
     /// Transformer layers.
     pub(crate) layers: usize,
-    /// Features per position; a multiple of `heads`.
+    /// Features per position.
     pub(crate) width: usize,
     /// Attention heads per layer.
     pub(crate) heads: usize,
@@ -29,6 +29,9 @@ pub(crate) struct Architecture {
     /// Heads of keys and values, a divisor of `heads`; 0: as many as `heads`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) key_value_heads: usize,
+    /// Features of each head; 0: `width` / `heads`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) head_size: usize,
     /// Features inside the perceptron; 0: as the family has them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) mlp_width: usize,
@@ -47,6 +50,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 impl Architecture {
     /// Most layers: twice the deepest published models. Bounds what a damaged `model.json` builds.
     pub(crate) const LAYERS_MAX: usize = 256;
+    /// Most features of a head: the largest width.
+    pub(crate) const HEAD_SIZE_MAX: usize = 65_536;
 
     /// The sizes, if they fit each other.
     pub(crate) fn checked(self) -> Result<Self, String> {
@@ -59,7 +64,7 @@ impl Architecture {
         if self.layers > Self::LAYERS_MAX {
             return Err(format!("layers = {}, expected at most {}", self.layers, Self::LAYERS_MAX));
         }
-        if !width.is_multiple_of(heads) {
+        if self.head_size == 0 && !width.is_multiple_of(heads) {
             return Err(format!(
                 "width = {width} is not a multiple of heads = {heads}: every head has the same size"
             ));
@@ -76,10 +81,17 @@ impl Architecture {
                 "key_value_heads = {keys} and family = \"gpt2\": only \"llama\" has fewer than heads"
             ));
         }
-        if self.family != Family::Gpt2 && !size.is_multiple_of(2) {
+        if size > Self::HEAD_SIZE_MAX {
+            return Err(format!("head_size = {size}, expected at most {}", Self::HEAD_SIZE_MAX));
+        }
+        if self.family == Family::Gpt2 && heads * size != width {
             return Err(format!(
-                "width / heads = {size} is odd: rotary positions turn pairs of features"
+                "head_size = {size} and family = \"gpt2\": its heads have width / heads features"
             ));
+        }
+        if self.family != Family::Gpt2 && !size.is_multiple_of(2) {
+            let name = if self.head_size == 0 { "width / heads" } else { "head_size" };
+            return Err(format!("{name} = {size} is odd: rotary positions turn pairs of features"));
         }
         Ok(self)
     }
@@ -87,7 +99,8 @@ impl Architecture {
     /// The heads of every layer.
     pub(crate) fn attention(&self) -> Heads {
         let keys = if self.key_value_heads == 0 { self.heads } else { self.key_value_heads };
-        Heads { queries: self.heads, keys, size: self.width / self.heads }
+        let size = if self.head_size == 0 { self.width / self.heads } else { self.head_size };
+        Heads { queries: self.heads, keys, size }
     }
 
     /// Features inside the perceptron.
@@ -103,7 +116,7 @@ impl Architecture {
     /// The model: `embedding`, `layers.0` …, `head`.
     pub(crate) fn model(&self, dropout: f32) -> Model {
         let mut blocks = vec![embedding(*self, dropout)];
-        blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout)));
+        blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout, None)));
         blocks.push(head(*self));
         Model { blocks }
     }
@@ -137,7 +150,12 @@ impl Architecture {
         let by_heads =
             |param: ParamSpec| ParamSpec { cut: Cut::ByHeads(keys, Box::new(param.cut)), ..param };
         params.extend(columns(&name("attention.qkv"), width, packed, STD, qkv_bias).map(by_heads));
-        params.extend(rows(&name("attention.output"), width, width, residual, bias).map(by_heads));
+        if self.family.qk_norm().is_some() {
+            params.extend(norm(&name("attention.query_norm"), size, false));
+            params.extend(norm(&name("attention.key_norm"), size, false));
+        }
+        let output = rows(&name("attention.output"), queries * size, width, residual, bias);
+        params.extend(output.map(by_heads));
         params.extend(norm(&name("mlp.norm"), width, bias));
         params.extend(columns(&name("mlp.up"), width, up, STD, bias));
         params.extend(rows(&name("mlp.down"), inner, width, residual, bias));
@@ -188,7 +206,7 @@ fn rows(
     outputs: usize,
     std: f32,
     has_bias: bool,
-) -> impl Iterator<Item = ParamSpec> {
+) -> impl Iterator<Item = ParamSpec> + use<> {
     let bias = ParamSpec::vector(format!("{name}.bias"), outputs, Init::Zeros);
     let weight = weight(&format!("{name}.weight"), inputs, outputs, std);
     [ParamSpec { cut: Cut::Rows, ..weight }].into_iter().chain(has_bias.then_some(bias))
@@ -207,11 +225,14 @@ impl From<Architecture> for TransformerSizes {
             width: architecture.width,
             heads: architecture.heads,
             key_value_heads: architecture.attention().keys,
+            head_size: architecture.attention().size,
+            head_norms: architecture.family.qk_norm().is_some(),
             mlp_width: architecture.mlp_width(),
             gated: architecture.family != Family::Gpt2,
             vocabulary: architecture.vocabulary,
             tied: architecture.tied,
             sequence_length: architecture.sequence_length,
+            adapter: 0,
         }
     }
 }

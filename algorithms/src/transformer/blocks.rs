@@ -6,10 +6,11 @@
 use burn::tensor::Tensor;
 
 use crate::block::{Block, Context};
+use crate::transformer::adapter::{Dense, LayerAdapter};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::Family;
 use data::BlockInput;
-use ops::{Activation, Heads, TensorGroup, Turns};
+use ops::{Activation, Heads, LowRank, Mode, TensorGroup, Turns};
 
 /// Weight and bias of a dense layer or norm.
 type Part<'a> = (&'a Tensor<1>, Option<&'a Tensor<1>>);
@@ -23,10 +24,14 @@ pub(super) struct LayerParams<'a> {
     attention_group: TensorGroup,
     attention_norm: Part<'a>,
     qkv: Part<'a>,
+    /// The weights of the norms of each head's queries and keys, and their epsilon.
+    head_norms: Option<([&'a Tensor<1>; 2], f32)>,
     output: Part<'a>,
     mlp_norm: Part<'a>,
     up: Part<'a>,
     down: Part<'a>,
+    /// An adapter, its tensors, and the mode of its dropout.
+    adapter: Option<(&'a LayerAdapter, &'a [Tensor<1>], Mode)>,
 }
 
 impl<'a> LayerParams<'a> {
@@ -51,11 +56,30 @@ impl<'a> LayerParams<'a> {
             },
             attention_norm: part(bias),
             qkv: part(qkv_bias),
+            head_norms: (architecture.family.qk_norm())
+                .map(|epsilon| ([part(false).0, part(false).0], epsilon)),
             output: part(bias),
             mlp_norm: part(bias),
             up: part(bias),
             down: part(bias),
+            adapter: None,
         }
+    }
+
+    /// The same layer with an adapter, whose tensors are those of [`LayerAdapter::params`].
+    pub(super) fn with(
+        self,
+        adapter: &'a LayerAdapter,
+        tensors: &'a [Tensor<1>],
+        mode: Mode,
+    ) -> Self {
+        Self { adapter: Some((adapter, tensors, mode)), ..self }
+    }
+
+    fn updates(&self, dense: Dense, group: &TensorGroup) -> Vec<LowRank> {
+        let updates =
+            self.adapter.map(|(it, tensors, mode)| it.updates(tensors, (dense, group), mode));
+        updates.unwrap_or_default()
     }
 
     /// This rank's heads.
@@ -72,7 +96,8 @@ impl<'a> LayerParams<'a> {
         dropped: impl Fn(Tensor<2>, &str) -> Tensor<2>,
     ) -> Tensor<2> {
         let attended = attend(self.queries_keys_values(x.clone(), turns));
-        let attended = leave(attended, self.output, &self.attention_group);
+        let updates = self.updates(Dense::Output, &self.attention_group);
+        let attended = leave(attended, self.output, updates, &self.attention_group);
         let x = ops::add(x, dropped(attended, "attention"));
         let mlp = self.mlp(x.clone());
         ops::add(x, dropped(mlp, "mlp"))
@@ -81,8 +106,16 @@ impl<'a> LayerParams<'a> {
     /// Queries, keys and values of every row, turned by `turns` if there are any.
     fn queries_keys_values(&self, x: Tensor<2>, turns: Option<&Turns>) -> Tensor<2> {
         let normed = norm(self.architecture.family, x, self.attention_norm);
-        let packed =
-            dense(ops::enter_group(normed, &self.attention_group), self.qkv, Activation::None);
+        let normed = ops::enter_group(normed, &self.attention_group);
+        let updates = self.updates(Dense::Qkv, &self.attention_group);
+        let packed = dense(normed, self.qkv, updates, Activation::None);
+        let packed = match self.head_norms {
+            None => packed,
+            Some((weights, epsilon)) => {
+                let weights = weights.map(Tensor::clone);
+                ops::head_norms(packed, self.heads(), weights, epsilon, &self.attention_group)
+            }
+        };
         match turns {
             None => packed,
             Some(turns) => ops::rotary(packed, self.heads(), turns.clone()),
@@ -96,16 +129,22 @@ impl<'a> LayerParams<'a> {
             Family::Llama(_) => Activation::SwiGlu,
         };
         let normed = ops::enter_group(norm(family, x, self.mlp_norm), self.group);
-        leave(dense(normed, self.up, activation), self.down, self.group)
+        let inner = dense(normed, self.up, self.updates(Dense::Up, self.group), activation);
+        leave(inner, self.down, self.updates(Dense::Down, self.group), self.group)
     }
 }
 
 /// A dense layer over the features of all ranks. Its bias is added once.
-fn leave(x: Tensor<2>, (weight, bias): Part<'_>, group: &TensorGroup) -> Tensor<2> {
+fn leave(
+    x: Tensor<2>,
+    (weight, bias): Part<'_>,
+    updates: Vec<LowRank>,
+    group: &TensorGroup,
+) -> Tensor<2> {
     if group.ranks() == 1 {
-        return dense(x, (weight, bias), Activation::None);
+        return dense(x, (weight, bias), updates, Activation::None);
     }
-    let sum = ops::leave_group(dense(x, (weight, None), Activation::None), group);
+    let sum = ops::leave_group(dense(x, (weight, None), updates, Activation::None), group);
     match bias {
         Some(bias) => ops::add_bias(sum, bias.clone()),
         None => sum,
@@ -122,8 +161,13 @@ fn norm(family: Family, x: Tensor<2>, (weight, bias): Part<'_>) -> Tensor<2> {
     }
 }
 
-fn dense(x: Tensor<2>, (weight, bias): Part<'_>, activation: Activation) -> Tensor<2> {
-    ops::linear(x, weight.clone(), bias.cloned(), activation)
+fn dense(
+    x: Tensor<2>,
+    (weight, bias): Part<'_>,
+    updates: Vec<LowRank>,
+    activation: Activation,
+) -> Tensor<2> {
+    ops::adapted_linear(x, (weight.clone(), bias.cloned()), activation, updates)
 }
 
 /// Logits of every row, for the tokens of this rank. `params` are those of the head.
@@ -148,10 +192,11 @@ pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
     Block::new(architecture.embedding_params(), move |params, input, context| {
         let BlockInput::Tokens(tokens) = input else { panic!("a language model takes tokens") };
         let [batch, sequence] = tokens.dims();
+        let sequences = context.sequences(batch, sequence);
         let x = ops::embedding(
             tokens,
             params[0].clone(),
-            params.get(1).cloned(),
+            params.get(1).map(|positions| (positions.clone(), &sequences)),
             width,
             &context.group,
         );
@@ -159,21 +204,33 @@ pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
     })
 }
 
-/// One pre-norm transformer layer: attention, then a perceptron, each added to its input.
-pub(super) fn layer(architecture: Architecture, index: usize, dropout: f32) -> Block {
-    let width = architecture.width;
-    Block::new(architecture.layer_params(index), move |params, input, context| {
-        let Context { mode, group } = context;
+/// One pre-norm transformer layer: attention, then a perceptron, each added to its input. The tensors of an adapter
+/// follow its own.
+pub(super) fn layer(
+    architecture: Architecture,
+    index: usize,
+    dropout: f32,
+    adapter: Option<LayerAdapter>,
+) -> Block {
+    let (width, specs) = (architecture.width, architecture.layer_params(index));
+    let own = specs.len();
+    Block::new(specs, move |tensors, input, context| {
+        let Context { mode, group, .. } = context;
         let x = input.features();
         let [batch, features] = x.dims();
         let sequence = features / width;
-        let params = LayerParams::new(architecture, params, group);
+        let mut params = LayerParams::new(architecture, &tensors[..own], group);
+        if let Some(adapter) = &adapter {
+            params = params.with(adapter, &tensors[own..], *mode);
+        }
         let heads = params.heads();
-        let turns = architecture.family.turns(heads.size, 0..sequence);
+        let sequences = context.sequences(batch, sequence);
+        let turns = architecture.family.turns(heads.size, 0..sequences.longest());
+        let turns = turns.map(|turns| turns.restarting(&sequences));
         let dropped =
             |x, branch: &str| ops::dropout(x, dropout, &format!("layers.{index}.{branch}"), *mode);
         let x = x.reshape([batch * sequence, width]);
-        let attend = |packed| ops::causal_attention(packed, sequence, heads);
+        let attend = |packed| ops::causal_attention(packed, &sequences, heads);
         params.forward(x, turns.as_ref(), attend, dropped).reshape([batch, features])
     })
 }

@@ -1,17 +1,21 @@
 //! Makes a text of a conversation with the model's own template, as `transformers` does it. A
 //! message that the template would leave out is an error.
 
+mod calls;
+mod json;
+
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, Utc};
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::Kwargs;
-use minijinja::{Environment, Error, ErrorKind, Value, context, filters};
+use minijinja::{Environment, Error, ErrorKind, Value, context};
 use minijinja_contrib::pycompat::unknown_method_callback;
 
-use data::Message;
+pub use calls::CallForm;
+use data::{Conversation, Message, Tool, ToolCall};
 
 /// Steps of a template. Long conversations take thousands; a template without an end is stopped after
 /// milliseconds.
@@ -38,6 +42,8 @@ pub(super) struct ChatTemplate {
     environment: Result<Environment<'static>, String>,
     purpose: Purpose,
     source: String,
+    /// How it writes calls, if it passes on tools, calls and results.
+    own_form: Option<CallForm>,
 }
 
 impl ChatTemplate {
@@ -45,19 +51,33 @@ impl ChatTemplate {
     pub(super) fn new(source: &str, tokens: BTreeMap<String, String>, purpose: Purpose) -> Self {
         let environment = compile(source, tokens, purpose)
             .map_err(|error| format!("the model's chat template cannot be read: {error}"));
-        Self { environment, purpose, source: source.into() }
+        let template = Self { environment, purpose, source: source.into(), own_form: None };
+        Self { own_form: template.find_form(), ..template }
+    }
+
+    /// How the model is to write calls of tools.
+    pub(super) fn call_form(&self) -> CallForm {
+        self.own_form.unwrap_or(CallForm::HERMES)
     }
 
     /// The text of a conversation.
-    pub(super) fn render(&self, messages: &[Message]) -> Result<String, String> {
-        let roles: Vec<&str> = messages.iter().map(|message| self.role(&message.role)).collect();
-        let contents = messages.iter().map(|message| message.content.clone());
-        let text = self.run(&roles, contents)?;
-        let probed = self.probe(&roles)?.to_lowercase();
+    pub(super) fn render(&self, talk: &Conversation) -> Result<String, String> {
+        let asks = self.purpose == Purpose::Prompt;
+        let text = self.render_first(talk, usize::MAX, asks)?;
+        let mut probed = talk.clone();
+        for (at, message) in probed.messages.iter_mut().enumerate() {
+            // A template may write calls only if there is no text beside them.
+            if message.tool_calls.is_empty() || !message.content.is_empty() {
+                message.content = probe_text(at);
+            }
+        }
+        let probed = self.render_first(&probed, usize::MAX, asks)?.to_lowercase();
         let number = |rest: &str| rest.split_once('x')?.0.parse::<usize>().ok();
         let shown: BTreeSet<usize> = probed.split(PROBE).skip(1).filter_map(number).collect();
         let mut known = BTreeSet::from(["system", "user", "assistant"]);
-        for (at, (message, role)) in messages.iter().zip(roles).enumerate() {
+        known.extend(talk.uses_tools().then_some("tool"));
+        for (at, message) in talk.messages.iter().enumerate() {
+            let role = self.role(&message.role);
             if !shown.contains(&at) && !message.content.is_empty() {
                 return Err(format!(
                     "`messages[{at}]` has the role `{role}`, and the model's chat template leaves \
@@ -71,14 +91,59 @@ impl ChatTemplate {
                      not know: use `system`, `user` or `assistant`"
                 ));
             }
+            if !message.reasoning.is_empty() && !self.source.contains("reasoning_content") {
+                return Err(format!(
+                    "`messages[{at}]` has `reasoning_content`, which the model's chat template \
+                     does not know: leave it out"
+                ));
+            }
         }
         Ok(text)
+    }
+
+    /// The text of the first `count` messages, unchecked. With `asks`, the assistant's turn begins.
+    pub(super) fn render_first(
+        &self,
+        talk: &Conversation,
+        count: usize,
+        asks: bool,
+    ) -> Result<String, String> {
+        let (messages, tools) = if self.own_form.is_none() && talk.uses_tools() {
+            let takes_system =
+                self.probe(&["system", "user"]).is_ok_and(|text| text.contains(&probe_mark(0)));
+            (Cow::from(calls::as_text(talk, count, takes_system)?), &[][..])
+        } else {
+            (Cow::from(&talk.messages[..count.min(talk.messages.len())]), &talk.tools[..])
+        };
+        self.run(&messages, tools, &talk.variables, asks)
     }
 
     /// What the template puts after the assistant's last message.
     pub(super) fn after_answer(&self) -> Option<String> {
         let text = self.probe(&["user", "assistant"]).ok()?;
-        Some(text.rsplit_once(&format!("{PROBE}1x"))?.1.to_owned())
+        Some(text.rsplit_once(&probe_mark(1))?.1.to_owned())
+    }
+
+    /// Tries a tool, its call and its result.
+    fn find_form(&self) -> Option<CallForm> {
+        let (name, id) = (probe_mark(0), "123456789".to_owned());
+        let [description, argument, result] = [1, 2, 3].map(probe_mark);
+        let parameters = r#"{"type": "object", "properties": {"a": {"type": "string", "description": ""}}, "required": []}"#;
+        let function = format!(
+            r#"{{"name": "{name}", "description": "{description}", "parameters": {parameters}}}"#
+        );
+        let tool =
+            Tool { name: name.clone(), parameters: parameters.into(), is_strict: false, function };
+        let arguments = format!(r#"{{"a": "{argument}"}}"#);
+        let tool_calls = vec![ToolCall { id: id.clone(), name: name.clone(), arguments }];
+        let messages = [
+            Message::new("user", "a"),
+            Message { tool_calls, ..Message::new("assistant", "") },
+            Message { tool_call_id: Some(id), ..Message::new("tool", result.as_str()) },
+        ];
+        let text = self.run(&messages, &[tool], &BTreeMap::new(), true).ok()?;
+        let is_whole = [description, argument, result].iter().all(|mark| text.contains(mark));
+        CallForm::found_in(&text, &name).filter(|_| is_whole)
     }
 
     /// `developer` is OpenAI's newer name of `system`.
@@ -98,27 +163,77 @@ impl ChatTemplate {
     }
 
     fn probe(&self, roles: &[&str]) -> Result<String, String> {
-        self.run(roles, (0..).map(|at: usize| format!(" {PROBE}{at}x")))
+        let message = |(at, role): (usize, &&str)| Message::new(role, probe_text(at));
+        let messages: Vec<Message> = roles.iter().enumerate().map(message).collect();
+        self.run(&messages, &[], &BTreeMap::new(), self.purpose == Purpose::Prompt)
     }
 
     fn run(
         &self,
-        roles: &[&str],
-        contents: impl Iterator<Item = String>,
+        messages: &[Message],
+        tools: &[Tool],
+        variables: &BTreeMap<String, String>,
+        asks: bool,
     ) -> Result<String, String> {
-        let message = |(role, content): (&&str, String)| {
-            context! { role => *role, content => content.as_str() }
-        };
-        let values = context! {
-            messages => roles.iter().zip(contents).map(message).collect::<Vec<Value>>(),
-            add_generation_prompt => self.purpose == Purpose::Prompt,
-        };
+        let mut values = BTreeMap::new();
+        for (name, value) in variables {
+            values.insert(name.as_str(), json::parse(value)?);
+        }
+        let messages = messages.iter().map(|message| self.message(message));
+        values.insert("messages", messages.collect::<Result<_, _>>()?);
+        values.insert("add_generation_prompt", asks.into());
+        if !tools.is_empty() {
+            let tools = tools.iter().map(|tool| {
+                json::parse(&format!(r#"{{"type": "function", "function": {}}}"#, tool.function))
+            });
+            values.insert("tools", tools.collect::<Result<_, _>>()?);
+        }
         let environment = self.environment.as_ref().map_err(String::clone)?;
         environment
             .get_template(NAME)
-            .and_then(|template| template.render(values))
+            .and_then(|template| template.render(Value::from_pairs(values)))
             .map_err(|error| format!("the model's chat template refuses these messages: {error}"))
     }
+
+    /// Templates ask which keys a message has, so it gets no empty ones.
+    fn message(&self, message: &Message) -> Result<Value, String> {
+        let Message { role, content, reasoning, tool_calls, tool_call_id, name } = message;
+        let call = |call: &ToolCall| {
+            let arguments = json::parse(&call.arguments)?;
+            let function = [("name", Value::from(call.name.as_str())), ("arguments", arguments)];
+            let (id, function) = (self.id(&call.id), Value::from_pairs(function));
+            Ok::<_, String>(context! { id => id, type => "function", function => function })
+        };
+        let calls: Value = tool_calls.iter().map(call).collect::<Result<_, _>>()?;
+        let has_id = tool_call_id.is_some() || self.own_form == Some(CallForm::MISTRAL);
+        let id = self.id(tool_call_id.as_deref().unwrap_or_default());
+        let keys = [
+            ("role", Some(Value::from(self.role(role)))),
+            ("content", Some(content.as_str().into())),
+            ("reasoning_content", (!reasoning.is_empty()).then(|| reasoning.as_str().into())),
+            ("tool_calls", (!tool_calls.is_empty()).then_some(calls)),
+            ("tool_call_id", (has_id && role == "tool").then_some(id)),
+            ("name", name.as_deref().map(Value::from)),
+        ];
+        Ok(Value::from_pairs(keys.into_iter().filter_map(|(key, value)| Some((key, value?)))))
+    }
+
+    /// Mistral's templates take only ids of nine letters and digits.
+    fn id(&self, id: &str) -> Value {
+        if self.own_form != Some(CallForm::MISTRAL) {
+            return id.into();
+        }
+        let plain: String = id.chars().filter(char::is_ascii_alphanumeric).collect();
+        format!("{:0>9}", &plain[plain.len().saturating_sub(9)..]).into()
+    }
+}
+
+fn probe_mark(at: usize) -> String {
+    format!("{PROBE}{at}x")
+}
+
+fn probe_text(at: usize) -> String {
+    format!(" {}", probe_mark(at))
 }
 
 fn compile(
@@ -130,7 +245,7 @@ fn compile(
     environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?);
     environment.set_fuel(Some(STEPS_MAX));
     environment.set_unknown_method_callback(unknown_method_callback);
-    environment.add_filter("tojson", to_json);
+    environment.add_filter("tojson", json::filter);
     environment.add_function("raise_exception", |message: String| {
         Err::<String, _>(Error::new(ErrorKind::InvalidOperation, message))
     });
@@ -167,30 +282,14 @@ fn without_generation_tags(source: &str) -> String {
     source.split("{%").map(replace).collect::<Vec<_>>().join("{%")
 }
 
-/// `tojson` without Jinja's escapes for HTML.
-fn to_json(value: &Value, indent: Option<Value>, options: Kwargs) -> Result<String, Error> {
-    if options.get::<Option<bool>>("ensure_ascii")? == Some(true) {
-        return Err(Error::new(ErrorKind::InvalidOperation, "`ensure_ascii` is not supported"));
-    }
-    let json = filters::tojson(value, indent, options)?.to_string();
-    let restore = |text: &str| {
-        ["<", ">", "&", "'"].into_iter().fold(text.to_owned(), |text, letter| {
-            text.replace(&format!("\\u{:04x}", letter.as_bytes()[0]), letter)
-        })
-    };
-    Ok(json.split("\\\\").map(restore).collect::<Vec<_>>().join("\\\\"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn render_as(template: &str, role: &str, purpose: Purpose) -> Result<String, String> {
-        let message =
-            |role: &str, content: &str| Message { role: role.into(), content: content.into() };
+        let messages = vec![Message::new(role, "<Be 'brief'>"), Message::new("user", " Hi ")];
         let tokens = BTreeMap::from([("bos_token".to_owned(), "<s>".to_owned())]);
-        ChatTemplate::new(template, tokens, purpose)
-            .render(&[message(role, "<Be 'brief'>"), message("user", " Hi ")])
+        ChatTemplate::new(template, tokens, purpose).render(&messages.into())
     }
 
     /// The template, and then all messages where they do not count.
@@ -227,6 +326,46 @@ mod tests {
         error("{{ strftime_now('%!') }}");
         error("{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}");
         assert!(error("{% if %}").contains("cannot be read"));
+    }
+
+    #[test]
+    fn tools_go_through_the_template_or_through_plain_messages() {
+        let messages = r#"[{"role": "user", "content": "Q"},
+            {"role": "assistant", "tool_calls": [{"id": "call_1", "name": "f", "arguments": {"b":1,"a":"<"}}]},
+            {"role": "tool", "tool_call_id": "call_1", "content": "R"}]"#;
+        let talk = Conversation {
+            messages: data::read_messages("messages", messages).expect("messages"),
+            tools: data::read_tools("tools", r#"[{"name":"f","description":"D"}]"#).expect("tools"),
+            variables: BTreeMap::from([("mood".into(), "\"calm\"".into())]),
+        };
+        let render = |start: &str, call: &str| {
+            let source = format!(
+                "{start}{{% for m in messages %}}|{{{{ m.role[0] }}}}:{{{{ m.content }}}}\
+                 {{% for c in m.tool_calls %}}{call}{{% endfor %}}{{% endfor %}}"
+            );
+            let template = ChatTemplate::new(&source, BTreeMap::new(), Purpose::Prompt);
+            (template.call_form(), template.render(&talk).expect(&source))
+        };
+        let (tools, tool) =
+            ("{{ tools[0].function | tojson }}", r#"{"name": "f", "description": "D"}"#);
+        let call = r#"{"name": "f", "arguments": {"b": 1, "a": "<"}}"#;
+        let own = render(tools, "[{{ c.function | tojson }}]{{ c.id }}{{ mood }}");
+        assert_eq!(own, (CallForm::MISTRAL, format!("{tool}|u:Q|a:[{call}]0000call1calm|t:R")));
+        let llama = r#"{"name": "{{ c.function.name }}", "parameters": {{ c.function.arguments | tojson }}}"#;
+        assert_eq!(render(tools, llama).0, CallForm::LLAMA);
+
+        let end =
+            format!("Q|a:<tool_call>\n{call}\n</tool_call>|u:<tool_response>\nR\n</tool_response>");
+        let no_system =
+            "{% if messages[0].role == 'system' %}{{ raise_exception('no') }}{% endif %}";
+        for (start, first) in [("", "|s:You can call"), (no_system, "|u:You can call")] {
+            let (form, text) = render(start, llama);
+            assert_eq!(form, CallForm::HERMES, "the template does not show the tools");
+            assert!(
+                text.starts_with(first) && text.contains(tool) && text.ends_with(&end),
+                "{text}"
+            );
+        }
     }
 
     #[test]

@@ -1,77 +1,140 @@
-//! Runs the language model token by token: keys and values of earlier positions are kept, so a new
-//! token costs one row instead of the whole window.
+//! Runs the language model on a GPU with the operations of training, one sequence after another.
+//! Every sequence keeps its own keys and values, so a new token costs one row.
 
-use burn::tensor::{Device, Int, Tensor, TensorData};
+use std::collections::BTreeMap;
 
+use burn::tensor::{Int, Tensor, TensorData};
+use inference::{Backend, PAGE_TOKENS, Piece};
+
+use crate::block::ParamSpec;
+use crate::error::AlgorithmError;
+use crate::parameters::Table;
+use crate::transformer::adapter::{Adapter, LayerAdapter};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::blocks::{LayerParams, logits};
-use ops::{KeyValueCache, TensorGroup, tensor_into_vec};
+use crate::transformer::settings::Parameters;
+use crate::weights::{WeightFile, load_weights};
+use ops::{Device, Flat, KeyValueCache, Mode, Sequences, TensorGroup, tensor_into_vec};
 
-/// A trained model and the context it has read.
+/// A model on a device, and the sequences that it has read.
 pub(super) struct Decoder {
     architecture: Architecture,
     /// Of every block, in order.
     params: Vec<Vec<Tensor<1>>>,
-    /// Of every layer, on the device of the weights.
-    caches: Vec<KeyValueCache>,
-    length: usize,
+    /// Every layer of every adapter, with its tensors.
+    adapters: Vec<Vec<(LayerAdapter, Vec<Tensor<1>>)>>,
+    /// Every layer of every sequence.
+    caches: BTreeMap<u64, Vec<KeyValueCache>>,
+    pages: usize,
+    logits: Vec<f32>,
 }
 
 impl Decoder {
-    pub(super) fn new(architecture: Architecture, params: Vec<Vec<Tensor<1>>>) -> Self {
-        let caches = (0..architecture.layers).map(|_| KeyValueCache::default()).collect();
-        Self { architecture, params, caches, length: 0 }
+    pub(super) fn load(
+        parameters: &Parameters,
+        weights: &WeightFile,
+        device: &Device,
+    ) -> Result<Self, AlgorithmError> {
+        let architecture = parameters.architecture;
+        let table = Table::of(&architecture.model(0.0));
+        let tensor = |spec: &ParamSpec| {
+            let mut values = Flat::from(weights.values(spec)?);
+            values.move_to(device);
+            Ok(values.tensor())
+        };
+        let layers = |(name, adapter): (&String, &Adapter)| {
+            let layers = (0..architecture.layers).map(|index| {
+                let layer = adapter.layer(name, &architecture, index, 0.0);
+                let tensors: Result<_, AlgorithmError> =
+                    layer.params().iter().map(tensor).collect();
+                Ok((layer, tensors?))
+            });
+            layers.collect::<Result<Vec<_>, AlgorithmError>>()
+        };
+        Ok(Self {
+            architecture,
+            params: table.by_block(&load_weights(&table, weights, device)?),
+            adapters: parameters.adapters.iter().map(layers).collect::<Result<_, _>>()?,
+            caches: BTreeMap::new(),
+            pages: 0,
+            logits: Vec::new(),
+        })
     }
 
-    /// Tokens that still fit the context.
-    pub(super) fn room(&self) -> usize {
-        self.architecture.sequence_length - self.length
+    /// Appends the piece's logits, which are all that a GPU downloads.
+    fn read(&mut self, piece: &Piece<'_>) {
+        let (architecture, rows) = (self.architecture, piece.tokens.len());
+        let heads = architecture.attention();
+        let turns = architecture.family.turns(heads.size, piece.position..piece.position + rows);
+        let (mut x, alone) = (self.embed(piece), TensorGroup::alone());
+        let caches = self.caches.entry(piece.sequence).or_default();
+        if piece.position == 0 {
+            *caches = (0..architecture.layers).map(|_| KeyValueCache::default()).collect();
+        }
+        assert!(!caches.is_empty(), "a sequence begins at position 0");
+        for (index, cache) in caches.iter_mut().enumerate() {
+            let mut params = LayerParams::new(architecture, &self.params[index + 1], &alone);
+            if let Some(adapter) = piece.adapter {
+                let (layer, tensors) = &self.adapters[adapter][index];
+                params = params.with(layer, tensors, Mode::Evaluate);
+            }
+            let attended = |packed| cache.attend(packed, heads);
+            x = params.forward(x, turns.as_ref(), attended, |branch, _| branch);
+        }
+        if piece.logits > 0 {
+            let last = x.narrow(0, rows - piece.logits, piece.logits);
+            let head = &self.params[architecture.layers + 1];
+            self.logits.extend(tensor_into_vec(logits(architecture, head, last, &alone)));
+        }
     }
 
-    /// Tokens of the longest context.
-    pub(super) fn window(&self) -> usize {
+    fn embed(&self, piece: &Piece<'_>) -> Tensor<2> {
+        let (width, rows) = (self.architecture.width, piece.tokens.len());
+        let ids: Vec<i64> = piece.tokens.iter().map(|&token| i64::from(token)).collect();
+        let host = burn::tensor::Device::flex();
+        let ids = Tensor::<2, Int>::from_data(TensorData::new(ids, [1, rows]), &host);
+        let sequences = Sequences::even(1, rows);
+        let places = self.params[0].get(1).map(|positions| {
+            (positions.clone().narrow(0, piece.position * width, rows * width), &sequences)
+        });
+        ops::embedding(ids, self.params[0][0].clone(), places, width, &TensorGroup::alone())
+    }
+}
+
+impl Backend for Decoder {
+    fn vocabulary(&self) -> usize {
+        self.architecture.vocabulary
+    }
+
+    fn window(&self) -> usize {
         self.architecture.sequence_length
     }
 
-    /// Forgets the context.
-    pub(super) fn clear(&mut self) {
-        self.length = 0;
-        self.caches.iter_mut().for_each(KeyValueCache::clear);
-    }
-
-    /// Appends `tokens` (at least one, at most [`Decoder::room`], each below the vocabulary) to the
-    /// context and returns the logits of what follows. They are all that a GPU downloads.
-    pub(super) fn read(&mut self, tokens: &[u32]) -> Vec<f32> {
-        assert!(!tokens.is_empty() && tokens.len() <= self.room(), "the context must fit");
-        // From one of rayon's threads, so that none of the many small operations waits for another
-        // thread to begin.
-        rayon::scope(|_| self.compute(tokens))
-    }
-
-    fn compute(&mut self, tokens: &[u32]) -> Vec<f32> {
+    fn page_bytes(&self) -> usize {
         let heads = self.architecture.attention();
-        let positions = self.length..self.length + tokens.len();
-        let turns = self.architecture.family.turns(heads.size, positions);
-        let (mut x, alone) = (self.embed(tokens), TensorGroup::alone());
-        for index in 0..self.architecture.layers {
-            let params = LayerParams::new(self.architecture, &self.params[index + 1], &alone);
-            let attended = |packed| self.caches[index].attend(packed, heads);
-            x = params.forward(x, turns.as_ref(), attended, |branch, _| branch);
-        }
-        self.length += tokens.len();
-        let last = x.narrow(0, tokens.len() - 1, 1);
-        let head = &self.params[self.architecture.layers + 1];
-        tensor_into_vec(logits(self.architecture, head, last, &alone))
+        PAGE_TOKENS * self.architecture.layers * 2 * heads.keys * heads.size * size_of::<f32>()
     }
 
-    fn embed(&self, tokens: &[u32]) -> Tensor<2> {
-        let width = self.architecture.width;
-        let ids: Vec<i64> = tokens.iter().map(|&token| i64::from(token)).collect();
-        let ids =
-            Tensor::<2, Int>::from_data(TensorData::new(ids, [1, tokens.len()]), &Device::flex());
-        let places = self.params[0].get(1).map(|positions| {
-            positions.clone().narrow(0, self.length * width, tokens.len() * width)
-        });
-        ops::embedding(ids, self.params[0][0].clone(), places, width, &TensorGroup::alone())
+    fn reserve(&mut self, cache_bytes: usize, _: usize) {
+        self.pages = (cache_bytes / self.page_bytes()).max(1);
+        self.caches.clear();
+    }
+
+    fn pages(&self) -> usize {
+        self.pages
+    }
+
+    fn shares_pages(&self) -> bool {
+        false
+    }
+
+    fn step(&mut self, pieces: &[Piece<'_>]) -> &mut [f32] {
+        self.logits.clear();
+        pieces.iter().for_each(|piece| self.read(piece));
+        &mut self.logits
+    }
+
+    fn forget(&mut self, sequence: u64) {
+        self.caches.remove(&sequence);
     }
 }

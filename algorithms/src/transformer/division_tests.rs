@@ -3,7 +3,7 @@
 use std::sync::{Arc, Barrier, Mutex};
 
 use super::architecture::Architecture;
-use super::tests::{TINY, TINY_LLAMA, microbatch};
+use super::tests::{TINY, TINY_LLAMA, TINY_QWEN3, microbatch};
 use crate::parameters::Table;
 use crate::testing::{gradients_in, gradients_on, perturbed};
 use ops::{Device, Flat, TensorGroup};
@@ -40,7 +40,9 @@ pub(super) fn check_division(device: Device) {
     let tied = |architecture| Architecture { tied: true, ..architecture };
     // Two ranks cannot divide their heads.
     let odd = |architecture| Architecture { vocabulary: 12, ..architecture };
-    for architecture in [gpt2, tied(gpt2), llama, tied(llama), odd(TINY), odd(TINY_LLAMA)] {
+    for architecture in
+        [gpt2, tied(gpt2), llama, tied(llama), odd(TINY), odd(TINY_LLAMA), odd(TINY_QWEN3)]
+    {
         let (model, batch) = (architecture.model(0.2), microbatch(architecture, 2));
         let values = perturbed(&model, 0.2);
         let (expected_sums, expected) =

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::adapting::Merging;
 use super::architecture::Architecture;
 use super::family::{Family, Llama};
 use super::graph::graph;
@@ -10,17 +11,21 @@ use super::settings::Parameters;
 use crate::algorithm::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::{ExportedFile, ExportedModel, Weight, read};
+use crate::weights::WeightFile;
+use ops::{Flat, tensor_into_vec};
 
-/// The model for other software. Tokens beyond the tokenizer's, which only fill up the vocabulary and
+/// The model for other software, with its default adapter in the weights. Tokens beyond the tokenizer's, which only fill up the vocabulary and
 /// never occur, are left out.
 pub(super) fn export(
     descriptor: &ModelDescriptor,
-    weights: &[u8],
+    weights: &WeightFile,
 ) -> Result<ExportedModel, AlgorithmError> {
     let (parameters, tokenizer) = Parameters::read(descriptor)?;
     let trained = parameters.architecture;
     let architecture = Architecture { vocabulary: tokenizer.vocabulary(), ..trained };
+    let merging = Merging::of(&parameters, |spec| weights.values(spec))?;
     let weights = read(&trained.model(0.0), weights, |spec, values| {
+        let values = Flat::from(merging.merged(spec, tensor_into_vec(values))).tensor();
         let place = place(&architecture, spec);
         let layout = if place.transposed { Weight::outputs_first } else { Weight::same };
         layout(spec.name.clone(), spec, values).split(place.tensors)
@@ -46,7 +51,8 @@ pub(super) fn export(
         ExportedFile::json("tokenizer_config.json", &settings),
     ];
     let Parameters { temperature, top_k, shaping, .. } = parameters;
-    let is_sampled = temperature.is_some() || top_k.is_some() || shaping.top_p.is_some();
+    let is_sampled =
+        temperature.is_some() || top_k.is_some() || shaping.top_p.or(shaping.min_p).is_some();
     if is_sampled || !shaping.is_empty() {
         let mut sampling = json!(shaping);
         if is_sampled {
@@ -101,8 +107,11 @@ fn gpt2(architecture: &Architecture) -> Value {
 }
 
 fn llama(architecture: &Architecture, llama: Llama) -> Value {
-    let (class, model_type) =
-        if llama.qkv_bias { ("Qwen2ForCausalLM", "qwen2") } else { ("LlamaForCausalLM", "llama") };
+    let (class, model_type) = match llama {
+        Llama { qk_norm: true, .. } => ("Qwen3ForCausalLM", "qwen3"),
+        Llama { qkv_bias: true, .. } => ("Qwen2ForCausalLM", "qwen2"),
+        _ => ("LlamaForCausalLM", "llama"),
+    };
     // Older and newer versions of the library read these.
     let mut scaling = json!(llama.rope_scaling);
     if scaling.is_object() {
@@ -117,6 +126,7 @@ fn llama(architecture: &Architecture, llama: Llama) -> Value {
         "num_hidden_layers": architecture.layers,
         "num_attention_heads": architecture.heads,
         "num_key_value_heads": architecture.attention().keys,
+        "head_dim": architecture.attention().size,
         "hidden_act": "silu",
         "rms_norm_eps": llama.norm_epsilon,
         "rope_theta": llama.rope_theta,
@@ -131,7 +141,7 @@ mod tests {
     use burn::tensor::{Device, Int, Tensor};
 
     use super::super::settings::NAME;
-    use super::super::tests::{TINY, TINY_LLAMA};
+    use super::super::tests::{TINY, TINY_LLAMA, TINY_QWEN3};
     use super::*;
     use crate::testing::{compare_elsewhere, output, perturbed, safetensors};
     use data::BlockInput;
@@ -146,7 +156,7 @@ mod tests {
         Architecture { width: 24, sequence_length: 16, vocabulary: 260, ..tiny }
     }
 
-    fn trained(architecture: Architecture) -> (ModelDescriptor, Vec<f32>, Vec<u8>) {
+    fn trained(architecture: Architecture) -> (ModelDescriptor, Vec<f32>, WeightFile) {
         let model = architecture.model(0.0);
         let values = perturbed(&model, 0.1);
         let weights = safetensors(&model, &values);
@@ -175,7 +185,8 @@ mod tests {
     fn transformers_and_onnx_runtime_give_the_same_logits() {
         let llama = Family::Llama(Llama::default());
         let untied = Architecture { tied: false, family: llama, ..TINY_LLAMA };
-        for architecture in [TINY, TINY_LLAMA, untied].map(larger) {
+        let qwen3 = Architecture { head_size: 10, ..TINY_QWEN3 };
+        for architecture in [TINY, TINY_LLAMA, untied, qwen3].map(larger) {
             let (descriptor, values, weights) = trained(architecture);
             let tokens: Vec<i64> = (0..33).map(|i| i * i * 31 % 257).collect();
             let input = Tensor::<1, Int>::from_ints(tokens.as_slice(), &Device::flex());

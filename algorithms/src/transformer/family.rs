@@ -36,6 +36,9 @@ pub(crate) struct Llama {
     /// Whether queries, keys and values have biases, as in Qwen2.
     #[serde(default)]
     pub(crate) qkv_bias: bool,
+    /// Whether the queries and keys of each head go through an RMS norm, as in Qwen3.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) qk_norm: bool,
 }
 
 /// Llama 3's longer context: slow pairs of features turn `factor` times slower, and fast ones as
@@ -54,7 +57,13 @@ pub(crate) struct RopeScaling {
 impl Default for Llama {
     /// As Llama 2.
     fn default() -> Self {
-        Self { norm_epsilon: 1e-5, rope_theta: 10_000.0, rope_scaling: None, qkv_bias: false }
+        Self {
+            norm_epsilon: 1e-5,
+            rope_theta: 10_000.0,
+            rope_scaling: None,
+            qkv_bias: false,
+            qk_norm: false,
+        }
     }
 }
 
@@ -69,6 +78,14 @@ impl Family {
         match self {
             Self::Gpt2 => true,
             Self::Llama(llama) => llama.qkv_bias,
+        }
+    }
+
+    /// The epsilon of the norms of each head's queries and keys, if there are any.
+    pub(crate) fn qk_norm(self) -> Option<f32> {
+        match self {
+            Self::Llama(llama) if llama.qk_norm => Some(llama.norm_epsilon as f32),
+            _ => None,
         }
     }
 

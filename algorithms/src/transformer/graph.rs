@@ -92,18 +92,22 @@ fn llama_layers(
         let part = |part: &str| format!("model.layers.{index}.{part}");
         let normed = rms_norm(graph, &part("input_layernorm"), &x, llama);
         // [batch, key head, query heads of it, sequence, size]
-        let mut by_head = |name: &str, group: i64| {
+        let mut by_head = |name: &str, group: i64, norm: Option<&str>| {
             let mut x = torch_dense(graph, &part(name), &normed);
             if llama.qkv_bias {
                 let bias = part(name) + ".bias";
                 x = graph.apply("Add", &[Named(&x), Named(&bias)], &[]);
             }
             let shape = Integers(&[0, 0, keys, group, size]);
-            let x = graph.apply("Reshape", &[Named(&x), shape], &[]);
+            x = graph.apply("Reshape", &[Named(&x), shape], &[]);
+            if let Some(norm) = norm.filter(|_| llama.qk_norm) {
+                x = rms_norm(graph, &part(norm), &x, llama);
+            }
             graph.apply("Transpose", &[Named(&x)], &[integers("perm", &[0, 2, 3, 1, 4])])
         };
-        let queries = by_head("self_attn.q_proj", group);
-        let (keys, values) = (by_head("self_attn.k_proj", 1), by_head("self_attn.v_proj", 1));
+        let queries = by_head("self_attn.q_proj", group, Some("self_attn.q_norm"));
+        let keys = by_head("self_attn.k_proj", 1, Some("self_attn.k_norm"));
+        let values = by_head("self_attn.v_proj", 1, None);
         let [queries, keys] = [queries, keys].map(|x| turned(graph, &x, &turns, size));
         let keys = graph.apply("Transpose", &[Named(&keys)], &[integers("perm", &[0, 1, 2, 4, 3])]);
         let attended = attention(graph, architecture, [&queries, &keys, &values], mask);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
-use burn::tensor::Device;
+use inference::{Format, Matrix};
 use serde_json::{Value, json};
 
 use super::architecture::Architecture;
@@ -16,16 +16,25 @@ use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::import::{ForeignModel, ForeignTensors};
 use crate::parameters::Table;
-use crate::weights::write_weights;
-use ops::{tensor_from_vec, tensor_into_vec};
+use crate::weights::{Content, Packing, check_finite, write_packed};
 
 /// Values of `model_type` that [`convert`] knows.
-pub(crate) const MODEL_TYPES: [&str; 4] = ["gpt2", "llama", "mistral", "qwen2"];
+const MODEL_TYPES: [&str; 5] = ["gpt2", "llama", "mistral", "qwen2", "qwen3"];
 
 /// The output layer of a model that is not tied.
 const HEAD: &str = "lm_head.weight";
+/// The table of the tokens, which a tied model also uses as its head.
+const TOKENS: &str = "embedding.tokens.weight";
 /// Ends of the names of tensors that older files have, and that follow from the settings.
 const BUFFERS: [&str; 3] = [".attn.bias", ".attn.masked_bias", ".rotary_emb.inv_freq"];
+
+/// Checks that a `config.json` describes a model that can be imported.
+///
+/// # Errors
+/// What is not supported.
+pub fn check_config(config: &Value) -> Result<(), AlgorithmError> {
+    Config(config).architecture()?.checked().map(drop).map_err(AlgorithmError::config)
+}
 
 /// Writes the weights to `output`, one tensor after another, and returns the descriptor.
 pub(crate) fn convert(
@@ -33,6 +42,7 @@ pub(crate) fn convert(
     output: &mut dyn Write,
 ) -> Result<ModelDescriptor, AlgorithmError> {
     let config = Config(&model.config);
+    config.check_type()?;
     let Some(tokenizer) = &model.tokenizer else {
         return Err(AlgorithmError::foreign(
             "tokenizer.json",
@@ -49,15 +59,18 @@ pub(crate) fn convert(
         ..with_tokens(config.architecture()?, tokenizer, &model)?
     };
     Parameters::read(&ModelDescriptor::new(NAME, &parameters))?;
-    let mut tensors =
-        Tensors { shapes: model.tensors.list().into_iter().collect(), model: model.tensors };
+    let shapes = model.tensors.list().into_iter().collect();
+    let mut tensors = Tensors { shapes, model: model.tensors, format: model.format };
     if parameters.architecture.tied && tensors.has_own_head(&parameters.architecture)? {
         parameters.architecture.tied = false;
     }
     let architecture = parameters.architecture;
     let table = Table::of(&architecture.model(0.0));
     tensors.check(&architecture, &table)?;
-    write_weights(&table, output, |spec| tensors.read(&architecture, spec))?;
+    let specs = table.entries.iter().map(|entry| &entry.spec);
+    let packed = specs.map(|spec| Ok((spec, tensors.packing(&architecture, spec)?)));
+    let packed = packed.collect::<Result<_, AlgorithmError>>()?;
+    write_packed(None, packed, output, |spec| tensors.read(&architecture, spec))?;
     Ok(ModelDescriptor::new(NAME, &parameters))
 }
 
@@ -65,6 +78,19 @@ pub(crate) fn convert(
 struct Tensors {
     shapes: BTreeMap<String, Vec<usize>>,
     model: Box<dyn ForeignTensors>,
+    /// The type that was asked for.
+    format: Option<Format>,
+}
+
+/// A tensor that becomes a matrix.
+struct Part {
+    name: String,
+    /// `[outputs, inputs]`.
+    shape: [usize; 2],
+    /// Whether the tensor is `[inputs, outputs]`.
+    is_inputs_first: bool,
+    /// The type that it gets.
+    format: Format,
 }
 
 impl Tensors {
@@ -74,8 +100,9 @@ impl Tensors {
         if !self.shapes.contains_key(HEAD) {
             return Ok(false);
         }
-        Ok(self.read(architecture, &architecture.embedding_params()[0])?
-            != self.model.read(HEAD)?)
+        let tokens = self.find(architecture, &architecture.embedding_params()[0])?;
+        let (tokens, head) = (self.model.rows(&tokens[0])?, self.model.rows(HEAD)?);
+        Ok(tokens != head && tokens.0.decode(&tokens.1) != head.0.decode(&head.1))
     }
 
     /// Refuses a tensor that is missing or would not be used, before anything is written.
@@ -108,7 +135,7 @@ impl Tensors {
             // Models that were saved without their head lack the first part of the names.
             let short = name.split_once('.').map_or("", |(_, rest)| rest);
             // Of tied tensors, a file may have only the head.
-            let is_head = architecture.tied && spec.name == "embedding.tokens.weight";
+            let is_head = architecture.tied && spec.name == TOKENS;
             let names = [name.as_str(), short, if is_head { HEAD } else { short }];
             let found = names.map(|name| self.shapes.get_key_value(name));
             match found.into_iter().flatten().next() {
@@ -122,23 +149,76 @@ impl Tensors {
         place(architecture, spec).tensors.into_iter().map(find).collect()
     }
 
-    /// The elements of a parameter.
+    /// The matrices of a parameter. Vectors and the table of positions have none: they are stored as f32.
+    fn parts(
+        &self,
+        architecture: &Architecture,
+        spec: &ParamSpec,
+    ) -> Result<Vec<Part>, AlgorithmError> {
+        if spec.shape.len() != 2 || spec.name == "embedding.positions.weight" {
+            return Ok(Vec::new());
+        }
+        let is_inputs_first = !place(architecture, spec).transposed && spec.name != TOKENS;
+        let is_head = spec.name == if architecture.tied { TOKENS } else { "head.output.weight" };
+        let asked = match self.format {
+            // Its errors reach the logits directly. llama.cpp spares it, too.
+            Some(Format::Q4_0) if is_head => Some(Format::Q8_0),
+            asked => asked,
+        };
+        let part = |name: String| {
+            let (rows, columns) = (self.shapes[&name][0], self.shapes[&name][1]);
+            let shape = if is_inputs_first { [columns, rows] } else { [rows, columns] };
+            let own = self.model.format(&name)?;
+            let format = asked.filter(|format| shape[1].is_multiple_of(format.block().0));
+            Ok(Part { name, shape, is_inputs_first, format: format.unwrap_or(own) })
+        };
+        self.find(architecture, spec)?.into_iter().map(part).collect()
+    }
+
+    fn packing(
+        &self,
+        architecture: &Architecture,
+        spec: &ParamSpec,
+    ) -> Result<Option<Packing>, AlgorithmError> {
+        let parts = self.parts(architecture, spec)?;
+        let outputs = Vec::from_iter(parts.iter().map(|part| (part.format, part.shape[0])));
+        Ok(parts.first().map(|first| Packing::new(first.shape[1], &outputs, spec.name == TOKENS)))
+    }
+
     fn read(
         &mut self,
         architecture: &Architecture,
         spec: &ParamSpec,
-    ) -> Result<Vec<f32>, AlgorithmError> {
+    ) -> Result<Content, AlgorithmError> {
+        let parts = self.parts(architecture, spec)?;
+        if !parts.is_empty() {
+            let matrices = parts.iter().map(|part| self.matrix(part));
+            return matrices.collect::<Result<_, _>>().map(Content::Matrices);
+        }
         let mut values = Vec::with_capacity(spec.elements());
         for name in self.find(architecture, spec)? {
             values.extend(self.model.read(&name)?);
-        }
-        match (place(architecture, spec).transposed, spec.shape.as_slice()) {
-            (true, &[inputs, outputs]) => {
-                let matrix = tensor_from_vec(values, [outputs, inputs], &Device::flex());
-                Ok(tensor_into_vec(matrix.transpose()))
+            if let Some(bad) = values.iter().find(|value| !value.is_finite()) {
+                return Err(AlgorithmError::weights(format!("tensor `{name}` holds {bad}")));
             }
-            _ => Ok(values),
         }
+        Ok(Content::Values(values))
+    }
+
+    fn matrix(&mut self, part: &Part) -> Result<Matrix, AlgorithmError> {
+        let refuse = |text| AlgorithmError::weights(format!("tensor `{}` {text}", part.name));
+        let (own, bytes) = self.model.rows(&part.name)?;
+        let matrix = if part.is_inputs_first {
+            let values = own.decode(&bytes).into_iter();
+            Matrix::from_columns(part.shape, &Vec::from_iter(values.flat_map(f32::to_le_bytes)))
+        } else {
+            Matrix::from_rows(own, part.shape, &bytes)
+        };
+        drop(bytes);
+        let matrix = matrix.map_err(|error| refuse(format!("is damaged: {error}")))?;
+        check_finite(&matrix).map_err(refuse)?;
+        let converted = matrix.convert(part.format);
+        converted.map_err(|error| refuse(format!("cannot become {}: {error}", part.format)))
     }
 }
 
@@ -146,7 +226,17 @@ impl Tensors {
 struct Config<'a>(&'a Value);
 
 impl Config<'_> {
+    fn check_type(&self) -> Result<(), AlgorithmError> {
+        let found = &self.0["model_type"];
+        if MODEL_TYPES.iter().any(|known| found == known) {
+            return Ok(());
+        }
+        let supported = MODEL_TYPES.join(", ");
+        Err(AlgorithmError::config(format!("`model_type` is {found}, supported are {supported}")))
+    }
+
     fn architecture(&self) -> Result<Architecture, AlgorithmError> {
+        self.check_type()?;
         let is = |key: &str, default| self.0[key].as_bool().unwrap_or(default);
         self.only("is_causal", &[json!(true)])?;
         if !self.0["quantization_config"].is_null() {
@@ -166,6 +256,7 @@ impl Config<'_> {
                 sequence_length: self.size("n_positions")?,
                 vocabulary: self.size("vocab_size")?,
                 key_value_heads: 0,
+                head_size: 0,
                 mlp_width: self.size_or("n_inner", 0)?,
                 tied: is("tie_word_embeddings", true),
                 family: Family::Gpt2,
@@ -181,14 +272,20 @@ impl Config<'_> {
         let layers = self.size("num_hidden_layers")?;
         let full = vec!["full_attention"; layers.min(Architecture::LAYERS_MAX)];
         self.only("layer_types", &[json!(full)])?;
-        self.only("head_dim", &[json!(width / heads.max(1))])?;
+        let [is_qwen2, is_qwen3] = ["qwen2", "qwen3"].map(|name| self.0["model_type"] == name);
+        // The defaults of `transformers`.
+        let size = self.size_or("head_dim", if is_qwen3 { 128 } else { width / heads.max(1) })?;
+        if size > Architecture::HEAD_SIZE_MAX {
+            return Err(AlgorithmError::config(format!(
+                "`head_dim` is {size}, which is too large"
+            )));
+        }
         let context = self.size("max_position_embeddings")?;
-        let is_qwen2 = self.0["model_type"] == "qwen2";
         // Within its window, attention to a sliding window is attention to everything.
         let window = match self.0.get("sliding_window") {
             // The default of `transformers`.
             None if self.0["model_type"] == "mistral" => 4096,
-            _ if is_qwen2 => context,
+            _ if is_qwen2 || is_qwen3 => context,
             _ => self.size_or("sliding_window", context)?,
         };
         Ok(Architecture {
@@ -198,12 +295,14 @@ impl Config<'_> {
             sequence_length: context.min(window),
             vocabulary: self.size("vocab_size")?,
             key_value_heads: self.size_or("num_key_value_heads", heads)?,
+            head_size: if Some(width) == size.checked_mul(heads) { 0 } else { size },
             mlp_width: self.size("intermediate_size")?,
             tied: is("tie_word_embeddings", false),
             family: Family::Llama(Llama {
                 norm_epsilon: self.number("rms_norm_eps")?.unwrap_or(1e-6),
                 qkv_bias: is_qwen2,
-                ..self.rope(width / heads.max(1))?
+                qk_norm: is_qwen3,
+                ..self.rope(size)?
             }),
         })
     }

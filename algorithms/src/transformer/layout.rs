@@ -32,6 +32,8 @@ const LLAMA: Names = &[
             "model.layers.#.self_attn.v_proj",
         ],
     ),
+    ("attention.query_norm", &["model.layers.#.self_attn.q_norm"]),
+    ("attention.key_norm", &["model.layers.#.self_attn.k_norm"]),
     ("attention.output", &["model.layers.#.self_attn.o_proj"]),
     ("mlp.norm", &["model.layers.#.post_attention_layernorm"]),
     ("mlp.up", &["model.layers.#.mlp.gate_proj", "model.layers.#.mlp.up_proj"]),

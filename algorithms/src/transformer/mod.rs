@@ -1,25 +1,32 @@
 //! `transformer`: a decoder-only language model in the manner of GPT-2 or Llama, trained on bytes or on
 //! the tokens of a `tokenizer.json`.
 
+mod adapter;
+mod adapting;
 mod architecture;
 mod blocks;
 mod chat;
 mod decoder;
+mod examples;
 mod export;
 mod family;
 mod graph;
 mod import;
 mod layout;
-mod predictor;
-mod sampling;
+mod load;
+mod lora;
+mod peft;
 mod settings;
 mod special;
 mod tuning;
+mod writer;
 
 #[cfg(test)]
 mod division_tests;
 #[cfg(test)]
 mod gpu_tests;
+#[cfg(test)]
+mod load_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -35,14 +42,20 @@ use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::schema::setting;
 use crate::sizes::TransformerSizes;
+use crate::weights::WeightFile;
+pub use adapting::{Adapting, Loose};
+pub use chat::CallForm;
 use chat::Purpose;
 use data::{
-    Channel, DataError, Dataset, LocalChannels, Marks, Message, Render, TextLayout, TextTokenizer,
-    TokenDataset, open_text,
+    Channel, Conversation, DataError, Dataset, LocalChannels, Marks, Part, Render, TextLayout,
+    TextTokenizer, TokenDataset, open_text,
 };
-pub(crate) use import::{MODEL_TYPES, convert};
-use predictor::TextPredictor;
+pub use import::check_config;
+pub(crate) use import::convert;
+use lora::Lora;
+pub use peft::is_peft_folder;
 use settings::{NAME, Setup};
+pub use writer::{Draft, Event, Reader, Writer};
 
 /// The algorithm `transformer`.
 pub(crate) struct Transformer;
@@ -69,6 +82,10 @@ impl Algorithm for Transformer {
         let Setup { mut parameters, tokenizer, sequence_length, dropout, validation_fraction } =
             setup;
         let architecture = parameters.architecture;
+        let lora = Lora::read(&spec.hyperparameters, &parameters)?;
+        if let Some(lora) = &lora {
+            lora.add_to(&mut parameters, base.as_ref())?;
+        }
         let ranks = spec.parallel.tensor.get() as usize;
         let sizes = TransformerSizes::from(architecture);
         sizes.check_division(ranks).map_err(AlgorithmError::Hyperparameters)?;
@@ -82,12 +99,19 @@ impl Algorithm for Transformer {
             parameters.stop_at(tokenizer.end_of_text());
         }
         let template = parameters.chat(&tokenizer, Purpose::Training);
-        let render = template.map(|template| move |talk: &[Message]| template.render(talk));
+        let render = template.map(|template| {
+            move |talk: &Conversation, part| match part {
+                Part::Whole => template.render(talk),
+                Part::First(count) => template.render_first(talk, count, false),
+                Part::Prompt(count) => template.render_first(talk, count, true),
+            }
+        });
         let marks = Marks { start: parameters.start(), ends: &parameters.end_tokens };
         let layout = TextLayout {
             texts_only: is_joined,
             marks: is_marked.then_some(marks),
             render: render.as_ref().map(|render| render as Render<'_>),
+            tuning: examples::tuning(spec, &tokenizer, marks, architecture.sequence_length)?,
         };
         let open = |channel: Channel<'_>| {
             let data =
@@ -102,10 +126,17 @@ impl Algorithm for Transformer {
         };
         parameters.stop_at(train.separating_byte().filter(|_| !is_joined));
         Ok(Training::Network(Problem {
-            model: architecture.model(dropout),
+            model: match &lora {
+                Some(lora) => lora.model(architecture, dropout),
+                None => architecture.model(dropout),
+            },
             train: Box::new(train),
             validation: validation.map(|data| Box::new(data) as Box<dyn Dataset>),
-            descriptor: ModelDescriptor::new(NAME, &parameters),
+            descriptor: ModelDescriptor {
+                // The weights are still those that were published.
+                source: lora.and(base.as_ref()).and_then(|base| base.descriptor.source.clone()),
+                ..ModelDescriptor::new(NAME, &parameters)
+            },
             base,
         }))
     }
@@ -114,22 +145,25 @@ impl Algorithm for Transformer {
         &self,
         spec: &JobSpec,
     ) -> Result<Option<TransformerSizes>, AlgorithmError> {
-        Ok(Some(Setup::read(spec)?.parameters.architecture.into()))
+        let parameters = Setup::read(spec)?.parameters;
+        let lora = Lora::read(&spec.hyperparameters, &parameters)?;
+        let adapter = lora.map_or(0, |lora| lora.layer_size(&parameters.architecture));
+        Ok(Some(TransformerSizes { adapter, ..parameters.architecture.into() }))
     }
 
     fn predictor(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
         device: &Device,
     ) -> Result<Box<dyn Predictor>, AlgorithmError> {
-        Ok(Box::new(TextPredictor::load(descriptor, weights, device)?))
+        Ok(Box::new(Writer::load(descriptor, weights, device)?))
     }
 
     fn export(
         &self,
         descriptor: &ModelDescriptor,
-        weights: &[u8],
+        weights: &WeightFile,
     ) -> Result<ExportedModel, AlgorithmError> {
         export::export(descriptor, weights)
     }

@@ -14,9 +14,11 @@ use crate::schema::{
     setting, text, validation_fraction,
 };
 use crate::shaping::Shaping;
+use crate::transformer::adapter::Adapter;
 use crate::transformer::architecture::Architecture;
 use crate::transformer::chat::{ChatTemplate, Purpose};
 use crate::transformer::family::{Family, Llama};
+use crate::transformer::lora;
 use crate::transformer::tuning::adopt;
 use data::{TextTokenizer, open_tokenizer};
 
@@ -42,15 +44,21 @@ pub(super) fn schema() -> AlgorithmSchema {
         ),
         choice(
             "family",
-            &["gpt2", "llama"],
+            &["gpt2", "llama", "qwen3"],
             "gpt2: layer norms, learned positions, GELU, biases; llama: RMS norms, rotary positions, \
-             SwiGLU, no biases.",
+             SwiGLU, no biases; qwen3: llama with RMS norms of the queries and keys.",
         ),
         integer(
             "key_value_heads",
             0,
             (0, 1024),
-            "llama: heads of keys and values, a divisor of heads; 0: as many as heads.",
+            "llama and qwen3: heads of keys and values, a divisor of heads; 0: as many as heads.",
+        ),
+        integer(
+            "head_size",
+            0,
+            (0, Architecture::HEAD_SIZE_MAX as i64),
+            "llama and qwen3: features of each attention head; 0: width / heads.",
         ),
         integer(
             "mlp_width",
@@ -66,8 +74,22 @@ pub(super) fn schema() -> AlgorithmSchema {
             "model: texts begin and end as the model expects, and its chat template renders \
              conversations; joined: texts are only joined, and conversations are plain text.",
         ),
+        choice(
+            "loss_on",
+            &["answers", "all", "windows"],
+            "For conversations and completions. answers: whole examples, and the loss counts only \
+             their answers; all: it counts all their tokens; windows: they are joined and cut like texts.",
+        ),
+        integer(
+            "example_length",
+            0,
+            (0, 1 << 20),
+            "Most tokens of a conversation, or of a prompt with its completion; 0: sequence_length. \
+             A job that starts from a model and sets neither has 2048, or the model's context.",
+        ),
         validation_fraction(),
     ];
+    hyperparameters.extend(lora::hyperparameters());
     hyperparameters.extend(optimizer_hyperparameters());
     let mut channels = channels(
         &["application/x-cohort-tokens", "text/plain"],
@@ -135,6 +157,12 @@ pub(super) struct Parameters {
     /// Whether other software has trained it first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_imported: bool,
+    /// Its adapters by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) adapters: BTreeMap<String, Adapter>,
+    /// The one for requests that name none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) default_adapter: Option<String>,
 }
 
 /// A job's hyperparameters, checked against each other.
@@ -167,10 +195,13 @@ impl Setup {
                 )));
             }
         };
+        let (width, heads): (usize, usize) = (setting(spec, "width")?, setting(spec, "heads")?);
+        let head_size = setting::<Option<usize>>(spec, "head_size")?;
         let architecture = Architecture {
             layers: setting(spec, "layers")?,
-            width: setting(spec, "width")?,
-            heads: setting(spec, "heads")?,
+            width,
+            heads,
+            head_size: head_size.filter(|size| size * heads != width).unwrap_or(0),
             sequence_length: setting(spec, "sequence_length")?,
             vocabulary,
             key_value_heads: setting(spec, "key_value_heads")?,
@@ -178,6 +209,7 @@ impl Setup {
             tied: setting(spec, "tied")?,
             family: match setting::<String>(spec, "family")?.as_str() {
                 "llama" => Family::Llama(Llama::default()),
+                "qwen3" => Family::Llama(Llama { qk_norm: true, ..Llama::default() }),
                 _ => Family::Gpt2,
             },
         };
@@ -225,6 +257,8 @@ impl Parameters {
             top_k: None,
             shaping: Shaping::default(),
             is_imported: false,
+            adapters: BTreeMap::new(),
+            default_adapter: None,
         }
     }
 
@@ -271,6 +305,7 @@ impl Parameters {
         let mut parameters: Self = descriptor.read(NAME)?;
         let architecture = parameters.architecture;
         architecture.checked().map_err(AlgorithmError::descriptor)?;
+        parameters.check_adapters().map_err(AlgorithmError::descriptor)?;
         let tokenizer = match &parameters.tokenizer {
             None => TextTokenizer::bytes(),
             Some(json) => TextTokenizer::from_json(json).map_err(AlgorithmError::descriptor)?,

@@ -1,21 +1,17 @@
 //! The language model as a whole.
 
-use std::ops::ControlFlow;
-
 use burn::tensor::{Device, Int, Tensor};
 
 use super::Transformer;
 use super::architecture::Architecture;
-use super::decoder::Decoder;
 use super::family::{Family, Llama, RopeScaling};
 use super::settings::{NAME, Parameters};
-use crate::algorithm::{
-    Algorithm, GenerateInput, ImageInput, ModelDescriptor, Predictor, Request, Response,
-};
+use crate::algorithm::{Algorithm, ImageInput, ModelDescriptor, Predictor, Request, Response};
+use crate::generation::{GenerateInput, Part, Prompt, Written};
 use crate::parameters::Table;
 use crate::testing::{
     Descent, TRAIN, check_gradients, check_rounded, check_threads, descend, gradients,
-    keeps_weights, logits_in, loss, output, perturbed, safetensors,
+    keeps_weights, logits_in, loss, perturbed, safetensors,
 };
 use crate::weights::load_weights;
 use data::{BlockInput, Microbatch};
@@ -28,6 +24,7 @@ pub(crate) const TINY: Architecture = Architecture {
     sequence_length: 6,
     vocabulary: 11,
     key_value_heads: 0,
+    head_size: 0,
     mlp_width: 0,
     tied: false,
     family: Family::Gpt2,
@@ -48,8 +45,24 @@ pub(crate) const TINY_LLAMA: Architecture = Architecture {
             original_max_position_embeddings: 4,
         }),
         qkv_bias: true,
+        qk_norm: false,
     }),
     ..TINY
+};
+
+/// Its heads together are wider than the model.
+pub(crate) const TINY_QWEN3: Architecture = Architecture {
+    heads: 4,
+    key_value_heads: 2,
+    head_size: 6,
+    family: Family::Llama(Llama {
+        norm_epsilon: 1e-3,
+        rope_theta: 100.0,
+        rope_scaling: None,
+        qkv_bias: false,
+        qk_norm: true,
+    }),
+    ..TINY_LLAMA
 };
 
 /// A sequence that repeats, so that there is something to learn.
@@ -69,6 +82,7 @@ fn windows(tokens: &[i64], targets: &[i64], length: usize) -> Microbatch {
         targets: Tensor::<1, Int>::from_ints(targets, &device),
         samples: samples as u64,
         tokens: tokens.len() as u64,
+        packing: None,
     }
 }
 
@@ -110,7 +124,7 @@ fn names_and_shapes_of_parameters_do_not_change() {
 
 #[test]
 fn gradients_are_right_through_blocks() {
-    for architecture in [TINY, Architecture { tied: true, ..TINY }, TINY_LLAMA] {
+    for architecture in [TINY, Architecture { tied: true, ..TINY }, TINY_LLAMA, TINY_QWEN3] {
         let model = architecture.model(0.0);
         let values = perturbed(&model, 0.2);
         check_gradients(&model, &values, &microbatch(architecture, 2), (1e-2, 2e-2, 0.05));
@@ -177,37 +191,10 @@ fn thirty_steps_of_plain_descent_lower_the_loss() {
     }
 }
 
-#[test]
-fn the_kept_context_gives_the_logits_of_the_whole_window() {
-    let device = Device::flex();
-    let tokens: [u32; 6] = [3, 1, 4, 1, 5, 9];
-    for architecture in [TINY, TINY_LLAMA] {
-        let model = architecture.model(0.0);
-        let values = perturbed(&model, 0.3);
-        let input = Tensor::<1, Int>::from_ints(tokens.map(i64::from), &device).reshape([1, 6]);
-        let whole = output(&model, &values, BlockInput::Tokens(input), Mode::Evaluate);
-        let whole = tensor_into_vec(whole);
-        let params = Table::of(&model).tensors(&values);
-        let mut decoder = Decoder::new(architecture, params);
-        for pieces in [&[6][..], &[1, 1, 1, 1, 1, 1], &[2, 3, 1]] {
-            decoder.clear();
-            let mut read = 0;
-            for &piece in pieces {
-                let logits = decoder.read(&tokens[read..read + piece]);
-                read += piece;
-                for (a, b) in logits.iter().zip(&whole[(read - 1) * 11..read * 11]) {
-                    assert!((a - b).abs() < 1e-4, "after {read} of {pieces:?}: {a}, expected {b}");
-                }
-            }
-            assert_eq!(decoder.room(), 0);
-        }
-    }
-}
-
 /// The logits at every token of some texts. Asserts that a mesh of 2 stages × 2 tensor ranks finds them, too.
 pub(crate) fn logits(
     descriptor: &ModelDescriptor,
-    weights: &[u8],
+    weights: &crate::WeightFile,
     texts: &[&str],
 ) -> Vec<Vec<f32>> {
     let (parameters, tokenizer) = Parameters::read(descriptor).expect("valid");
@@ -255,7 +242,7 @@ const BYTES: Architecture =
     Architecture { layers: 1, width: 32, heads: 2, sequence_length: 8, vocabulary: 256, ..TINY };
 
 /// A byte-level model that has learned to repeat `text`.
-fn trained(text: &str) -> (ModelDescriptor, Vec<u8>) {
+fn trained(text: &str) -> (ModelDescriptor, crate::WeightFile) {
     let architecture = BYTES;
     let model = architecture.model(0.0);
     // Every place of the text at every position of the window.
@@ -276,35 +263,35 @@ fn request(prompt: &str, temperature: f32, max_tokens: u32) -> GenerateInput {
         prompt: prompt.into(),
         max_tokens,
         temperature,
-        top_k: None,
-        shaping: Default::default(),
         seed: Some(4),
+        ..Default::default()
     }
 }
 
-fn predictor(descriptor: &ModelDescriptor, weights: &[u8]) -> Box<dyn Predictor> {
+fn predictor(descriptor: &ModelDescriptor, weights: &crate::WeightFile) -> Box<dyn Predictor> {
     Transformer.predictor(descriptor, weights, &ops::Device::Processor).expect("loads")
+}
+
+/// An answer, and the parts in which it came.
+fn write(model: &mut dyn Predictor, input: GenerateInput) -> Result<(Written, Vec<Part>), String> {
+    let (writer, mut parts) = (model.writer().expect("it writes"), Vec::new());
+    let answer =
+        writer.write(vec![Request::Generate(input)], &mut |part| parts.push(part)).remove(0);
+    let Response::Text(written) = answer.map_err(|error| error.0)? else { panic!("text") };
+    assert_eq!(String::from_iter(parts.iter().map(|part| &*part.text)), written.text);
+    Ok((written, parts))
 }
 
 #[test]
 fn a_served_model_streams_the_text_that_it_learned() {
     let (descriptor, weights) = trained("héjk wörd ");
     let mut model = predictor(&descriptor, &weights);
-    let mut pieces = Vec::new();
-    let mut emit = |piece: &str| {
-        pieces.push(piece.to_owned());
-        ControlFlow::Continue(())
-    };
-    let answer = model.generate(&request("héjk ", 0.0, 50), &mut emit).expect("answers");
-    let Response::Text { text, tokens, finish_reason, forgotten, .. } = answer.clone() else {
-        panic!("text")
-    };
+    let (answer, parts) = write(&mut *model, request("héjk ", 0.0, 50)).expect("answers");
     // 50 tokens run far past the window of 8.
-    assert!(text.starts_with("wörd héjk wörd héjk"), "{text}");
-    assert_eq!((tokens, finish_reason.as_str()), (50, "length"));
-    assert_eq!((pieces.concat(), forgotten), (text, 50));
-    assert!(pieces.iter().all(|piece| piece.chars().count() <= 2));
-    let input = Request::Generate(request("héjk ", 0.0, 50));
+    assert!(answer.text.starts_with("wörd héjk wörd héjk"), "{answer:?}");
+    assert_eq!((answer.tokens, answer.forgotten, &*answer.finish_reason), (50, 50, "length"));
+    assert!(parts.iter().all(|part| part.text.chars().count() == 1));
+    let (input, answer) = (Request::Generate(request("héjk ", 0.0, 50)), Response::Text(answer));
     assert_eq!(model.predict(vec![input.clone(), input]), [Ok(answer.clone()), Ok(answer)]);
 }
 
@@ -312,41 +299,58 @@ fn a_served_model_streams_the_text_that_it_learned() {
 fn generation_is_a_function_of_the_request() {
     let (descriptor, weights) = trained("abcabd");
     let mut model = predictor(&descriptor, &weights);
-    let mut say = |seed| {
-        let input = GenerateInput { seed, top_k: Some(40), ..request("ab", 3.0, 40) };
-        model.generate(&input, &mut |_| ControlFlow::Continue(())).expect("answers")
-    };
-    let first = say(Some(1));
-    assert_ne!(first, say(Some(2)));
-    assert_ne!(say(None), say(None));
-    assert_eq!(first, say(Some(1)));
+    let input = |seed| GenerateInput { seed, top_k: Some(40), ..request("ab", 3.0, 40) };
+    let mut say = |input| write(&mut *model, input).expect("answers").0;
+    let first = say(input(None));
+    assert_ne!(first.text, say(input(None)).text);
+    let choices = Vec::from_iter(input(Some(first.seed)).choices(2).into_iter().map(say));
+    assert_eq!(first, choices[0]);
+    assert_ne!(first.text, choices[1].text);
 }
 
 #[test]
-fn a_caller_that_leaves_stops_the_generation() {
-    let (descriptor, weights) = trained("abcd");
-    let mut model = predictor(&descriptor, &weights);
-    let mut seen = 0;
-    let mut emit = |_: &str| {
-        seen += 1;
-        if seen == 3 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    };
-    let answer = model.generate(&request("ab", 0.0, 50), &mut emit).expect("answers");
-    let Response::Text { text, tokens, finish_reason, .. } = answer else { panic!("text") };
-    assert_eq!((text.as_str(), tokens, finish_reason.as_str()), ("cda", 3, "stopped"));
-    // The next request starts afresh.
-    let next = model.generate(&request("bc", 0.0, 2), &mut |_| ControlFlow::Continue(()));
-    assert!(matches!(next, Ok(Response::Text { text, .. }) if text == "da"));
-}
-
-#[test]
-fn an_end_token_ends_the_text() {
+fn a_text_ends_where_the_request_says() {
     let (mut descriptor, weights) = trained("abcd");
     descriptor.parameters["end_tokens"] = serde_json::json!([b'd']);
     let mut model = predictor(&descriptor, &weights);
-    let answer = model.generate(&request("a", 0.0, 50), &mut |_| ControlFlow::Continue(()));
-    let Ok(Response::Text { text, tokens, finish_reason, .. }) = answer else { panic!("text") };
-    assert_eq!((text.as_str(), tokens, finish_reason.as_str()), ("bc", 2, "stop"));
+    let plain = || request("a", 0.0, 6);
+    let long = || GenerateInput { ignore_eos: true, ..plain() };
+    let stop = |text: &str| GenerateInput { stop: vec![text.into()], ..long() };
+    let literal = grammar::Grammar::new(&grammar::Shape::Literal("é!".into())).ok();
+    for (input, text, tokens, reason) in [
+        (plain(), "bc", 2, "stop"),
+        (long(), "bcdabc", 6, "length"),
+        (stop("cda"), "b", 4, "stop"),
+        (stop("bcx"), "bcdabc", 6, "length"),
+        (GenerateInput { min_tokens: 3, ..stop("b") }, "bcda", 5, "stop"),
+        (GenerateInput { stop_tokens: vec![97], ..long() }, "bcd", 3, "stop"),
+        (GenerateInput { logit_bias: vec![(100, 100.0)], ..plain() }, "", 0, "stop"),
+        (
+            GenerateInput { logit_bias: vec![(100, 100.0), (33, 50.0)], min_tokens: 2, ..plain() },
+            "!!",
+            2,
+            "stop",
+        ),
+        (GenerateInput { grammar: literal, ..plain() }, "é!", 3, "stop"),
+        (GenerateInput { truncate: Some(1), ..request("xxxxxxxxxxa", 0.0, 6) }, "bc", 2, "stop"),
+    ] {
+        let (found, _) = write(&mut *model, input).expect("answers");
+        assert_eq!((&*found.text, found.tokens, &*found.finish_reason), (text, tokens, reason));
+    }
+}
+
+#[test]
+fn a_token_has_the_same_probability_in_an_answer_and_in_a_prompt() {
+    let (descriptor, weights) = trained("abcd");
+    let mut model = predictor(&descriptor, &weights);
+    let input = GenerateInput { logprobs: Some(2), echo: true, ..request("ab", 9.0, 4) };
+    let (first, parts) = write(&mut *model, input.clone()).expect("answers");
+    assert_eq!((&parts[0].prompt, first.prompt[0].logprob), (&first.prompt, None));
+    let all = [first.prompt, first.logprobs].concat();
+    assert!(all[2].top[0].text == "c" && all[2].top[0].logprob > Some(-0.5), "{all:?}");
+    let prompt = Prompt::Tokens(all.iter().map(|token| token.id).collect());
+    let scored = write(&mut *model, GenerateInput { prompt, max_tokens: 0, ..input });
+    assert_eq!(scored.map(|(it, _)| (it.prompt, it.tokens)), Ok((all, 0)));
 }
 
 #[test]
@@ -356,14 +360,11 @@ fn an_imported_model_never_forgets_its_prompt() {
     let model = BYTES.model(0.0);
     let weights = safetensors(&model, &perturbed(&model, 0.1));
     let mut model = predictor(&ModelDescriptor::new(NAME, &parameters), &weights);
-    let mut ask =
-        |prompt| model.generate(&request(prompt, 0.0, 50), &mut |_| ControlFlow::Continue(()));
-    let Ok(Response::Text { tokens, prompt_tokens, forgotten, finish_reason, .. }) = ask("abcde")
-    else {
-        panic!("text")
-    };
+    let mut ask = |prompt| write(&mut *model, request(prompt, 0.0, 50));
+    let Written { tokens, prompt_tokens, forgotten, finish_reason, .. } =
+        ask("abcde").expect("answers").0;
     assert_eq!((prompt_tokens, tokens, forgotten, finish_reason.as_str()), (5, 4, 0, "length"));
-    let error = ask("abcdefghi").expect_err("too long").0;
+    let error = ask("abcdefghi").expect_err("too long");
     assert!(error.contains("has 9 tokens") && error.contains("context length is 8"), "{error}");
 }
 
@@ -383,6 +384,14 @@ fn bad_requests_say_what_is_wrong() {
         (GenerateInput { temperature: Some(f32::NAN), ..good.clone() }, "`temperature` is NaN"),
         (GenerateInput { temperature: Some(-1.0), ..good.clone() }, "`temperature` is -1"),
         (GenerateInput { top_k: Some(0), ..good.clone() }, "`top_k` is 0"),
+        (GenerateInput { min_tokens: 2, ..good.clone() }, "`min_tokens` is 2, expected 0 to 1"),
+        (GenerateInput { stop: vec![String::new()], ..good.clone() }, "a text of 0 bytes"),
+        (GenerateInput { logit_bias: vec![(256, 1.0)], ..good.clone() }, "expected 0 to 255"),
+        (GenerateInput { prompt: Prompt::Tokens(vec![256]), ..good.clone() }, "the token 256"),
+        (
+            GenerateInput { adapter: crate::Adapter::Named("x".into()), ..good.clone() },
+            "no adapter \"x\", expected one of `base`",
+        ),
     ];
     for (input, expected) in cases {
         let request = Request::Generate(input);
@@ -397,13 +406,14 @@ fn bad_requests_say_what_is_wrong() {
 #[test]
 fn bad_model_files_say_what_is_wrong() {
     let (descriptor, weights) = trained("ab");
-    let error = |descriptor: &ModelDescriptor, weights: &[u8]| {
+    let error = |descriptor: &ModelDescriptor, weights: &crate::WeightFile| {
         let Err(error) = Transformer.predictor(descriptor, weights, &ops::Device::Processor) else {
             panic!("loaded")
         };
         error.to_string()
     };
-    assert!(error(&descriptor, &weights[..100]).contains("not a safetensors file"));
+    let cut = crate::WeightFile::new(weights[..100].to_vec().into()).expect_err("damaged");
+    assert!(cut.to_string().contains("not a safetensors file"));
     let set = |key: &str, value: u64| {
         let mut changed = descriptor.clone();
         changed.parameters["architecture"][key] = value.into();

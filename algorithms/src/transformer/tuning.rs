@@ -6,6 +6,7 @@ use api::schema::Value;
 
 use super::architecture::Architecture;
 use super::family::Family;
+use super::lora::Lora;
 use super::settings::Parameters;
 use crate::algorithm::ModelDescriptor;
 use crate::error::AlgorithmError;
@@ -13,6 +14,8 @@ use crate::error::AlgorithmError;
 /// Tokens of a training sample, unless the job says otherwise. The memory of a step grows with them, and
 /// models with a long context learn from short samples, too.
 const SEQUENCE_LENGTH: i64 = 128;
+/// Most tokens of an example for such a job. Only the steps that have a long one need its memory.
+const EXAMPLE_LENGTH: i64 = 2048;
 
 /// Gives a job the hyperparameters that describe the model it starts from. One that says otherwise is an
 /// error.
@@ -20,7 +23,9 @@ pub(super) fn adopt(
     model: &ModelDescriptor,
     given: &mut BTreeMap<String, Value>,
 ) -> Result<(), AlgorithmError> {
-    let architecture = Parameters::read(model)?.0.architecture;
+    let parameters = Parameters::read(model)?.0;
+    Lora::adopt(&parameters, given)?;
+    let architecture = parameters.architecture;
     for (name, own) in hyperparameters(architecture) {
         match given.get(name) {
             Some(found) if *found != own => {
@@ -32,6 +37,9 @@ pub(super) fn adopt(
         };
     }
     let context = architecture.sequence_length as i64;
+    if !given.contains_key("sequence_length") {
+        given.entry("example_length".into()).or_insert(Value::Integer(EXAMPLE_LENGTH.min(context)));
+    }
     let length = Value::Integer(SEQUENCE_LENGTH.min(context));
     match given.entry("sequence_length".into()).or_insert(length) {
         Value::Integer(length) if *length > context => {
@@ -44,10 +52,11 @@ pub(super) fn adopt(
     }
 }
 
-fn hyperparameters(architecture: Architecture) -> [(&'static str, Value); 9] {
+fn hyperparameters(architecture: Architecture) -> [(&'static str, Value); 10] {
     let number = |size: usize| Value::Integer(size as i64);
     let family = match architecture.family {
         Family::Gpt2 => "gpt2",
+        Family::Llama(llama) if llama.qk_norm => "qwen3",
         Family::Llama(_) => "llama",
     };
     [
@@ -55,6 +64,7 @@ fn hyperparameters(architecture: Architecture) -> [(&'static str, Value); 9] {
         ("width", number(architecture.width)),
         ("heads", number(architecture.heads)),
         ("key_value_heads", number(architecture.attention().keys)),
+        ("head_size", number(architecture.attention().size)),
         ("mlp_width", number(architecture.mlp_width())),
         ("vocabulary", number(architecture.vocabulary)),
         ("tied", Value::Bool(architecture.tied)),

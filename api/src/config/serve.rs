@@ -23,6 +23,10 @@ pub struct ServeSection {
     pub body_max: ByteSize,
     /// Largest size of all bodies in memory. Further ones are answered with 503.
     pub queue_bytes: ByteSize,
+    /// Longest time that a request to a language model waits for its turn. Then it is answered with 503.
+    pub queue_wait: Span,
+    /// Memory for the keys and values of a language model's texts; 0: 1 GiB, and more for a text that needs it.
+    pub cache_size: ByteSize,
     /// Time that running requests have to finish when the server stops.
     pub drain_timeout: Span,
     /// Number of threads that compute; 0: one per processor core.
@@ -38,6 +42,8 @@ impl Default for ServeSection {
             queue_max: 256,
             body_max: ByteSize(8 << 20),
             queue_bytes: ByteSize(256 << 20),
+            queue_wait: Span::seconds(60),
+            cache_size: ByteSize(0),
             drain_timeout: Span::seconds(10),
             threads: 0,
         }

@@ -43,7 +43,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(2);
 /// Arguments of `cluster deploy`, and the keys of `[deploy]`.
 #[derive(Debug, Args)]
 pub struct Deploy {
-    /// The registered model, as NAME:VERSION, NAME@ALIAS, or NAME for the newest version.
+    /// The registered model, as NAME:VERSION, NAME@ALIAS, or NAME for the newest version; or `hf://ORG/NAME`.
     pub model: String,
     /// Name of the endpoint [default: the model's].
     #[arg(long)]
@@ -106,7 +106,10 @@ fn name(args: &Deploy) -> Result<Name> {
             "the name of the endpoint cannot be taken from the model `{}`: give a `name`",
             args.model
         ))),
-        None => Ok(model::name_in(&args.model)?),
+        None => match crate::hub::Address::parse(&args.model)? {
+            Some(address) => super::import::name_after(address.stem()),
+            None => Ok(model::name_in(&args.model)?),
+        },
     }
 }
 

@@ -53,6 +53,12 @@ const EXAMPLES: &[Example] = &[
         ],
     },
     Example {
+        name: "chat",
+        description: "fine-tune a small language model with LoRA, deploy it and talk to it; downloads 270 MB",
+        files: files!("chat" => "": ["README.md", "job.toml", "train.jsonl", "questions.txt", "run.sh"]),
+        next: &["bash run.sh"],
+    },
+    Example {
         name: "churn",
         description: "a pipeline: prepare data, tune XGBoost, register, approve, deploy, monitor and score; needs Python",
         files: files!("churn" => "": [

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use algorithms::ExportedFile;
+use algorithms::{Adapting, ExportedFile};
 use api::schema::Engine;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Name};
@@ -31,20 +31,25 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
         None => default_output(&args.model, args.format)?,
     };
     check_output(&to)?;
-    if args.format == ExportFormat::Files {
+    if args.format == ExportFormat::Files && args.adapter.is_none() {
         return copy_files(global, &args.model, &to).await;
     }
-    let files = models::find(global, &args.model).await?;
-    let model = algorithms::algorithm(&files.descriptor.algorithm)
-        .and_then(|algorithm| algorithm.export(&files.descriptor, &files.weights))
-        .map_err(ServeError::from)?;
-    drop(files);
+    let ModelFiles { mut descriptor, weights, .. } = models::find(global, &args.model).await?;
+    if let Some(name) = &args.adapter {
+        let mut model = Adapting::new(&descriptor, &weights)?;
+        model.choose(name)?;
+        descriptor = model.descriptor();
+    }
+    let model = || {
+        let algorithm = algorithms::algorithm(&descriptor.algorithm);
+        algorithm.and_then(|it| it.export(&descriptor, &weights)).map_err(ServeError::from)
+    };
     let written = match args.format {
-        ExportFormat::Onnx => Written::File(model.into_onnx()?),
-        ExportFormat::Safetensors => Written::Folder(model.into_weights()?),
-        ExportFormat::Pytorch => Written::Folder(model.into_pytorch()?),
-        // Done before.
-        ExportFormat::Files => return Ok(()),
+        ExportFormat::Onnx => Written::File(model()?.into_onnx()?),
+        ExportFormat::Safetensors => Written::Folder(model()?.into_weights()?),
+        ExportFormat::Pytorch => Written::Folder(model()?.into_pytorch()?),
+        ExportFormat::Peft => Written::Folder(Adapting::new(&descriptor, &weights)?.to_peft()?),
+        ExportFormat::Files => return Err(CliError::usage("--adapter needs another --format")),
     };
     let staged = Staged::beside(&to)?;
     written.write(&staged.path).or_internal(unwritable(&to))?;
@@ -62,7 +67,7 @@ async fn copy_files(global: &Global, model: &str, to: &Path) -> Result<()> {
         return Err(CliError::usage(text).with_hint("export the models that it was made of"));
     }
     if !record.algorithm.is_empty() {
-        let files = ModelFiles::fetch(&store, &record.fact.key).await?;
+        let files = ModelFiles::fetch(&store, &record.fact).await?;
         return write_learned(global, model, &files, to);
     }
     write_files(global, &store, &Tree::of_model(&store, &record.fact.key).await?, &[], to).await
@@ -70,7 +75,7 @@ async fn copy_files(global: &Global, model: &str, to: &Path) -> Result<()> {
 
 /// Writes a learner's files for other software, or its own if it has none.
 fn write_learned(global: &Global, model: &str, files: &ModelFiles, to: &Path) -> Result<()> {
-    let ModelFiles { descriptor, weights } = files;
+    let ModelFiles { descriptor, weights, .. } = files;
     if algorithms::algorithm(&descriptor.algorithm)?.schema().engine == Engine::Network {
         let text = format!("model `{model}` is a neural network: choose another --format");
         return Err(CliError::usage(text));
@@ -206,6 +211,7 @@ fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
         ExportFormat::Onnx => format!("{name}.onnx"),
         ExportFormat::Safetensors => format!("{name}-safetensors"),
         ExportFormat::Pytorch => format!("{name}-pytorch"),
+        ExportFormat::Peft => format!("{name}-peft"),
         ExportFormat::Files => name.replace(':', "-"),
     }
     .into())

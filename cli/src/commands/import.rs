@@ -1,49 +1,167 @@
 //! `cluster import`: makes a model of the cluster from one of other software.
 
-use std::fs::File;
-use std::path::Path;
+pub mod published;
 
-use algorithms::import;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use algorithms::WeightFile;
+use algorithms::import::{self, Format, Source};
 use api::Name;
+use api::config::{ClusterConfig, StoreSection};
+use api::records::KIND_MODEL;
+use client::ClusterClient;
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::model::{Files, Model};
+use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
 use store::{Store, import_weights};
 
-use crate::args::{Global, Import};
-use crate::context::{Access, DIR_DEFAULT, Reader};
+use crate::args::{Global, Import, Weights};
+use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, LOGIN_FILE, Reader, login_folder};
+use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
+use crate::hub::{Address, Hub};
 use crate::output;
+
+/// The tag of a version that says which commit of the hub it has.
+const SOURCE_TAG: &str = "imported-from";
 
 /// `cluster import PATH`.
 pub async fn import(global: &Global, args: &Import) -> Result<()> {
-    let (access, section) = Access::find(global)?;
-    let name = args.name.clone().map_or_else(|| name_of(&args.path), Ok)?;
-    let mut model = import::open(&args.path)?;
-    if args.ignore_generation_config {
-        model.ignore_generation_config();
+    let new_dir = dir_without_cluster(global);
+    let found = new_dir.is_none().then(|| Access::find(global)).transpose()?;
+    let (name, path, source) = match Address::parse(&args.path.to_string_lossy())? {
+        Some(address) => {
+            let name = args.name.clone().map_or_else(|| name_after(address.stem()), Ok)?;
+            let hub = Hub::of_user()?;
+            let pinned = hub.pin(address).await?;
+            (name, hub.fetch(&pinned).await?, Some(pinned.source))
+        }
+        None => {
+            let stem = stem_of(&args.path)?;
+            (args.name.clone().map_or_else(|| name_after(&stem), Ok)?, args.path.clone(), None)
+        }
+    };
+    let format = args.weights.map(|weights| match weights {
+        Weights::F32 => Format::F32,
+        Weights::Bf16 => Format::Bf16,
+        Weights::Int8 => Format::Q8_0,
+        Weights::Int4 => Format::Q4_0,
+    });
+    let conversion =
+        Conversion { format, ignores_generation_config: args.ignore_generation_config, source };
+    let folder = match &found {
+        Some((access, _)) => staging(global, access)?,
+        None => tempfile::tempdir_in(".").or_internal("cannot write to the current folder")?,
+    };
+    let formats = conversion.run(&path, folder.path())?;
+    if let Some(dir) = new_dir {
+        create_cluster(global, dir).await?;
     }
-    model.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let folder = staging(global, &access)?;
-    let weights = folder.path().join("model.safetensors");
-    let bar = output::progress_bar("converting");
-    bar.set_length(model.tensors.list().iter().map(|(_, shape)| bytes_of(shape)).sum());
-    let file = File::create(&weights);
-    let file = file.or_internal(format!("cannot write `{}`", weights.display()))?;
-    let descriptor = algorithms::convert(model, &mut bar.wrap_write(file))?;
-    let json = serde_json::to_vec_pretty(&descriptor)
-        .map_err(|error| CliError::internal(error.to_string()))?;
-    bar.finish_and_clear();
-    let bar = output::progress_bar("copying to the store");
-    bar.set_length(weights.metadata().or_internal("the converted model is gone")?.len());
-    let store = Store::open(&section, &section.uri)?;
-    let fact =
-        import_weights(&store, &name, None, json.into(), &weights, &|bytes| bar.inc(bytes)).await?;
-    bar.finish_and_clear();
-    let cluster = Reader::open(global, &access).await?;
-    let size = output::bytes(fact.bytes);
-    let record = cluster.register(name, &descriptor.algorithm, fact).await?;
-    let id = &record.id;
-    let text = format!("imported `{id}` ({size}); serve it with: cluster serve {id}");
+    let (access, section) = found.map_or_else(|| Access::find(global), Ok)?;
+    let files = store(&section, &name, folder.path()).await?;
+    let size = output::bytes(files.fact.bytes);
+    let record = register(&*Reader::open(global, &access).await?, name, files, &conversion).await?;
+    let (id, formats) = (&record.id, names(&formats));
+    let text = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::result(global, &super::versions::document(&record, None), &text);
     Ok(())
+}
+
+/// The cluster's folder, if the command line means one in which none has ever run.
+fn dir_without_cluster(global: &Global) -> Option<PathBuf> {
+    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let login = login_folder().filter(|_| global.dir.is_none()).map(|it| it.join(LOGIN_FILE));
+    let mut traces =
+        [CLIENT_FILE, LOGIN_FILE, "raft"].map(|it| dir.join(it)).into_iter().chain(login);
+    (global.config.is_none() && !traces.any(|path| path.exists())).then_some(dir)
+}
+
+/// Makes a folder that of a stopped cluster, which can hold models.
+async fn create_cluster(global: &Global, dir: PathBuf) -> Result<()> {
+    eprintln!("creating a cluster in `{}` for the model; `cluster up` starts it", dir.display());
+    let options = EmbeddedOptions::local(global, dir, ClusterConfig::default(), 0);
+    let embedded = Embedded::start(EmbeddedOptions { workers: 0, ..options }).await?;
+    embedded.access.connect().await?.status().await?;
+    embedded.stop().await
+}
+
+/// How a model is converted.
+#[derive(Default)]
+struct Conversion {
+    /// The type of its matrices; absent: their own.
+    format: Option<Format>,
+    ignores_generation_config: bool,
+    source: Option<Source>,
+}
+
+impl Conversion {
+    /// Writes the two files of a model into the folder `to`. Returns the types of its matrices.
+    fn run(&self, path: &Path, to: &Path) -> Result<Vec<Format>> {
+        let mut model = import::open(path)?;
+        model.format = self.format;
+        if self.ignores_generation_config {
+            model.ignore_generation_config();
+        }
+        model.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
+        let (weights, bar) = (to.join(MODEL_WEIGHTS), output::progress_bar("converting"));
+        bar.set_length(model.bytes());
+        let unwritable = format!("cannot write to `{}`", to.display());
+        let file = File::create(&weights).or_internal(&unwritable)?;
+        let converted = algorithms::convert(model, &mut bar.wrap_write(&file));
+        bar.finish_and_clear();
+        let descriptor = algorithms::ModelDescriptor { source: self.source.clone(), ..converted? };
+        let json =
+            serde_json::to_vec_pretty(&descriptor).or_internal("cannot describe the model")?;
+        let written = std::fs::write(to.join(MODEL_DESCRIPTOR), json);
+        written.and_then(|()| file.sync_all()).or_internal(&unwritable)?;
+        let formats = WeightFile::open(&weights)?.formats();
+        if self.format.is_some_and(Format::is_quantised)
+            && !formats.iter().all(|it| it.is_quantised())
+        {
+            eprintln!(
+                "warning: matrices whose number of inputs is no multiple of 32 keep their type"
+            );
+        }
+        Ok(formats)
+    }
+
+    /// The value of [`SOURCE_TAG`]. Only a model that was imported as it is has just its address there.
+    fn tag(&self) -> Option<String> {
+        let address = Address::from(self.source.as_ref()?);
+        let format = self.format.map(|format| format!(" as {format}")).unwrap_or_default();
+        Some(format!("{address}{format}"))
+    }
+}
+
+fn names(formats: &[Format]) -> String {
+    Vec::from_iter(formats.iter().map(|format| format.name())).join(" and ")
+}
+
+/// Copies a converted model to the store.
+async fn store(section: &StoreSection, name: &Name, folder: &Path) -> Result<Files> {
+    let (weights, gone) = (folder.join(MODEL_WEIGHTS), "the converted model is gone");
+    let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(gone)?;
+    let algorithm = serve::read_descriptor(&json)?.algorithm;
+    let bar = output::progress_bar("copying to the store");
+    bar.set_length(weights.metadata().or_internal(gone)?.len());
+    let store = Store::open(section, &section.uri)?;
+    let fact =
+        import_weights(&store, name, None, json.into(), &weights, &|sent| bar.inc(sent)).await;
+    bar.finish_and_clear();
+    Ok(Files { algorithm, fact: fact? })
+}
+
+async fn register(
+    client: &ClusterClient,
+    name: Name,
+    Files { algorithm, fact }: Files,
+    conversion: &Conversion,
+) -> Result<RecordOf<Model>> {
+    let record = client.register(name, &algorithm, fact).await?;
+    let Some(tag) = conversion.tag() else { return Ok(record) };
+    client.tag(KIND_MODEL, &record.id, [(SOURCE_TAG.into(), tag)].into(), Vec::new()).await?;
+    Ok(client.record::<Model>(&record.id).await?)
 }
 
 /// An empty folder for the files of a model on their way to the store.
@@ -57,20 +175,21 @@ pub(super) fn staging(global: &Global, access: &Access) -> Result<tempfile::Temp
     folder.or_internal(format!("cannot write to `{}`", place.display()))
 }
 
-/// Every number takes four bytes.
-fn bytes_of(shape: &[usize]) -> u64 {
-    4 * shape.iter().map(|&size| size as u64).product::<u64>()
+/// The name of a folder, or that of a file without its ending.
+fn stem_of(path: &Path) -> Result<String> {
+    let absolute = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()));
+    let absolute =
+        absolute.map_err(|it| it.with_hint("a model of the Hugging Face hub is hf://ORG/NAME"))?;
+    let stem = if absolute.is_dir() { absolute.file_name() } else { absolute.file_stem() };
+    Ok(stem.unwrap_or_default().to_string_lossy().into_owned())
 }
 
-/// A name for the model in a file or folder: `smollm2-135m-instruct` for `SmolLM2-135M-Instruct.gguf`.
-fn name_of(path: &Path) -> Result<Name> {
-    let absolute = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;
-    let stem = if absolute.is_dir() { absolute.file_name() } else { absolute.file_stem() };
+/// A name for a model: `smollm2-135m-instruct` for `SmolLM2-135M-Instruct`.
+pub(super) fn name_after(stem: &str) -> Result<Name> {
     let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-    let name: String =
-        stem.unwrap_or_default().to_string_lossy().chars().take(63).map(legal).collect();
+    let name: String = stem.chars().take(63).map(legal).collect();
     name.trim_matches('-').parse().map_err(|_| {
-        CliError::usage(format!("cannot name a model after `{}`", path.display()))
-            .with_hint("give it a name with --name")
+        CliError::usage(format!("cannot name a model after `{stem}`"))
+            .with_hint("give it a name with `cluster import --name`")
     })
 }

@@ -1,5 +1,6 @@
 //! The list of commands. Each file beside it has the commands of one subject; a new one is entered only here.
 
+mod adapt;
 mod alarm;
 mod algorithms;
 mod audit;
@@ -74,6 +75,7 @@ mod workers;
 use clap::{CommandFactory, Parser, Subcommand};
 use coordinator_core::kinds::model::Approval;
 
+pub use self::import::published::for_sagemaker;
 pub use self::models::queued::Queued;
 pub use self::run::{exec, start_on_host};
 use crate::args::{self, DataCommand, Global};
@@ -191,6 +193,8 @@ pub enum Command {
     ModelGroup(registry::Group),
     /// Add a language model from Hugging Face or llama.cpp to the cluster's models.
     Import(args::Import),
+    /// Make a new version of a language model with other LoRA adapters, or with one merged into its weights.
+    Adapt(adapt::Adapt),
     /// Make one model of several, which answer in series or are called by their names.
     Combine(combine::Combine),
     /// List endpoints.
@@ -212,6 +216,8 @@ pub enum Command {
     Serve(args::Serve),
     /// Send a request to a model or an endpoint.
     Predict(args::Predict),
+    /// Talk to a language model. Each line of standard input is a message.
+    Chat(models::chat::Chat),
     /// Let a model answer all records of some files, and write its answers.
     Transform(Box<transform::Transform>),
     /// Let people label texts, images or videos in Label Studio, with the help of a model if you like.
@@ -375,11 +381,13 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Alarm(command) => alarm::execute(global, command).await,
         Command::Rollback(args) => endpoints::rollback(global, &args).await,
         Command::Import(args) => import::import(global, &args).await,
+        Command::Adapt(args) => adapt::adapt(global, &args).await,
         Command::Combine(args) => combine::combine(global, &args).await,
         Command::Endpoints => endpoints::list(global).await,
         Command::Deploy(args) => endpoints::deploy(global, &args).await,
         Command::Serve(args) => models::serve(global, &args).await,
         Command::Predict(args) => models::predict(global, &args).await,
+        Command::Chat(args) => models::chat::chat(global, &args).await,
         Command::Recommend(args) => recommend::recommend(global, &args).await,
         Command::Transform(args) => transform::transform(global, &args).await,
         Command::Label(args) => label::label(global, &args).await,

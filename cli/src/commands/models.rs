@@ -1,13 +1,13 @@
 //! Finds models by their names; `serve` and `predict`.
 
+pub(super) mod chat;
 mod parts;
 pub(super) mod queued;
 
 use std::io::Read;
-use std::ops::ControlFlow;
 use std::path::Path;
 
-use algorithms::{ModelDescriptor, Request, Response};
+use algorithms::{ModelDescriptor, Response};
 use api::job::ModelSection;
 use api::records::{KIND_MODEL, ModelRecord};
 use api::spec::chain::TARGET_CONTAINER;
@@ -23,9 +23,11 @@ use serve::{DESCRIPTOR_FILE, LoadedModel, ModelFiles, ServeError, Server, Server
 use store::{Store, StoreKey};
 use tokio_util::sync::CancellationToken;
 
+use super::import::published;
 use crate::args::{Global, Predict, Serve};
 use crate::context::{Access, Reader, load_config};
 use crate::error::{CliError, Context, Result};
+use crate::hub::Address;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{http, output};
 
@@ -57,6 +59,9 @@ pub(super) async fn ready(
     text: &str,
     runs: bool,
 ) -> Result<ModelRecord> {
+    if let Some(address) = Address::parse(text)? {
+        return Ok(model::flat(&published::in_cluster(global, client, address).await?));
+    }
     let mut found = registered(client, text).await?;
     if runs {
         if !text.contains([':', '@']) || found.spec.is_registered {
@@ -171,8 +176,11 @@ async fn load(global: &Global, model: &str, on_gpu: bool) -> Result<LoadedModel>
     Ok(files.load(on_gpu.then(serve::open_gpu).transpose()?)?)
 }
 
-/// The files of a model from a path, or from the cluster's registry.
+/// The files of a model from the hub, from a path, or from the cluster's registry.
 pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
+    if let Some(address) = Address::parse(model)? {
+        return Ok(ModelFiles::read(&published::on_this_machine(address).await?.0)?);
+    }
     if is_path(model, Path::new(model)) {
         return Ok(ModelFiles::read(Path::new(model))?);
     }
@@ -203,7 +211,7 @@ pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
         );
         return Err(CliError::usage(text).with_hint(hint));
     }
-    Ok(ModelFiles::fetch(&store, &record.fact.key).await?)
+    Ok(ModelFiles::fetch(&store, &record.fact).await?)
 }
 
 /// Whether `text` means the file or folder `path`. A folder without a model does not hide the model or endpoint of
@@ -228,7 +236,13 @@ pub(super) async fn base(
     folder: &Path,
     model: &mut ModelSection,
 ) -> Result<(String, ModelDescriptor)> {
-    let path = folder.join(&model.from);
+    let mut path = folder.join(&model.from);
+    let address = Address::parse(&model.from)?;
+    let is_published = address.is_some();
+    if let Some(address) = address.filter(|_| global.is_local || !has_running_cluster(global)) {
+        let (folder, exact) = published::on_this_machine(address).await?;
+        (path, model.from) = (folder, exact.to_string());
+    }
     if path.is_dir() && is_path(&model.from, &path) {
         let path = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;
         let json = std::fs::read(path.join(DESCRIPTOR_FILE));
@@ -236,7 +250,7 @@ pub(super) async fn base(
             json.or_usage(format!("model.from = `{}` has no {DESCRIPTOR_FILE}", model.from))?;
         return Ok((format!("file://{}", path.display()), serve::read_descriptor(&json)?));
     }
-    if model::name_in(&model.from).is_err() {
+    if !is_published && model::name_in(&model.from).is_err() {
         let text = format!("model.from = `{}`: there is no such folder", model.from);
         return Err(CliError::new(ExitClass::NotFound, text));
     }
@@ -254,6 +268,10 @@ pub(super) async fn base(
     model.from = record.id().to_string();
     let (store_uri, _) = crate::context::store_and_project(global).await;
     Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), serve::read_descriptor(&json)?))
+}
+
+fn has_running_cluster(global: &Global) -> bool {
+    Access::find(global).is_ok_and(|(access, _)| !access.is_stopped(global))
 }
 
 /// `cluster predict MODEL`.
@@ -290,16 +308,14 @@ pub async fn predict(global: &Global, args: &Predict) -> Result<()> {
     for request in &requests {
         model.predictor.check(request)?;
     }
-    if let ([Request::Generate(input)], true) = (&requests[..], args.stream && !global.json) {
+    let streams = args.stream && !global.json && requests.len() == 1;
+    if let Some(writer) = model.predictor.writer().filter(|_| streams) {
         parts::print(args.text.as_deref().unwrap_or_default().as_bytes());
-        let mut print = |text: &str| {
-            parts::print(text.as_bytes());
-            ControlFlow::Continue(())
-        };
-        let answer = cuda::catch(|| model.predictor.generate(input, &mut print));
+        let answers =
+            cuda::catch(|| writer.write(requests, &mut |part| parts::print(part.text.as_bytes())));
         output::line("");
-        if let Response::Text { forgotten, .. } = answer.map_err(ServeError::Gpu)?? {
-            warn_of_forgotten(forgotten.into());
+        if let Response::Text(written) = answers.map_err(ServeError::Gpu)?.remove(0)? {
+            warn_of_forgotten(written.forgotten.into());
         }
         return Ok(());
     }
@@ -325,7 +341,7 @@ fn print_answer(args: &Predict, answer: &Response) {
             }
         }
         Response::Body(_) => {}
-        Response::Text { text, forgotten, .. } => {
+        Response::Text(algorithms::Written { text, forgotten, .. }) => {
             warn_of_forgotten((*forgotten).into());
             output::line(&format!("{}{text}", args.text.as_deref().unwrap_or_default()));
         }
@@ -410,6 +426,9 @@ async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
         return Ok(None);
     }
     let Ok((access, _)) = Access::find(global) else { return Ok(None) };
+    if access.is_stopped(global) {
+        return Ok(None);
+    }
     let client = access.connect().await?;
     let runs = match client.record::<Endpoint>(name).await {
         // It may be the name of one variant's workload.
@@ -431,6 +450,31 @@ async fn endpoint_url(global: &Global, name: &str) -> Result<Option<String>> {
     }
 }
 
+/// A request to `url`, which belongs to what the user has called `name`.
+fn post(global: &Global, name: &str, url: &str) -> Result<reqwest::RequestBuilder> {
+    // No secret goes in plain text to an address that the user has typed.
+    if !name.starts_with("http:") {
+        return http::post(&Access::find(global)?.0, url);
+    }
+    let client = reqwest::Client::builder().build();
+    Ok(client.map_err(|error| http::no_answer(url, &error))?.post(url))
+}
+
+/// Turns a refusal into an error.
+async fn successful(who: &str, answer: reqwest::Response) -> Result<reqwest::Response> {
+    let status = answer.status();
+    let class = match status.as_u16() {
+        200..300 => return Ok(answer),
+        401 | 403 => ExitClass::Denied,
+        400..500 => ExitClass::Usage,
+        _ => ExitClass::Unavailable,
+    };
+    let text = answer.text().await.map_err(|error| http::no_answer(who, &error))?;
+    let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
+    let why = worker::plain(parts::error_in(&refusal).unwrap_or(text.trim()));
+    Err(CliError::new(class, format!("{who} answered {status}: {why}")))
+}
+
 async fn predict_remote(
     global: &Global,
     args: &Predict,
@@ -439,11 +483,7 @@ async fn predict_remote(
     body: Vec<u8>,
 ) -> Result<()> {
     let unreachable = |error: reqwest::Error| http::no_answer(url, &error);
-    // No secret goes in plain text to an address that the user has typed.
-    let request = match !args.model.starts_with("http:") {
-        true => http::post(&Access::find(global)?.0, url)?,
-        false => reqwest::Client::builder().build().map_err(unreachable)?.post(url),
-    };
+    let request = post(global, &args.model, url)?;
     let targets = [(TARGET_CONTAINER, &args.container), (TARGET_MODEL, &args.target_model)];
     let request = targets.into_iter().fold(request, |request, target| match target {
         (header, Some(name)) => request.header(header, name),
@@ -462,17 +502,7 @@ async fn predict_remote(
     let container = answer.headers().get(gateway::CONTAINER_HEADER);
     let container = container.and_then(|name| name.to_str().ok());
     let who = container.map_or(url.to_owned(), |name| format!("container `{name}` of {url}"));
-    let text = answer.text().await.map_err(unreachable)?;
-    if !status.is_success() {
-        let class = match status.as_u16() {
-            401 | 403 => ExitClass::Denied,
-            400..500 => ExitClass::Usage,
-            _ => ExitClass::Unavailable,
-        };
-        let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-        let why = refusal["error"].as_str().unwrap_or(text.trim());
-        return Err(CliError::new(class, format!("{who} answered {status}: {why}")));
-    }
+    let text = successful(&who, answer).await?.text().await.map_err(unreachable)?;
     match serde_json::from_str::<Response>(&text) {
         Ok(answer) if !global.json => print_answer(args, &answer),
         _ => output::line(text.trim_end()),

@@ -235,6 +235,7 @@ fn pairs(option: &str, texts: &[String]) -> Result<BTreeMap<String, Value>> {
 }
 
 async fn run(global: &Global, args: &Start) -> Result<()> {
+    let global = &Global { is_local: args.local, ..global.clone() };
     let checked = read(global, &args.pipeline, &args.overrides).await?;
     if let Some(checked) = &checked {
         // Before it replaces what was saved.

@@ -38,6 +38,7 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
         output::json(&serde_json::json!({
             "job": spec.name,
             "parameters": parameters(&work.sizes),
+            "adapter_parameters": work.sizes.adapter * work.sizes.layers,
             "ranks": cluster.ranks(),
             "recommended": best.as_ref().ok(),
             "given": given,
@@ -77,6 +78,12 @@ pub async fn show(global: &Global, args: &Args) -> Result<()> {
         ));
         let advice = "With \"tf32\" or \"bf16\", matrix products run on the tensor cores, several times faster.\n";
         output::line(if work.precision == Precision::F32 { advice } else { "" });
+    }
+    if work.sizes.adapter > 0 {
+        output::line(
+            "The memory is that of training the adapter. The times are those of training all weights: an adapter takes \
+             about a third less, and exchanges almost nothing between data ranks.\n",
+        );
     }
     if work.lanes < cluster.ranks() {
         output::line(&format!(

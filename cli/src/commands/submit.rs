@@ -127,6 +127,7 @@ pub fn pack_progress() -> impl FnMut(u64, u64) {
 
 /// `cluster submit`.
 pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
+    let global = &Global { is_local: args.local, ..global.clone() };
     if let Some(flow) = super::flow::of_file(args) {
         return super::flow::start(global, &flow).await;
     }

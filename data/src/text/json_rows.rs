@@ -1,10 +1,16 @@
 //! The shapes that rows of JSON have in data for language models, and the text of a row.
 
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::Deserialize;
+use serde_json::error::Category;
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use crate::text::conversation::{Message, is_blank, read_messages};
-use crate::text::layout::{Render, Text, TextLayout};
+use crate::text::conversation::{Conversation, Message, is_blank, read_messages};
+use crate::text::layout::{Part, Text, TextLayout};
+use crate::text::tools::read_tools;
 
 /// Names of the key or column with the text; the first one that a file has is used.
 pub(crate) const NAMES: [&str; 2] = ["text", "content"];
@@ -20,6 +26,8 @@ const EXCHANGES: [[&str; 2]; 7] = [
     ["chosen", "rejected"],
     ["role", "content"],
 ];
+/// The key with further variables of the chat template.
+const VARIABLES: &str = "chat_template_kwargs";
 /// What to do about rows that cannot be read.
 pub(crate) const EXPECTED: &str =
     "write JSON lines with `text`, with `messages`, or with `prompt` and `completion`";
@@ -53,11 +61,23 @@ fn text_under(row: &str, key: &str) -> Option<String> {
 }
 
 impl Shape {
-    /// The shape of a file with this first row, if it has a known one.
+    /// The shape of a file with these first rows, if it has a known one.
     ///
     /// # Errors
     /// If such rows are meant for training, but cannot be used.
-    pub(crate) fn of(row: &str, layout: TextLayout<'_>) -> Result<Option<Self>, String> {
+    pub(crate) fn of_rows<'a>(
+        mut rows: impl Iterator<Item = &'a str>,
+        layout: TextLayout<'_>,
+    ) -> Result<Option<Self>, String> {
+        let first = Self::of(rows.next().unwrap_or_default(), layout)?;
+        // A damaged first example is named like any other.
+        let later = rows.filter_map(|row| Self::of(row, layout).ok()?);
+        let mut examples =
+            later.filter(|it| layout.tuning.is_some() && !matches!(it, Self::Text(_)));
+        Ok(first.or_else(|| examples.next()))
+    }
+
+    fn of(row: &str, layout: TextLayout<'_>) -> Result<Option<Self>, String> {
         // A list would be read as the values of `Line`.
         if !layout.texts_only && !row.trim_start().starts_with('{') {
             return Ok(None);
@@ -97,36 +117,110 @@ impl Shape {
     }
 
     /// The text of a row, or why it has none.
-    pub(crate) fn read(self, row: &str, render: Option<Render<'_>>) -> Result<Text, String> {
+    pub(crate) fn read(self, row: &str, layout: TextLayout<'_>) -> Result<Text, String> {
         if let Self::Text(key) = self {
             return text_under(row, key).map(Text::from).ok_or_else(|| "has no text".into());
         }
-        let mut keys: Map<String, Value> =
-            serde_json::from_str(row).map_err(|_| "is not an object in JSON")?;
-        let mut take = |key: &str| keys.remove(key).unwrap_or_default();
-        if let Some(key) = ["tools", "functions"].into_iter().find(|key| !is_blank(&take(key))) {
-            return Err(format!("has `{key}`, which are not supported"));
+        let row = Row::parse(row)?;
+        if row.has("functions") {
+            return Err("has `functions`, which are not supported: write them as `tools`".into());
         }
-        let mut messages = match take("system") {
-            Value::String(content) if !content.is_empty() => {
-                vec![Message { role: "system".into(), content }]
+        let mut talk = Conversation::default();
+        let system = row.text("system").filter(|system| !system.is_empty());
+        talk.messages.extend(system.map(|system| Message::new("system", system)));
+        // Those that the loss does not count.
+        let mut left_out = BTreeSet::new();
+        let keys = match (self, row.text("prompt"), row.text("completion")) {
+            (Self::Conversation(key), ..) => vec![key],
+            (_, Some(prompt), Some(completion))
+                if talk.messages.is_empty() && !row.has("tools") =>
+            {
+                let passage = layout.tuning.map(|tuning| tuning.completion(prompt, completion));
+                let passages = passage.transpose()?.into_iter().collect();
+                return Ok(Text { passages, ..format!("{prompt}{completion}").into() });
             }
-            _ => Vec::new(),
+            _ => vec!["prompt", "completion"],
         };
-        match (self, take("prompt"), take("completion")) {
-            (Self::Conversation(key), ..) => messages.extend(read_messages(key, take(key))?),
-            (_, Value::String(prompt), Value::String(completion)) if messages.is_empty() => {
-                return Ok((prompt + &completion).into());
-            }
-            (_, prompt, completion) => {
-                messages.extend(read_messages("prompt", prompt)?);
-                messages.extend(read_messages("completion", completion)?);
-            }
+        for key in keys {
+            left_out.extend(0..talk.messages.len());
+            let (list, unweighted) = match layout.tuning {
+                Some(tuning) if !tuning.counts_all => without_weights(row.json(key)),
+                _ => (row.json(key).into(), Vec::new()),
+            };
+            left_out.extend(unweighted.into_iter().map(|at| talk.messages.len() + at));
+            talk.messages.extend(read_messages(key, &list)?);
         }
-        if messages.is_empty() {
+        if talk.messages.is_empty() {
             return Err("has no messages".into());
         }
-        let render = render.ok_or(NO_TEMPLATE)?;
-        Ok(Text { content: render(&messages)?, is_rendered: true })
+        let render = layout.render.ok_or(NO_TEMPLATE)?;
+        let Some(tuning) = layout.tuning else {
+            // Earlier releases have left such rows out, and their jobs must find the same tokens.
+            let is_plain = |one: &Message| *one == Message::new(&one.role, one.content.as_str());
+            if row.has("tools") || !talk.messages.iter().all(is_plain) {
+                return Err(
+                    "has tools or reasoning, which need `loss_on` = \"answers\" or \"all\"".into(),
+                );
+            }
+            return Ok(Text { is_rendered: true, ..render(&talk, Part::Whole)?.into() });
+        };
+        if row.has("tools") {
+            talk.tools = read_tools("tools", row.json("tools"))?;
+        }
+        if row.has(VARIABLES) {
+            let variables = serde_json::from_str::<Keys<'_>>(row.json(VARIABLES));
+            let variables = variables.map_err(|_| format!("`{VARIABLES}` must be an object"))?;
+            talk.variables =
+                variables.into_iter().map(|(key, it)| (key, it.get().into())).collect();
+        }
+        let content = render(&talk, Part::Whole)?;
+        let passages =
+            tuning.conversation((&talk, &content), |at| !left_out.contains(&at), render)?;
+        Ok(Text { content, is_rendered: true, passages })
     }
+}
+
+type Keys<'a> = BTreeMap<String, &'a RawValue>;
+
+/// An object, also as it was written: templates show the keys of tools in their order.
+struct Row<'a>(Map<String, Value>, Keys<'a>);
+
+impl<'a> Row<'a> {
+    fn parse(row: &'a str) -> Result<Self, String> {
+        let both =
+            serde_json::from_str(row).and_then(|all| Ok(Self(all, serde_json::from_str(row)?)));
+        both.map_err(|error| match error.classify() {
+            Category::Eof => "is not an object in JSON: it is cut off".into(),
+            Category::Syntax => format!("is not an object in JSON: see column {}", error.column()),
+            _ => "is not an object in JSON".into(),
+        })
+    }
+
+    fn has(&self, key: &str) -> bool {
+        self.0.get(key).is_some_and(|value| !is_blank(value))
+    }
+
+    fn text(&self, key: &str) -> Option<&str> {
+        self.0.get(key)?.as_str()
+    }
+
+    fn json(&self, key: &str) -> &'a str {
+        self.1.get(key).map_or("null", |value| value.get())
+    }
+}
+
+/// A list of messages without `"weight": 0`, OpenAI's mark of a message that is not to be learnt, and the places of those.
+fn without_weights(list: &str) -> (Cow<'_, str>, Vec<usize>) {
+    let mut messages = serde_json::from_str::<Vec<Keys<'_>>>(list).unwrap_or_default();
+    let mut places = Vec::new();
+    for (at, keys) in messages.iter_mut().enumerate() {
+        if keys.get("weight").is_some_and(|weight| weight.get().parse() == Ok(0.0)) {
+            keys.remove("weight");
+            places.push(at);
+        }
+    }
+    if places.is_empty() {
+        return (list.into(), places);
+    }
+    (serde_json::to_string(&messages).expect("it was JSON").into(), places)
 }

@@ -1,13 +1,25 @@
 //! How texts and conversations become one sequence of tokens.
 
-use crate::text::conversation::Message;
+use crate::text::answers::{Passage, Tuning};
+use crate::text::conversation::Conversation;
 use crate::tokenizer::TextTokenizer;
 
 /// Tokens of white space that a chat template may put after its end token.
 const BLANKS_MAX: usize = 2;
 
 /// Makes a text of a conversation, or says why it cannot.
-pub type Render<'a> = &'a (dyn Fn(&[Message]) -> Result<String, String> + Sync);
+pub type Render<'a> = &'a (dyn Fn(&Conversation, Part) -> Result<String, String> + Sync);
+
+/// Which messages of a conversation are rendered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// All. It is an error if the template leaves one out.
+    Whole,
+    /// So many.
+    First(usize),
+    /// So many, and what begins the assistant's next message.
+    Prompt(usize),
+}
 
 /// What a model needs of its training data. The default is the layout of a pack.
 #[derive(Clone, Copy, Default)]
@@ -18,6 +30,8 @@ pub struct TextLayout<'a> {
     pub marks: Option<Marks<'a>>,
     /// None: conversations are refused.
     pub render: Option<Render<'a>>,
+    /// None: rows with answers are joined and cut like other texts.
+    pub tuning: Option<Tuning<'a>>,
 }
 
 /// The tokens with which a model's texts begin and end.
@@ -35,11 +49,13 @@ pub(crate) struct Text {
     pub(crate) content: String,
     /// A chat template has made it, and so has decided how it begins.
     pub(crate) is_rendered: bool,
+    /// Its tokens, if it is a whole example.
+    pub(crate) passages: Vec<Passage>,
 }
 
 impl From<String> for Text {
     fn from(content: String) -> Self {
-        Self { content, is_rendered: false }
+        Self { content, is_rendered: false, passages: Vec::new() }
     }
 }
 

@@ -193,11 +193,7 @@ impl<'a, W: Write> Packer<'a, W> {
             findings.warn("nothing separates the texts: the tokenizer has no known end token");
         }
         self.write_waiting()?;
-        if let Some(letter) = self.unknown {
-            findings.warn(format!(
-                "characters for which the tokenizer has no token are left out, such as {letter:?}"
-            ));
-        }
+        findings.unknown_character(self.unknown);
         Ok(())
     }
 
@@ -297,7 +293,7 @@ impl Drop for Partial {
 mod tests {
     use super::*;
     use crate::dataset::Dataset;
-    use crate::{Channel, Message, open_text, open_tokens};
+    use crate::{Channel, Conversation, open_text, open_tokens};
 
     fn run(
         inputs: &[&Path],
@@ -445,9 +441,9 @@ mod tests {
         }
         run(&[&at("a.jsonl")], &at("a.pack"), Some(&at("tokenizer.json"))).expect("packs");
         let tokenizer = TextTokenizer::from_json(WORDS).expect("valid");
-        let render = |messages: &[Message]| Ok(format!("{} </s>", messages[0].content));
+        let render = |talk: &Conversation, _| Ok(format!("{} </s>", talk.messages[0].content));
         let marks = Some(Marks { start: Some(1), ends: &[2, 300] });
-        let layout = TextLayout { texts_only: false, marks, render: Some(&render) };
+        let layout = TextLayout { marks, render: Some(&render), ..TextLayout::default() };
         let texts = [1u16, 0, 0, 2, 1, 0, 2];
         for (name, tokens) in
             [("a.jsonl", &texts[..]), ("a.pack", &texts), ("b.jsonl", &[0, 300, 0, 300])]

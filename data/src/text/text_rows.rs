@@ -12,7 +12,7 @@ use crate::error::DataError;
 use crate::findings::Findings;
 use crate::rows::parquet_file::ParquetFile;
 use crate::text::json_rows::{EXPECTED, NAMES, Shape};
-use crate::text::layout::{Render, Text};
+use crate::text::layout::{Text, TextLayout};
 
 /// Rows parsed at once.
 const BATCH_ROWS: usize = 1024;
@@ -41,6 +41,7 @@ fn damaged(error: &dyn std::fmt::Display) -> String {
 pub(crate) struct TextRows<'a> {
     /// The file's name in messages.
     pub(crate) file: &'a str,
+    pub(crate) layout: TextLayout<'a>,
     pub(crate) findings: &'a mut Findings,
     pub(crate) each: &'a mut dyn FnMut(Text) -> Result<(), DataError>,
 }
@@ -52,14 +53,14 @@ impl TextRows<'_> {
         mut rows: impl Iterator<Item = (u64, &'r str)>,
         unit: &str,
         shape: Shape,
-        render: Option<Render<'_>>,
     ) -> Result<(), DataError> {
+        let layout = self.layout;
         loop {
             let batch: Vec<(u64, &str)> = rows.by_ref().take(BATCH_ROWS).collect();
             if batch.is_empty() {
                 return Ok(());
             }
-            let texts = batch.par_iter().map(|(at, row)| (*at, shape.read(row, render)));
+            let texts = batch.par_iter().map(|(at, row)| (*at, shape.read(row, layout)));
             for (at, text) in texts.collect::<Vec<_>>() {
                 self.add(text, &format!("{unit} {at}"))?;
             }
@@ -107,7 +108,14 @@ impl TextRows<'_> {
             Ok(text) if text.content.contains('\0') => {
                 self.findings.unusable_sample("the text has a zero byte", place());
             }
-            Ok(text) => return (self.each)(text),
+            Ok(text) => {
+                let length = text.passages.iter().map(|one| one.tokens.len()).max().unwrap_or(0);
+                let Some(tuning) = self.layout.tuning.filter(|it| length > it.length_max) else {
+                    return (self.each)(text);
+                };
+                let what = format!("{} has {length} tokens", place());
+                self.findings.long_sample(what, tuning.length_max, tuning.if_longer);
+            }
         }
         Ok(())
     }

@@ -2,6 +2,8 @@
 //!
 //! Window `i` holds the tokens `i·L ..= i·L + L`: L inputs, and the L tokens that follow each of
 //! them. So no token is a target twice. The last tokens are left out if they do not fill a window.
+//!
+//! A channel with conversations or completions has whole examples instead, if the layout asks for them.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -17,8 +19,10 @@ use crate::error::DataError;
 use crate::files::limits::{CHANNEL_BYTES_MAX, VOCABULARY_MAX};
 use crate::files::source::Source;
 use crate::findings::Findings;
-use crate::text::conversation::Message;
-use crate::text::layout::{Marks, Text, TextLayout};
+use crate::text::answers::Tuning;
+use crate::text::conversation::Conversation;
+use crate::text::examples::{Collector, Examples};
+use crate::text::layout::{Marks, Part, Text, TextLayout};
 use crate::text::pack::{BYTE_VOCABULARY, MAGIC, PackHeader, TokenWriter, Width};
 use crate::text::packer::Packer;
 use crate::text::{self, SEPARATOR};
@@ -33,6 +37,8 @@ pub struct TokenDataset {
     /// The first window of this part, and how many it has.
     first: u64,
     count: u64,
+    /// If there are any, they are the samples.
+    examples: Option<Arc<Examples>>,
     report: Arc<ChannelReport>,
 }
 
@@ -59,10 +65,19 @@ pub fn open_tokens(
     sequence_length: usize,
     vocabulary: usize,
 ) -> Result<TokenDataset, DataError> {
-    let render =
-        |messages: &[Message]| Ok(messages.iter().map(|one| &*one.content).collect::<String>());
-    let layout = TextLayout { render: Some(&render), ..TextLayout::default() };
-    open_text(channel, sequence_length, vocabulary, &TextTokenizer::bytes(), layout)
+    let render = |talk: &Conversation, part| {
+        let count = match part {
+            Part::Whole => talk.messages.len(),
+            Part::First(count) | Part::Prompt(count) => count,
+        };
+        Ok(talk.messages[..count].iter().flat_map(|one| [&*one.content, "\n"]).collect::<String>())
+    };
+    let (tokenizer, marks) = (&TextTokenizer::bytes(), Marks { start: None, ends: &[0x0a] });
+    let tuning =
+        Tuning { tokenizer, marks, counts_all: false, length_max: 1 << 24, if_longer: "divide it" };
+    let layout =
+        TextLayout { render: Some(&render), tuning: Some(tuning), ..TextLayout::default() };
+    open_text(channel, sequence_length, vocabulary, tokenizer, layout)
 }
 
 /// The same, but text files give the tokens of `tokenizer`, in the layout that a model needs.
@@ -75,7 +90,8 @@ pub fn open_text(
 ) -> Result<TokenDataset, DataError> {
     let source = channel.source();
     let mut findings = Findings::new(&source);
-    let sequence = if is_pack(&source)? {
+    let mut examples = Collector::new(&source, layout.tuning);
+    let mut sequence = if is_pack(&source)? {
         findings.used_file();
         let pack = read_pack(&source)?;
         match layout.marks {
@@ -83,9 +99,15 @@ pub fn open_text(
             None => pack,
         }
     } else if tokenizer.json().is_some() {
-        encode_texts(&source, channel.allow_skipped, tokenizer, layout, &mut findings)?
+        encode_texts(
+            &source,
+            channel.allow_skipped,
+            tokenizer,
+            layout,
+            (&mut findings, &mut examples),
+        )?
     } else {
-        read_texts(&source, channel.allow_skipped, layout, &mut findings)?
+        read_texts(&source, channel.allow_skipped, layout, (&mut findings, &mut examples))?
     };
     if sequence.vocabulary as usize > vocabulary {
         return Err(source.malformed(format!(
@@ -96,6 +118,14 @@ pub fn open_text(
     }
     if sequence_length == 0 {
         return Err(DataError::Mismatch("the sequence length is 0, expected at least 1".into()));
+    }
+    let texts = sequence.width.decode(&sequence.bytes);
+    if let Some(examples) = examples.finish(texts, sequence_length, &mut findings) {
+        (sequence.bytes, sequence.digest) = (Vec::new(), examples.digest());
+        let (sequence, count) = (Arc::new(sequence), examples.samples());
+        let report = Arc::new(findings.of_text(examples.tokens(), count));
+        let examples = Some(Arc::new(examples));
+        return Ok(TokenDataset { sequence, sequence_length, first: 0, count, examples, report });
     }
     let tokens = sequence.len();
     let count = tokens.saturating_sub(1) / sequence_length as u64;
@@ -111,7 +141,8 @@ pub fn open_text(
         findings.note(format!("the last {rest} tokens fill no sample and are not used"));
     }
     let report = Arc::new(findings.of_text(tokens, count));
-    Ok(TokenDataset { sequence: Arc::new(sequence), sequence_length, first: 0, count, report })
+    let sequence = Arc::new(sequence);
+    Ok(TokenDataset { sequence, sequence_length, first: 0, count, examples: None, report })
 }
 
 impl Sequence {
@@ -203,11 +234,12 @@ fn read_texts(
     source: &Source<'_>,
     allow_skipped: bool,
     layout: TextLayout<'_>,
-    findings: &mut Findings,
+    (findings, examples): (&mut Findings, &mut Collector<'_>),
 ) -> Result<Sequence, DataError> {
     let (mut bytes, mut texts) = (Vec::new(), 0);
     for file in text::gather(&[*source], &[], findings)? {
-        file.read(layout, findings, &mut |Text { content: text, .. }| {
+        file.read(layout, findings, &mut |text| {
+            let Some(Text { content: text, .. }) = examples.take(text)? else { return Ok(()) };
             texts += 1;
             if bytes.is_empty() {
                 bytes = text.into_bytes();
@@ -223,11 +255,21 @@ fn read_texts(
             Ok(())
         })?;
     }
-    if bytes.is_empty() {
+    check_texts(source, findings, texts + examples.count(), allow_skipped)?;
+    Ok(Sequence::of_bytes(bytes))
+}
+
+/// An error if there are no texts, or if too much was left out.
+fn check_texts(
+    source: &Source<'_>,
+    findings: &Findings,
+    texts: u64,
+    allow_skipped: bool,
+) -> Result<(), DataError> {
+    if texts == 0 && (allow_skipped || !findings.lacks_samples()) {
         return Err(source.malformed(format!("holds no text{}", findings.describe_left_out())));
     }
-    findings.check(source, texts, allow_skipped)?;
-    Ok(Sequence::of_bytes(bytes))
+    findings.check(source, texts, allow_skipped)
 }
 
 /// The tokens that a pack of the same texts has.
@@ -236,19 +278,18 @@ fn encode_texts(
     allow_skipped: bool,
     tokenizer: &TextTokenizer,
     layout: TextLayout<'_>,
-    findings: &mut Findings,
+    (findings, examples): (&mut Findings, &mut Collector<'_>),
 ) -> Result<Sequence, DataError> {
     let vocabulary = tokenizer.vocabulary() as u32;
     let mut packer =
         Packer::new(source, tokenizer, layout.marks, TokenWriter::new(Vec::new(), vocabulary));
     for file in text::gather(&[*source], &[], findings)? {
-        file.read(layout, findings, &mut |text| packer.add(text))?;
+        file.read(layout, findings, &mut |text| {
+            examples.take(text)?.map_or(Ok(()), |text| packer.add(text))
+        })?;
     }
     packer.finish(findings)?;
-    if packer.texts == 0 {
-        return Err(source.malformed(format!("holds no text{}", findings.describe_left_out())));
-    }
-    findings.check(source, packer.texts, allow_skipped)?;
+    check_texts(source, findings, packer.texts + examples.count(), allow_skipped)?;
     let (bytes, _, digest, _) = packer.writer.finish();
     let digest = digest.to_hex().to_string();
     let (width, tokenizer) = (Width::of(vocabulary), tokenizer.json().unwrap_or_default().into());
@@ -268,18 +309,29 @@ impl TokenDataset {
 
     /// The byte between texts, if the tokens are bytes of several texts.
     pub fn separating_byte(&self) -> Option<u32> {
-        let is_there = self.tokenizer().is_none() && self.sequence.bytes.contains(&SEPARATOR);
-        is_there.then_some(SEPARATOR.into())
+        let is_there = self.is_packed() || self.sequence.bytes.contains(&SEPARATOR);
+        (is_there && self.tokenizer().is_none()).then_some(SEPARATOR.into())
     }
 
     /// Tokens in the whole sequence, before any split.
     pub fn tokens(&self) -> u64 {
-        self.sequence.len()
+        self.report.tokens.unwrap_or_default()
     }
 
-    /// Sets the last `fraction` of the windows aside for validation. No second part when either
+    /// Sets the last `fraction` of the windows aside for validation, or that share of the examples. No second part when either
     /// would be empty. Both keep the digest of the whole.
     pub fn split(self, fraction: f32) -> (Self, Option<Self>) {
+        if let Some(examples) = &self.examples {
+            let part = |examples: Examples| Self {
+                count: examples.samples(),
+                examples: Some(Arc::new(examples)),
+                ..self.clone()
+            };
+            return match examples.split(fraction.clamp(0.0, 1.0).into()) {
+                Some([train, validation]) => (part(train), Some(part(validation))),
+                None => (self, None),
+            };
+        }
         let share = f64::from(fraction.clamp(0.0, 1.0)) * self.count as f64;
         let held_out = share.round() as u64;
         if held_out == 0 || held_out >= self.count {
@@ -301,16 +353,17 @@ impl Dataset for TokenDataset {
         indices: &[u64],
         _augment: Option<StepKey>,
     ) -> Result<Microbatch, DataError> {
+        let count = self.count;
+        if let Some(index) = indices.iter().find(|index| **index >= count) {
+            return Err(DataError::Mismatch(format!("sample {index} of a set of {count} samples")));
+        }
+        if let Some(examples) = &self.examples {
+            return Ok(examples.microbatch(indices));
+        }
         let (length, width) = (self.sequence_length, self.sequence.width);
         let size = indices.len() * length;
         let (mut inputs, mut targets) = (Vec::with_capacity(size), Vec::with_capacity(size));
         for &index in indices {
-            if index >= self.count {
-                let count = self.count;
-                return Err(DataError::Mismatch(format!(
-                    "sample {index} of a set of {count} samples"
-                )));
-            }
             let from = (self.first + index) as usize * length * width.bytes();
             let window = &self.sequence.bytes[from..from + (length + 1) * width.bytes()];
             let (head, tail) = (&window[..length * width.bytes()], &window[width.bytes()..]);
@@ -324,7 +377,12 @@ impl Dataset for TokenDataset {
             targets: Tensor::<1, Int>::from_data(targets, &Device::flex()),
             samples: indices.len() as u64,
             tokens: size as u64,
+            packing: None,
         })
+    }
+
+    fn is_packed(&self) -> bool {
+        self.examples.is_some()
     }
 
     fn digest(&self) -> &str {

@@ -1,13 +1,15 @@
 //! Text from tokens that come one by one.
 
+use std::ops::Deref;
+
 use tokenizers::Tokenizer;
 
 use super::text_tokenizer::{Kind, TextTokenizer};
 
 /// Text from a stream of tokens. A piece never ends inside a character: an incomplete one waits for
 /// the next token, and becomes U+FFFD if there is none.
-pub struct TextStream<'a> {
-    tokenizer: &'a TextTokenizer,
+pub struct TextStream<T> {
+    tokenizer: T,
     /// Bytes of a character that is not complete.
     bytes: Vec<u8>,
     /// All tokens so far (tokenizer.json only).
@@ -19,15 +21,15 @@ pub struct TextStream<'a> {
     context: usize,
 }
 
-impl<'a> TextStream<'a> {
+impl<T: Deref<Target = TextTokenizer> + Clone> TextStream<T> {
     /// After the tokens of a prompt. Some tokenizers drop the first blank of a text.
-    pub(super) fn new(tokenizer: &'a TextTokenizer, prompt: &[u32]) -> Self {
+    pub fn new(tokenizer: T, prompt: &[u32]) -> Self {
         Self { tokenizer, bytes: Vec::new(), ids: prompt.to_vec(), shown: prompt.len(), context: 0 }
     }
 
     /// The text that `token` completes; empty while a character is incomplete.
     pub fn push(&mut self, token: u32) -> String {
-        match &self.tokenizer.kind {
+        match &self.tokenizer.clone().kind {
             // A vocabulary padded beyond 256 has tokens without a meaning.
             Kind::Bytes => match u8::try_from(token) {
                 Ok(byte) => {
@@ -45,7 +47,7 @@ impl<'a> TextStream<'a> {
 
     /// The rest of the text: an incomplete character as U+FFFD.
     pub fn finish(&mut self) -> String {
-        match &self.tokenizer.kind {
+        match &self.tokenizer.clone().kind {
             Kind::Bytes => String::from_utf8_lossy(&std::mem::take(&mut self.bytes)).into_owned(),
             Kind::Json { tokenizer, .. } => self.piece(tokenizer, true),
         }

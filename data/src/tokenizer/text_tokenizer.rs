@@ -1,7 +1,7 @@
 //! Turns text into tokens, for packs, jobs and endpoints.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use tokenizers::{PostProcessor, PostProcessorWrapper, Tokenizer};
@@ -128,6 +128,40 @@ impl TextTokenizer {
         })
     }
 
+    /// For every token: the bytes that it adds to a text, and whether it is special. A special token
+    /// has its name.
+    pub fn spelling(&self) -> Vec<(Vec<u8>, bool)> {
+        let Some(tokenizer) = self.library() else {
+            return (0..=u8::MAX).map(|byte| (vec![byte], false)).collect();
+        };
+        let decode = |ids: &[u32]| tokenizer.decode(ids, false).unwrap_or_default();
+        // After another token, because some tokenizers drop the first blank of a text.
+        let is_whole = |id: &u32| {
+            let text = decode(&[*id]);
+            !self.is_special(*id) && !text.is_empty() && text.chars().all(char::is_alphanumeric)
+        };
+        let first = Vec::from_iter((0..self.vocabulary() as u32).find(is_whole));
+        let before = decode(&first);
+        let bytes: BTreeMap<char, u8> = byte_letters().zip(0..=u8::MAX).collect();
+        // A part of a character is written `<0xC3>`, or with a letter for each byte.
+        let raw = |id| {
+            let name = self.token(id)?;
+            match name.strip_prefix("<0x").and_then(|rest| rest.strip_suffix('>')) {
+                Some(digits) => u8::from_str_radix(digits, 16).ok().map(|byte| vec![byte]),
+                None => name.chars().map(|letter| bytes.get(&letter).copied()).collect(),
+            }
+        };
+        let spell = |id| {
+            if self.is_special(id) {
+                return (self.token(id).unwrap_or_default().into_bytes(), true);
+            }
+            let text = decode(&[&first[..], &[id]].concat());
+            let raw = text.contains(char::REPLACEMENT_CHARACTER).then(|| raw(id)).flatten();
+            (raw.unwrap_or_else(|| text.strip_prefix(&before).unwrap_or(&text).into()), false)
+        };
+        (0..self.vocabulary() as u32).map(spell).collect()
+    }
+
     /// Whether tokens are at most white space.
     pub(crate) fn is_blank(&self, tokens: &[u32]) -> bool {
         let mut stream = self.stream(&[]);
@@ -190,7 +224,7 @@ impl TextTokenizer {
     }
 
     /// Begins to turn the tokens that follow a prompt into text, piece by piece.
-    pub fn stream(&self, prompt: &[u32]) -> TextStream<'_> {
+    pub fn stream(&self, prompt: &[u32]) -> TextStream<&Self> {
         TextStream::new(self, prompt)
     }
 }
@@ -202,15 +236,20 @@ fn added_start(tokenizer: &Tokenizer) -> Option<u32> {
     is_special.then(|| encoding.get_ids().first().copied())?
 }
 
-/// A tokenizer.json in which every byte is its own token. Such a file holds characters, not bytes: as
-/// GPT-2 did, those that print stand for themselves, and the others for one each from U+0100 on.
-fn bytes_json() -> Value {
+/// The letters for all bytes. A tokenizer.json holds characters, not bytes: as GPT-2 did, those that
+/// print stand for themselves, and the others for one each from U+0100 on.
+fn byte_letters() -> impl Iterator<Item = char> {
     let mut others = '\u{100}'..;
-    let letter = |byte: u8| match byte {
+    let letter = move |byte: u8| match byte {
         b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff => Some(char::from(byte)),
         _ => others.next(),
     };
-    let letters = (0..=u8::MAX).filter_map(letter);
+    (0..=u8::MAX).filter_map(letter)
+}
+
+/// A tokenizer.json in which every byte is its own token.
+fn bytes_json() -> Value {
+    let letters = byte_letters();
     let vocabulary: serde_json::Map<_, _> =
         letters.enumerate().map(|(byte, letter)| (letter.to_string(), byte.into())).collect();
     let bytes = json!({
@@ -290,6 +329,9 @@ mod tests {
         assert!(tokens.contains(&256) && tokens.len() < text.len());
         let given = pieces(&tokenizer, &tokens);
         assert_eq!(given.concat(), text);
+        let spelling = tokenizer.spelling();
+        let spelled = tokens.iter().flat_map(|token| spelling[*token as usize].0.clone());
+        assert_eq!(Vec::from_iter(spelled), text.as_bytes());
         assert!(given.iter().all(|piece| !piece.contains(char::REPLACEMENT_CHARACTER)));
         let cut = pieces(&tokenizer, &tokens[..tokens.len() - 1]);
         assert!(
@@ -319,6 +361,9 @@ mod tests {
         let pieces = [0, 1, 2, 2, 0].map(|token| stream.push(token));
         assert_eq!(pieces, [" a", "", "ö", "", "\u{fffd} a"]);
         assert_eq!(tokenizer.unknown_character("<a>b c"), Some('c'));
+        let spelling = tokenizer.spelling();
+        assert_eq!(spelling[..2], [(b" a".into(), false), (vec![0xc3], false)]);
+        assert_eq!(spelling[4], (b"<a>".into(), true));
     }
 
     #[test]

@@ -160,20 +160,27 @@ struct Work {
     int head;
     // Its first position.
     int first;
+    // The positions of its sequence. If they end before `first`, the block has nothing to do.
+    int sequence;
 };
 
-// The blocks with the most work start first: the last queries, or the first keys.
-INLINE Work own_work(int sequence, int heads, bool has_queries) {
-    int tiles = (sequence + TILE - 1) / TILE, all = gridDim.x / tiles, tile = blockIdx.x / all, head = blockIdx.x % all;
-    return Work{(i64)(head / heads) * sequence, head % heads, (has_queries ? tiles - 1 - tile : tile) * TILE};
+// The blocks with the most work start first: the last queries, or the first keys. `starts` has the first row of each sequence,
+// and then the number of rows. If it is null, all sequences are as long as the `longest`.
+INLINE Work own_work(const unsigned* starts, int longest, int heads, bool has_queries) {
+    int tiles = (longest + TILE - 1) / TILE, all = gridDim.x / tiles, tile = blockIdx.x / all, head = blockIdx.x % all;
+    int index = head / heads, first = (has_queries ? tiles - 1 - tile : tile) * TILE;
+    if (!starts) return Work{(i64)index * longest, head % heads, first, longest};
+    return Work{(i64)starts[index], head % heads, first, (int)(starts[index + 1] - starts[index])};
 }
 
 // `keys` has rows of keys and then values: `before` earlier positions, and those of the queries. `logs` may be null. It
 // gets the logarithm of the softmax's denominator, by sequence, head and position.
 template <int PARTS>
 INLINE void forward(float* out, float* logs, const float* packed, const float* keys, i64 key_stride, int before,
-                    int sequence, int heads, int key_heads, int size, float scale) {
-    Work work = own_work(sequence, heads, true);
+                    const unsigned* starts, int longest, int heads, int key_heads, int size, float scale) {
+    Work work = own_work(starts, longest, heads, true);
+    int sequence = work.sequence;
+    if (work.first >= sequence) return;
     i64 width = (i64)heads * size, stride = width + 2 * key_heads * size;
     Rows queries = rows_of(packed + work.start * stride + work.head * size, stride, work.first, sequence, size);
     keys += work.start * key_stride + work.head / (heads / key_heads) * size;
@@ -223,8 +230,11 @@ INLINE void forward(float* out, float* logs, const float* packed, const float* k
 // is the product of the row's output and its gradient. They are laid out as `logs`.
 template <int PARTS>
 INLINE void to_queries(float* d_packed, float* means, const float* packed, const float* out, const float* d_out,
-                       const float* logs, int sequence, int heads, int key_heads, int size, float scale) {
-    Work work = own_work(sequence, heads, true);
+                       const float* logs, const unsigned* starts, int longest, int heads, int key_heads, int size,
+                       float scale) {
+    Work work = own_work(starts, longest, heads, true);
+    int sequence = work.sequence;
+    if (work.first >= sequence) return;
     i64 width = (i64)heads * size, stride = width + 2 * key_heads * size;
     i64 in_packed = work.start * stride + work.head * size, in_out = work.start * width + work.head * size;
     i64 in_logs = work.start * heads + (i64)work.head * sequence + work.first;
@@ -275,30 +285,34 @@ INLINE void to_queries(float* d_packed, float* means, const float* packed, const
 // The kernels for heads of at most 64 features, and for wider ones.
 
 KERNEL attention(float* out, float* logs, const float* packed, const float* keys, i64 key_stride, int before,
-              int sequence, int heads, int key_heads, int size, float scale) {
-    forward<1>(out, logs, packed, keys, key_stride, before, sequence, heads, key_heads, size, scale);
+              const unsigned* starts, int longest, int heads, int key_heads, int size, float scale) {
+    forward<1>(out, logs, packed, keys, key_stride, before, starts, longest, heads, key_heads, size, scale);
 }
 
 KERNEL attention_wide(float* out, float* logs, const float* packed, const float* keys, i64 key_stride, int before,
-                   int sequence, int heads, int key_heads, int size, float scale) {
-    forward<2>(out, logs, packed, keys, key_stride, before, sequence, heads, key_heads, size, scale);
+                   const unsigned* starts, int longest, int heads, int key_heads, int size, float scale) {
+    forward<2>(out, logs, packed, keys, key_stride, before, starts, longest, heads, key_heads, size, scale);
 }
 
 KERNEL attention_d_queries(float* d_packed, float* means, const float* packed, const float* out, const float* d_out,
-                         const float* logs, int sequence, int heads, int key_heads, int size, float scale) {
-    to_queries<1>(d_packed, means, packed, out, d_out, logs, sequence, heads, key_heads, size, scale);
+                         const float* logs, const unsigned* starts, int longest, int heads, int key_heads, int size,
+                       float scale) {
+    to_queries<1>(d_packed, means, packed, out, d_out, logs, starts, longest, heads, key_heads, size, scale);
 }
 
 KERNEL attention_d_queries_wide(float* d_packed, float* means, const float* packed, const float* out, const float* d_out,
-                              const float* logs, int sequence, int heads, int key_heads, int size, float scale) {
-    to_queries<2>(d_packed, means, packed, out, d_out, logs, sequence, heads, key_heads, size, scale);
+                              const float* logs, const unsigned* starts, int longest, int heads, int key_heads, int size,
+                       float scale) {
+    to_queries<2>(d_packed, means, packed, out, d_out, logs, starts, longest, heads, key_heads, size, scale);
 }
 
 // Writes the other columns of `d_packed`. Here a row of scores belongs to a key. One block adds up all heads of queries
 // that share its keys, so nothing needs atomics. With its two sums, it has registers for only one part.
 KERNEL attention_d_keys(float* d_packed, const float* means, const float* packed, const float* d_out, const float* logs,
-                        int sequence, int heads, int key_heads, int size, float scale) {
-    Work work = own_work(sequence, key_heads, false);
+                        const unsigned* starts, int longest, int heads, int key_heads, int size, float scale) {
+    Work work = own_work(starts, longest, key_heads, false);
+    int sequence = work.sequence;
+    if (work.first >= sequence) return;
     i64 width = (i64)heads * size, stride = width + 2 * key_heads * size;
     i64 in_keys = work.start * stride + width + work.head * size, in_values = in_keys + key_heads * size;
     Rows keys = rows_of(packed + in_keys, stride, work.first, sequence, size);

@@ -10,6 +10,7 @@ use crate::attention::{Heads, causal_attention};
 use crate::cache::KeyValueCache;
 use crate::flat::Flat;
 use crate::fused::FusedOp;
+use crate::sequences::Sequences;
 
 pub(super) const SOURCE: Source = cuda::source!("attention.cu");
 
@@ -20,7 +21,7 @@ const THREADS: usize = 128;
 #[derive(Clone, Debug)]
 pub(crate) struct Attention {
     pub gpu: Gpu,
-    pub sequence: usize,
+    pub sequences: Sequences,
     pub heads: Heads,
 }
 
@@ -34,26 +35,30 @@ struct Keys {
 
 impl Attention {
     /// A block for each tile of rows of so many heads, and for so many columns of them.
-    fn grid(&self, packed: &Buffer, heads: usize, columns: usize) -> Grid {
-        let sequences = packed.len() / self.heads.packed() / self.sequence;
-        let tiles = sequences * heads * self.sequence.div_ceil(TILE);
+    fn grid(&self, heads: usize, columns: usize) -> Grid {
+        let tiles = self.sequences.count() * heads * self.sequences.longest().div_ceil(TILE);
         Grid { blocks: [tiles, self.heads.size.div_ceil(columns), 1], threads: THREADS }
     }
 
     /// The kernel and the grid for blocks that own queries.
-    fn by_queries(&self, packed: &Buffer, [narrow, wide]: [&'static str; 2]) -> (&str, Grid) {
+    fn by_queries(&self, [narrow, wide]: [&'static str; 2]) -> (&str, Grid) {
         let (name, parts) = if self.heads.size <= TILE { (narrow, 1) } else { (wide, 2) };
-        (name, self.grid(packed, self.heads.queries, parts * TILE))
+        (name, self.grid(self.heads.queries, parts * TILE))
+    }
+
+    /// Where the sequences start, unless they are equally long, and the length of the longest.
+    fn borders(&self) -> (Option<Buffer<u32>>, usize) {
+        (self.sequences.on(self.gpu).map(|uploaded| uploaded.starts), self.sequences.longest())
     }
 
     #[rustfmt::skip]
     fn attend(&self, packed: &Buffer, keys: &Keys, logs: &Option<Buffer>) -> Buffer {
-        let Self { gpu, sequence, heads } = self;
+        let (Self { gpu, heads, .. }, (starts, longest)) = (self, self.borders());
         let out = gpu.unwritten(packed.len() / heads.packed() * heads.width());
-        let (name, grid) = self.by_queries(packed, ["attention", "attention_wide"]);
+        let (name, grid) = self.by_queries(["attention", "attention_wide"]);
         gpu.launch(&SOURCE, name, grid, &[
             &out, logs, packed, &keys.rows, &keys.stride, &keys.before,
-            sequence, &heads.queries, &heads.keys, &heads.size, &heads.scale(),
+            &starts, &longest, &heads.queries, &heads.keys, &heads.size, &heads.scale(),
         ]);
         out
     }
@@ -67,7 +72,7 @@ impl FusedOp<1> for Attention {
         let (packed, stride, width) =
             (buffer(self.gpu, packed), self.heads.packed(), self.heads.width());
         let rows = packed.len() / stride;
-        assert!(rows.is_multiple_of(self.sequence), "{rows} rows are whole sequences");
+        assert_eq!(rows, self.sequences.rows(), "the sequences have all rows");
         let logs = keep.then(|| self.gpu.unwritten(rows * self.heads.queries));
         let keys = Keys { rows: packed.view(width..packed.len()), stride, before: 0 };
         let out = self.attend(&packed, &keys, &logs);
@@ -76,17 +81,17 @@ impl FusedOp<1> for Attention {
 
     #[rustfmt::skip]
     fn backward(&self, saved: Self::Saved, gradient: FlexTensor, _: [bool; 1]) -> [Option<FlexTensor>; 1] {
-        let Self { gpu, sequence, heads } = self;
+        let (Self { gpu, heads, .. }, (starts, longest)) = (self, self.borders());
         let ([packed, out, logs], d_out) = (saved.expect("kept for this pass"), buffer(*gpu, &gradient));
         let (d_packed, means): (Buffer, Buffer) = (gpu.unwritten(packed.len()), gpu.unwritten(logs.len()));
-        let (name, grid) = self.by_queries(&packed, ["attention_d_queries", "attention_d_queries_wide"]);
+        let (name, grid) = self.by_queries(["attention_d_queries", "attention_d_queries_wide"]);
         gpu.launch(&SOURCE, name, grid, &[
             &d_packed, &means, &packed, &out, &d_out, &logs,
-            sequence, &heads.queries, &heads.keys, &heads.size, &heads.scale(),
+            &starts, &longest, &heads.queries, &heads.keys, &heads.size, &heads.scale(),
         ]);
-        gpu.launch(&SOURCE, "attention_d_keys", self.grid(&packed, heads.keys, TILE), &[
+        gpu.launch(&SOURCE, "attention_d_keys", self.grid(heads.keys, TILE), &[
             &d_packed, &means, &packed, &d_out, &logs,
-            sequence, &heads.queries, &heads.keys, &heads.size, &heads.scale(),
+            &starts, &longest, &heads.queries, &heads.keys, &heads.size, &heads.scale(),
         ]);
         [Some(tensor(&[packed.len() / heads.packed(), heads.packed()], d_packed))]
     }
@@ -114,7 +119,8 @@ pub(crate) fn over_cache(
     let (new, len) = (rows.view(start..end), end - start);
     let grid = Grid::each(len);
     gpu.launch(&SOURCE, "remember", grid, &[&new, packed, &heads.packed(), &stride, &len]);
-    Attention { gpu, sequence, heads }.attend(packed, &Keys { rows, stride, before }, &None)
+    let sequences = Sequences::even(1, sequence);
+    Attention { gpu, sequences, heads }.attend(packed, &Keys { rows, stride, before }, &None)
 }
 
 pub(super) fn cases() -> Vec<Case> {
@@ -130,9 +136,18 @@ pub(super) fn cases() -> Vec<Case> {
                 "attention, {batch} x {sequence} positions, {queries}:{keys} heads of {size}"
             );
             Case::new(name, &[batch * sequence * heads.packed()], move |inputs| {
-                causal_attention(matrix(&inputs[0], heads, is_aligned), sequence, heads)
+                let sequences = Sequences::even(batch, sequence);
+                causal_attention(matrix(&inputs[0], heads, is_aligned), &sequences, heads)
             })
         };
+    let packed = |[queries, keys, size]: [usize; 3]| {
+        let (heads, sequences) =
+            (Heads { queries, keys, size }, Sequences::of_lengths([5, 70, 1, 64]));
+        let name = format!("attention in packed examples, {queries}:{keys} heads of {size}");
+        Case::new(name, &[sequences.rows() * heads.packed()], move |inputs| {
+            causal_attention(matrix(&inputs[0], heads, true), &sequences, heads)
+        })
+    };
     let cached = |[queries, keys, size]: [usize; 3]| {
         // A prompt, single tokens across the end of a tile and of the memory, and more of a prompt.
         let (heads, steps) = (Heads { queries, keys, size }, [63, 1, 1, 70]);
@@ -155,5 +170,6 @@ pub(super) fn cases() -> Vec<Case> {
         (1, 70, [2, 1, 128], true),
         (1, 67, [1, 1, 150], false),
     ];
-    sizes.map(whole).into_iter().chain([[4, 2, 12], [1, 1, 80]].map(cached)).collect()
+    let all = sizes.map(whole).into_iter().chain([[4, 2, 7], [1, 1, 80]].map(packed));
+    all.chain([[4, 2, 12], [1, 1, 80]].map(cached)).collect()
 }

@@ -44,6 +44,7 @@ pub fn cases() -> Vec<Case> {
         super::cross_entropy::cases(),
         super::optimizer::cases(),
         super::linear::cases(),
+        super::low_rank::cases(),
         super::sums::cases(),
         super::norm::cases(),
         super::attention::cases(),

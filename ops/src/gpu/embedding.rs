@@ -9,6 +9,7 @@ use cuda::{Gpu, Source};
 use super::norm::by_rows;
 use super::{Case, buffer, tensor};
 use crate::fused::FusedOp;
+use crate::sequences::Sequences;
 use crate::tensor_group::TensorGroup;
 
 pub(super) const SOURCE: Source = cuda::source!("embedding.cu");
@@ -66,7 +67,9 @@ pub(super) fn cases() -> Vec<Case> {
         Case::new(format!("embedding, {name}"), lengths, move |all| {
             let ids: Vec<i64> = (0..3 * 7).map(|i| (i * i / 3 + i) % 11).collect();
             let tokens = Tensor::<1, Int>::from_ints(&ids[..], &Device::flex()).reshape([3, 7]);
-            crate::embedding(tokens, all[0].clone(), all.get(1).cloned(), width, &group)
+            let sequences = Sequences::of_lengths([7, 2, 5, 7]);
+            let positions = all.get(1).map(|table| (table.clone(), &sequences));
+            crate::embedding(tokens, all[0].clone(), positions, width, &group)
         })
     };
     let second_of = |ranks| TensorGroup::new((1, ranks), |own| own);

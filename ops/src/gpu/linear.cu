@@ -104,3 +104,27 @@ KERNEL cast_gradient(void* __restrict__ to, float* __restrict__ parts, const flo
     }
     cast(w_to, w, w_rows, w_columns, w_height, w_stride, rounds);
 }
+
+// The gradient of `n` sums in rows of `outputs`, from that of their activation.
+KERNEL activation_gradient(float* __restrict__ out, const float* __restrict__ upstream, const float* __restrict__ sums, i64 n,
+                           i64 outputs, int activation) {
+    i64 columns = activation == SWIGLU ? outputs / 2 : outputs;
+    EACH(i, n) {
+        i64 row = i / outputs;
+        out[i] = before_activation(upstream + row * columns, sums + row * outputs, nullptr, i % outputs, outputs, activation);
+    }
+}
+
+// Copies `n` sums, and adds a multiple of `part` to `width` of their columns.
+KERNEL add_columns(float* __restrict__ out, const float* __restrict__ sums, const float* __restrict__ part, i64 n, i64 stride,
+                   i64 first, i64 width, float scale) {
+    EACH(i, n) {
+        i64 column = i % stride - first;
+        out[i] = column >= 0 && column < width ? sums[i] + scale * part[i / stride * width + column] : sums[i];
+    }
+}
+
+// A multiple of `width` columns of a matrix. `out` has `n` elements.
+KERNEL take_columns(float* __restrict__ out, const float* __restrict__ from, i64 n, i64 stride, i64 first, i64 width, float scale) {
+    EACH(i, n) out[i] = scale * from[i / width * stride + first + i % width];
+}

@@ -12,6 +12,7 @@ pub(crate) mod embedding;
 mod flat;
 pub(crate) mod group_norm;
 pub(crate) mod linear;
+pub(crate) mod low_rank;
 mod memory;
 pub(crate) mod norm;
 mod optimizer;

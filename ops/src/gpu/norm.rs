@@ -92,5 +92,11 @@ pub(super) fn cases() -> Vec<Case> {
             }),
         ]
     };
-    [[37, 13], [18, 150], [1, 2101]].into_iter().flat_map(both).collect()
+    let heads = crate::Heads { queries: 4, keys: 2, size: 6 };
+    let of_heads = Case::new("RMS norms of heads", &[5 * heads.packed(), 6, 6], move |all| {
+        let packed = all[0].clone().reshape([5, heads.packed()]);
+        let weights = [all[1].clone(), all[2].clone()];
+        crate::head_norms(packed, heads, weights, 1e-2, &crate::TensorGroup::alone())
+    });
+    [[37, 13], [18, 150], [1, 2101]].into_iter().flat_map(both).chain([of_heads]).collect()
 }

@@ -7,6 +7,7 @@ use super::{Case, buffer, tensor};
 use crate::attention::Heads;
 use crate::fused::FusedOp;
 use crate::rotary::{Turns, rotary};
+use crate::sequences::Sequences;
 
 pub(super) const SOURCE: Source = cuda::source!("rotary.cu");
 
@@ -24,9 +25,12 @@ impl Rotary {
         let Self { gpu, heads, turns } = self;
         let (packed, width, half) = (buffer(*gpu, packed), heads.packed(), heads.size / 2);
         let (out, rows, pairs) = (gpu.unwritten(packed.len()), packed.len() / width, width / 2);
-        let (positions, turned) = (turns.len() / half, (heads.queries + heads.keys) * half);
+        let turned = (heads.queries + heads.keys) * half;
+        let sequences = turns.sequences();
+        let positions = sequences.map_or(turns.len() / half, Sequences::longest);
+        let of_rows = sequences.and_then(|sequences| sequences.on(*gpu)).map(|all| all.positions);
         gpu.launch(&SOURCE, "rotary", Grid::new(rows, pairs.next_multiple_of(32).min(256)), &[
-            &out, &packed, &turns.on(*gpu), &positions, &pairs, &turned, &half, &direction,
+            &out, &packed, &turns.on(*gpu), &of_rows, &positions, &pairs, &turned, &half, &direction,
         ]);
         tensor(&[rows, width], out)
     }
@@ -45,15 +49,17 @@ impl FusedOp<1> for Rotary {
 }
 
 pub(super) fn cases() -> Vec<Case> {
-    let case = |[queries, keys, size]: [usize; 3]| {
+    let case = |([queries, keys, size], lengths): ([usize; 3], &[usize])| {
         let (heads, half, positions) = (Heads { queries, keys, size }, size / 2, 5);
         let angles = (0..(3 + positions) * half).map(|index| 0.37 * index as f32);
         let turns: Turns = angles.map(|angle| [angle.cos(), angle.sin()]).collect();
         let (turns, shape) = (turns.view(3 * half..turns.len()), [2 * positions, heads.packed()]);
-        let name = format!("rotary angles, {queries}:{keys} heads of {size}");
+        let turns = turns.restarting(&Sequences::of_lengths(lengths.iter().copied()));
+        let name =
+            format!("rotary angles, {queries}:{keys} heads of {size}, {lengths:?} positions");
         Case::new(name, &[shape[0] * shape[1]], move |inputs| {
             rotary(inputs[0].clone().reshape(shape), heads, turns.clone())
         })
     };
-    [[3, 1, 6], [4, 2, 80]].map(case).into()
+    [([3, 1, 6], &[5, 5][..]), ([4, 2, 80], &[5, 5]), ([3, 1, 6], &[3, 5, 2])].map(case).into()
 }

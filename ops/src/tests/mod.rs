@@ -14,8 +14,8 @@ use crate::tensor::{tensor_from_slice, tensor_into_vec};
 use crate::tensor_group::TensorGroup;
 use crate::testing::{check_threads, noise};
 use crate::{
-    Heads, causal_attention, convolution, cross_entropy, embedding, group_norm, layer_norm, linear,
-    linear_transposed, rms_norm, rotary,
+    Heads, Sequences, causal_attention, convolution, cross_entropy, embedding, group_norm,
+    head_norms, layer_norm, linear, linear_transposed, rms_norm, rotary,
 };
 
 /// Runs both forms on leaves of the given lengths and compares. `shape` turns the leaves and a
@@ -210,7 +210,8 @@ fn rotary_is_exact_and_keeps_the_distance() {
     let packed = tensor_from_slice(&noise("packed", 5 * heads.packed()), &Device::flex());
     let attended = |from| {
         let packed = packed.clone().reshape([5, heads.packed()]);
-        tensor_into_vec(causal_attention(rotary(packed, heads, turns(from..from + 5)), 5, heads))
+        let turned = rotary(packed, heads, turns(from..from + 5));
+        tensor_into_vec(causal_attention(turned, &Sequences::even(1, 5), heads))
     };
     let (near, far) = (attended(0), attended(100));
     assert!(near.iter().zip(&far).all(|(a, b)| (a - b).abs() < 1e-4), "{near:?} {far:?}");
@@ -225,11 +226,28 @@ fn attention_is_exact_with_and_without_shared_keys() {
         compare(&[batch * sequence * heads.packed()], |leaves, fused| {
             let packed = leaves[0].clone().reshape([batch * sequence, heads.packed()]) * 2.0;
             match fused {
-                true => causal_attention(packed, sequence, heads),
+                true => causal_attention(packed, &Sequences::even(batch, sequence), heads),
                 false => composed::attention(packed, sequence, heads),
             }
         });
     }
+}
+
+#[test]
+fn head_norms_are_norms_of_each_head() {
+    let heads = Heads { queries: 4, keys: 2, size: 3 };
+    compare(&[5 * heads.packed(), 3, 3], |leaves, fused| {
+        let packed = leaves[0].clone().reshape([5, heads.packed()]);
+        if fused {
+            let weights = [leaves[1].clone(), leaves[2].clone()];
+            return head_norms(packed, heads, weights, 1e-2, &TensorGroup::alone());
+        }
+        let head = |(index, x): (usize, Tensor<2>)| match index {
+            0..6 => rms_norm(x, leaves[1 + index / 4].clone(), 1e-2),
+            _ => x,
+        };
+        Tensor::cat(packed.split(3, 1).into_iter().enumerate().map(head).collect(), 1)
+    });
 }
 
 #[test]
@@ -238,7 +256,8 @@ fn attention_does_not_see_the_future() {
     let mut values = noise("packed", 8 * 12);
     let run = |values: &[f32]| {
         let packed = tensor_from_slice(values, &device).reshape([8, 12]);
-        tensor_into_vec(causal_attention(packed, 8, Heads { queries: 2, keys: 2, size: 2 }))
+        let heads = Heads { queries: 2, keys: 2, size: 2 };
+        tensor_into_vec(causal_attention(packed, &Sequences::even(1, 8), heads))
     };
     let before = run(&values);
     values[5 * 12..].fill(9.0);
@@ -276,7 +295,8 @@ fn embedding_is_exact_with_repeated_tokens() {
     compare(&[5 * 6, 4 * 6], |leaves, fused| {
         let [table, positions] = leaves.try_into().expect("two");
         if fused {
-            return embedding(tokens.clone(), table, Some(positions), 6, &TensorGroup::alone());
+            let positions = Some((positions, &Sequences::even(2, 3)));
+            return embedding(tokens.clone(), table, positions, 6, &TensorGroup::alone());
         }
         let positions = positions.reshape([4, 6]).narrow(0, 0, 3).repeat_dim(0, 2);
         table.reshape([5, 6]).select(0, tokens.clone().reshape([6])) + positions

@@ -113,6 +113,24 @@ impl Front {
 const IMAGE: &str = r#"{"pixels":[1,2]}"#;
 
 #[tokio::test]
+async fn a_text_stops_when_its_client_leaves_the_gateway() {
+    let (front, replica) =
+        (open_front(Span::seconds(30), TlsSection::default()).await, replica().await);
+    front.listed.set(&[&replica]);
+    let whole = r#"{"prompt":"endless","max_tokens":8192}"#;
+    let streamed = r#"{"prompt":"endless","max_tokens":8192,"stream":true}"#;
+    for body in [whole, streamed] {
+        let asked = front.spawn(body);
+        replica.wait_for_metric(r#"cohort_serve_texts{state="running"} 1"#).await;
+        asked.abort();
+        replica.wait_for_metric(r#"cohort_serve_texts{state="running"} 0"#).await;
+    }
+    replica.wait_for_metric(r#"cohort_serve_tokens_total{kind="generated"} 0"#).await;
+    replica.stop().await;
+    front.stop().await;
+}
+
+#[tokio::test]
 async fn a_replica_that_dies_loses_no_request() {
     let front = open_front(Span::seconds(30), TlsSection::default()).await;
     let (dying, other) = (replica().await, replica().await);

@@ -3,15 +3,13 @@
 //! replicas of an endpoint.
 
 mod endpoint;
+mod speller;
 
 use std::io::Write;
-use std::ops::ControlFlow;
 use std::sync::{Arc, Condvar, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use algorithms::{
-    GenerateInput, ImageInput, ModelDescriptor, Predictor, Prompt, Request, RequestError, Response,
-};
+use algorithms::{ImageInput, ModelDescriptor, Predictor, Request, RequestError, Response, Writer};
 use api::config::ServeSection;
 use api::units::{ByteSize, Span};
 use flate2::Compression;
@@ -60,7 +58,7 @@ impl Gate {
 
 /// Sums pixels, counts the bytes of pictures, spells prompts letter by letter. It fails on a sum of
 /// 666.
-struct Summer(Arc<Gate>);
+struct Summer(Arc<Gate>, Writer);
 
 fn sum(request: &Request) -> String {
     match request {
@@ -79,49 +77,8 @@ impl Predictor for Summer {
         sums.into_iter().map(|label| Ok(class(label))).collect()
     }
 
-    /// `endless` goes on until nobody listens, `flood` gives a megabyte per token. `too long` and `fault` fail as a GPU does.
-    fn generate(
-        &mut self,
-        input: &GenerateInput,
-        emit: &mut dyn FnMut(&str) -> ControlFlow<()>,
-    ) -> Result<Response, RequestError> {
-        // A conversation is answered with its last message.
-        let prompt = match &input.prompt {
-            Prompt::Text(text) => text,
-            Prompt::Chat(messages) => &messages.last().expect("a message").content,
-        };
-        self.0.pass(vec![prompt.clone()]);
-        let mut text = String::new();
-        match prompt.as_str() {
-            "endless" => {
-                let begin = Instant::now();
-                while emit("x").is_continue() {
-                    assert!(begin.elapsed() < GUARD, "nobody ended it");
-                    std::thread::yield_now();
-                }
-            }
-            "too long" => cuda::Error::OutOfMemory { wanted: 1, free: 0, total: 1 << 30 }.raise(),
-            "fault" => {
-                cuda::Error::Failed { call: "attention".into(), message: "ECC".into() }.raise()
-            }
-            "flood" => {
-                let piece = "x".repeat(1 << 20);
-                for _ in 0..input.max_tokens {
-                    assert!(emit(&piece).is_continue(), "there is room for what was asked");
-                }
-            }
-            prompt => {
-                for letter in prompt.chars() {
-                    text.push(letter);
-                    if emit(&letter.to_string()).is_break() {
-                        break;
-                    }
-                }
-            }
-        }
-        let tokens = text.len() as u32;
-        let finish_reason = "length".into();
-        Ok(Response::Text { text, tokens, prompt_tokens: 1, forgotten: 0, finish_reason })
+    fn writer(&mut self) -> Option<&mut Writer> {
+        Some(&mut self.1)
     }
 
     fn request_types(&self) -> Vec<String> {
@@ -134,9 +91,6 @@ impl Predictor for Summer {
         match request {
             Request::Image(ImageInput::Pixels { values, .. }) if values.len() != 2 => {
                 Err(RequestError(format!("found {} pixels, expected 2", values.len())))
-            }
-            Request::Generate(input) if input.prompt == "".into() => {
-                Err(RequestError("the prompt is empty".into()))
             }
             _ => Ok(()),
         }
@@ -165,9 +119,11 @@ async fn bind(section: ServeSection) -> (Server, Arc<Gate>) {
         parameters: serde_json::Value::Null,
         answers_with_list: false,
         pictures: Vec::new(),
+        source: None,
     };
-    let predictor = Box::new(Summer(Arc::clone(&gate)));
-    let model = LoadedModel { descriptor, predictor, sha256: "00".into(), gpu: None };
+    let predictor = Box::new(Summer(Arc::clone(&gate), speller::writer(Arc::clone(&gate))));
+    let model =
+        LoadedModel { descriptor, predictor, sha256: "00".into(), gpu: None, dialect: None };
     let listen = "127.0.0.1:0".parse().expect("an address");
     let server = Server::bind(ServerOptions { listen, section }, model).await.expect("bound");
     (server, gate)
@@ -276,7 +232,7 @@ async fn forms_and_mistakes() {
         ("application/json", "{", 400, "not JSON"),
         ("application/json", r#"{"pixels":[1]}"#, 400, "found 1 pixels, expected 2"),
         ("text/csv", "1,2\n1\n", 400, "request 2: found 1 pixels"),
-        ("application/json", r#"{"prompt":"","stream":true}"#, 400, "the prompt is empty"),
+        ("application/json", r#"{"prompt":"","stream":true}"#, 400, "`prompt` is empty"),
         ("application/json", r#"{"prompt":"a","max_tokens":70000}"#, 400, "at most 65536"),
         ("application/xml", "<a/>", 415, "not one this model reads"),
         ("text/csv", "1,x\n", 400, "row 1, column 2"),
@@ -439,14 +395,17 @@ async fn an_abandoned_body_is_computed_no_further() {
     assert_eq!(running.gate.batches(), [vec!["0", "1", "2", "3"], vec!["7"]]);
     running.wait_for_metric("cohort_serve_queue_bytes 0").await;
 
-    // A text ends at the next token, and those after it are not begun.
-    let texts = r#"{"instances":[{"prompt":"endless"},{"prompt":"never"}]}"#;
+    // A text ends at the next step, and those that wait are not begun.
+    running.gate.set_shut(true);
+    let texts = r#"{"instances":["endless","endless","endless","endless","never"]}"#;
     let large = running.ask(texts.into());
     running.wait_for_batches(3).await;
     large.abort();
+    running.wait_for_metric("cohort_serve_abandoned_total 2").await;
+    running.gate.set_shut(false);
     let (status, body) = running.post("application/json", r#"{"prompt":"next"}"#).await;
     assert!(status == 200 && body.contains(r#""text":"next""#), "{status} {body}");
-    assert_eq!(running.gate.batches()[2..], [vec!["endless"], vec!["next"]]);
+    assert_eq!(running.gate.batches()[2..], [vec!["endless"; 4], vec!["next"]]);
     running.stop().await;
 }
 
@@ -470,18 +429,29 @@ async fn a_large_body_shares_the_model_with_small_ones() {
     assert_eq!(bad.await.expect("no panic").0, 400);
     let expected = [vec!["0", "1", "2", "3"], vec!["70", "71", "4", "5"], vec!["6", "7", "8"]];
     assert_eq!(running.gate.batches(), expected, "the small body went first, with a share each");
+    running.stop().await;
+}
 
-    // Texts: one each in turn.
+#[tokio::test]
+async fn texts_wait_for_the_cache_and_then_are_refused() {
+    // A page of the speller has one byte.
+    let (cache_size, queue_wait) = (ByteSize(2), Span::millis(0));
+    let running = start(ServeSection { cache_size, queue_wait, ..ServeSection::default() }).await;
+    let (status, body) = running.post("text/plain", "a").await;
+    assert!(status == 400 && body.contains("64 tokens, but this server's holds 32"), "{body}");
     running.gate.set_shut(true);
-    let texts = r#"{"instances":[{"prompt":"a"},{"prompt":"b"},{"prompt":"c"}]}"#;
-    let large = running.ask(texts.into());
-    running.wait_for_batches(4).await;
-    let small = running.ask(r#"{"prompt":"small"}"#.into());
-    running.wait_for_metric("cohort_serve_queue_depth 1").await;
+    let long = r#"{"prompt":"more than one page","max_tokens":4}"#;
+    let first = running.ask(format!(r#"{{"instances":[{long},{long}]}}"#));
+    running.wait_for_batches(1).await;
+    let late = running.client.post(format!("{}/invocations", running.url)).body(long).send();
+    let late = tokio::spawn(late);
+    running.wait_for_metric("cohort_serve_queue_depth 2").await;
     running.gate.set_shut(false);
-    assert_eq!(large.await.expect("no panic").0, 200);
-    assert_eq!(small.await.expect("no panic").0, 200);
-    assert_eq!(running.gate.batches()[3..], [["a"], ["small"], ["b"], ["c"]]);
+    let late = late.await.expect("no panic").expect("an answer");
+    assert!(late.status() == 503 && late.headers().contains_key("retry-after"), "{late:?}");
+    let (status, body) = first.await.expect("no panic");
+    assert_eq!((status, body.matches(r#""more""#).count()), (200, 2), "it had begun: {body}");
+    running.wait_for_metric(r#"cohort_serve_cache_pages{state="free"} 2"#).await;
     running.stop().await;
 }
 

@@ -14,7 +14,7 @@ use crate::meshes::expect_no_step_back;
 const STEPS: usize = 3;
 
 /// The settings of a mesh such as `4 pipeline=2 zero=1`: its ranks, and then keys of `[parallel]` or of other tables.
-fn settings(mesh: &str) -> Vec<String> {
+pub fn settings(mesh: &str) -> Vec<String> {
     let setting = |word: &str| match word {
         _ if word.contains('.') => word.to_owned(),
         _ if word.contains('=') => format!("parallel.{word}"),

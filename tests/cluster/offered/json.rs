@@ -292,7 +292,12 @@ impl Fields<'_> {
             "job.toml --follow --set stop.max_steps=1 --set hyperparameters.family=llama",
         );
         self.run("export", "small --format safetensors --output exported");
+        crate::chat::add_template(&self.folder.join("exported"));
         self.run("import", "exported");
+        let mut chat = command(Path::new("cluster"), &["--json", "chat", "exported:1"]);
+        let answer = crate::chat::chat(chat.current_dir(self.folder), "fn").stdout;
+        self.walk("chat: ", &serde_json::from_slice(&answer).expect("JSON"), false);
+        self.run("adapt", "exported:1 --merge base --name adapted");
         self.run("models", "");
         self.run("predict", "small --text fn --max-tokens 2");
         self.run("deploy", "digits --name reader");

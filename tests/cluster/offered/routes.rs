@@ -10,15 +10,25 @@ use super::list;
 use crate::common::{ask_json, http, repository, scratch, small_job, start, submit, up};
 
 // A router cannot list its routes, so the test sends a request to each. Add new ones here.
-const SERVE: [&str; 4] =
-    ["GET /ping", "GET /metrics", "POST /invocations", "POST /v1/chat/completions"];
-const COORDINATOR: [&str; 9] = [
+const SERVE: [&str; 7] = [
+    "GET /ping",
+    "GET /metrics",
+    "POST /invocations",
+    "POST /v1/chat/completions",
+    "POST /v1/completions",
+    "GET /v1/models",
+    "GET /v1/models/ID",
+];
+const COORDINATOR: [&str; 12] = [
     "GET /open/NAME",
     "GET /ping",
     "GET /metrics",
     "GET /endpoints/NAME/ping",
     "POST /endpoints/NAME/invocations",
     "POST /endpoints/NAME/v1/chat/completions",
+    "POST /endpoints/NAME/v1/completions",
+    "GET /endpoints/NAME/v1/models",
+    "GET /endpoints/NAME/v1/models/ID",
     "GET /endpoints/NAME/async-invocations",
     "POST /endpoints/NAME/async-invocations",
     "GET /endpoints/NAME/async-invocations/ID",

@@ -238,14 +238,9 @@ pub fn shard_edges(table: &Table, block: usize, shards: u32) -> Vec<usize> {
 /// Cuts the blocks of a model into runs with about equally many parameters, at least one block each.
 fn cut_blocks(table: &Table, runs: usize) -> Vec<Range<usize>> {
     let blocks = table.blocks.len();
-    let size = |entries: &Vec<usize>| -> usize {
-        entries.iter().map(|&entry| table.entries[entry].range.len()).sum::<usize>() + 1
-    };
-    let ends: Vec<usize> = table
-        .blocks
-        .iter()
-        .scan(0, |sum, entries| {
-            *sum += size(entries);
+    let ends: Vec<usize> = (0..blocks)
+        .scan(0, |sum, block| {
+            *sum += table.size_of(block) + 1;
             Some(*sum)
         })
         .collect();

@@ -51,7 +51,7 @@ impl Mesh {
 
     /// A rank's parameters in the matrices of a layer.
     pub(super) fn matrices(&self, sizes: &TransformerSizes) -> f64 {
-        let attention = 2.0 * sizes.width as f64 * (sizes.width as f64 + key_value_width(sizes));
+        let attention = 2.0 * sizes.width as f64 * (query_width(sizes) + key_value_width(sizes));
         attention / self.attention_ranks(sizes) + (matrices(sizes) - attention) / self.tensor as f64
     }
 
@@ -99,6 +99,7 @@ impl Parameters {
     pub(super) fn of(sizes: &TransformerSizes) -> Self {
         let [width, mlp] = [sizes.width, sizes.mlp_width].map(|n| n as f64);
         let vectors = if sizes.gated { 2.0 * width } else { 9.0 * width + mlp };
+        let vectors = vectors + only(sizes.head_norms, 2.0 * sizes.head_size as f64);
         let positions = if sizes.gated { 0 } else { sizes.sequence_length };
         Self {
             embedding: width * (sizes.vocabulary + positions) as f64,
@@ -112,11 +113,15 @@ impl Parameters {
 pub(super) fn matrices(sizes: &TransformerSizes) -> f64 {
     let [width, mlp] = [sizes.width, sizes.mlp_width].map(|n| n as f64);
     let up_and_down = if sizes.gated { 3.0 } else { 2.0 };
-    width * (2.0 * width + 2.0 * key_value_width(sizes) + up_and_down * mlp)
+    width * (2.0 * query_width(sizes) + 2.0 * key_value_width(sizes) + up_and_down * mlp)
+}
+
+pub(super) fn query_width(sizes: &TransformerSizes) -> f64 {
+    (sizes.head_size * sizes.heads) as f64
 }
 
 pub(super) fn key_value_width(sizes: &TransformerSizes) -> f64 {
-    (sizes.width / sizes.heads * sizes.key_value_heads) as f64
+    (sizes.head_size * sizes.key_value_heads) as f64
 }
 
 /// Parameters of the whole model.

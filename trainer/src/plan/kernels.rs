@@ -8,7 +8,7 @@ use api::job::Precision;
 use serde::Serialize;
 
 use super::device::Device;
-use super::formulas::{F32, Mesh, Workload, key_value_width, layers_per_stage, only};
+use super::formulas::{F32, Mesh, Workload, key_value_width, layers_per_stage, only, query_width};
 use crate::parallel::BUCKET_BYTES;
 
 /// Share of the memory's bandwidth that a kernel reaches.
@@ -129,7 +129,7 @@ impl Rank<'_> {
     pub(super) fn layer(&self) -> Passes {
         let (sizes, rows, tensor) = (&self.work.sizes, self.work.tokens(), self.mesh.tensor as f64);
         let (width, ranks) = (sizes.width as f64, self.mesh.attention_ranks(sizes));
-        let packed = (width + 2.0 * key_value_width(sizes)) / ranks;
+        let packed = (query_width(sizes) + 2.0 * key_value_width(sizes)) / ranks;
         let mlp = sizes.mlp_width as f64 / tensor;
         let plain = Finish { has_bias: !sizes.gated, activated: None };
         let up = [width, if sizes.gated { 2.0 * mlp } else { mlp }];
@@ -139,7 +139,7 @@ impl Rank<'_> {
         let attention = self.linear(rows, [width, packed], plain)
             + Passes::new(turn, turn)
             + self.attention(packed)
-            + self.linear(rows, [width / ranks, width], plain);
+            + self.linear(rows, [query_width(sizes) / ranks, width], plain);
         let perceptron = self.linear(rows, up, Finish { activated: Some(mlp), ..plain })
             + self.linear(rows, [mlp, width], plain);
         branch + attention + branch + perceptron
@@ -237,7 +237,7 @@ impl Rank<'_> {
     /// In tiles of 64 queries and 64 keys, over rows of so many `packed` queries, keys and values.
     fn attention(&self, packed: f64) -> Passes {
         let (sizes, ranks) = (&self.work.sizes, self.mesh.attention_ranks(&self.work.sizes));
-        let (size, tiles) = (sizes.width / sizes.heads, sizes.sequence_length.div_ceil(64));
+        let (size, tiles) = (sizes.head_size, sizes.sequence_length.div_ceil(64));
         let all_heads = (self.work.microbatch * sizes.heads) as f64 / ranks;
         let scores = all_heads * (tiles * (tiles + 1) / 2 * 64 * 64) as f64;
         // A block writes so many `columns` of some `results`. Each block of a head finds all its scores, with `products`.
@@ -248,7 +248,7 @@ impl Rank<'_> {
             let launch = self.launch(F32 * self.work.tokens() * values, seconds);
             Kernels { attention_operations: operations, ..launch }
         };
-        let (columns, width) = (if size <= 64 { 64 } else { 128 }, sizes.width as f64 / ranks);
+        let (columns, width) = (if size <= 64 { 64 } else { 128 }, query_width(sizes) / ranks);
         let backward =
             kernel([2, 1, columns], packed + 3.0 * width) + kernel([2, 2, 64], 2.0 * packed);
         Passes::new(kernel([1, 1, columns], packed + width), backward)

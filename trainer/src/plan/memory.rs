@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::device::Device;
 use super::formulas::{
     F32, Mesh, Parameters, Workload, key_value_width, layers_per_stage, matrices, only, parameters,
+    query_width,
 };
 use super::kernels::Rank;
 use crate::parallel::{BUCKET_BYTES, Pipeline};
@@ -27,7 +28,7 @@ const WORKSPACE: f64 = 32.0 * 1024.0 * 1024.0;
 pub struct Memory {
     /// The weights that the optimiser changes.
     pub weights: f64,
-    /// Weights that were gathered or regrouped for the blocks.
+    /// Weights that were gathered or regrouped for the blocks, or that are frozen.
     pub tensors: f64,
     /// The sum of the gradients.
     pub gradients: f64,
@@ -77,18 +78,25 @@ fn stage_memory(work: &Workload, mesh: &Mesh, device: &Device, stage: usize) -> 
     let own = layer * layers + embedding + only(!sizes.tied, head);
     let borrowed = only(sizes.tied && !is_first, head);
     let largest = layer.max(embedding).max(head);
+    let (is_adapted, all) = (sizes.adapter > 0, (own, borrowed, largest));
+    // Only an adapter has state, is exchanged and has gradients. About half of it is divided among the tensor group.
+    let (layer, (own, borrowed, largest)) = match sizes.adapter as f64 * (0.5 + 0.5 / tensor) {
+        adapter if is_adapted => (adapter, (adapter * layers, 0.0, adapter)),
+        _ => (layer, all),
+    };
     let shard = |level: u8| if mesh.zero >= level { own / data } else { own };
     // The copy is that of another stage, if there is one.
     let other = match mesh.pipeline {
+        _ if is_adapted => own,
         1 => own,
         stages => ((parameters(sizes) / tensor - own) / (stages - 1) as f64).max(layer * layers),
     };
     let (on_host, copies) = (device.is_cpu, 1.0 + (mesh.copies(work) - 1.0) * other / own);
     // A rank's columns of the queries, keys and values, and of both halves of SwiGLU, are copied side by side.
     let columns =
-        only(mesh.attention_ranks(sizes) > 1.0, sizes.width as f64 + 2.0 * key_value_width(sizes))
+        only(mesh.attention_ranks(sizes) > 1.0, query_width(sizes) + 2.0 * key_value_width(sizes))
             + only(sizes.gated && mesh.tensor > 1, 2.0 * sizes.mlp_width as f64);
-    let joined = only(mesh.zero < 3, layers * sizes.width as f64 * columns / tensor);
+    let joined = only(mesh.zero < 3 && !is_adapted, layers * sizes.width as f64 * columns / tensor);
 
     let gathered = match mesh.zero {
         3 => largest + layer,
@@ -119,18 +127,20 @@ fn stage_memory(work: &Workload, mesh: &Mesh, device: &Device, stage: usize) -> 
         0 | 1 => 2.0 * own.min(largest + BUCKET_BYTES as f64 / F32),
         _ => 4.0 * largest,
     };
+    // A GPU rounds or pads a frozen matrix in a copy.
+    let cast = only(is_adapted && !on_host, all.2);
     let for_copy = only(!on_host && copies > 1.0, shard(1));
     // The backward pass frees activations, and the gradients reuse their memory.
     let gradients = F32 * (shard(2) + (copies - 1.0) * shard(1) + for_copy - waiting) - activations;
     let memory = Memory {
         weights: F32 * shard(1) * copies,
-        tensors: F32 * (gathered + borrowed + joined),
+        tensors: F32 * (gathered + borrowed + joined + only(is_adapted, all.0 + all.1)),
         gradients: gradients.max(0.0),
         lanes: F32 * waiting,
         optimizer: F32 * shard(1) * work.moments as f64 * copies,
         checkpoint: only(on_host, F32 * own / data * (1 + work.moments) as f64),
         activations,
-        block: F32 * (2.0 * largest + in_flight) + only(is_last, logits) + tokens * whole,
+        block: F32 * (2.0 * largest + in_flight + cast) + only(is_last, logits) + tokens * whole,
         ..Memory::default()
     };
     let freed = only(on_host, FREED * memory.total());
@@ -145,8 +155,10 @@ fn layer_bytes(work: &Workload, mesh: &Mesh, factor: f64) -> f64 {
     // The inputs of both norms and what they return are whole on every rank.
     let norms = 2.0 * (F32 + factor) * width;
     // Attention keeps its input and its output, and the next dense layer a rounded copy of that.
-    let attention =
-        2.0 * F32 * (width + key_value_width(sizes)) + only(factor < F32, factor * width);
+    let (queries, keys) = (query_width(sizes), key_value_width(sizes));
+    let attention = 2.0 * F32 * (queries + keys)
+        + only(factor < F32, factor * queries)
+        + only(sizes.head_norms, F32 * (queries + 2.0 * keys));
     // Before and after the activation.
     let perceptron = (if sizes.gated { 2.0 * F32 } else { F32 } + factor) * mlp;
     norms + attention / mesh.attention_ranks(sizes) + perceptron / mesh.tensor as f64

@@ -7,7 +7,7 @@ use api::job::{Determinism, Precision, Schedule};
 use serde::Serialize;
 
 use super::device::Cluster;
-use super::formulas::{F32, Mesh, Workload, layers_per_stage, only};
+use super::formulas::{F32, Mesh, Workload, layers_per_stage, only, query_width};
 use super::kernels::Rank;
 
 /// Share of a connection's bandwidth that exchanges reach.
@@ -100,7 +100,8 @@ impl Parts {
 
         let products = 2.0 * mesh.matrices(sizes) / rate;
         // Every token attends to half of the others on average.
-        let attention = 2.0 * width * sequence / (ATTENTION * rate * mesh.attention_ranks(sizes));
+        let attention =
+            2.0 * query_width(sizes) * sequence / (ATTENTION * rate * mesh.attention_ranks(sizes));
         let traffic = TRAFFIC * width * tokens * (BETWEEN + (1.0 - BETWEEN) / tensor) * per_value;
         // Two all-reduces.
         let exchange = 4.0 * ring(F32 * width * tokens, mesh.tensor, 1, cluster);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use algorithms::{Problem, Table, Training};
+use algorithms::{Frozen, Problem, Table, Training};
 use api::samples::SampleTally;
 use api::{JobSpec, Step};
 use learners::Learner;
@@ -10,6 +10,8 @@ use ops::Device;
 use ops::Flat;
 use serde::{Deserialize, Serialize};
 
+use crate::error::TrainError;
+use crate::parallel::Mesh;
 use crate::state::TrainState;
 use crate::train::optimizer::Optimizer;
 
@@ -21,6 +23,8 @@ pub struct Held {
     pub training: Training,
     /// Where the parameters are in flat buffers.
     pub table: Table,
+    /// The weights of this rank's blocks that are not trained.
+    pub frozen: Frozen,
     /// Update rule.
     pub optimizer: Optimizer,
     /// Where tensors live.
@@ -99,6 +103,17 @@ impl Held {
     /// If the job has a learner.
     pub fn problem(&self) -> &Problem {
         self.training.network().expect("only the steps of a network ask for it")
+    }
+
+    /// Gets the frozen weights that a rank computes with.
+    ///
+    /// # Errors
+    /// If the model to start from is damaged.
+    pub fn load_frozen(&mut self, mesh: &Mesh, rank: u32) -> Result<(), TrainError> {
+        let Some(problem) = self.training.network() else { return Ok(()) };
+        let blocks = mesh.runs_of(mesh.place(rank).1).into_iter().flatten();
+        let place = (mesh.tensor_place(rank) as usize, &self.device);
+        Ok(self.frozen.load((problem, &self.table), blocks, place)?)
     }
 
     /// The learner, if the job has one.

@@ -172,6 +172,7 @@ impl Member {
         self.recorder.set_tag("agreeing on the state");
         let Settled { origin, base } =
             settle(held, &mut mesh, &mut communicator, place, (&self.store, &self.info))?;
+        held.load_frozen(&mesh, place.rank.0)?;
         let step = held.step();
         if matches!(origin, Origin::Members { .. }) && place.rank == Rank(0) {
             println!(

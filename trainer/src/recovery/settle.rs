@@ -1,6 +1,7 @@
 //! Before the first step of a generation, the ranks settle on a state: each gets its part of it from
 //! its own memory, from other ranks, from the store, or from the job's seed.
 
+use api::fingerprint::{self, Change};
 use api::protocol::control::ControlError;
 use api::{Rank, Step};
 use checkpoint::{Manifest, ManifestInfo, Restore};
@@ -243,13 +244,14 @@ fn check(held: &Held, found: &Manifest, info: &ManifestInfo, step: Step) -> Resu
         }
     }
     let strict = spec.parallel.determinism == api::job::Determinism::Strict;
-    if found.fingerprint != info.fingerprint {
+    let change = fingerprint::change(&found.fingerprint, &info.fingerprint);
+    if change != Change::None {
         let message = format!(
             "the checkpoint at step {} was made under the numeric fingerprint `{}`, this rank has \
              `{}`: the result would differ in its last bits",
             step.0, found.fingerprint, info.fingerprint
         );
-        if strict {
+        if strict && change == Change::Other {
             return Err(TrainError::Job(format!(
                 "{message}; run on the same kind of host, or set parallel.determinism = \"relaxed\""
             )));

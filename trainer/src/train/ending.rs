@@ -7,7 +7,7 @@ use api::protocol::events::ModelFact;
 use api::protocol::session::{RankReport, StopCause};
 use api::samples::SampleTally;
 
-use super::{End, Trainer, archive, stateless};
+use super::{End, Trainer, adapted, archive, stateless};
 use crate::error::TrainError;
 use crate::parallel::Layout;
 use crate::recovery::held::Held;
@@ -65,9 +65,17 @@ impl Trainer {
                     None
                 })
             };
-            let written = saver.put_model(&tensors, read, &descriptor);
+            let written = if held.table.frozen.is_some() {
+                self.busy("writing the model")?;
+                let values: Option<_> = (0..tensors.len()).map(read).collect();
+                values.ok_or_else(stateless).and_then(|values| {
+                    adapted::write((held, self.place.generation), &saver, values, &descriptor)
+                })
+            } else {
+                saver.put_model(&tensors, read, &descriptor).map_err(TrainError::from)
+            };
             let (key, sha256, bytes) =
-                written.map_err(|error| broken.into_inner().unwrap_or(error.into()))?;
+                written.map_err(|error| broken.into_inner().unwrap_or(error))?;
             if !held.spec.outputs().is_empty() {
                 self.busy("packing the model")?;
                 archive::write(&saver, &key, &descriptor)?;

@@ -150,6 +150,7 @@ impl Trainer {
         let (peers, stages, matrices) = self.groups.parts();
         let host = Host {
             weights: &mut self.weights,
+            frozen: &held.frozen,
             gradients: &mut *self.gradients,
             source: Source { table, state, peers },
             lanes: &self.lanes,
@@ -183,12 +184,12 @@ impl Trainer {
                         microbatch: unit.microbatch,
                     });
                     let mut batch = None;
-                    if passes.needs_data(at.0) {
+                    let samples = match &problem.validation {
+                        Some(validation) if step.is_none() => validation,
+                        _ => &problem.train,
+                    };
+                    if passes.needs_data(at.0) || samples.is_packed() {
                         let (fetching, idle) = (Instant::now(), Moment::now(held.device));
-                        let samples = match &problem.validation {
-                            Some(validation) if step.is_none() => validation,
-                            _ => &problem.train,
-                        };
                         batch = Some(samples.microbatch(&unit.indices, key)?);
                         // If a GPU is still busy with earlier passes, it has lost no time.
                         if idle.is_past() {

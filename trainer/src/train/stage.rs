@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 
-use algorithms::{Abandoned, Activations, BlockHost, Context, Keep, Later, PendingSums, Upstream};
+use algorithms::{
+    Abandoned, Activations, BlockHost, Context, Frozen, Keep, Later, PendingSums, Upstream,
+};
 use api::protocol::control::Control;
 use burn::tensor::Tensor;
 use collective::CollectiveError;
@@ -105,7 +107,8 @@ impl<'a> StagePasses<'a> {
                 BlockInput::Features(self.receive(label, run - 1)?)
             }
         };
-        let context = Context { mode, group: self.host.matrices.group.clone() };
+        let sequences = batch.as_ref().and_then(Microbatch::sequences);
+        let context = Context { mode, group: self.host.matrices.group.clone(), sequences };
         let (model, blocks) = (&self.held.problem().model, self.mesh.runs[run].clone());
         let pass = Activations::forward(model, blocks, input, (context, self.keep), &mut self.host);
         let pass = pass.map_err(|Abandoned| self.host.why())?;
@@ -207,6 +210,7 @@ fn matrix(tensor: Tensor<2>) -> Matrix {
 /// Brings weights to the passes and takes their gradients.
 pub(super) struct Host<'a> {
     pub(super) weights: &'a mut Weights,
+    pub(super) frozen: &'a Frozen,
     pub(super) gradients: &'a mut dyn Gradients,
     pub(super) source: Source<'a>,
     pub(super) lanes: &'a Lanes,
@@ -249,7 +253,9 @@ impl Host<'_> {
 impl BlockHost for Host<'_> {
     fn weights(&mut self, block: usize) -> Result<Vec<Tensor<1>>, Abandoned> {
         self.check()?;
-        self.weights.block(block, &self.source).map_err(|error| self.abandon(error))
+        let trained =
+            self.weights.block(block, &self.source).map_err(|error| self.abandon(error))?;
+        Ok(self.frozen.with(self.source.table, block, trained))
     }
 
     fn add(&mut self, entry: usize, gradient: Flat) {

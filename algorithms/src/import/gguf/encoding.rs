@@ -1,46 +1,52 @@
-//! The number formats of GGUF. All but three are *quantised*: a block of numbers is stored as small
-//! integers with a common scale.
+//! The number formats of GGUF. The engine computes with the common ones; the rare ones are decoded here.
 
-use half::{bf16, f16};
+use half::f16;
+use inference::Format;
+
+/// What the 16 codes of the formats IQ4 stand for.
+const LEVELS: [i8; 16] = [-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113];
 
 /// How the numbers of a tensor are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(non_camel_case_types, reason = "these are the names in GGUF")]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Encoding {
-    F32,
-    F16,
-    BF16,
-    Q4_0,
-    Q4_1,
-    Q5_0,
-    Q5_1,
-    Q8_0,
-    Q4_K,
-    Q5_K,
-    Q6_K,
+    Kept(Format),
+    Widened(Rare),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rare {
+    pub(super) name: &'static str,
+    block: (usize, usize),
+    /// The number at a place of a block.
+    number: fn(&[u8], usize) -> f32,
 }
 
 impl Encoding {
     /// The encoding with this number in GGUF.
     pub(super) fn of(code: u32) -> Result<Self, String> {
-        Ok(match code {
-            0 => Self::F32,
-            1 => Self::F16,
-            2 => Self::Q4_0,
-            3 => Self::Q4_1,
-            6 => Self::Q5_0,
-            7 => Self::Q5_1,
-            8 => Self::Q8_0,
-            12 => Self::Q4_K,
-            13 => Self::Q5_K,
-            14 => Self::Q6_K,
-            30 => Self::BF16,
+        let rare = |name, block, number: fn(&[u8], usize) -> f32| {
+            Ok(Self::Widened(Rare { name, block, number }))
+        };
+        Ok(Self::Kept(match code {
+            0 => Format::F32,
+            1 => Format::F16,
+            2 => Format::Q4_0,
+            3 => Format::Q4_1,
+            6 => Format::Q5_0,
+            7 => Format::Q5_1,
+            8 => Format::Q8_0,
+            10 => return rare("Q2_K", (256, 84), q2_k),
+            11 => return rare("Q3_K", (256, 110), q3_k),
+            12 => Format::Q4_K,
+            13 => Format::Q5_K,
+            14 => Format::Q6_K,
+            20 => return rare("IQ4_NL", (32, 18), iq4_nl),
+            23 => return rare("IQ4_XS", (256, 136), iq4_xs),
+            30 => Format::Bf16,
             other => {
                 let name = match other {
-                    10 => "Q2_K",
-                    11 => "Q3_K",
                     15 => "Q8_K",
-                    16..=23 | 29 => "IQ",
+                    16..=22 | 29 => "IQ1 to IQ3",
                     34 | 35 => "TQ",
                     39 => "MXFP4",
                     _ => "unknown",
@@ -50,113 +56,64 @@ impl Encoding {
                      F16, BF16, Q8_0, Q6_K, Q5_K, Q4_K or Q4_0"
                 ));
             }
-        })
+        }))
     }
 
     /// Numbers and bytes of a block.
     pub(super) fn block(self) -> (usize, usize) {
         match self {
-            Self::F32 => (1, 4),
-            Self::F16 | Self::BF16 => (1, 2),
-            Self::Q4_0 => (32, 18),
-            Self::Q4_1 => (32, 20),
-            Self::Q5_0 => (32, 22),
-            Self::Q5_1 => (32, 24),
-            Self::Q8_0 => (32, 34),
-            Self::Q4_K => (256, 144),
-            Self::Q5_K => (256, 176),
-            Self::Q6_K => (256, 210),
+            Self::Kept(format) => format.block(),
+            Self::Widened(rare) => rare.block,
         }
     }
 
-    /// The numbers of whole blocks.
-    pub(super) fn decode(self, bytes: &[u8]) -> Vec<f32> {
-        let (numbers, size) = self.block();
-        let mut values = Vec::with_capacity(bytes.len() / size * numbers);
-        for block in bytes.chunks_exact(size) {
-            match self {
-                Self::F32 => {
-                    values.push(f32::from_le_bytes([block[0], block[1], block[2], block[3]]));
-                }
-                Self::F16 => values.push(float(block, 0)),
-                Self::BF16 => values.push(bf16::from_le_bytes([block[0], block[1]]).to_f32()),
-                Self::Q4_0 | Self::Q4_1 | Self::Q5_0 | Self::Q5_1 => {
-                    self.small_block(block, &mut values);
-                }
-                Self::Q8_0 => {
-                    let scale = float(block, 0);
-                    values.extend(block[2..].iter().map(|&q| scale * f32::from(q.cast_signed())));
-                }
-                Self::Q4_K | Self::Q5_K => large_block(block, &mut values),
-                Self::Q6_K => large_block_of_six_bits(block, &mut values),
+    /// Whole blocks in a format that the engine knows, with the same values.
+    pub(super) fn readable(self, bytes: Vec<u8>) -> (Format, Vec<u8>) {
+        match self {
+            Self::Kept(format) => (format, bytes),
+            Self::Widened(Rare { block: (numbers, size), number, .. }) => {
+                let blocks = bytes.chunks_exact(size);
+                let values = blocks.flat_map(|block| (0..numbers).map(move |at| number(block, at)));
+                (Format::F32, values.flat_map(f32::to_le_bytes).collect())
             }
         }
-        values
-    }
-
-    /// 32 numbers of 4 or 5 bits: a scale, perhaps the least value, perhaps the fifth bits, and the
-    /// lower four bits.
-    fn small_block(self, block: &[u8], values: &mut Vec<f32>) {
-        let has_least = matches!(self, Self::Q4_1 | Self::Q5_1);
-        let has_fifth = matches!(self, Self::Q5_0 | Self::Q5_1);
-        let scale = float(block, 0);
-        let (rest, least) = if has_least { (4, float(block, 2)) } else { (2, 0.0) };
-        let (fifths, nibbles) = block[rest..].split_at(if has_fifth { 4 } else { 0 });
-        let fifths = fifths.iter().rev().fold(0u32, |bits, &byte| bits << 8 | u32::from(byte));
-        let middle = match (has_least, has_fifth) {
-            (true, _) => 0.0,
-            (false, false) => 8.0,
-            (false, true) => 16.0,
-        };
-        values.extend(halves(nibbles).enumerate().map(|(at, low)| {
-            let number = low | ((fifths >> at & 1) as u8) << 4;
-            scale * (f32::from(number) - middle) + least
-        }));
     }
 }
 
-/// The 16-bit number at a place.
-fn float(bytes: &[u8], at: usize) -> f32 {
-    f16::from_le_bytes([bytes[at], bytes[at + 1]]).to_f32()
+fn half_at(block: &[u8], at: usize) -> f32 {
+    f16::from_le_bytes([block[at], block[at + 1]]).to_f32()
 }
 
-/// The lower halves of all bytes, then the upper ones.
-fn halves(bytes: &[u8]) -> impl Iterator<Item = u8> {
-    bytes.iter().map(|byte| byte & 15).chain(bytes.iter().map(|byte| byte >> 4))
+/// Each run of 32 bytes holds 128 codes of two bits.
+fn two_bits(codes: &[u8], at: usize) -> u8 {
+    (codes[at / 128 * 32 + at % 32] >> (at % 128 / 32 * 2)) & 3
 }
 
-/// 256 numbers of 4 or 5 bits in groups of 32. Every group has a scale and a least value of 6 bits.
-fn large_block(block: &[u8], values: &mut Vec<f32>) {
-    let (scale, least) = (float(block, 0), float(block, 2));
-    let (packed, rest) = block[4..].split_at(12);
-    let (fifths, nibbles) = rest.split_at(rest.len() - 128);
-    for (pair, nibbles) in nibbles.chunks_exact(32).enumerate() {
-        for (at, low) in halves(nibbles).enumerate() {
-            let group = 2 * pair + at / 32;
-            let (of_scale, of_least) = match group {
-                0..4 => (packed[group] & 63, packed[group + 4] & 63),
-                _ => (
-                    packed[group + 4] & 15 | packed[group - 4] >> 6 << 4,
-                    packed[group + 4] >> 4 | packed[group] >> 6 << 4,
-                ),
-            };
-            let fifth = fifths.get(at % 32).map_or(0, |bits| bits >> group & 1);
-            let number = f32::from(low | fifth << 4);
-            values.push(scale * f32::from(of_scale) * number - least * f32::from(of_least));
-        }
-    }
+/// Each run of 16 bytes holds 32 codes of four bits.
+fn level(codes: &[u8], at: usize) -> f32 {
+    LEVELS[usize::from((codes[at / 32 * 16 + at % 16] >> (at % 32 / 16 * 4)) & 15)].into()
 }
 
-/// 256 numbers of 6 bits in groups of 16, each with a scale.
-fn large_block_of_six_bits(block: &[u8], values: &mut Vec<f32>) {
-    let (low, rest) = block.split_at(128);
-    let (high, rest) = rest.split_at(64);
-    let scale = float(rest, 16);
-    values.extend((0..256).map(|at| {
-        let (half, within) = (at / 128, at % 128);
-        let low = low[64 * half + within % 64] >> (4 * (within / 64)) & 15;
-        let high = high[32 * half + within % 32] >> (2 * (within / 32)) & 3;
-        let number = f32::from(low | high << 4) - 32.0;
-        scale * f32::from(rest[at / 16].cast_signed()) * number
-    }));
+fn q2_k(block: &[u8], at: usize) -> f32 {
+    let (scale, offset) = (f32::from(block[at / 16] & 15), f32::from(block[at / 16] >> 4));
+    half_at(block, 80) * scale * f32::from(two_bits(&block[16..], at)) - half_at(block, 82) * offset
+}
+
+fn q3_k(block: &[u8], at: usize) -> f32 {
+    let (scales, group) = (&block[96..108], at / 16);
+    let low = (scales[group % 8] >> (group / 8 * 4)) & 15;
+    let high = (scales[8 + group % 4] >> (group / 4 * 2)) & 3;
+    let code = two_bits(&block[32..], at) | (((block[at % 32] >> (at / 32)) & 1) << 2);
+    half_at(block, 108) * (f32::from(low | (high << 4)) - 32.0) * (f32::from(code) - 4.0)
+}
+
+fn iq4_nl(block: &[u8], at: usize) -> f32 {
+    half_at(block, 0) * level(&block[2..], at)
+}
+
+fn iq4_xs(block: &[u8], at: usize) -> f32 {
+    let group = at / 32;
+    let low = (block[4 + group / 2] >> (group % 2 * 4)) & 15;
+    let high = (block[2 + group / 4] >> (group % 4 * 2)) & 3;
+    half_at(block, 0) * (f32::from(low | (high << 4)) - 32.0) * level(&block[8..], at)
 }

@@ -8,6 +8,7 @@ use std::io::{BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use inference::Format;
 use serde_json::Value;
 
 use super::encoding::Encoding;
@@ -36,7 +37,7 @@ pub(super) struct GgufFile {
 pub(super) struct Stored {
     /// Row-major, as everywhere in this program. GGUF stores it reversed.
     pub(super) shape: Vec<usize>,
-    encoding: Encoding,
+    pub(super) encoding: Encoding,
     begin: u64,
     bytes: usize,
 }
@@ -60,15 +61,18 @@ impl GgufFile {
         AlgorithmError::Model { path: self.path.clone(), message: message.into() }
     }
 
-    /// The numbers of a tensor, row-major.
-    pub(super) fn read(&self, name: &str) -> Result<Vec<f32>, AlgorithmError> {
-        let stored = self.tensors.get(name);
-        let stored = stored.ok_or_else(|| self.refuse(format!("tensor `{name}` is missing")))?;
+    pub(super) fn find(&self, name: &str) -> Result<&Stored, AlgorithmError> {
+        self.tensors.get(name).ok_or_else(|| self.refuse(format!("tensor `{name}` is missing")))
+    }
+
+    /// The rows of a tensor, and their type.
+    pub(super) fn rows(&self, name: &str) -> Result<(Format, Vec<u8>), AlgorithmError> {
+        let stored = self.find(name)?;
         let mut bytes = vec![0; stored.bytes];
         self.file
             .read_exact_at(&mut bytes, stored.begin)
             .map_err(|error| self.refuse(format!("tensor `{name}` cannot be read: {error}")))?;
-        Ok(stored.encoding.decode(&bytes))
+        Ok(stored.encoding.readable(bytes))
     }
 }
 

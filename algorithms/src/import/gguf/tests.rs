@@ -2,7 +2,6 @@
 
 use half::f16;
 
-use super::encoding::Encoding;
 use super::*;
 use data::TextTokenizer;
 
@@ -119,6 +118,27 @@ fn a_file_becomes_a_model_as_hugging_face_stores_it() {
 }
 
 #[test]
+fn a_qwen_has_its_rows_in_order_and_its_own_size_of_heads() {
+    let mut file =
+        small_model().text("general.architecture", "qwen3").text("tokenizer.ggml.pre", "qwen2");
+    for key in ["block_count", "context_length", "embedding_length", "feed_forward_length"] {
+        file = file.number(&format!("qwen3.{key}"), 4);
+    }
+    for key in ["head_count", "key_length", "layer_norm_rms_epsilon"] {
+        file = file.number(&format!("qwen3.attention.{key}"), 2);
+    }
+    let mut model = open(&file.tensor("blk.0.attn_k_norm.weight", &[2]).bytes()).expect("a model");
+    assert_eq!(
+        (&model.config["model_type"], &model.config["head_dim"]),
+        (&"qwen3".into(), &2.into())
+    );
+    let mut read =
+        |name: &str| model.tensors.read(&format!("model.layers.0.self_attn.{name}.weight"));
+    assert_eq!(read("q_proj").expect("read"), [0.0, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0]);
+    assert_eq!(read("k_norm").expect("read"), [0.0, 1.0]);
+}
+
+#[test]
 fn a_damaged_file_is_an_error_that_says_where() {
     let whole = small_model().bytes();
     // Only padding follows the last tensor.
@@ -146,23 +166,18 @@ fn what_cannot_be_read_is_named() {
     assert!(open(&other).err().expect("refused").contains("`mamba`"));
     let partial = small_model().number("llama.rope.dimension_count", 1).bytes();
     assert!(open(&partial).err().expect("refused").contains("dimension_count"));
-    assert!(Encoding::of(10).expect_err("refused").contains("Q2_K"));
+    assert!(Encoding::of(39).expect_err("refused").contains("MXFP4"));
 }
 
 #[test]
-fn every_encoding_gives_the_numbers_of_its_authors() {
+fn every_rare_encoding_gives_the_numbers_of_its_authors() {
     // The code in GGUF, the places of 16-bit numbers in a block, the sum of all numbers times their
     // place, and the last number.
-    let cases: [(u32, &[usize], f64, f32); 9] = [
-        (1, &[0], 3.5, 1.5),
-        (2, &[0], -1088.5, -10.5),
-        (3, &[0, 2], 22_879.0, 16.5),
-        (6, &[0], -275.5, 6.0),
-        (7, &[0, 2], 41_128.0, 45.0),
-        (8, &[0], -12_464.0, -105.0),
-        (12, &[0, 2], 43_063_856.0, 624.0),
-        (13, &[0, 2], 60_978_744.0, 381.0),
-        (14, &[208], 1_928_822.0, -2400.0),
+    let cases: [(u32, &[usize], f64, f32); 4] = [
+        (10, &[80, 82], 625_221.0, 22.5),
+        (11, &[108], -11_162.5, 9.0),
+        (20, &[0], -11_669.0, -156.0),
+        (23, &[0], 3_441_492.5, 2_047.5),
     ];
     for (code, floats, sum, last) in cases {
         let encoding = Encoding::of(code).expect("known");
@@ -173,7 +188,8 @@ fn every_encoding_gives_the_numbers_of_its_authors() {
                 block[at..at + 2].copy_from_slice(&f16::from_f32(value).to_le_bytes());
             }
         }
-        let values = encoding.decode(&bytes);
+        let (format, bytes) = encoding.readable(bytes);
+        let values = format.decode(&bytes);
         let found: f64 = values.iter().zip(1..).map(|(&v, at)| f64::from(v) * f64::from(at)).sum();
         assert_eq!((found, values.last().copied()), (sum, Some(last)), "{encoding:?}");
     }

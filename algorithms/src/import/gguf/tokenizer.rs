@@ -73,15 +73,17 @@ pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<Strin
     let pre_tokenizer = match words {
         "gpt-2" => bytes(true),
         "smollm" => sequence([json!({"type": "Digits", "individual_digits": true}), bytes(true)]),
-        "llama-bpe" => {
-            let pattern = json!({"Regex": LLAMA3_WORDS});
+        "llama-bpe" | "qwen2" => {
+            // Qwen's only difference: each digit is a word.
+            let digits = if words == "qwen2" { "" } else { "{1,3}" };
+            let pattern = json!({"Regex": LLAMA3_WORDS.replace("{1,3}", digits)});
             let split = json!({"type": "Split", "pattern": pattern, "behavior": "Isolated", "invert": false});
             sequence([split, bytes(false)])
         }
         other => {
             return Err(format!(
-                "its tokenizer cuts texts into words as `{other}`, expected `gpt-2`, `smollm` or \
-                 `llama-bpe`: import the model's Hugging Face folder instead"
+                "its tokenizer cuts texts into words as `{other}`, expected `gpt-2`, `smollm`, \
+                 `qwen2` or `llama-bpe`: import the model's Hugging Face folder instead"
             ));
         }
     };
@@ -111,15 +113,19 @@ pub(super) fn tokenizer_json(metadata: &BTreeMap<String, Value>) -> Result<Strin
     if start.is_none() && find("add_bos_token") == Some(&Value::Bool(true)) {
         return Err("`add_bos_token` is set, but `bos_token_id` names no token".into());
     }
-    Ok(json!({
+    let mut tokenizer = json!({
         "version": "1.0",
         "post_processor": start.map(|(id, token)| starting_with(id, token)),
         "added_tokens": added,
         "pre_tokenizer": pre_tokenizer,
         "decoder": bytes(true),
         "model": model,
-    })
-    .to_string())
+    });
+    if words == "qwen2" {
+        // The model was trained with it, although the file does not say so.
+        tokenizer["normalizer"] = json!({"type": "NFC"});
+    }
+    Ok(tokenizer.to_string())
 }
 
 fn sequence(steps: [Value; 2]) -> Value {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use api::fingerprint::{Change, change};
 use api::ids::{Name, Rank, TaskId};
 use api::job::Determinism;
 use api::protocol::session::{Assignment, ExitCause, TrainAssignment};
@@ -116,7 +117,9 @@ impl Leader {
         let Some(workload) = self.index.get(&task.workload).cloned() else { return };
         let Some(job) = workload.job() else { return };
         let is_strict = job.spec.parallel.determinism == Determinism::Strict;
-        let expected = job.status.fingerprint.as_ref().filter(|f| is_strict && **f != fingerprint);
+        // After an upgrade, a spare can be ready before the ranks have renewed the job's fingerprint.
+        let differs = |former: &&String| change(former, &fingerprint) == Change::Other;
+        let expected = job.status.fingerprint.as_ref().filter(|_| is_strict).filter(differs);
         if let Some(expected) = expected {
             self.exclude(draft, &job.id, worker, &other_fingerprint(&fingerprint, expected));
         }

@@ -1,0 +1,96 @@
+//! JSON into and out of a template, with the keys in their order, as Python keeps them.
+
+use std::fmt;
+
+use minijinja::value::Kwargs;
+use minijinja::{Error, ErrorKind, Value, filters};
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+
+/// The value of a JSON text.
+pub(super) fn parse(json: &str) -> Result<Value, String> {
+    serde_json::from_str(json).map(|Parsed(value)| value).map_err(|error| error.to_string())
+}
+
+/// The filter `tojson`.
+pub(super) fn filter(
+    value: &Value,
+    indent: Option<Value>,
+    options: Kwargs,
+) -> Result<String, Error> {
+    if options.get::<Option<bool>>("ensure_ascii")? == Some(true) {
+        return Err(Error::new(ErrorKind::InvalidOperation, "`ensure_ascii` is not supported"));
+    }
+    let indent = indent.or(options.get("indent")?);
+    options.assert_all_used()?;
+    to_json(value, indent)
+}
+
+/// A value as Python writes it, without Jinja's escapes for HTML.
+pub(super) fn to_json(value: &Value, indent: Option<Value>) -> Result<String, Error> {
+    let none = Kwargs::from_iter(Vec::<(String, Value)>::new());
+    let json = filters::tojson(value, indent, none)?.to_string();
+    let restore = |text: &str| {
+        ["<", ">", "&", "'"].into_iter().fold(text.to_owned(), |text, letter| {
+            text.replace(&format!("\\u{:04x}", letter.as_bytes()[0]), letter)
+        })
+    };
+    Ok(json.split("\\\\").map(restore).collect::<Vec<_>>().join("\\\\"))
+}
+
+struct Parsed(Value);
+
+impl<'de> Deserialize<'de> for Parsed {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Any).map(Self)
+    }
+}
+
+struct Any;
+
+impl<'de> Visitor<'de> for Any {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(().into())
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
+        let mut values = Vec::new();
+        while let Some(Parsed(value)) = list.next_element()? {
+            values.push(value);
+        }
+        Ok(values.into())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Value, A::Error> {
+        let mut pairs = Vec::new();
+        while let Some((key, Parsed(value))) = object.next_entry::<String, _>()? {
+            pairs.push((key, value));
+        }
+        Ok(Value::from_pairs(pairs))
+    }
+}

@@ -1,0 +1,270 @@
+//! Checks requests and turns them into tokens. It needs no weights, so other threads do this while
+//! the model computes.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use data::TextTokenizer;
+use grammar::{Matcher, Vocabulary};
+
+use super::draft::Draft;
+use crate::algorithm::RequestError;
+use crate::generation::{Adapter, GenerateInput, Prompt, Scored};
+use crate::transformer::adapter::BASE;
+use crate::transformer::chat::{CallForm, ChatTemplate, Purpose};
+use crate::transformer::settings::Parameters;
+
+/// Longest prompt: encoding it must take no more than milliseconds.
+const PROMPT_BYTES_MAX: usize = 256 << 10;
+/// Most tokens of one answer.
+const MAX_TOKENS_MAX: u32 = 8192;
+/// With a higher one all tokens are equally likely to three digits.
+const TEMPERATURE_MAX: f32 = 100.0;
+/// Most stop sequences, and most bytes of each: all are searched for after every token.
+const STOPS_MAX: usize = 64;
+const STOP_BYTES_MAX: usize = 1024;
+/// Most alternatives of a token.
+const TOP_MAX: u32 = 20;
+/// Most tokens and alternatives that the answers to one body report: each takes some 100 bytes.
+const SCORED_MAX: u64 = 1 << 20;
+
+/// The tokenizer, the chat template and the settings of a language model.
+pub struct Reader {
+    pub(super) tokenizer: Arc<TextTokenizer>,
+    pub(super) parameters: Parameters,
+    chat: Option<ChatTemplate>,
+    /// The bytes of every token, and whether it is special.
+    spelling: OnceLock<Vec<(Vec<u8>, bool)>>,
+    vocabulary: OnceLock<Arc<Vocabulary>>,
+}
+
+impl Reader {
+    pub(super) fn new(parameters: Parameters, tokenizer: TextTokenizer) -> Self {
+        Self {
+            chat: parameters.chat(&tokenizer, Purpose::Prompt),
+            parameters: Parameters { tokenizer: None, ..parameters },
+            tokenizer: Arc::new(tokenizer),
+            spelling: OnceLock::new(),
+            vocabulary: OnceLock::new(),
+        }
+    }
+
+    /// The names of the model's adapters.
+    pub fn adapters(&self) -> Vec<String> {
+        self.parameters.adapters.keys().cloned().collect()
+    }
+
+    /// Tokens of the longest context.
+    pub fn window(&self) -> usize {
+        self.parameters.architecture.sequence_length
+    }
+
+    /// How the model calls tools; `None` if it has no chat template.
+    pub fn call_form(&self) -> Option<CallForm> {
+        self.chat.as_ref().map(ChatTemplate::call_form)
+    }
+
+    /// The text of tokens, without the special ones.
+    pub fn decode(&self, tokens: &[u32]) -> String {
+        let mut stream = self.tokenizer.stream(&[]);
+        tokens.iter().map(|token| stream.push(*token)).collect::<String>() + &stream.finish()
+    }
+
+    /// Prepares the requests of one body.
+    ///
+    /// # Errors
+    /// The place of the first request that the model cannot answer, and why.
+    pub fn read(&self, inputs: Vec<GenerateInput>) -> Result<Vec<Draft>, (usize, RequestError)> {
+        let mut drafts: Vec<Draft> = Vec::with_capacity(inputs.len());
+        let mut scored = 0;
+        for (at, input) in inputs.into_iter().enumerate() {
+            let refuse = |message| (at, RequestError(message));
+            let draft = self.draft(input, drafts.last()).map_err(refuse)?;
+            scored += draft.scored_max();
+            if scored > SCORED_MAX {
+                return Err(refuse(format!(
+                    "the body asks for the log-probabilities of more than {SCORED_MAX} tokens and \
+                     alternatives: ask for fewer alternatives, or send several bodies"
+                )));
+            }
+            drafts.push(draft);
+        }
+        Ok(drafts)
+    }
+
+    fn draft(&self, mut input: GenerateInput, previous: Option<&Draft>) -> Result<Draft, String> {
+        self.check(&input)?;
+        let is_twin = |other: &&Draft| {
+            (&other.input.prompt, other.input.truncate) == (&input.prompt, input.truncate)
+        };
+        let tokens = match previous.filter(is_twin) {
+            Some(twin) => twin.prompt.clone(),
+            None => self.encode(&input)?,
+        };
+        if !self.slides() {
+            input.max_tokens = input.max_tokens.min((self.window() - tokens.len() + 1) as u32);
+        }
+        if input.echo || input.logprobs.is_some() {
+            // Now, and not between two steps.
+            self.spelling();
+        }
+        let matcher = input.grammar.as_ref().map(|it| Matcher::new(it, self.vocabulary()));
+        let adapter = self.adapter(&input.adapter)?;
+        Ok(Draft::new(self, input, tokens, adapter, matcher))
+    }
+
+    /// Checks all that needs no tokenising.
+    pub(super) fn check(&self, input: &GenerateInput) -> Result<(), String> {
+        let (name, found, ids) = match &input.prompt {
+            Prompt::Text(text) => ("prompt", text.len(), &[][..]),
+            Prompt::Chat(talk) => ("messages", self.template().map(|_| talk.bytes())?, &[][..]),
+            Prompt::Tokens(tokens) => ("prompt", usize::from(!tokens.is_empty()), &tokens[..]),
+        };
+        if found == 0 {
+            return Err(format!("`{name}` is empty, expected some text to continue"));
+        }
+        if found > PROMPT_BYTES_MAX {
+            return Err(format!("`{name}` has {found} bytes, expected at most {PROMPT_BYTES_MAX}"));
+        }
+        for (name, found, least, most) in [
+            ("max_tokens", input.max_tokens, u32::from(!input.echo), MAX_TOKENS_MAX),
+            ("min_tokens", input.min_tokens, 0, input.max_tokens),
+            ("logprobs", input.logprobs.unwrap_or(0), 0, TOP_MAX),
+        ] {
+            if !(least..=most).contains(&found) {
+                return Err(format!("`{name}` is {found}, expected {least} to {most}"));
+            }
+        }
+        if let Some(found) = input.temperature.filter(|t| !(0.0..=TEMPERATURE_MAX).contains(t)) {
+            return Err(format!("`temperature` is {found}, expected 0 to {TEMPERATURE_MAX}"));
+        }
+        for (name, value) in [("top_k", input.top_k), ("truncate", input.truncate)] {
+            if value == Some(0) {
+                return Err(format!("`{name}` is 0, expected at least 1, or leave it out"));
+            }
+        }
+        if input.stop.len() > STOPS_MAX {
+            let found = input.stop.len();
+            return Err(format!("`stop` has {found} texts, expected at most {STOPS_MAX}"));
+        }
+        let mut lengths = input.stop.iter().map(String::len);
+        if let Some(found) = lengths.find(|bytes| !(1..=STOP_BYTES_MAX).contains(bytes)) {
+            return Err(format!(
+                "`stop` has a text of {found} bytes, expected 1 to {STOP_BYTES_MAX}"
+            ));
+        }
+        let (biased, biases): (Vec<u32>, Vec<f32>) = input.logit_bias.iter().copied().unzip();
+        if let Some(found) = biases.iter().find(|bias| !(-100.0..=100.0).contains(*bias)) {
+            return Err(format!("`logit_bias` has the value {found}, expected -100 to 100"));
+        }
+        let last = self.tokenizer.vocabulary() as u32 - 1;
+        let stops = &input.stop_tokens[..];
+        for (name, tokens) in [("prompt", ids), ("logit_bias", &biased), ("stop_token_ids", stops)]
+        {
+            if let Some(found) = tokens.iter().find(|token| **token > last) {
+                return Err(format!("`{name}` has the token {found}, expected 0 to {last}"));
+            }
+        }
+        self.adapter(&input.adapter)?;
+        input.shaping.check()
+    }
+
+    fn template(&self) -> Result<&ChatTemplate, String> {
+        self.chat.as_ref().ok_or_else(|| {
+            "this model has no chat template, so it cannot read `messages`: send a `prompt`".into()
+        })
+    }
+
+    /// The index of an adapter; `None` is the base model.
+    fn adapter(&self, wanted: &Adapter) -> Result<Option<usize>, String> {
+        let place = |name: &String| self.parameters.adapters.keys().position(|own| own == name);
+        match wanted {
+            Adapter::Named(name) | Adapter::IfKnown(name)
+                if name == BASE || place(name).is_some() =>
+            {
+                Ok(place(name))
+            }
+            Adapter::Named(name) => {
+                let names = [vec![BASE.to_owned()], self.adapters()].concat().join("`, `");
+                Err(format!("this model has no adapter {name:?}, expected one of `{names}`"))
+            }
+            Adapter::Default | Adapter::IfKnown(_) => {
+                Ok(self.parameters.default_adapter.as_ref().and_then(place))
+            }
+        }
+    }
+
+    /// All tokens of a prompt, if they fit the context.
+    fn encode(&self, input: &GenerateInput) -> Result<Vec<u32>, String> {
+        let rendered;
+        // The template of a conversation puts the start token where it belongs.
+        let (name, text, start) = match &input.prompt {
+            Prompt::Text(text) => ("prompt", text.as_str(), self.parameters.start()),
+            Prompt::Tokens(_) => ("prompt", "", None),
+            Prompt::Chat(talk) => {
+                rendered = self.template()?.render(talk)?;
+                ("messages", rendered.as_str(), None)
+            }
+        };
+        let mut tokens = match &input.prompt {
+            Prompt::Tokens(tokens) => tokens.clone(),
+            Prompt::Text(_) | Prompt::Chat(_) => self.tokenizer.encode(text)?,
+        };
+        if tokens.is_empty() {
+            return Err(format!("`{name}` has no tokens: give it some text"));
+        }
+        tokens.splice(0..0, start);
+        if let Some(kept) = input.truncate.map(|kept| kept as usize) {
+            let first = usize::from(start.is_some() && kept > 1);
+            tokens.drain(first..first + tokens.len().saturating_sub(kept));
+        }
+        let (found, window) = (tokens.len(), self.window());
+        if found > window {
+            return Err(format!(
+                "`{name}` has {found} tokens, but this model's maximum context length is {window} \
+                 tokens: shorten it"
+            ));
+        }
+        match self.tokenizer.unknown_character(text) {
+            Some(letter) => Err(format!(
+                "`{name}` has the character {letter:?}, for which the model's tokenizer has no token"
+            )),
+            None => Ok(tokens),
+        }
+    }
+
+    /// Whether a text may go on when the context is full. Only models that were trained here from the
+    /// beginning have learnt from windows that begin anywhere.
+    fn slides(&self) -> bool {
+        let Parameters { is_imported, start_token, chat_template, .. } = &self.parameters;
+        !is_imported && start_token.is_none() && chat_template.is_none()
+    }
+
+    /// The end of a prompt that the text of the next tokens depends on: from a whole character on.
+    pub(super) fn tail<'a>(&self, prompt: &'a [u32]) -> &'a [u32] {
+        let mut tails = (0..prompt.len()).rev().take(16).map(|from| &prompt[from..]);
+        let first = |tail: &[u32]| self.decode(tail).chars().next();
+        let is_whole = |letter| letter != char::REPLACEMENT_CHARACTER;
+        tails.find(|tail| first(tail).is_some_and(is_whole)).unwrap_or(prompt)
+    }
+
+    fn spelling(&self) -> &[(Vec<u8>, bool)] {
+        self.spelling.get_or_init(|| self.tokenizer.spelling())
+    }
+
+    fn vocabulary(&self) -> Arc<Vocabulary> {
+        Arc::clone(self.vocabulary.get_or_init(|| {
+            let ends: BTreeSet<u32> = self.parameters.end_tokens.iter().copied().collect();
+            let text = |(id, (bytes, is_special)): (u32, &(Vec<u8>, bool))| {
+                if *is_special || ends.contains(&id) { Vec::new() } else { bytes.clone() }
+            };
+            Arc::new(Vocabulary::new(&Vec::from_iter((0..).zip(self.spelling()).map(text))))
+        }))
+    }
+
+    pub(super) fn scored(&self, id: u32, logprob: Option<f32>) -> Scored {
+        let (bytes, special) = self.spelling()[id as usize].clone();
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        Scored { id, text, bytes, special, logprob, top: Vec::new() }
+    }
+}

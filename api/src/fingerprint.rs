@@ -1,0 +1,77 @@
+//! Compares numeric fingerprints: the words that name everything besides a job that can change its bits.
+
+/// How the arithmetic of a process differs from that with which a job has computed so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// The bits are the same.
+    None,
+    /// The same kind of host, but a later release that computes other last bits. A job may continue, and says so.
+    Upgrade,
+    /// Another kind of host, precision or library, or an earlier arithmetic.
+    Other,
+}
+
+/// What a job is told of [`Change::Upgrade`].
+pub const UPGRADED: &str = "this release computes other last bits, so the result differs from that of a job \
+                            that only one release has run";
+
+/// Compares the `present` fingerprint with the `former` one.
+pub fn change(former: &str, present: &str) -> Change {
+    let (former, present) = (Parts::of(former), Parts::of(present));
+    if former.host != present.host || former.arithmetic > present.arithmetic {
+        Change::Other
+    } else if (former.arithmetic, former.kernels) == (present.arithmetic, present.kernels) {
+        Change::None
+    } else {
+        Change::Upgrade
+    }
+}
+
+struct Parts<'a> {
+    host: Vec<&'a str>,
+    arithmetic: u32,
+    /// The digest of the sources of the GPU's kernels.
+    kernels: Option<&'a str>,
+}
+
+impl<'a> Parts<'a> {
+    fn of(fingerprint: &'a str) -> Self {
+        // Releases that named no version had version 1, except for ffd6ef9, which named the threads.
+        let mut parts = Self { host: Vec::new(), arithmetic: 1, kernels: None };
+        for word in fingerprint.split(' ') {
+            match word.split_once('=') {
+                Some(("arithmetic", version)) => {
+                    parts.arithmetic = version.parse().unwrap_or(u32::MAX);
+                }
+                Some(("threads", _)) => parts.arithmetic = 0,
+                Some(("kernels", digest)) => parts.kernels = Some(digest),
+                // The version of the arithmetic says whether these matter.
+                Some(("cohort" | "burn", _)) => {}
+                _ => parts.host.push(word),
+            }
+        }
+        parts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fingerprints_of_all_releases_are_compared() {
+        let present = "cpu x86_64 avx2+fma arithmetic=1 cohort=0.2.0 burn=0.23.0";
+        for (former, expected) in [
+            ("cpu x86_64 avx2+fma cohort=0.1.0 burn=0.22.1", Change::None),
+            ("cpu x86_64 avx2+fma threads=4 cohort=0.1.0 burn=0.22.1", Change::Upgrade),
+            ("cpu x86_64 avx512f threads=4 cohort=0.1.0 burn=0.22.1", Change::Other),
+            ("cpu x86_64 avx2+fma+bf16 arithmetic=1", Change::Other),
+            ("cpu x86_64 avx2+fma arithmetic=2", Change::Other),
+        ] {
+            assert_eq!(change(former, present), expected, "{former}");
+        }
+        let gpu = "cuda H100 cublas=13.1 kernels=aa";
+        assert_eq!(change(gpu, "cuda H100 cublas=13.1 kernels=bb arithmetic=1"), Change::Upgrade);
+        assert_eq!(change(gpu, "cuda H100 cublas=13.2 kernels=aa arithmetic=1"), Change::Other);
+    }
+}

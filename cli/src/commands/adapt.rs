@@ -1,0 +1,125 @@
+//! `cluster adapt`: a new version of a language model, with other adapters or with one merged into its weights.
+
+use std::path::Path;
+
+use algorithms::{Adapting, AlgorithmError, Loose, is_peft_folder};
+use api::Name;
+use clap::Args;
+use coordinator_core::kinds::model;
+use store::{Store, import_weights};
+
+use super::import::staging;
+use super::models;
+use crate::args::Global;
+use crate::context::{Access, Reader};
+use crate::error::{CliError, Context, Result};
+use crate::output;
+
+/// `cluster adapt`.
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("changes").required(true).multiple(true)))]
+pub struct Adapt {
+    /// A registered language model, or a folder with model.safetensors and model.json.
+    model: String,
+    /// Add a LoRA adapter under this name. SOURCE is a folder that PEFT has saved, or a model: then it is that
+    /// model's adapter of this name, or else its default one.
+    #[arg(long, value_name = "NAME=SOURCE", value_parser = named_source, group = "changes")]
+    add: Vec<(String, String)>,
+    /// Remove an adapter, before any is added.
+    #[arg(long, value_name = "NAME", group = "changes")]
+    remove: Vec<String>,
+    /// The adapter for requests that name none; `base`: no adapter.
+    #[arg(long, value_name = "NAME", group = "changes")]
+    default: Option<String>,
+    /// Merge this adapter into the weights, and leave all adapters out; `base`: only leave them out.
+    #[arg(long, value_name = "NAME", group = "changes", conflicts_with = "default")]
+    merge: Option<String>,
+    /// The name of the new model [default: that of MODEL].
+    #[arg(long)]
+    name: Option<Name>,
+    /// Add adapters although they were trained on another model with the same shapes.
+    #[arg(long)]
+    ignore_base: bool,
+}
+
+fn named_source(text: &str) -> std::result::Result<(String, String), &'static str> {
+    let (name, source) = text.split_once('=').ok_or("expected NAME=SOURCE")?;
+    Ok((name.into(), source.into()))
+}
+
+/// `cluster adapt MODEL`.
+pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
+    let (access, section) = Access::find(global)?;
+    let mut model = open(global, &args.model).await?;
+    let is_folder = models::is_path(&args.model, Path::new(&args.model));
+    let own = model::name_in(&args.model).ok().filter(|_| !is_folder);
+    let name = args.name.clone().or(own).ok_or_else(|| {
+        CliError::usage(format!("cannot name a model after `{}`", args.model))
+            .with_hint("give it a name with --name")
+    })?;
+    let default = model.chosen().to_owned();
+    args.remove.iter().try_for_each(|name| model.remove(name))?;
+    for (name, source) in &args.add {
+        let loose = read(global, &model, name, source).await?;
+        match model.is_base_of(&loose) {
+            Ok(false) if !args.ignore_base => eprintln!(
+                "warning: the shapes of `{source}` fit, but nothing shows that it was trained on this model"
+            ),
+            Err(error) if !args.ignore_base => {
+                let hint = "add it to that model, or use --ignore-base if the weights are the same";
+                return Err(about(source, &error).with_hint(hint));
+            }
+            _ => {}
+        }
+        model.add(name, loose)?;
+    }
+    // An adapter that replaces the default one is the default.
+    let default = Some(&default).filter(|name| model.names().contains(name));
+    if let Some(name) = args.merge.as_ref().or(args.default.as_ref()).or(default) {
+        model.choose(name)?;
+    }
+    let (names, chosen) = (model.names(), model.chosen().to_owned());
+    let contents = match &args.merge {
+        None if names.is_empty() => "without adapters".into(),
+        None => format!("with the adapters {}; the default is `{chosen}`", names.join(", ")),
+        Some(_) => format!("with the weights of `{chosen}`, without adapters"),
+    };
+
+    let folder = staging(global, &access)?;
+    let weights = folder.path().join("model.safetensors");
+    let unwritable = || format!("cannot write `{}`", weights.display());
+    let mut file = std::fs::File::create(&weights).or_internal(unwritable())?;
+    let write = if args.merge.is_some() { Adapting::write_merged } else { Adapting::write };
+    let descriptor = write(model, &mut file)?;
+    let json = serde_json::to_vec_pretty(&descriptor).or_internal(unwritable())?;
+    let store = Store::open(&section, &section.uri)?;
+    let fact = import_weights(&store, &name, None, json.into(), &weights, &|_| ()).await?;
+    let size = output::bytes(fact.bytes);
+    let cluster = Reader::open(global, &access).await?;
+    let record = cluster.register(name, &descriptor.algorithm, fact).await?;
+    let text = format!("made `{}` ({size}) {contents}", record.id);
+    output::result(global, &super::versions::document(&record, None), &text);
+    Ok(())
+}
+
+async fn open(global: &Global, model: &str) -> Result<Adapting> {
+    let files = models::find(global, model).await?;
+    Adapting::new(&files.descriptor, &files.weights).map_err(|error| about(model, &error))
+}
+
+/// The adapter that `--add NAME=SOURCE` means.
+async fn read(global: &Global, model: &Adapting, name: &str, source: &str) -> Result<Loose> {
+    if is_peft_folder(Path::new(source)) {
+        return Ok(model.read_peft(Path::new(source))?);
+    }
+    let hint = "SOURCE is a folder with PEFT's adapter_config.json, or a model with an adapter";
+    let mut other = open(global, source).await.map_err(|error| error.with_hint(hint))?;
+    if other.names().iter().any(|own| own == name) {
+        other.choose(name)?;
+    }
+    model.read_model(&other).map_err(|error| about(source, &error))
+}
+
+fn about(name: &str, error: &AlgorithmError) -> CliError {
+    CliError::usage(format!("`{name}`: {error}"))
+}

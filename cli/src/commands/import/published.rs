@@ -1,0 +1,104 @@
+//! Models that other commands and SageMaker's API name by their address on the hub.
+
+use std::path::PathBuf;
+
+use algorithms::import::Format;
+use api::ExitClass;
+use api::protocol::query::{Condition, Operator, Query};
+use api::records::{Desired, KIND_MODEL};
+use client::ClusterClient;
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::model::Model;
+use sagemaker::{TextModel, TextSource};
+use serve::DESCRIPTOR_FILE;
+
+use super::{Conversion, SOURCE_TAG, name_after, register, staging};
+use crate::args::Global;
+use crate::context::Access;
+use crate::error::{CliError, Context, Result};
+use crate::hub::{self, Address, Hub, RUN_VLLM};
+
+/// The folder with the converted model on this machine, and the address of its commit. The folder never
+/// changes, so a job that is resumed finds the same weights.
+pub(in crate::commands) async fn on_this_machine(address: Address) -> Result<(PathBuf, Address)> {
+    let hub = Hub::of_user()?;
+    let pinned = hub.pin(address).await?;
+    let (source, exact) = (&pinned.source, Address::from(&pinned.source));
+    let all = hub::home()?.join("assets/cohort").join(source.repository.replace('/', "--"));
+    let file = source.file.as_ref().map(|file| format!("--{}", file.replace('/', "--")));
+    let folder = all.join(format!("{}{}", source.commit, file.unwrap_or_default()));
+    if folder.join(DESCRIPTOR_FILE).exists() {
+        return Ok((folder, exact));
+    }
+    let path = hub.fetch(&pinned).await?;
+    let unwritable = format!("cannot write to `{}` (HF_HOME chooses the folder)", all.display());
+    let staged = std::fs::create_dir_all(&all).and_then(|()| tempfile::tempdir_in(&all));
+    let staged = staged.or_usage(&unwritable)?;
+    Conversion { source: Some(pinned.source), ..Conversion::default() }
+        .run(&path, staged.path())?;
+    match std::fs::rename(staged.path(), &folder) {
+        // Another process was faster.
+        Err(_) if folder.join(DESCRIPTOR_FILE).exists() => {}
+        renamed => renamed.or_usage(&unwritable)?,
+    }
+    Ok((folder, exact))
+}
+
+/// The version in the cluster that has this commit. It is imported if there is none.
+pub(in crate::commands) async fn in_cluster(
+    global: &Global,
+    client: &ClusterClient,
+    address: Address,
+) -> Result<RecordOf<Model>> {
+    let hub = Hub::of_user()?;
+    let pinned = hub.pin(address).await?;
+    let conversion = Conversion { source: Some(pinned.source.clone()), ..Conversion::default() };
+    let filter = vec![
+        Condition::new(&format!("tags.{SOURCE_TAG}"), Operator::Equal, conversion.tag()),
+        Condition::new("project", Operator::Equal, client.whoami().await?.project()),
+    ];
+    let query = Query { kinds: vec![KIND_MODEL.into()], filter, ..Query::default() };
+    let known = client.query_all::<RecordOf<Model>>(query).await?;
+    // Other versions may have inherited the tag.
+    let is_import = |it: &RecordOf<Model>| it.spec.job.is_none() && it.spec.from.is_none();
+    let mut known = known.into_iter().map(|it| it.record).filter(is_import);
+    if let Some(known) = known.find(|it| it.desired != Desired::Deleted) {
+        return Ok(known);
+    }
+    let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned).await?);
+    let (access, section) = Access::find(global)?;
+    let folder = staging(global, &access)?;
+    conversion.run(&path, folder.path())?;
+    let fact = super::store(&section, &name, folder.path()).await?;
+    let record = register(client, name, fact, &conversion).await?;
+    eprintln!("imported `{}` as `{}`", pinned.address, record.id);
+    Ok(record)
+}
+
+/// Converts the model of one of SageMaker's images for text generation.
+pub async fn for_sagemaker(model: TextModel) -> Result<()> {
+    let (path, source) = match model.source {
+        TextSource::Folder(path) => {
+            let config = std::fs::read(path.join("config.json")).unwrap_or_default();
+            if let Ok(config) = serde_json::from_slice(&config) {
+                algorithms::import::check_config(&config)
+                    .map_err(|error| CliError::usage(error.to_string()).with_hint(RUN_VLLM))?;
+            }
+            (path, None)
+        }
+        TextSource::Hub { name, revision, token, cache } => {
+            let revision = revision.map(|it| format!("@{it}")).unwrap_or_default();
+            let address = Address::parse(&format!("hf://{name}{revision}")).ok().flatten();
+            let address = address.ok_or_else(|| {
+                let text = format!("`{name}{revision}` is no model of the hub, expected ORG/NAME");
+                CliError::new(ExitClass::NotFound, text)
+            })?;
+            let hub = Hub::new(token.as_deref(), Some(&cache))?;
+            let pinned = hub.pin(address).await?;
+            (hub.fetch(&pinned).await?, Some(pinned.source))
+        }
+    };
+    let format = model.weights.and_then(Format::named);
+    // The requests of these images have defaults of their own.
+    Conversion { format, ignores_generation_config: true, source }.run(&path, &model.to).map(drop)
+}

@@ -1,0 +1,223 @@
+//! Models on the Hugging Face hub. Its files are kept where `huggingface_hub` keeps them, so each is
+//! downloaded once for both.
+
+mod address;
+mod client;
+mod download;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use algorithms::import::{self, ONLY_PICKLES, PICKLES, Source};
+use api::ExitClass;
+use serde_json::Value;
+
+use crate::error::{CliError, Context, Result};
+pub use address::Address;
+use address::{is_commit, is_inside};
+use client::Client;
+
+/// What an import reads besides config.json and the weights.
+const DOCUMENTS: [&str; 5] = [
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "generation_config.json",
+    "chat_template.jinja",
+];
+const WEIGHTS: &str = "model.safetensors";
+const INDEX: &str = "model.safetensors.index.json";
+/// What to do with a model that the engine does not have.
+pub const RUN_VLLM: &str = "run it with vLLM as a program: deploy an image whose entry point is `vllm serve \
+    MODEL --port 8080`; see \"Other architectures\" in docs/guides/language-models.md";
+
+/// The hub, and the folder with its files.
+pub struct Hub {
+    /// Absent: `HF_HUB_OFFLINE` is set.
+    client: Option<Client>,
+    cache: PathBuf,
+}
+
+/// A model at one commit.
+pub struct Pinned {
+    /// What was asked for.
+    pub address: Address,
+    /// What that means now.
+    pub source: Source,
+}
+
+fn variable(name: &str) -> Option<String> {
+    Some(std::env::var(name).ok()?.trim().to_owned()).filter(|value| !value.is_empty())
+}
+
+/// `HF_HOME`, or its default.
+pub fn home() -> Result<PathBuf> {
+    let caches = || Some(variable("XDG_CACHE_HOME").unwrap_or("~/.cache".into()) + "/huggingface");
+    folder(&variable("HF_HOME").or_else(caches).unwrap_or_default())
+}
+
+/// A path from a variable, as `huggingface_hub` reads it.
+fn folder(text: &str) -> Result<PathBuf> {
+    let path = match text.strip_prefix("~/") {
+        None => PathBuf::from(text),
+        Some(rest) => std::env::home_dir()
+            .ok_or_else(|| CliError::usage("there is no home folder for downloads: set HF_HOME"))?
+            .join(rest),
+    };
+    std::path::absolute(path).or_usage(format!("cannot use the folder `{text}`"))
+}
+
+impl Hub {
+    /// With the user's own token and cache.
+    pub fn of_user() -> Result<Self> {
+        let saved = || {
+            let path = variable("HF_TOKEN_PATH").map(|path| folder(&path));
+            let path = path.unwrap_or_else(|| Ok(home()?.join("token")));
+            std::fs::read_to_string(path.ok()?).ok()
+        };
+        let token = variable("HF_TOKEN").or_else(|| variable("HUGGING_FACE_HUB_TOKEN"));
+        Self::new(token.or_else(saved).as_deref(), None)
+    }
+
+    /// For a request to a coordinator. The token and the cache of its host are not the caller's, and could
+    /// hold gated models. So `cache` takes the place of the latter, unless the host is offline.
+    pub fn new(token: Option<&str>, cache: Option<&Path>) -> Result<Self> {
+        let is_on = |text: String| ["1", "on", "yes", "true"].contains(&&*text.to_lowercase());
+        let endpoint = variable("HF_ENDPOINT").unwrap_or("https://huggingface.co".into());
+        let is_online = !variable("HF_HUB_OFFLINE").is_some_and(is_on);
+        let client = is_online.then(|| Client::new(&endpoint, token)).transpose()?;
+        let cache = match (cache.filter(|_| is_online), variable("HF_HUB_CACHE")) {
+            (Some(cache), _) => cache.to_owned(),
+            (None, Some(cache)) => folder(&cache)?,
+            (None, None) => home()?.join("hub"),
+        };
+        Ok(Self { client, cache })
+    }
+
+    /// The folder of a repository in the cache.
+    fn place(&self, repository: &str) -> PathBuf {
+        self.cache.join(format!("models--{}", repository.replace('/', "--")))
+    }
+
+    /// Finds the commit that an address means. Without the hub, it is the one that was downloaded last.
+    pub async fn pin(&self, address: Address) -> Result<Pinned> {
+        let Address { repository, revision, file } = address.clone();
+        let known = std::fs::read_to_string(self.place(&repository).join("refs").join(&revision));
+        let known = known.ok().map(|it| it.trim().to_owned()).filter(|it| is_commit(it));
+        let commit = match (&self.client, known) {
+            _ if is_commit(&revision) => revision,
+            (None, known) => known.ok_or_else(|| self.not_cached(&address))?,
+            (Some(client), known) => match (client.list(&repository, &revision).await, known) {
+                (Err(error), Some(known)) if error.class() == ExitClass::Unavailable => {
+                    eprintln!("warning: {}; using the commit {known}", error.message());
+                    known
+                }
+                (listed, _) => listed?.commit,
+            },
+        };
+        Ok(Pinned { address, source: Source { repository, commit, file } })
+    }
+
+    fn not_cached(&self, address: &Address) -> CliError {
+        let cache = self.cache.display();
+        let text = format!("`{address}` is not in `{cache}`, and HF_HUB_OFFLINE is set");
+        CliError::new(ExitClass::NotFound, text)
+    }
+
+    /// Downloads what an import needs, and returns its folder or its GGUF file.
+    pub async fn fetch(&self, Pinned { address, source }: &Pinned) -> Result<PathBuf> {
+        let place = self.place(&source.repository);
+        let snapshot = place.join("snapshots").join(&source.commit);
+        let path = source.file.as_ref().map_or_else(|| snapshot.clone(), |it| snapshot.join(it));
+        // Weights come last, so the other files are there if they are.
+        let is_cached = path.is_file() || [WEIGHTS, INDEX].iter().any(|it| path.join(it).exists());
+        let listed = match &self.client {
+            Some(client) => {
+                client.list(&source.repository, &source.commit).await.map(|it| (client, it))
+            }
+            None => Err(self.not_cached(address)),
+        };
+        let (client, files) = match listed {
+            Ok((client, listed)) => (client, listed.files),
+            Err(error) => {
+                let is_offline = self.client.is_none() || error.class() == ExitClass::Unavailable;
+                return if is_offline && is_cached { Ok(path) } else { Err(error) };
+            }
+        };
+        let get = |name: &str| download::file(client, source, name.to_owned(), &place);
+        match &source.file {
+            Some(file) if files.contains(file) => get(file).await?,
+            Some(file) => return Err(lacks(address, &format!("the file `{file}`"), &files)),
+            None => {
+                check_files(address, &files)?;
+                get("config.json").await?;
+                import::check_config(&read_json(&snapshot.join("config.json"))?).map_err(
+                    |error| CliError::usage(format!("`{address}`: {error}")).with_hint(RUN_VLLM),
+                )?;
+                check_weights(address, &files)?;
+                for name in DOCUMENTS.into_iter().filter(|name| files.contains(*name)) {
+                    get(name).await?;
+                }
+                let first = if files.contains(WEIGHTS) { WEIGHTS } else { INDEX };
+                get(first).await?;
+                if first == INDEX {
+                    for shard in shards(address, &read_json(&snapshot.join(INDEX))?)? {
+                        get(&shard).await?;
+                    }
+                }
+            }
+        }
+        if !is_commit(&address.revision) {
+            download::remember(&place.join("refs").join(&address.revision), &source.commit)?;
+        }
+        Ok(path)
+    }
+}
+
+fn read_json(path: &Path) -> Result<Value> {
+    let bytes = std::fs::read(path).or_usage(format!("cannot read `{}`", path.display()))?;
+    serde_json::from_slice(&bytes).or_usage(format!("`{}` is not JSON", path.display()))
+}
+
+/// The files that an index names.
+fn shards(address: &Address, index: &Value) -> Result<BTreeSet<String>> {
+    let names = index["weight_map"].as_object().into_iter().flat_map(|map| map.values());
+    let plain = |name: &Value| match name.as_str() {
+        Some(name) if is_inside(name) && !name.contains('/') => Ok(name.to_owned()),
+        _ => Err(CliError::usage(format!(
+            "`{address}`: {INDEX} names the file {name}, expected one in the same folder"
+        ))),
+    };
+    names.map(plain).collect()
+}
+
+/// Refuses a repository that holds no model of `transformers`.
+fn check_files(address: &Address, files: &BTreeSet<String>) -> Result<()> {
+    if files.contains("adapter_config.json") {
+        return Err(CliError::usage(format!("`{address}` is an adapter, not a model")).with_hint(
+            "import the model that it was trained for, download the adapter, and add it with `cluster adapt`",
+        ));
+    }
+    if files.contains("config.json") { Ok(()) } else { Err(lacks(address, "config.json", files)) }
+}
+
+/// Refuses a model that could not be imported after its download.
+fn check_weights(address: &Address, files: &BTreeSet<String>) -> Result<()> {
+    if !files.contains(WEIGHTS) && !files.contains(INDEX) {
+        return Err(match PICKLES.into_iter().find(|name| files.contains(*name)) {
+            Some(name) => CliError::usage(format!("`{address}`: `{name}` {ONLY_PICKLES}")),
+            None => lacks(address, WEIGHTS, files),
+        });
+    }
+    if files.contains(DOCUMENTS[0]) { Ok(()) } else { Err(lacks(address, DOCUMENTS[0], files)) }
+}
+
+fn lacks(address: &Address, what: &str, files: &BTreeSet<String>) -> CliError {
+    let repository = Address { file: None, ..address.clone() };
+    let error = CliError::new(ExitClass::NotFound, format!("`{repository}` lacks {what}"));
+    let gguf = files.iter().map(String::as_str).filter(|name| name.ends_with(".gguf"));
+    match Vec::from_iter(gguf.take(30)).join(", ") {
+        none if none.is_empty() => error,
+        some => error.with_hint(format!("name one of its files as {repository}/FILE: {some}")),
+    }
+}

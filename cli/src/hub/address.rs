@@ -1,0 +1,124 @@
+//! `hf://ORG/NAME[@REVISION][/FILE.gguf]`.
+
+use std::fmt;
+
+use algorithms::import::Source;
+use percent_encoding::percent_decode_str;
+
+use crate::error::{CliError, Result};
+
+const SCHEME: &str = "hf://";
+const MAIN: &str = "main";
+
+/// A model on the hub.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// `ORG/NAME`, or the `NAME` of one of the oldest models.
+    pub repository: String,
+    /// A branch, a tag or a commit.
+    pub revision: String,
+    /// A GGUF file.
+    pub file: Option<String>,
+}
+
+impl Address {
+    /// `None` if the text is no address of the hub.
+    pub fn parse(text: &str) -> Result<Option<Self>> {
+        let Some(rest) = text.strip_prefix(SCHEME) else { return Ok(None) };
+        Self::read(rest.trim_end_matches('/')).map(Some).ok_or_else(|| {
+            CliError::usage(format!(
+                "found `{}`, expected hf://ORG/NAME, then perhaps @REVISION, then perhaps /FILE.gguf",
+                text.escape_debug()
+            ))
+        })
+    }
+
+    fn read(text: &str) -> Option<Self> {
+        let is_file = text.ends_with(".gguf");
+        let (repository, revision, file) = match text.split_once('@') {
+            Some((repository, rest)) if is_file => {
+                let (revision, file) = split(rest, if rest.starts_with("refs/") { 3 } else { 1 })?;
+                (repository, revision, Some(file))
+            }
+            Some((repository, revision)) => (repository, revision, None),
+            None => match split(text, 2).filter(|_| is_file) {
+                Some((repository, file)) => (repository, MAIN, Some(file)),
+                None => (text, MAIN, None),
+            },
+        };
+        let revision = percent_decode_str(revision).decode_utf8().ok()?.into_owned();
+        // In the cache, `--` stands for the slash.
+        let is_valid = repository.split('/').count() <= 2
+            && !repository.contains("--")
+            && [repository, &revision].into_iter().chain(file).all(is_inside);
+        is_valid.then(|| Self {
+            repository: repository.into(),
+            revision,
+            file: file.map(Into::into),
+        })
+    }
+
+    /// What its model is called here.
+    pub fn stem(&self) -> &str {
+        let path = self.file.as_ref().map_or(&*self.repository, |it| it.trim_end_matches(".gguf"));
+        path.rsplit('/').next().unwrap_or(path)
+    }
+}
+
+/// The first so many names of a path, and the rest.
+fn split(path: &str, names: usize) -> Option<(&str, &str)> {
+    let (at, _) = path.match_indices('/').nth(names - 1)?;
+    Some((&path[..at], &path[at + 1..]))
+}
+
+/// Whether a path stays in the folder or the URL to which it is appended.
+pub(super) fn is_inside(path: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.+=".contains(c);
+    path.split('/').all(|name| !["", ".", ".."].contains(&name) && name.chars().all(is_plain))
+}
+
+pub(super) fn is_commit(text: &str) -> bool {
+    text.len() == 40 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+impl From<&Source> for Address {
+    fn from(source: &Source) -> Self {
+        let Source { repository, commit: revision, file } = source.clone();
+        Self { repository, revision, file }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{SCHEME}{}", self.repository)?;
+        if self.revision != MAIN {
+            write!(f, "@{}", self.revision)?;
+        }
+        self.file.as_ref().map_or(Ok(()), |file| write!(f, "/{file}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_a_repository_a_revision_and_a_file() {
+        for (text, expected) in [
+            ("a/B-1.5/", ("a/B-1.5", "main", None)),
+            ("gpt2@v1", ("gpt2", "v1", None)),
+            ("a/b@refs/pr/2", ("a/b", "refs/pr/2", None)),
+            ("a/b.gguf", ("a/b.gguf", "main", None)),
+            ("a/b/q/c.gguf", ("a/b", "main", Some("q/c.gguf"))),
+            ("a/b@x%2Fy/c.gguf", ("a/b", "x/y", Some("c.gguf"))),
+            ("a/b@refs/pr/2/c.gguf", ("a/b", "refs/pr/2", Some("c.gguf"))),
+        ] {
+            let Address { repository, revision, file } =
+                Address::read(text.trim_end_matches('/')).expect(text);
+            assert_eq!((&*repository, &*revision, file.as_deref()), expected);
+        }
+        for text in ["", "a/b/c", "../b", "a/b@", "a/b@%2E%2E", "a/b/../c.gguf", "a/b?x", "a--b"] {
+            assert!(Address::parse(&format!("hf://{text}")).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! What an answer has to look like.
+
+use std::fmt;
+use std::sync::Arc;
+
+use derivre::raw::{ExprSet, RelevanceCache};
+use derivre::{AlphabetInfo, ExprRef};
+
+use crate::error::{Error, Result};
+use crate::language::{ANYTHING, Languages, MANY};
+use crate::values;
+
+/// Of all schemas and texts of one shape.
+const BYTES_MAX: usize = 1 << 20;
+
+/// A description of the allowed answers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// Any JSON object.
+    Object,
+    /// A value that meets this JSON Schema. It is text, because the order of the properties counts.
+    Schema(String),
+    /// Exactly this text.
+    Literal(String),
+    /// One after another.
+    Sequence(Vec<Shape>),
+    /// Any of these.
+    OneOf(Vec<Shape>),
+    /// Any number of times, also none.
+    Repeat(Box<Shape>),
+    /// Any text. If `trigger` appears in it, the rest is `then`.
+    TextUntil {
+        /// Ends the free text.
+        trigger: String,
+        /// What follows the trigger.
+        then: Box<Shape>,
+    },
+    /// Any text. If it begins with `start`, also after white space, the rest is `then`.
+    TextUnless {
+        /// Counts only at the beginning.
+        start: String,
+        /// What follows it.
+        then: Box<Shape>,
+    },
+}
+
+impl Shape {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Object => 0,
+            Self::Schema(text) | Self::Literal(text) => text.len(),
+            Self::Sequence(parts) | Self::OneOf(parts) => parts.iter().map(Self::bytes).sum(),
+            Self::Repeat(part) => part.bytes(),
+            Self::TextUntil { then, .. } | Self::TextUnless { then, .. } => then.bytes(),
+        }
+    }
+
+    fn language(&self, make: &mut Languages) -> Result<ExprRef> {
+        let mut all = |parts: &[Shape]| -> Result<Vec<_>> {
+            parts.iter().map(|part| part.language(make)).collect()
+        };
+        Ok(match self {
+            Self::Object => values::of_schema(make, r#"{"type": "object"}"#)?,
+            Self::Schema(text) => values::of_schema(make, text)?,
+            Self::Literal(text) => make.text(text),
+            Self::Sequence(parts) => all(parts).map(|parts| make.sequence(&parts))?,
+            Self::OneOf(parts) => all(parts).map(|parts| make.any_of(&parts))?,
+            Self::Repeat(part) => part.language(make).map(|part| make.repeat(part, 0, MANY))?,
+            Self::TextUntil { trigger, then } => {
+                let (trigger, then) = (make.text(trigger), then.language(make)?);
+                let ending = make.sequence(&[ANYTHING, trigger]);
+                let containing = make.sequence(&[ending, ANYTHING]);
+                let going_on = make.sequence(&[ending, ExprRef::NON_EMPTY_BYTE_STRING]);
+                let (free, stopping) = (make.not(containing), make.not(going_on));
+                let first = make.all_of(&[ending, stopping]);
+                let triggered = make.sequence(&[first, then]);
+                make.any_of(&[free, triggered])
+            }
+            Self::TextUnless { start, then } => {
+                let (space, start) = (make.regex(r"\s*")?, make.text(start));
+                let begun = make.sequence(&[space, start, ANYTHING]);
+                let (free, then) = (make.not(begun), then.language(make)?);
+                let triggered = make.sequence(&[space, start, then]);
+                make.any_of(&[free, triggered])
+            }
+        })
+    }
+}
+
+/// A shape that has been checked and compiled. A clone is cheap.
+#[derive(Clone)]
+pub struct Grammar(pub(crate) Arc<Compiled>);
+
+pub(crate) struct Compiled {
+    shape: Shape,
+    pub(crate) set: ExprSet,
+    pub(crate) relevance: RelevanceCache,
+    pub(crate) alphabet: AlphabetInfo,
+    pub(crate) start: ExprRef,
+}
+
+impl Grammar {
+    /// Refuses a schema that is malformed, too complex or cannot be met, and one with a keyword that would not be
+    /// enforced. That can take up to a second.
+    pub fn new(shape: &Shape) -> Result<Self> {
+        if shape.bytes() > BYTES_MAX {
+            return Err(Error::new("the schema is larger than 1 MiB"));
+        }
+        let mut make = Languages::new();
+        let start = shape.language(&mut make)?;
+        if make.is_empty(start)? {
+            return Err(Error::new("no answer has the form that was asked for"));
+        }
+        let Languages { set, relevance, .. } = make;
+        let (alphabet, set, _) = AlphabetInfo::from_exprset(set, &[start]);
+        Ok(Self(Arc::new(Compiled { shape: shape.clone(), set, relevance, alphabet, start })))
+    }
+}
+
+impl PartialEq for Grammar {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.shape == other.0.shape
+    }
+}
+
+impl fmt::Debug for Grammar {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Grammar").field(&self.0.shape).finish()
+    }
+}

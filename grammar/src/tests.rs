@@ -1,0 +1,195 @@
+//! The tokens here are single bytes, a few longer texts, and an end.
+
+use std::sync::{Arc, LazyLock};
+
+use serde_json::Value;
+
+use crate::{Grammar, Matcher, Shape, Vocabulary};
+
+const END: u32 = 256;
+static TOKENS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
+    let longer = ["", "\":", "\"}", "\",", "]}", "true", "true", "null", "é", "\n  "];
+    (0..=u8::MAX).map(|byte| vec![byte]).chain(longer.map(Vec::from)).collect()
+});
+static VOCABULARY: LazyLock<Arc<Vocabulary>> = LazyLock::new(|| Arc::new(Vocabulary::new(&TOKENS)));
+
+fn schema(text: &str) -> Grammar {
+    Grammar::new(&Shape::Schema(text.into())).expect(text)
+}
+
+fn accepts(grammar: &Grammar, text: &str) -> bool {
+    let mut matcher = Matcher::new(grammar, VOCABULARY.clone());
+    text.bytes().all(|byte| matcher.advance(byte.into()).is_ok()) && matcher.may_end()
+}
+
+#[test]
+fn a_schema_accepts_the_first_texts_and_refuses_the_others() {
+    let cases: &[(&str, &[&str], &[&str])] = &[
+        (
+            r#"{"properties": {"z": {"type": "null"}, "a": {}, "m": true}, "required": ["a"]}"#,
+            &[r#"{"z":null, "a": [1e5, {}]}"#, "{\n  \"a\": 1,\n  \"m\": 2\n}"],
+            &[r#"{"a":1,"z":null}"#, "{}", r#"{"a":1,"b":1}"#, r#"{"a":1,}"#, "{\n\n\"a\":1}"],
+        ),
+        (
+            r#"{"properties": {"a": {"const": 1.0}}, "additionalProperties": {"type": "string"}}"#,
+            &[r#"{"a":1,"b":"","aa":""}"#, r#"{"b":""}"#],
+            &[r#"{"a":""}"#, r#"{"\u0061":""}"#, r#"{"b":1}"#],
+        ),
+        (
+            r#"{"prefixItems": [{"type": "boolean"}], "items": {"enum": [1, 12, "a"], "type": "integer"},
+                "minItems": 2, "maxItems": 3}"#,
+            &["[true,1]", "[false, 12, 1]"],
+            &["[true]", "[1,1]", r#"[true,"a"]"#, "[true,1,1,1]"],
+        ),
+        (
+            r#"{"minLength": 2, "maxLength": 2}"#,
+            &[r#""é\n""#, r#""\ud83d\ude00\u00e9""#],
+            &[r#""é""#, r#""\ud83da""#, "\"a\n\""],
+        ),
+        (r#"{"pattern": "^[^\"]\\d$|x"}"#, &[r#""\\1""#, r#""axb""#], &[r#""\"1""#, r#""a١""#]),
+        (r#"{"pattern": "^(?!\\.)(?!.*\\.\\.)[a.]+$"}"#, &[r#""a.a.""#], &[r#"".a""#, r#""a..""#]),
+        (r#"{"pattern": "^(ab|a(b))$"}"#, &[r#""ab""#], &[r#""abb""#]),
+        (r#"{"format": "date"}"#, &[r#""2000-02-29""#], &[r#""1900-02-29""#, r#""2001-04-31""#]),
+        (r#"{"exclusiveMaximum": 1}"#, &["0.999"], &["1", "0.99999999999999999999", "1e-1"]),
+        (r#"{"multipleOf": 0.25, "minimum": -1}"#, &["-0.75", "3"], &["0.30", "-1.25", "1."]),
+        (
+            r##"{"properties": {"next": {"$ref": "#", "nullable": true}}, "required": ["next"]}"##,
+            &[r#"{"next":{"next":null}}"#],
+            &[r#"{"next":{}}"#],
+        ),
+        (
+            r#"{"allOf": [{"properties": {"a": {"minimum": 2}}}, {"properties": {"a": {"maximum": 3}, "b": false}}]}"#,
+            &[r#"{"a":2.5}"#],
+            &[r#"{"a":4}"#, r#"{"b":2}"#],
+        ),
+        (
+            r#"{"type": "object", "required": ["is"], "oneOf": [{"properties": {"is": {"const": "cat"}}},
+                {"properties": {"is": {"const": "dog"}, "barks": {}}}]}"#,
+            &[r#"{"is":"dog","barks":1}"#],
+            &[r#"{"is":"cat","barks":1}"#],
+        ),
+    ];
+    for (text, valid, others) in cases {
+        let grammar = schema(text);
+        valid.iter().for_each(|one| assert!(accepts(&grammar, one), "{text} refuses {one}"));
+        others.iter().for_each(|one| assert!(!accepts(&grammar, one), "{text} accepts {one}"));
+    }
+}
+
+#[test]
+fn bounds_agree_with_arithmetic() {
+    let points = [
+        -100.0, -10.5, -10.0, -9.99, -1.0, -0.05, 0.0, 0.05, 0.5, 1.0, 9.0, 10.0, 10.05, 19.5,
+        100.0,
+    ];
+    let keywords = [
+        ("minimum", f64::ge as fn(&f64, &f64) -> bool),
+        ("maximum", f64::le),
+        ("exclusiveMinimum", f64::gt),
+        ("exclusiveMaximum", f64::lt),
+    ];
+    for (keyword, holds) in keywords {
+        for (bound, kind) in points.iter().flat_map(|it| [(it, "number"), (it, "integer")]) {
+            let grammar = schema(&format!(r#"{{"type": "{kind}", "{keyword}": {bound}}}"#));
+            for point in &points {
+                let is_valid = holds(point, bound) && (kind == "number" || point.fract() == 0.0);
+                assert_eq!(
+                    accepts(&grammar, &point.to_string()),
+                    is_valid,
+                    "{point} {keyword} {bound}"
+                );
+                let padded = accepts(&grammar, &format!("{point:.3}"));
+                assert_eq!(padded, is_valid && kind == "number", "{point:.3} {keyword} {bound}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_refusal_names_the_place_and_the_cause() {
+    let explosive = vec![r#"{"anyOf": [{}, {}, {}, {}]}"#; 40].join(",");
+    for (text, expected) in [
+        ("{", "no valid JSON"),
+        (r#"{"type": "string", "type": "null"}"#, "`type` appears twice"),
+        (r#"{"items": {"uniqueItems": true}}"#, "at `#/items`: `uniqueItems` is not supported"),
+        (r#"{"maxlength": 1}"#, "`maxlength` is not supported"),
+        (r#"{"type": "str"}"#, "`type` is `str`, expected string"),
+        (r#"{"format": "jwt"}"#, "`format` is `jwt`"),
+        (r#"{"pattern": "(a)\\1"}"#, r"`\1` is not supported"),
+        (r#"{"$ref": "other.json"}"#, "expected a pointer"),
+        (r##"{"anyOf": [{"$ref": "#"}]}"##, "go in a circle"),
+        (r#"{"oneOf": [{"type": "integer"}, {"minimum": 2}]}"#, "alternatives 0 and 1"),
+        (
+            r#"{"properties": {"a": {"type": "integer", "minimum": 1.2, "maximum": 1.8}}, "required": ["a"]}"#,
+            "cannot be met at `#/properties/a`",
+        ),
+        (r#"{"pattern": "^a{3}$", "maxLength": 2}"#, "cannot be met at `#`"),
+        (r##"{"items": {"$ref": "#"}, "minItems": 1}"##, "more than 20 levels"),
+        (&format!(r#"{{"allOf": [{explosive}]}}"#), "too complex"),
+    ] {
+        let error = Grammar::new(&Shape::Schema(text.into())).expect_err(text).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn free_text_ends_at_the_first_trigger() {
+    let call = Shape::Sequence(vec![Shape::Object, Shape::Literal("!".into())]);
+    let then = Box::new(Shape::Sequence(vec![call.clone(), Shape::Repeat(Box::new(call))]));
+    let grammar = Grammar::new(&Shape::TextUntil { trigger: "<<a".into(), then }).unwrap();
+    for (text, is_valid) in [
+        ("", true),
+        ("x <<", true),
+        (r#"<<<a{"b": "<<a"}!{}!"#, true),
+        ("<<a", false),
+        ("<<a <<a{}!", false),
+        ("<<a{}!x", false),
+    ] {
+        assert_eq!(accepts(&grammar, text), is_valid, "{text}");
+    }
+    // A token without text is part of free text only, and does not hide a trigger.
+    let mut matcher = Matcher::new(&grammar, VOCABULARY.clone());
+    let tokens = [b'<'.into(), END, b'<'.into(), b'a'.into(), END];
+    assert_eq!(tokens.map(|token| matcher.advance(token).is_ok()), [true, true, true, true, false]);
+
+    let then = Box::new(Shape::Object);
+    let grammar = Grammar::new(&Shape::TextUnless { start: "f(".into(), then }).unwrap();
+    let texts = ["f", "a f(", "\n f({}", " f(", "f({}x"];
+    assert_eq!(texts.map(|text| accepts(&grammar, text)), [true, true, true, false, false]);
+}
+
+#[test]
+fn any_choice_among_the_allowed_tokens_ends_in_a_valid_answer() {
+    let grammar = schema(
+        r#"{"properties": {"code": {"pattern": "^(ab|é)+$", "minLength": 3, "maxLength": 5}, "free": {"maxLength": 4},
+            "marks": {"items": {"type": "integer", "multipleOf": 7, "minimum": 10, "maximum": 99}, "maxItems": 3},
+            "done": {"type": "boolean"}}, "required": ["code", "marks"]}"#,
+    );
+    let mut random = 1u64;
+    for _ in 0..50 {
+        let (mut matcher, mut text) = (Matcher::new(&grammar, VOCABULARY.clone()), Vec::new());
+        loop {
+            // A model can have more logits than its tokenizer has tokens.
+            let mut logits = vec![0.0; TOKENS.len() + 70];
+            matcher.mask(&mut logits, &[END]).unwrap();
+            let allowed: Vec<u32> =
+                (0..).zip(logits).filter(|it| it.1 == 0.0).map(|it| it.0).collect();
+            assert_eq!(
+                (matcher.must_end(), matcher.may_end()),
+                (allowed == [END], allowed.contains(&END))
+            );
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let token = allowed[(random >> 33) as usize % allowed.len()];
+            if token == END {
+                break;
+            }
+            matcher.advance(token).unwrap();
+            text.extend(&TOKENS[token as usize]);
+        }
+        let answer: Value = serde_json::from_slice(&text).unwrap();
+        let length = |key: &str| answer[key].as_str().unwrap_or_default().chars().count();
+        assert!((3..=5).contains(&length("code")) && length("free") <= 4, "{answer}");
+        let is_mark = |mark: &Value| (14..99).step_by(7).any(|it| *mark == it);
+        assert!(answer["marks"].as_array().unwrap().iter().all(is_mark), "{answer}");
+    }
+}

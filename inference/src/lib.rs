@@ -1,0 +1,27 @@
+//! Runs language models on the processor.
+
+mod attention;
+mod backend;
+mod bytes;
+mod cache;
+mod format;
+mod matrix;
+mod model;
+mod network;
+mod pages;
+mod pool;
+mod rowwise;
+mod sampling;
+mod scheduler;
+
+pub use attention::Heads;
+pub use backend::{Backend, PAGE_TOKENS, Piece};
+pub use bytes::Bytes;
+pub use format::Format;
+pub(crate) use matrix::vectorised;
+pub use matrix::{Matrix, multiply};
+pub use model::{Dense, Layer, LowRank, Model, Positions};
+pub use pool::Pool;
+pub use rowwise::{Activation, Norm};
+pub use sampling::{Sampler, Sampling, are_finite, log_total, most_likely};
+pub use scheduler::{Id, Limits, Load, Row, Scheduler, Start};

@@ -1,0 +1,334 @@
+//! The images of AWS for text generation, TGI and DJL. Their model is converted, and the built-in engine serves it.
+//!
+//! Each of their settings that would change an answer is used or refused.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use api::ids::Name;
+use api::protocol::events::ModelFact;
+use coordinator_core::kinds::model::Files;
+use serde_json::Value;
+use store::keys;
+
+use super::{import_own, prefix, unpack};
+use crate::context::ApiOptions;
+use crate::error::ApiError;
+use crate::values::text;
+
+const ALGORITHM: &str = "transformer";
+/// Tells a replica the format of its requests.
+const FORMAT_VARIABLE: &str = "COHORT_REQUEST_FORMAT";
+/// Where a container has its model data.
+const MODEL_FOLDER: &str = "/opt/ml/model";
+/// DJL's settings in the model data.
+const PROPERTIES: &str = "serving.properties";
+const PROPERTIES_BYTES_MAX: u64 = 1 << 20;
+const OTHERWISE: &str =
+    "or run vLLM as a program: see \"Other architectures\" in docs/guides/language-models.md";
+
+/// The names of one setting each. The first that is set counts.
+const MODEL: [&str; 3] = ["OPTION_MODEL_ID", "HF_MODEL_ID", "MODEL_ID"];
+const REVISION: [&str; 4] = ["OPTION_REVISION", "HF_MODEL_REVISION", "HF_REVISION", "REVISION"];
+const TOKEN: [&str; 3] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_API_TOKEN"];
+const QUANTIZE: [&str; 3] = ["OPTION_QUANTIZE", "HF_MODEL_QUANTIZE", "QUANTIZE"];
+const DTYPE: [&str; 2] = ["OPTION_DTYPE", "DTYPE"];
+/// Those that replicas read.
+const PASSED_ON: [&str; 2] = ["OPTION_OUTPUT_FORMATTER", "OPTION_TGI_COMPAT"];
+/// Those of TGI that are not available.
+const REFUSED: [&str; 5] =
+    ["ROPE_SCALING", "ROPE_FACTOR", "LORA_ADAPTERS", "TOKENIZER_CONFIG_PATH", "PEFT"];
+/// DJL hands unknown options to vLLM, where they can mean anything. These, after `OPTION_`, only concern
+/// memory, speed or limits, or ask for what is always there.
+const HARMLESS: &str = "ASYNC_MODE BLOCK_SIZE CPU_OFFLOAD_GB_PER_GPU DEVICE_MAP DISABLE_CUSTOM_ALL_REDUCE \
+    DISABLE_FLASH_ATTN DOWNLOAD_DIR ENABLE_AUTO_TOOL_CHOICE ENABLE_CHUNKED_PREFILL ENABLE_PREFIX_CACHING \
+    ENABLE_STREAMING ENFORCE_EAGER GPU_MEMORY_UTILIZATION LOAD_FORMAT LOW_CPU_MEM_USAGE MAX_INPUT_LEN MAX_LOGPROBS \
+    MAX_MODEL_LEN MAX_NUM_BATCHED_TOKENS MAX_NUM_SEQS MAX_NUM_TOKENS MAX_OUTPUT_LEN MAX_ROLLING_BATCH_PREFILL_TOKENS \
+    MAX_ROLLING_BATCH_SIZE MODEL_LOADING_TIMEOUT MPI_MODE PAGED_ATTENTION PARALLEL_LOADING PIPELINE_PARALLEL_DEGREE \
+    PREDICT_TIMEOUT ROLLING_BATCH SERVED_MODEL_NAME SWAP_SPACE TENSOR_PARALLEL_DEGREE TOOL_CALL_PARSER \
+    TRUST_REMOTE_CODE USE_CUSTOM_ALL_REDUCE";
+
+/// A language model that is to be converted.
+pub struct TextModel {
+    /// Where it is.
+    pub source: TextSource,
+    /// The type of its matrices, such as `q8_0`; absent: their own.
+    pub weights: Option<&'static str>,
+    /// An empty folder for `model.safetensors` and `model.json`.
+    pub to: PathBuf,
+}
+
+/// Where a language model is.
+pub enum TextSource {
+    /// A folder as Hugging Face stores models, or a GGUF file.
+    Folder(PathBuf),
+    /// The Hugging Face hub.
+    Hub {
+        /// `ORG/NAME`.
+        name: String,
+        /// A branch, a tag or a commit.
+        revision: Option<String>,
+        /// That of the request.
+        token: Option<String>,
+        /// An empty folder for the download.
+        cache: PathBuf,
+    },
+}
+
+/// The variables of a container with one of these images.
+pub(super) struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    /// `None` if it has another image. A copy of the image outside of ECR runs as it is.
+    pub(super) fn of(container: &Value) -> Option<Self> {
+        let (registry, name) = text(container, "Image").rsplit_once('/')?;
+        let format =
+            match name.split([':', '@']).next().filter(|_| registry.contains(".dkr.ecr"))? {
+                "huggingface-pytorch-tgi-inference" => "tgi",
+                "djl-inference" => "djl",
+                _ => return None,
+            };
+        let mut variables: BTreeMap<String, String> =
+            serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
+        variables.insert(FORMAT_VARIABLE.into(), format.into());
+        Some(Self(variables))
+    }
+
+    fn find(&self, names: &[&'static str]) -> Option<(&'static str, &str)> {
+        let mut given = names.iter().filter_map(|name| Some((*name, self.0.get(*name)?.trim())));
+        given.find(|(_, value)| !value.is_empty())
+    }
+
+    fn value(&self, names: &[&'static str]) -> Option<String> {
+        self.find(names).map(|(_, value)| value.to_owned())
+    }
+
+    /// Refuses what is not available. Returns the type of the weights.
+    fn check(&self) -> Result<Option<&'static str>, ApiError> {
+        let refuse = |name: &str, value: &str| {
+            ApiError::validation(format!(
+                "{name} = `{value:.80}` is not available in the engine that stands for this image: remove it, {OTHERWISE}"
+            ))
+        };
+        let used = [&MODEL[..], &REVISION, &QUANTIZE, &DTYPE, &PASSED_ON].concat();
+        for (name, value) in &self.0 {
+            let lower = value.trim().to_lowercase();
+            let is_available = match (name.as_str(), name.strip_prefix("OPTION_")) {
+                _ if ["", "false", "none"].contains(&&*lower) || used.contains(&&**name) => true,
+                ("HF_TASK" | "OPTION_TASK", _) => {
+                    ["text-generation", "generate"].contains(&&*lower)
+                }
+                ("OPTION_ENGINE", _) => ["python", "mpi"].contains(&&*lower),
+                ("OPTION_ENTRYPOINT", _) => lower.starts_with("djl_python."),
+                ("OPTION_TOKENIZER_MODE" | "OPTION_KV_CACHE_DTYPE", _) => lower == "auto",
+                // Only the coordinator's own variable chooses a mirror.
+                ("HF_ENDPOINT", _) => std::env::var(name).is_ok_and(|own| own == *value),
+                (_, Some(option)) => HARMLESS.split(' ').any(|harmless| harmless == option),
+                (name, None) => !REFUSED.contains(&name),
+            };
+            if !is_available {
+                return Err(refuse(name, value));
+            }
+        }
+        let mut weights = None;
+        for (name, value) in [&DTYPE[..], &QUANTIZE].into_iter().filter_map(|it| self.find(it)) {
+            weights = Some(match &*value.to_lowercase() {
+                "auto" | "none" | "false" => continue,
+                "fp32" | "float32" => "f32",
+                "fp16" | "float16" => "f16",
+                "bf16" | "bfloat16" => "bf16",
+                "int8" | "bitsandbytes" | "bitsandbytes8" | "eetq" => "q8_0",
+                "bitsandbytes4" | "bitsandbytes-nf4" | "bitsandbytes-fp4" => "q4_0",
+                _ => return Err(refuse(name, value)),
+            });
+        }
+        Ok(weights)
+    }
+
+    /// Adds what DJL finds in the model data. Those settings come before the variables.
+    fn add_files(&mut self, folder: &Path) -> Result<(), ApiError> {
+        if let Some(own) = ["model.py", "adapters"].into_iter().find(|it| folder.join(it).exists())
+        {
+            return Err(ApiError::validation(format!(
+                "the model data has `{own}`, which the engine that stands for this image does not use: remove it, {OTHERWISE}"
+            )));
+        }
+        let path = folder.join(PROPERTIES);
+        let Ok(found) = path.metadata() else { return Ok(()) };
+        if found.len() > PROPERTIES_BYTES_MAX {
+            let text = format!("{PROPERTIES} has more than {PROPERTIES_BYTES_MAX} bytes");
+            return Err(ApiError::validation(text));
+        }
+        self.add_properties(&String::from_utf8_lossy(&fs::read(path)?))
+    }
+
+    fn add_properties(&mut self, text: &str) -> Result<(), ApiError> {
+        for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+            let (key, value) = line.split_once(['=', ':', ' ', '\t']).unwrap_or((line, ""));
+            let value = value.trim_start_matches(['=', ':', ' ', '\t']);
+            // The cluster reads buckets with its own rights, and checks only the addresses in requests.
+            if key.starts_with("option.") && value.starts_with("s3://") {
+                return Err(ApiError::validation(format!(
+                    "{PROPERTIES} has `{key}={value:.200}`: remove this line, and set HF_MODEL_ID to the address"
+                )));
+            }
+            if let Some(option) = key.strip_prefix("option.").or((key == "engine").then_some(key)) {
+                self.0.insert(format!("OPTION_{}", option.to_uppercase()), value.to_owned());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Refuses a container whose variables ask for what is not available.
+pub(crate) fn check(container: &Value) -> Result<(), ApiError> {
+    let Some(settings) = Settings::of(container) else { return Ok(()) };
+    super::refuse(&[(
+        "Mode MultiModel with an image for text generation",
+        prefix(container).is_some(),
+    )])?;
+    settings.check().map(drop)
+}
+
+/// The address of the model, if a variable names one in S3.
+pub(super) fn in_s3(container: &Value) -> Option<&str> {
+    let (name, _) = Settings::of(container)?.find(&MODEL)?;
+    Some(text(&container["Environment"], name).trim()).filter(|uri| uri.starts_with("s3://"))
+}
+
+/// Converts the model, and copies it to the folder `key` of the store. `data`: the unpacked model data.
+pub(super) async fn import(
+    options: &ApiOptions,
+    (name, key): (&Name, String),
+    mut settings: Settings,
+    data: &Path,
+) -> Result<Files, ApiError> {
+    check_links(data, &data.canonicalize()?)?;
+    let mut data = data.to_owned();
+    // An archive often has one folder around its files.
+    if let [only] = &visible(&data)?[..]
+        && only.is_dir()
+        && settings.value(&MODEL).is_none_or(|id| id.trim_end_matches('/') == MODEL_FOLDER)
+    {
+        data.clone_from(only);
+    }
+    if settings.0[FORMAT_VARIABLE] == "djl" {
+        settings.add_files(&data)?;
+    }
+    let weights = settings.check()?;
+    let work = tempfile::tempdir_in(&options.staging)?;
+    let [fetched, to] = ["fetched", "converted"].map(|name| work.path().join(name));
+    [&fetched, &to].into_iter().try_for_each(fs::create_dir)?;
+    let id = settings.value(&MODEL).unwrap_or(MODEL_FOLDER.into());
+    let source = if id.starts_with("s3://") {
+        unpack(options, &id, &fetched).await?;
+        check_links(&fetched, &fetched.canonicalize()?)?;
+        TextSource::Folder(fetched)
+    } else if id.starts_with('/') {
+        let is_plain =
+            |rest: &&Path| rest.components().all(|it| matches!(it, Component::Normal(_)));
+        let rest = Path::new(&id).strip_prefix(MODEL_FOLDER).ok().filter(is_plain);
+        let path = rest.map(|rest| data.join(rest).components().as_path().to_owned());
+        let is_there =
+            |path: &PathBuf| path.is_file() || visible(path).is_ok_and(|it| !it.is_empty());
+        TextSource::Folder(path.filter(is_there).ok_or_else(|| {
+            ApiError::validation(format!(
+                "there is no model at `{id:.200}`: set HF_MODEL_ID to a name on the hub, to s3://BUCKET/PREFIX/, \
+                 or to {MODEL_FOLDER} with model data"
+            ))
+        })?)
+    } else {
+        let (revision, token) = (settings.value(&REVISION), settings.value(&TOKEN));
+        TextSource::Hub { name: id, revision, token, cache: fetched }
+    };
+    let folder = match source {
+        // It was trained here.
+        TextSource::Folder(folder) if folder.join(keys::MODEL_DESCRIPTOR).exists() => {
+            super::refuse(&[(
+                "Another type of weights for a model that was trained here",
+                weights.is_some(),
+            )])?;
+            folder
+        }
+        source => {
+            let converting = (options.convert_text)(TextModel { source, weights, to: to.clone() });
+            let shorter = |text: String| text.replace(&format!("{}/", data.display()), "");
+            converting.await.map_err(|text| ApiError::validation(shorter(text)))?;
+            to
+        }
+    };
+    let fact = import_own(
+        &store::Store::open(&options.store, &options.store.uri)?,
+        name,
+        key,
+        &folder,
+        ALGORITHM,
+    )
+    .await?;
+    let mut environment = settings.0;
+    environment.retain(|name, _| name == FORMAT_VARIABLE || PASSED_ON.contains(&&**name));
+    Ok(Files { algorithm: ALGORITHM.into(), fact: ModelFact { environment, ..fact } })
+}
+
+/// What a folder has besides hidden files.
+fn visible(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let all = fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
+    let shown = all.iter().filter(|it| !it.file_name().to_string_lossy().starts_with('.'));
+    Ok(shown.map(fs::DirEntry::path).collect())
+}
+
+/// Refuses a link to a file of this host.
+fn check_links(folder: &Path, root: &Path) -> Result<(), ApiError> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            check_links(&entry.path(), root)?;
+        } else if !entry.path().canonicalize().is_ok_and(|target| target.starts_with(root)) {
+            return Err(ApiError::validation(format!(
+                "`{}` in the model data is a link to something outside of it: pack the files, as with `tar -h`",
+                entry.file_name().display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_setting_is_used_harmless_or_refused() {
+        let image = "763104351884.dkr.ecr.us-east-1.amazonaws.com/djl-inference:0.33.0-lmi15.0.0";
+        assert!(Settings::of(&json!({ "Image": "registry.example/djl-inference:1" })).is_none());
+        for (variables, file, expected) in [
+            (json!({ "SM_NUM_GPUS": "1", "OPTION_MAX_MODEL_LEN": "9" }), "", Ok(None)),
+            (json!({ "OPTION_DTYPE": "fp16", "OPTION_ENABLE_LORA": "False" }), "", Ok(Some("f16"))),
+            (json!({ "DTYPE": "bfloat16", "HF_MODEL_QUANTIZE": "eetq" }), "", Ok(Some("q8_0"))),
+            (
+                json!({ "OPTION_DTYPE": "fp16" }),
+                "\u{feff}option.dtype = bf16\r\n#option.x=1",
+                Ok(Some("bf16")),
+            ),
+            (json!({ "QUANTIZE": "awq" }), "", Err("QUANTIZE = `awq`")),
+            (json!({ "ROPE_FACTOR": "2" }), "", Err("ROPE_FACTOR")),
+            (json!({ "HF_TASK": "text-embedding" }), "", Err("HF_TASK")),
+            (json!({}), "engine=OnnxRuntime", Err("OPTION_ENGINE")),
+            (json!({}), "option.chat_template: x", Err("OPTION_CHAT_TEMPLATE")),
+            (json!({}), "option.model_id=s3://other/x", Err("set HF_MODEL_ID")),
+        ] {
+            let container = json!({ "Image": image, "Environment": variables });
+            let mut settings = Settings::of(&container).expect("known");
+            match (settings.add_properties(file).and_then(|()| settings.check()), expected) {
+                (Ok(found), Ok(expected)) => assert_eq!(found, expected),
+                (Err(found), Err(part)) => {
+                    assert!(found.message.contains(part), "{}", found.message)
+                }
+                (found, _) => panic!("{variables} {file}: {:?}", found.map_err(|it| it.message)),
+            }
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! `GET /v1/models`: the names that `model` in a request can have.
+
+use algorithms::Reader;
+use serde_json::{Value, json};
+
+use super::envelope::now;
+
+/// The model as it was deployed. Every name that is no adapter's means the same.
+const DEFAULT: &str = "default";
+
+/// The entries of a model, the default first.
+pub(crate) struct Models(Vec<Value>);
+
+impl Models {
+    pub(crate) fn of(reader: Option<&Reader>) -> Self {
+        let adapters = reader.map(Reader::adapters).unwrap_or_default();
+        let base = (!adapters.is_empty()).then_some("base");
+        let entry = |id: &str| {
+            json!({
+                "id": id,
+                "object": "model",
+                "created": now(),
+                "owned_by": "cohort",
+                "max_model_len": reader.map(Reader::window),
+                "chat": reader.and_then(Reader::call_form).is_some(),
+            })
+        };
+        let others = adapters.iter().map(String::as_str).filter(|name| *name != DEFAULT);
+        Self([DEFAULT].into_iter().chain(base).chain(others).map(entry).collect())
+    }
+
+    pub(crate) fn list(&self) -> Value {
+        json!({ "object": "list", "data": self.0 })
+    }
+
+    /// The entry that answers to `id`.
+    pub(crate) fn find(&self, id: &str) -> &Value {
+        self.0.iter().find(|entry| entry["id"] == id).unwrap_or(&self.0[0])
+    }
+}

@@ -1,0 +1,141 @@
+use algorithms::{CallForm, Part, Prompt, Scored, Written};
+use axum::http::StatusCode;
+use gateway::openai_error;
+use serde_json::{Value, json};
+
+use super::calls::{Calls, Said};
+use super::{chat, completions};
+use crate::queue::Piece;
+use crate::settings::Settings;
+use crate::writing::Order;
+
+const TOOL: &str = r#""tools": [{"type": "function", "function": {"name": "f"}}]"#;
+
+fn chat_with(settings: &str) -> Result<Order, String> {
+    let body = format!(r#"{{"messages": [{{"role": "user", "content": "a"}}], {settings}}}"#);
+    chat::read(Settings::read("the body", &body)?, None)
+}
+
+fn written(text: &str) -> Written {
+    let (text, finish_reason) = (text.into(), "stop".into());
+    Written { text, tokens: 2, prompt_tokens: 5, finish_reason, ..Written::default() }
+}
+
+#[test]
+fn a_setting_is_used_or_asks_for_nothing_or_is_refused() {
+    let nothing = r#""top_p": 1, "n": 1.0, "stop": [], "tools": [], "tool_choice": "auto",
+        "logprobs": false, "logit_bias": { }, "presence_penalty": 0.0, "user": "a", "new": null,
+        "response_format": {"type": "text"}, "max_tokens": 7, "max_completion_tokens": null,
+        "seed": -1, "top_k": -1"#;
+    let input = chat_with(nothing).expect("accepted").inputs.remove(0);
+    assert_eq!((input.max_tokens, input.seed, input.temperature), (7, Some(u64::MAX), None));
+    assert_eq!((input.shaping.top_p, input.grammar), (Some(1.0), None));
+    let used = r#""n": 2, "stop": " ", "logit_bias": {"1": 5}, "response_format": {"type": "json_object"}"#;
+    let input = chat_with(used).expect("accepted").inputs.remove(1);
+    assert_eq!((input.stop, input.logit_bias), (vec![" ".to_owned()], vec![(1, 5.0)]));
+    assert!(
+        matches!(input.prompt, Prompt::Chat(talk) if talk.variables["enable_thinking"] == "false")
+    );
+    let impossible = r#"{"type": "object", "properties": {"a": false}, "required": ["a"]}"#;
+    let tools = format!(r#""tools": [{{"name": "f", "parameters": {impossible}}}]"#);
+    let headers = chat_with(&tools).expect("it may never be called").reply.headers();
+    assert_eq!(headers["x-cohort-unchecked-tools"], "0");
+    for setting in [
+        r#""n": 129"#,
+        r#""best_of": 2"#,
+        r#""stop": [1]"#,
+        r#""frequency_penalty": true"#,
+        r#""logit_bias": {"a": 5}"#,
+        r#""top_logprobs": 2"#,
+        r#""tool_choice": "required""#,
+        &format!(r#""tool_choice": {{"function": {{"name": "g"}}}}, {TOOL}"#),
+        &format!(r#"{tools}, "tool_choice": "required""#),
+        &format!(
+            r#""response_format": {{"type": "json_schema", "json_schema": {{"schema": {impossible}}}}}"#
+        ),
+        r#""response_format": {"type": "json_schema"}"#,
+        r#""chat_template_kwargs": {"messages": []}"#,
+        r#""add_generation_prompt": false"#,
+        r#""max_tokns": 5"#,
+        r#""max_tokens": -5"#,
+    ] {
+        let error = chat_with(setting).err().expect(setting);
+        let param = &openai_error(StatusCode::BAD_REQUEST, &error)["error"]["param"];
+        assert!(setting.starts_with(&param.to_string()), "{error}");
+    }
+}
+
+#[test]
+fn a_stream_names_the_role_once_and_ends_with_the_usage() {
+    let order = chat_with(r#""n": 2, "stream_options": {"include_usage": true}"#);
+    let mut reply = order.expect("accepted").reply;
+    let part =
+        |text: &str| Piece::Part { at: 0, part: Part { text: text.into(), ..Part::default() } };
+    let end = |at| Piece::End { at, written: written("ab") };
+    let pieces = [part("a"), end(1), part("b"), end(0)];
+    let parts: Vec<Value> = pieces.into_iter().flat_map(|piece| reply.parts(piece)).collect();
+    let deltas: Value = parts.iter().map(|part| part["choices"][0]["delta"].clone()).collect();
+    let first = |text| json!({"role": "assistant", "content": text});
+    assert_eq!(deltas, json!([first("a"), first(""), {"content": "b"}, {}, null]));
+    assert_eq!(parts[4]["usage"]["total_tokens"], 9, "the prompt counts once");
+}
+
+#[test]
+fn calls_are_found_however_the_answer_is_cut_into_pieces() {
+    let (hermes, llama, mistral) = (CallForm::HERMES, CallForm::LLAMA, CallForm::MISTRAL);
+    let arguments = r#"{"a": {"b": "}\"é\\"}, "name": "g"}"#;
+    let call = |form: CallForm, name: &str| format!("{}{arguments}}}", form.head(name));
+    let two = |form: CallForm| {
+        let (open, between) = (form.open, form.between.unwrap_or_default());
+        format!("{open}{}{between}{}{}", call(form, "f"), call(form, "fg"), form.close)
+    };
+    let both = format!("|f:{arguments}|fg:{arguments}");
+    let not_first = format!("So {}", call(llama, "f"));
+    for (form, text, expected, reason) in [
+        (hermes, format!("1 < 2 é\n{}", two(hermes)), format!("1 < 2 é{both}"), "tool_calls"),
+        (mistral, format!(" {}", two(mistral)), both.clone(), "tool_calls"),
+        (llama, call(llama, "f"), format!("|f:{arguments}"), "tool_calls"),
+        (llama, not_first.clone(), not_first, "stop"),
+        (llama, r#" {"name": "Ann"}"#.into(), r#" {"name": "Ann"}"#.into(), "stop"),
+        (hermes, " a \n<tool".into(), " a \n<tool".into(), "stop"),
+        (llama, llama.head("f") + "{\"a", "|f:{\"a".into(), "length"),
+    ] {
+        let letters: Vec<char> = text.chars().collect();
+        for size in 1..=letters.len() {
+            let mut calls =
+                Calls::new(form, vec!["f".into(), "fg".into()], form.tag.is_some(), false);
+            let pieces = letters.chunks(size).map(String::from_iter);
+            let said: Vec<Said> = pieces.flat_map(|piece| calls.push(&piece)).collect();
+            let (rest, found) = calls.finish("stop");
+            let shown = said.into_iter().chain(rest).map(|said| match said {
+                Said::Text(text) | Said::Arguments(text) => text,
+                Said::Call(name) => format!("|{name}:"),
+            });
+            assert_eq!((shown.collect::<String>(), found), (expected.clone(), reason), "{size}");
+        }
+    }
+}
+
+#[test]
+fn an_echo_scores_the_prompt_and_the_end_token() {
+    let body = r#"{"prompt": "aé", "echo": true, "logprobs": 0, "max_tokens": 1}"#;
+    let order = completions::read(Settings::read("the body", body).expect("JSON"), None);
+    let token = |bytes: &[u8], logprob| Scored {
+        text: String::from_utf8_lossy(bytes).into(),
+        bytes: bytes.into(),
+        special: bytes.starts_with(b"<"),
+        logprob,
+        ..Scored::default()
+    };
+    let prompt = vec![token(b"<s>", None), token(b"a\xc3", Some(-1.0)), token(b"\xa9", Some(-2.0))];
+    let written = Written { prompt, end: Some(token(b"</s>", Some(-3.0))), ..written("") };
+    let choice = order.expect("accepted").reply.whole(vec![written])["choices"][0].take();
+    let (first, second) = ("bytes:\\x61\\xc3", "bytes:\\xa9");
+    let expected = json!({
+        "tokens": ["<s>", first, second, "</s>"],
+        "token_logprobs": [null, -1.0, -2.0, -3.0],
+        "top_logprobs": [null, {first: -1.0}, {second: -2.0}, {"</s>": -3.0}],
+        "text_offset": [0, 0, 2, 2],
+    });
+    assert_eq!((&choice["text"], &choice["logprobs"]), (&json!("aé"), &expected));
+}

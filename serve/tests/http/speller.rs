@@ -1,0 +1,110 @@
+//! A language model without weights, which answers with its prompt.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use algorithms::{ModelDescriptor, Writer};
+use inference::{Backend, Piece};
+use serde_json::{Map, Value, json};
+
+use crate::Gate;
+
+/// The tokens are the first 256 characters, a megabyte of text, and the end.
+const FLOOD: u32 = 256;
+const END: u32 = 257;
+const VOCABULARY: usize = 258;
+const WINDOW: usize = 256;
+
+/// A conversation is answered with its last message. `endless` is too slow to end, `flood` gives a megabyte
+/// per token. `too long` and `fault` fail as a GPU does.
+pub(crate) fn writer(gate: Arc<Gate>) -> Writer {
+    let letters = (0..=u8::MAX).map(|letter| char::from(letter).to_string());
+    let tokens = letters.chain(["x".repeat(1 << 20), "<end>".into()]);
+    let vocabulary: Map<String, Value> = tokens.zip((0..).map(Value::from)).collect();
+    let tokenizer = json!({
+        "version": "1.0", "decoder": {"type": "Fuse"},
+        "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
+    });
+    let parameters = json!({
+        "architecture": {
+            "layers": 1, "width": 8, "heads": 1, "sequence_length": WINDOW, "vocabulary": VOCABULARY,
+        },
+        "tokenizer": tokenizer.to_string(),
+        "chat_template": "{{ messages[-1].content }}",
+        "end_tokens": [END],
+    });
+    let speller = Speller { gate, pages: 0, prompts: BTreeMap::new(), logits: Vec::new() };
+    Writer::around(&ModelDescriptor::new("transformer", &parameters), Box::new(speller))
+        .expect("a language model")
+}
+
+struct Speller {
+    gate: Arc<Gate>,
+    pages: usize,
+    prompts: BTreeMap<u64, Vec<u32>>,
+    logits: Vec<f32>,
+}
+
+fn text(tokens: &[u32]) -> String {
+    tokens.iter().filter_map(|token| char::from_u32(*token)).collect()
+}
+
+impl Backend for Speller {
+    fn vocabulary(&self) -> usize {
+        VOCABULARY
+    }
+
+    fn window(&self) -> usize {
+        WINDOW
+    }
+
+    fn page_bytes(&self) -> usize {
+        1
+    }
+
+    fn reserve(&mut self, cache_bytes: usize, _threads: usize) {
+        self.pages = cache_bytes;
+    }
+
+    fn pages(&self) -> usize {
+        self.pages
+    }
+
+    fn shares_pages(&self) -> bool {
+        false
+    }
+
+    fn step(&mut self, pieces: &[Piece<'_>]) -> &mut [f32] {
+        let new = Vec::from_iter(pieces.iter().filter(|piece| piece.position == 0));
+        if !new.is_empty() {
+            self.gate.pass(new.iter().map(|piece| text(piece.tokens)).collect());
+            self.prompts.extend(new.iter().map(|piece| (piece.sequence, piece.tokens.to_vec())));
+        }
+        self.logits = vec![0.0; pieces.len() * VOCABULARY];
+        for (piece, logits) in pieces.iter().zip(self.logits.chunks_mut(VOCABULARY)) {
+            let prompt = &self.prompts[&piece.sequence];
+            let written = piece.position + piece.tokens.len() - prompt.len();
+            let token = match text(prompt).as_str() {
+                "endless" => {
+                    std::thread::sleep(Duration::from_millis(5));
+                    0
+                }
+                "flood" => FLOOD,
+                "too long" => {
+                    cuda::Error::OutOfMemory { wanted: 1, free: 0, total: 1 << 30 }.raise()
+                }
+                "fault" => {
+                    cuda::Error::Failed { call: "attention".into(), message: "ECC".into() }.raise()
+                }
+                _ => prompt.get(written).copied().unwrap_or(END),
+            };
+            logits[token as usize] = 1e6;
+        }
+        &mut self.logits
+    }
+
+    fn forget(&mut self, sequence: u64) {
+        self.prompts.remove(&sequence);
+    }
+}

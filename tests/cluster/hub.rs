@@ -1,0 +1,255 @@
+//! Models from the Hugging Face hub. A small one runs here, and keeps large files on a second port.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use serde_json::{Value, json};
+
+use crate::common::{
+    Running, ask_json, command, flip_a_byte, repository, run, scratch, small_job, submit_local,
+    weights_digest,
+};
+use crate::sagemaker::{client, python};
+
+const TOKEN: &str = "hf_secret";
+const SHARDS: [&str; 2] = ["model-1.safetensors", "model-2.safetensors"];
+
+type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Default)]
+struct State {
+    /// By repository. Those of the organisation `gated` need the token.
+    models: BTreeMap<String, Files>,
+    /// The head of each request.
+    asked: Vec<String>,
+    /// The next download of a large file ends halfway.
+    breaks: bool,
+}
+
+struct Hub {
+    url: String,
+    home: PathBuf,
+    state: Arc<Mutex<State>>,
+}
+
+impl Hub {
+    fn start(folder: &Path, models: BTreeMap<String, Files>) -> Self {
+        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let [url, files] =
+            listeners.each_ref().map(|it| format!("http://{}", it.local_addr().expect("bound")));
+        let state = Arc::new(Mutex::new(State { models, ..State::default() }));
+        for listener in listeners {
+            let (state, files) = (Arc::clone(&state), files.clone());
+            std::thread::spawn(move || {
+                for stream in listener.incoming().flatten() {
+                    answer(&mut state.lock().expect("no panic"), &files, stream);
+                }
+            });
+        }
+        Self { url, home: folder.join("home"), state }
+    }
+
+    fn around(&self, mut command: Command) -> Command {
+        for name in [
+            "HF_TOKEN",
+            "HUGGING_FACE_HUB_TOKEN",
+            "HF_TOKEN_PATH",
+            "HF_HUB_CACHE",
+            "HF_HUB_OFFLINE",
+        ] {
+            command.env_remove(name);
+        }
+        command
+            .env("HF_ENDPOINT", &self.url)
+            .env("HF_HOME", &self.home)
+            .env("NO_PROXY", "127.0.0.1");
+        command
+    }
+
+    /// The requests since the last call, as one text.
+    fn asked(&self) -> String {
+        std::mem::take(&mut self.state.lock().expect("no panic").asked).join("\n")
+    }
+}
+
+fn answer(state: &mut State, elsewhere: &str, mut stream: TcpStream) {
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let head = Vec::from_iter(lines.take_while(|line| !line.is_empty())).join(" ");
+    state.asked.push(head.clone());
+    let mut send = |status: u16, headers: &str, body: &[u8], sent: usize| {
+        let length = body.len();
+        let top = format!(
+            "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"
+        );
+        let sent = if head.starts_with("HEAD") { 0 } else { sent.min(length) };
+        stream.write_all(&[top.as_bytes(), &body[..sent]].concat()).ok();
+    };
+    let path = head.split(' ').nth(1).unwrap_or_default();
+    let is_large = path.starts_with("/large");
+    let parts = Vec::from_iter(
+        path.trim_start_matches("/api/models").trim_start_matches("/large").split('/'),
+    );
+    let Some(files) = state.models.get(&parts[1..3].join("/")) else {
+        return send(401, "x-error-code: RepoNotFound\r\n", b"", 0);
+    };
+    let sha1 = |bytes: &[u8]| api::hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref());
+    let commit = sha1(&files["config.json"]);
+    if parts[4] != commit && (parts[3], parts[4]) != ("revision", "main") {
+        return send(404, "x-error-code: RevisionNotFound\r\n", b"", 0);
+    }
+    if parts[3] == "revision" {
+        let names = Vec::from_iter(files.keys().map(|name| json!({ "rfilename": name })));
+        return send(
+            200,
+            "",
+            json!({ "sha": commit, "siblings": names }).to_string().as_bytes(),
+            usize::MAX,
+        );
+    }
+    let body = &files[parts[5]];
+    if is_large {
+        assert!(!head.contains(TOKEN), "another host got the token");
+        let start =
+            head.split_once("bytes=").and_then(|(_, rest)| rest.split('-').next()?.parse().ok());
+        let sent = if std::mem::take(&mut state.breaks) { body.len() / 2 } else { usize::MAX };
+        send(if start.is_some() { 206 } else { 200 }, "", &body[start.unwrap_or(0)..], sent);
+    } else if parts[1] == "gated" && !head.contains(&format!("Bearer {TOKEN}")) {
+        send(401, "x-error-code: GatedRepo\r\n", b"", 0);
+    } else if parts[5].ends_with(".safetensors") {
+        let hash = api::hex(digest(&SHA256, body).as_ref());
+        send(
+            302,
+            &format!("x-linked-etag: \"{hash}\"\r\nlocation: {elsewhere}/large{path}\r\n"),
+            b"",
+            0,
+        );
+    } else {
+        let hash = sha1(&[format!("blob {}\0", body.len()).as_bytes(), body].concat());
+        send(200, &format!("etag: W/\"{hash}\"\r\n"), body, usize::MAX);
+    }
+}
+
+/// A trained model, and its files as `transformers` would save them in two shards.
+fn trained(folder: &Path) -> (String, Files) {
+    let sets = ["hyperparameters.family=llama", "stop.max_steps=10"];
+    let ended = run(&mut submit_local(&small_job(folder, ""), &folder.join("run"), &sets));
+    let own = ended.expect_code(0).last_json()["model"].as_str().expect("a path").to_owned();
+    let to = folder.join("exported");
+    ask_json(
+        folder,
+        &["export", &own, "--format", "safetensors", "-o", to.to_str().expect("UTF-8")],
+    )
+    .expect_code(0);
+    let read = |name: &str| std::fs::read(to.join(name)).expect("exported");
+    let documents = ["config.json", "tokenizer.json", "tokenizer_config.json"];
+    let mut files = Files::from(documents.map(|name| (name.to_owned(), read(name))));
+    let (weights, mut index) = (read("model.safetensors"), json!({}));
+    let tensors = safetensors::SafeTensors::deserialize(&weights).expect("valid").tensors();
+    for (shard, is_first) in SHARDS.into_iter().zip([true, false]) {
+        let part = Vec::from_iter(
+            tensors.iter().filter(|(name, _)| name.contains("mlp") == is_first).cloned(),
+        );
+        part.iter().for_each(|(name, _)| index["weight_map"][name] = shard.into());
+        files.insert(shard.into(), safetensors::serialize(part, None).expect("valid"));
+    }
+    files.insert("model.safetensors.index.json".into(), index.to_string().into());
+    files.insert(
+        "chat_template.jinja".into(),
+        "{% for m in messages %}{{ m.content }}{% endfor %}".into(),
+    );
+    files.insert("pytorch_model.bin".into(), "not needed".into());
+    (own, files)
+}
+
+#[test]
+fn a_model_of_the_hub_is_imported_served_and_trained_further() {
+    let folder = &*scratch();
+    let (own, files) = trained(folder);
+    let (mut other, mut pickled) = (files.clone(), files.clone());
+    other.insert("config.json".into(), r#"{"model_type": "mamba"}"#.into());
+    pickled.retain(|name, _| !name.contains("safetensors"));
+    let models = [
+        ("org/Tiny", files.clone()),
+        ("gated/tiny", files),
+        ("org/other", other),
+        ("org/old", pickled),
+    ];
+    let hub = Hub::start(folder, models.map(|(name, files)| (name.to_owned(), files)).into());
+    let dir = folder.join("c");
+    let with = |args: &[&str]| hub.around(command(&dir, &[&["--json"], args].concat()));
+    let ask = |args: &[&str]| run(&mut with(args));
+    for (address, expected) in [
+        ("hf://org/none", "was not found"),
+        ("hf://org/Tiny@v2", "no such revision"),
+        ("hf://org/Tiny/x.gguf", "lacks the file `x.gguf`"),
+        ("hf://gated/tiny", "is gated"),
+        ("hf://org/other", "vLLM"),
+        ("hf://org/old", "as a pickle"),
+    ] {
+        let refused = ask(&["import", address]);
+        assert!(refused.stderr.contains(expected), "{refused:?}");
+    }
+    assert!(!hub.asked().contains("safetensors") && !dir.exists(), "refused before the weights");
+
+    // No cluster has ever run.
+    hub.state.lock().expect("no panic").breaks = true;
+    let args = ["-vvv", "predict", "hf://gated/tiny", "--text", "fn"];
+    let logged = run(with(&args).env("HF_TOKEN", format!("{TOKEN}\n"))).expect_code(0);
+    assert!(!logged.stderr.contains(TOKEN) && hub.asked().contains("bytes="), "it is continued");
+    ask(&["import", "hf://org/Tiny"]).expect_code(0);
+    assert!(!hub.asked().contains("pytorch_model.bin"));
+    let answer = |model: &str| {
+        ask(&["predict", model, "--text", "fn step_", "--max-tokens", "8", "--temperature", "0"])
+    };
+    let expected = answer(&own).expect_code(0).last_json();
+    assert_eq!(answer("tiny").expect_code(0).last_json(), expected);
+    let mut snapshots =
+        std::fs::read_dir(hub.home.join("hub/models--org--Tiny/snapshots")).expect("there");
+    flip_a_byte(&snapshots.next().expect("one").expect("listed").path().join(SHARDS[0]));
+    assert_eq!(ask(&["import", "hf://org/Tiny"]).expect_code(0).last_json()["version"], 1);
+    assert_eq!(hub.asked().matches("GET /large").count(), 1, "only the damaged file");
+    let args = ["import", "hf://org/Tiny", "--weights", "int4", "--name", "small"];
+    run(with(&args).env("HF_HUB_OFFLINE", "1")).expect_code(0);
+    assert_eq!(hub.asked(), "");
+    answer("small").expect_code(0);
+
+    let job = folder.join("tune.toml");
+    let settings = "name = \"tuned\"\nalgorithm = \"transformer\"\n[model]\nfrom = \"hf://org/Tiny\"\n\
+                    [channels]\ntrain = { uri = \"text.txt\" }\n[stop]\nmax_steps = 2\n";
+    std::fs::write(&job, settings).expect("written");
+    let local = folder.join("local");
+    let alone = run(&mut hub.around(submit_local(&job, &local, &[]))).expect_code(0);
+    let mut up = Running::start(&mut with(&["up", "--port", "0", "--slots", "2"]));
+    up.wait_for("up", |event| event["event"] == "up");
+    let submit =
+        |name: &str| ask(&["submit", job.to_str().expect("UTF-8"), "--follow", "--set", name]);
+    hub.asked();
+    assert_eq!(weights_digest(&submit("name=a").expect_code(0)), weights_digest(&alone));
+    assert!(!hub.asked().contains("resolve"), "it was imported before");
+    // A new commit is a new version, and a job that resumes keeps the old one.
+    let mut state = hub.state.lock().expect("no panic");
+    state
+        .models
+        .get_mut("org/Tiny")
+        .and_then(|it| it.get_mut("config.json"))
+        .expect("there")
+        .push(b' ');
+    drop(state);
+    assert!(submit("name=b").expect_code(0).stderr.contains("as `tiny:2`"));
+    hub.asked();
+    let resume = ["resume", "tuned", "--local", "--set", "stop.max_steps=3"];
+    run(&mut hub.around(command(&local, &resume))).expect_code(0);
+    assert_eq!(hub.asked(), "");
+
+    let Some(python) = python("COHORT_TEST_SAGEMAKER") else { return };
+    let (script, exported) =
+        (repository("tests/cluster/sagemaker/text_generation.py"), folder.join("exported"));
+    let [script, exported] = [&script, &exported].map(|path| path.to_str().expect("UTF-8"));
+    let text = expected.get("text").and_then(Value::as_str).expect("a text");
+    client(&python, &dir, &[script, exported, &json!(text).to_string()]).expect_code(0);
+}
