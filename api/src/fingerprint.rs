@@ -5,20 +5,16 @@
 pub enum Change {
     /// The bits are the same.
     None,
-    /// The same kind of host, but a later release that computes other last bits. A job may continue, and says so.
+    /// The same kind of host, but a release that computes other last bits. A job continues, and says so.
     Upgrade,
-    /// Another kind of host, precision or library, or an earlier arithmetic.
+    /// Another kind of host, precision or library.
     Other,
 }
-
-/// What a job is told of [`Change::Upgrade`].
-pub const UPGRADED: &str = "this release computes other last bits, so the result differs from that of a job \
-                            that only one release has run";
 
 /// Compares the `present` fingerprint with the `former` one.
 pub fn change(former: &str, present: &str) -> Change {
     let (former, present) = (Parts::of(former), Parts::of(present));
-    if former.host != present.host || former.arithmetic > present.arithmetic {
+    if former.host != present.host {
         Change::Other
     } else if (former.arithmetic, former.kernels) == (present.arithmetic, present.kernels) {
         Change::None
@@ -29,7 +25,7 @@ pub fn change(former: &str, present: &str) -> Change {
 
 struct Parts<'a> {
     host: Vec<&'a str>,
-    arithmetic: u32,
+    arithmetic: &'a str,
     /// The digest of the sources of the GPU's kernels.
     kernels: Option<&'a str>,
 }
@@ -37,13 +33,11 @@ struct Parts<'a> {
 impl<'a> Parts<'a> {
     fn of(fingerprint: &'a str) -> Self {
         // Releases that named no version had version 1, except for ffd6ef9, which named the threads.
-        let mut parts = Self { host: Vec::new(), arithmetic: 1, kernels: None };
+        let mut parts = Self { host: Vec::new(), arithmetic: "1", kernels: None };
         for word in fingerprint.split(' ') {
             match word.split_once('=') {
-                Some(("arithmetic", version)) => {
-                    parts.arithmetic = version.parse().unwrap_or(u32::MAX);
-                }
-                Some(("threads", _)) => parts.arithmetic = 0,
+                Some(("arithmetic", version)) => parts.arithmetic = version,
+                Some(("threads", _)) => parts.arithmetic = "0",
                 Some(("kernels", digest)) => parts.kernels = Some(digest),
                 // The version of the arithmetic says whether these matter.
                 Some(("cohort" | "burn", _)) => {}
@@ -66,7 +60,7 @@ mod tests {
             ("cpu x86_64 avx2+fma threads=4 cohort=0.1.0 burn=0.22.1", Change::Upgrade),
             ("cpu x86_64 avx512f threads=4 cohort=0.1.0 burn=0.22.1", Change::Other),
             ("cpu x86_64 avx2+fma+bf16 arithmetic=1", Change::Other),
-            ("cpu x86_64 avx2+fma arithmetic=2", Change::Other),
+            ("cpu x86_64 avx2+fma arithmetic=2", Change::Upgrade),
         ] {
             assert_eq!(change(former, present), expected, "{former}");
         }

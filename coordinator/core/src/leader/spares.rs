@@ -117,7 +117,6 @@ impl Leader {
         let Some(workload) = self.index.get(&task.workload).cloned() else { return };
         let Some(job) = workload.job() else { return };
         let is_strict = job.spec.parallel.determinism == Determinism::Strict;
-        // After an upgrade, a spare can be ready before the ranks have renewed the job's fingerprint.
         let differs = |former: &&String| change(former, &fingerprint) == Change::Other;
         let expected = job.status.fingerprint.as_ref().filter(|_| is_strict).filter(differs);
         if let Some(expected) = expected {

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use api::fingerprint::{Change, UPGRADED, change};
+use api::fingerprint::{Change, change};
 use api::ids::{Generation, Name, Step};
 use api::job::Determinism;
 use api::protocol::session::{ExitCause, RankOrder};
@@ -115,8 +115,7 @@ impl Leader {
             Agreement::Unknown => self.await_fingerprints(draft, now, job),
             Agreement::Reached { fingerprint, note } => {
                 draft.decided(format!("`{}`: all ranks are ready to connect", job.id));
-                let former = job.status.fingerprint.as_deref();
-                if former.is_none_or(|former| change(former, &fingerprint) == Change::Upgrade) {
+                if job.status.fingerprint.is_none() {
                     self.change(draft, &job, |status| status.fingerprint = Some(fingerprint));
                 }
                 if let Some(note) = note {
@@ -247,7 +246,7 @@ fn unfit_ranks<'a>(
     };
     let reason = |(place, task): (&'a Placement, &&Task)| {
         let found = task.fingerprint.as_ref().filter(|_| !task.holds_state);
-        let found = found.filter(|found| change(expected, found) != Change::None)?;
+        let found = found.filter(|found| change(expected, found) == Change::Other)?;
         Some((place, other_fingerprint(found, expected)))
     };
     present.iter().zip(ranks).filter_map(reason).collect()
@@ -276,25 +275,22 @@ fn agree(job: Job<'_>, ranks: &[&Task]) -> Agreement {
         return Agreement::Unknown;
     };
     let Some(first) = fingerprints.first().copied() else { return Agreement::Unknown };
-    let differing = fingerprints.iter().zip(0..).find(|(it, _)| change(first, it) != Change::None);
-    let former = job.status.fingerprint.as_deref().map(|former| (former, change(former, first)));
-    let difference = match (differing, former) {
-        (Some((other, rank)), _) => {
-            format!(
+    let difference = |kind: Change| {
+        let differing = fingerprints.iter().zip(0..).find(|(it, _)| change(first, it) == kind);
+        let former = job.status.fingerprint.as_deref().filter(|it| change(it, first) == kind);
+        match (differing, former) {
+            (Some((other, rank)), _) => Some(format!(
                 "the numeric fingerprints of ranks 0 and {rank} differ: `{first}` and `{other}`"
-            )
+            )),
+            (None, former) => former.map(|former| {
+                format!("the numeric fingerprint is `{first}`, but the job began with `{former}`")
+            }),
         }
-        (None, Some((former, Change::Other))) => {
-            format!("the numeric fingerprint is `{first}`, but the job began with `{former}`")
-        }
-        (None, Some((former, Change::Upgrade))) => {
-            let note =
-                format!("the numeric fingerprint was `{former}` and is `{first}`: {UPGRADED}");
-            return Agreement::Reached { fingerprint: first.to_owned(), note: Some(note) };
-        }
-        (None, None | Some((_, Change::None))) => {
-            return Agreement::Reached { fingerprint: first.to_owned(), note: None };
-        }
+    };
+    let Some(difference) = difference(Change::Other) else {
+        let note = difference(Change::Upgrade)
+            .map(|it| format!("{it}; an upgrade has changed the last bits of the result"));
+        return Agreement::Reached { fingerprint: first.to_owned(), note };
     };
     match job.spec.parallel.determinism {
         Determinism::Relaxed => Agreement::Reached {
