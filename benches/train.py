@@ -1,7 +1,7 @@
 """Cohort beside PyTorch DDP + gloo: the same models, data and steps, alternating, in one run.
 
 Usage: PYTORCH_VENV/bin/python benches/train.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--only gpt,smollm2,digits,fashion]
-       [--precision bf16] [--tuned]
+       [--precision bf16] [--tuned] [--avx2]
 Prints a Markdown table of medians and ratios (Cohort / PyTorch; above 1 is faster than the peer).
 """
 
@@ -109,7 +109,10 @@ def main():
     parser.add_argument("--only", default="gpt,smollm2,digits,fashion")
     parser.add_argument("--precision", choices=["f32", "bf16"], default="f32", help="precision of matrix products; PyTorch uses autocast")
     parser.add_argument("--tuned", action="store_true", help="PyTorch uses torch.compile and channels_last")
+    parser.add_argument("--avx2", action="store_true", help="neither side uses AVX-512")
     args = parser.parse_args()
+    if args.avx2:
+        os.environ.update(COHORT_NO_AVX512="1", ATEN_CPU_CAPABILITY="avx2", MKL_ENABLE_INSTRUCTIONS="AVX2", ONEDNN_MAX_CPU_ISA="AVX2")
     with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
         compare(args, folder)
 

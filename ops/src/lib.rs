@@ -27,6 +27,7 @@ mod norm;
 mod optimizer;
 mod parallel;
 mod pooling;
+mod processor;
 pub mod random;
 mod rotary;
 mod row;
@@ -41,7 +42,7 @@ mod vector;
 mod tests;
 
 /// The version of the arithmetic, a part of a job's numeric fingerprint. Raise it whenever a change gives any job other
-/// bits. `tests/cluster/losses.rs` has the digests of each version.
+/// bits. `tests/cluster/losses.rs` has the digests of this version.
 pub const ARITHMETIC: u32 = 1;
 
 pub use attention::{Heads, causal_attention};
@@ -63,6 +64,7 @@ pub use mode::{Mode, StepKey};
 pub use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};
 pub use optimizer::Formula;
 pub use pooling::mean_over_pixels;
+pub use processor::instruction_set;
 pub use rotary::{Turns, rotary};
 pub use sequences::Sequences;
 pub use sum::{add, add_bias};

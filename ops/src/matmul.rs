@@ -51,7 +51,9 @@ pub fn bf16_instructions() -> &'static str {
     #[cfg(target_arch = "x86_64")]
     if amx::Amx::new().is_some() {
         return "amx";
-    } else if is_x86_feature_detected!("avx512bf16") {
+    } else if is_x86_feature_detected!("avx512bf16")
+        && matches!(crate::processor::arch(), pulp::Arch::V4(_))
+    {
         return "avx512bf16";
     }
     "bf16"

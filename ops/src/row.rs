@@ -2,10 +2,11 @@
 //! the matrix from memory, so that all threads read, and nothing is copied.
 
 use pulp::bytemuck::cast_slice;
-use pulp::{Arch, Simd, WithSimd};
+use pulp::{Simd, WithSimd};
 use rayon::prelude::*;
 
 use crate::matmul::{DEPTH, columns_of};
+use crate::processor::arch;
 
 /// With more rows, [`crate::matmul::product`] is as fast.
 pub(crate) const ROWS: usize = 20;
@@ -31,7 +32,7 @@ pub(crate) fn few_rows_product(
     let parts = columns_of(&mut rows, width).into_par_iter().enumerate();
     parts.for_each(|(index, mut out)| {
         let first = index * width;
-        Arch::new().dispatch(Part { x: &x, weight, transposed, first, out: &mut out });
+        arch().dispatch(Part { x: &x, weight, transposed, first, out: &mut out });
     });
     out
 }

@@ -2,7 +2,7 @@
 
 use api::job::{DeviceKind, Precision, Resources};
 use collective::nccl;
-use ops::Device;
+use ops::{Device, instruction_set};
 
 use crate::error::TrainError;
 
@@ -91,23 +91,6 @@ fn of_gpu(gpu: cuda::Gpu, rounding: &str) -> String {
         "cuda {name} sm_{architecture}x{multiprocessors}{rounding} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}",
         &kernels[..12]
     )
-}
-
-#[cfg(target_arch = "x86_64")]
-fn instruction_set() -> &'static str {
-    // In the order in which the matrix kernels prefer them.
-    if is_x86_feature_detected!("avx512f") {
-        "avx512f"
-    } else if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
-        "avx2+fma"
-    } else {
-        "sse2"
-    }
-}
-
-#[cfg(not(target_arch = "x86_64"))]
-fn instruction_set() -> &'static str {
-    "baseline"
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::tasks::surroundings::Surroundings;
 
 /// The variables of the worker that a program inherits, besides those of its Python environment. Any other could be a
 /// secret.
-const INHERITED: [&str; 24] = [
+const INHERITED: [&str; 25] = [
     "LANG",
     "LANGUAGE",
     "TZ",
@@ -57,6 +57,7 @@ const INHERITED: [&str; 24] = [
     "DO_NOT_TRACK",
     "AWS_EC2_METADATA_DISABLED",
     "COHORT_CUDA_LIBRARIES",
+    "COHORT_NO_AVX512",
     Identity::URI_VARIABLE,
 ];
 const INHERITED_PREFIXES: [&str; 7] =

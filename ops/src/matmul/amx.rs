@@ -36,7 +36,7 @@ impl Amx {
             const AMX_BF16: u32 = 1 << 22;
             const ARCH_REQ_XCOMP_PERM: libc::c_long = 0x1023;
             const XTILEDATA: libc::c_long = 18;
-            let is_allowed = is_x86_feature_detected!("avx512f")
+            let is_allowed = matches!(crate::processor::arch(), pulp::Arch::V4(_))
                 && __cpuid_count(7, 0).edx & AMX_BF16 != 0
                 // SAFETY: the call has no pointers. It asks Linux to save the registers of all threads.
                 && unsafe { libc::syscall(libc::SYS_arch_prctl, ARCH_REQ_XCOMP_PERM, XTILEDATA) } == 0;

@@ -10,13 +10,14 @@ use std::arch::x86_64::{__m512bh, _mm512_dpbf16_ps};
 use std::mem::transmute;
 use std::ops::Range;
 
-use pulp::{Arch, Simd, WithSimd};
+use pulp::{Simd, WithSimd};
 #[cfg(target_arch = "x86_64")]
 use pulp::{cast, f32x16, x86::V4};
 
 use super::Matrix;
 use super::panels::{is_run, pack, pack_pairs_of_columns};
 use super::tile::{InPlace, MultiplyAdd, ROWS, Tiles};
+use crate::processor::arch;
 
 /// Finds the columns of the widest tile on this processor.
 struct Widest;
@@ -36,7 +37,7 @@ pub(super) fn panel_width(columns: usize) -> usize {
     if super::rounds_factors() && super::amx::Amx::new().is_some() {
         return super::amx::SIDE;
     }
-    columns.next_power_of_two().clamp(16, Arch::new().dispatch(Widest))
+    columns.next_power_of_two().clamp(16, arch().dispatch(Widest))
 }
 
 /// The product of some rows of the left factor and one strip of the right factor.
@@ -112,12 +113,12 @@ impl Multiply<'_, '_> {
             return amx.multiply(self);
         } else if self.pairs
             && is_x86_feature_detected!("avx512bf16")
-            && let Some(simd) = V4::try_new()
+            && let pulp::Arch::V4(simd) = arch()
         {
             // SAFETY: the processor has these instructions.
             return unsafe { multiply_pairs(simd, self) };
         }
-        Arch::new().dispatch(self);
+        arch().dispatch(self);
     }
 
     #[inline(always)]
@@ -161,6 +162,8 @@ impl Multiply<'_, '_> {
 
 #[cfg(test)]
 mod tests {
+    use pulp::Arch;
+
     use super::*;
 
     /// Checks a kernel with panels of `P` columns. Small integers have exact products, also in bf16.
