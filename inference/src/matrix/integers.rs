@@ -80,30 +80,45 @@ fn add_as<L: Lanes>(
     sums: &mut [Sums],
 ) {
     let (numbers, size) = format.block();
-    let (groups, size) = (numbers / BLOCK, size * PANEL);
-    for bytes in weights.chunks_exact(size) {
-        for group in 0..groups {
-            for line in 0..(size / groups).div_ceil(64) {
-                lanes.prefetch(
-                    bytes.as_ptr().wrapping_add(AHEAD + group * (size / groups) + 64 * line),
-                );
-            }
-            let rows;
-            (rows, blocks) = blocks.split_at(sums.len());
-            for part in 0..L::PARTS {
-                let weights = Weights { lanes, bytes, part };
-                match format {
-                    Format::Q8_0 => weights.of_eight_bits().add(weights, 0, rows, sums),
-                    Format::Q4_K | Format::Q5_K => {
-                        weights.large(format, group).add(weights, 0, rows, sums)
-                    }
-                    Format::Q6_K => {
-                        weights.of_six_bits(group, 0).add(weights, 0, rows, sums);
-                        weights.of_six_bits(group, 1).add(weights, 1, rows, sums);
-                    }
-                    _ => weights.small(format).add(weights, 0, rows, sums),
+    for bytes in weights.chunks_exact(size * PANEL) {
+        // Written out, so that all offsets and shifts are constants.
+        macro_rules! groups {
+            ($($group:literal)*) => {$(
+                if $group < numbers / BLOCK {
+                    let rows;
+                    (rows, blocks) = blocks.split_at(sums.len());
+                    add_group(lanes, format, bytes, $group, rows, sums);
                 }
+            )*};
+        }
+        groups!(0 1 2 3 4 5 6 7);
+    }
+}
+
+/// Multiplies 32 weights of each output with one block of each row.
+#[inline(always)]
+fn add_group<L: Lanes>(
+    lanes: L,
+    format: Format,
+    bytes: &[u8],
+    group: usize,
+    rows: &[Block],
+    sums: &mut [Sums],
+) {
+    let size = bytes.len() / (format.block().0 / BLOCK);
+    for line in 0..size.div_ceil(64) {
+        lanes.prefetch(bytes.as_ptr().wrapping_add(AHEAD + group * size + 64 * line));
+    }
+    for part in 0..L::PARTS {
+        let weights = Weights { lanes, bytes, part };
+        match format {
+            Format::Q8_0 => weights.of_eight_bits().add(weights, 0, rows, sums),
+            Format::Q4_K | Format::Q5_K => weights.large(format, group).add(weights, 0, rows, sums),
+            Format::Q6_K => {
+                weights.of_six_bits(group, 0).add(weights, 0, rows, sums);
+                weights.of_six_bits(group, 1).add(weights, 1, rows, sums);
             }
+            _ => weights.small(format).add(weights, 0, rows, sums),
         }
     }
 }
