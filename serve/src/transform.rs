@@ -22,7 +22,7 @@ use api::protocol::session::RankReport;
 use api::spec::transform::{
     Batch, CONCURRENCY_MAX, Header, PAYLOAD_BYTES_MAX, Progress, Share, Split,
 };
-use api::units::ByteSize;
+use api::units::{ByteSize, Span};
 use futures::{StreamExt, TryStreamExt};
 use serde_json::Value;
 use store::{StoreError, off_runtime};
@@ -108,6 +108,7 @@ pub(crate) fn unlimited(section: ServeSection) -> ServeSection {
         queue_max: section.queue_max.max(16 * CONCURRENCY_MAX),
         body_max: ByteSize(2 * WHOLE_BYTES_MAX),
         queue_bytes: ByteSize(16 * WHOLE_BYTES_MAX),
+        queue_wait: Span::seconds(u32::MAX.into()),
         ..section
     }
 }

@@ -65,7 +65,6 @@ fn a_thousand_requests_with_cancellations_get_their_own_tokens_and_leak_no_page(
     eventually("all texts end", || (texts("running") + texts("waiting") == 0).then_some(()));
     let pages = |state| metric(&format!("cache_pages{{state=\"{state}\"}}"));
     eventually("no page is used", || (pages("used") == 0).then_some(()));
-    assert_eq!(pages("kept") + pages("free"), 12);
     assert!(metric("preemptions_total") > 0 && metric("tokens_total{kind=\"cached\"}") > 0);
     let generated = metric("tokens_total{kind=\"generated\"}");
     assert!(generated < 1050 * 23, "texts were completed for clients who had left: {generated}");

@@ -6,6 +6,9 @@ use tokenizers::Tokenizer;
 
 use super::text_tokenizer::{Kind, TextTokenizer};
 
+/// Most tokens that wait for the end of a character. They are all decoded again for each new one.
+const WAITING_MAX: usize = 256;
+
 /// Text from a stream of tokens. A piece never ends inside a character: an incomplete one waits for
 /// the next token, and becomes U+FFFD if there is none.
 pub struct TextStream<T> {
@@ -39,8 +42,12 @@ impl<T: Deref<Target = TextTokenizer> + Clone> TextStream<T> {
                 Err(_) => String::new(),
             },
             Kind::Json { tokenizer, .. } => {
+                let added = tokenizer.get_added_vocabulary();
+                if tokenizer.id_to_token(token).is_none_or(|name| added.is_special_token(&name)) {
+                    return String::new();
+                }
                 self.ids.push(token);
-                self.piece(tokenizer, false)
+                self.piece(tokenizer, self.ids.len() - self.shown >= WAITING_MAX)
             }
         }
     }

@@ -360,6 +360,10 @@ mod tests {
         let mut stream = tokenizer.stream(&[0]);
         let pieces = [0, 1, 2, 2, 0].map(|token| stream.push(token));
         assert_eq!(pieces, [" a", "", "ö", "", "\u{fffd} a"]);
+        // Neither special tokens nor stray bytes pile up.
+        let text: String =
+            [[4; 300], [2; 300]].concat().iter().map(|id| stream.push(*id)).collect();
+        assert_eq!(text, "\u{fffd}".repeat(256));
         assert_eq!(tokenizer.unknown_character("<a>b c"), Some('c'));
         let spelling = tokenizer.spelling();
         assert_eq!(spelling[..2], [(b" a".into(), false), (vec![0xc3], false)]);

@@ -18,6 +18,7 @@ pub struct Draft {
     pub(super) prompt: Vec<u32>,
     adapter: Option<usize>,
     sampler: Sampler,
+    /// Made for the first token, because each has a copy of the grammar, and many drafts can wait.
     matcher: Option<Matcher>,
     /// The tokens that end it.
     ends: Vec<u32>,
@@ -32,7 +33,6 @@ impl Draft {
         input: GenerateInput,
         prompt: Vec<u32>,
         adapter: Option<usize>,
-        matcher: Option<Matcher>,
     ) -> Self {
         let own = &reader.parameters;
         let shaping = input.shaping.or(own.shaping);
@@ -64,7 +64,7 @@ impl Draft {
             input,
             prompt,
             adapter,
-            matcher,
+            matcher: None,
             ends,
             written,
         }
@@ -119,7 +119,7 @@ impl Draft {
         if self.input.max_tokens == 0 {
             return Ok(self.finish("length", emit));
         }
-        let token = self.choose(&mut row.logits[..known])?;
+        let token = self.choose(reader, &mut row.logits[..known])?;
         if self.ends.contains(&token) {
             self.written.end = score(token);
             return Ok(self.finish("stop", emit));
@@ -143,9 +143,11 @@ impl Draft {
         })
     }
 
-    fn choose(&mut self, logits: &mut [f32]) -> Result<u32, String> {
+    fn choose(&mut self, reader: &Reader, logits: &mut [f32]) -> Result<u32, String> {
         self.sampler.shape(logits);
-        if let Some(matcher) = &mut self.matcher {
+        if let Some(grammar) = &self.input.grammar {
+            let new = || Matcher::new(grammar, reader.vocabulary());
+            let matcher = self.matcher.get_or_insert_with(new);
             matcher.mask(logits, &self.ends).map_err(|error| error.to_string())?;
         }
         if self.written.tokens < self.input.min_tokens {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use data::TextTokenizer;
-use grammar::{Matcher, Vocabulary};
+use grammar::Vocabulary;
 
 use super::draft::Draft;
 use crate::algorithm::RequestError;
@@ -104,13 +104,15 @@ impl Reader {
         if !self.slides() {
             input.max_tokens = input.max_tokens.min((self.window() - tokens.len() + 1) as u32);
         }
+        // Now, and not between two steps.
         if input.echo || input.logprobs.is_some() {
-            // Now, and not between two steps.
             self.spelling();
         }
-        let matcher = input.grammar.as_ref().map(|it| Matcher::new(it, self.vocabulary()));
+        if input.grammar.is_some() {
+            self.vocabulary();
+        }
         let adapter = self.adapter(&input.adapter)?;
-        Ok(Draft::new(self, input, tokens, adapter, matcher))
+        Ok(Draft::new(self, input, tokens, adapter))
     }
 
     /// Checks all that needs no tokenising.
@@ -252,7 +254,7 @@ impl Reader {
         self.spelling.get_or_init(|| self.tokenizer.spelling())
     }
 
-    fn vocabulary(&self) -> Arc<Vocabulary> {
+    pub(super) fn vocabulary(&self) -> Arc<Vocabulary> {
         Arc::clone(self.vocabulary.get_or_init(|| {
             let ends: BTreeSet<u32> = self.parameters.end_tokens.iter().copied().collect();
             let text = |(id, (bytes, is_special)): (u32, &(Vec<u8>, bool))| {
