@@ -55,9 +55,16 @@ pub struct Global {
     /// Log more: -v info, -vv debug, -vvv trace. The variable COHORT_LOG sets a filter instead.
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     pub verbose: u8,
-    /// Whether the work runs with --local, so that it needs no cluster.
+    /// Whether the work runs with --local, or is only checked.
     #[arg(skip)]
     pub is_local: bool,
+}
+
+impl Global {
+    /// The same for work that must not import a model into the cluster.
+    pub fn local(&self) -> Self {
+        Self { is_local: true, ..self.clone() }
+    }
 }
 
 /// `cluster start-on-host`.

@@ -46,6 +46,14 @@ pub struct Pinned {
     pub source: Source,
 }
 
+/// A model in the cache.
+pub struct Fetched {
+    /// Its folder or its GGUF file.
+    pub path: PathBuf,
+    /// The files that it may have, although the cache lacks them. Only the hub could tell.
+    pub doubtful: Vec<&'static str>,
+}
+
 fn variable(name: &str) -> Option<String> {
     Some(std::env::var(name).ok()?.trim().to_owned()).filter(|value| !value.is_empty())
 }
@@ -124,12 +132,13 @@ impl Hub {
         CliError::new(ExitClass::NotFound, text)
     }
 
-    /// Downloads what an import needs, and returns its folder or its GGUF file.
-    pub async fn fetch(&self, Pinned { address, source }: &Pinned) -> Result<PathBuf> {
+    /// Downloads what an import needs.
+    pub async fn fetch(&self, Pinned { address, source }: &Pinned) -> Result<Fetched> {
         let place = self.place(&source.repository);
         let snapshot = place.join("snapshots").join(&source.commit);
         let path = source.file.as_ref().map_or_else(|| snapshot.clone(), |it| snapshot.join(it));
-        // Weights come last, so the other files are there if they are.
+        // As in `huggingface_hub`, an empty file here says that the commit has none of this name.
+        let absent = place.join(".no_exist").join(&source.commit);
         let is_cached = path.is_file() || [WEIGHTS, INDEX].iter().any(|it| path.join(it).exists());
         let listed = match &self.client {
             Some(client) => {
@@ -141,7 +150,20 @@ impl Hub {
             Ok((client, listed)) => (client, listed.files),
             Err(error) => {
                 let is_offline = self.client.is_none() || error.class() == ExitClass::Unavailable;
-                return if is_offline && is_cached { Ok(path) } else { Err(error) };
+                if !(is_offline && is_cached) {
+                    return Err(error);
+                }
+                let is_known =
+                    |name: &&str| [&path, &absent].iter().any(|it| it.join(name).exists());
+                let doubtful = DOCUMENTS.into_iter().filter(|it| path.is_dir() && !is_known(it));
+                let doubtful = Vec::from_iter(doubtful);
+                if !doubtful.is_empty() {
+                    eprintln!(
+                        "warning: the cache lacks {}: if `{address}` has them, its answers may differ",
+                        doubtful.join(", ")
+                    );
+                }
+                return Ok(Fetched { path, doubtful });
             }
         };
         let get = |name: &str| download::file(client, source, name.to_owned(), &place);
@@ -155,8 +177,12 @@ impl Hub {
                     |error| CliError::usage(format!("`{address}`: {error}")).with_hint(RUN_VLLM),
                 )?;
                 check_weights(address, &files)?;
-                for name in DOCUMENTS.into_iter().filter(|name| files.contains(*name)) {
-                    get(name).await?;
+                for name in DOCUMENTS {
+                    match files.contains(name) {
+                        true => get(name).await?,
+                        // A cache may be read-only.
+                        false => download::remember(&absent.join(name), "").unwrap_or_default(),
+                    }
                 }
                 let first = if files.contains(WEIGHTS) { WEIGHTS } else { INDEX };
                 get(first).await?;
@@ -170,7 +196,7 @@ impl Hub {
         if !is_commit(&address.revision) {
             download::remember(&place.join("refs").join(&address.revision), &source.commit)?;
         }
-        Ok(path)
+        Ok(Fetched { path, doubtful: Vec::new() })
     }
 }
 

@@ -20,8 +20,8 @@ use crate::error::ApiError;
 use crate::images::Algorithm;
 use crate::values::{name_of, text};
 use crate::{built_in, images, packages};
-pub(crate) use text::check as check_text_generation;
 pub use text::{TextModel, TextSource};
+pub(crate) use text::{check as check_text_generation, check_added};
 
 /// Where the SDK puts the user's functions: an archive in S3, or a folder in the model.
 pub(crate) const SOURCE_VARIABLE: &str = "SAGEMAKER_SUBMIT_DIRECTORY";

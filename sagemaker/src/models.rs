@@ -196,7 +196,8 @@ async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<Mod
     };
     let own = package.spec.source.as_ref().map(|source| hosting::containers(&source.request));
     // The SDK repeats the variables of the first container.
-    let own = &own.transpose()?.map_or(&Value::Null, |all| all[0])["Environment"];
+    let first = own.transpose()?.map_or(&Value::Null, |all| all[0]);
+    let own = &first["Environment"];
     let variables = container["Environment"].as_object().into_iter().flatten();
     for (name, value) in variables.filter(|(name, value)| own[name.as_str()] != **value) {
         if name == hosting::SOURCE_VARIABLE {
@@ -204,6 +205,7 @@ async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<Mod
                 "{name} would change the code of model `{id}`: register another version"
             )));
         }
+        hosting::check_added(first, name, value.as_str().unwrap_or_default())?;
         files.fact.environment_mut().extend(value.as_str().map(|it| (name.clone(), it.to_owned())));
     }
     Ok(ModelSpec { from: Some(id), files: Some(files), ..ModelSpec::default() })

@@ -210,11 +210,15 @@ fn a_model_of_the_hub_is_imported_served_and_trained_further() {
     assert_eq!(answer("tiny").expect_code(0).last_json(), expected);
     let mut snapshots =
         std::fs::read_dir(hub.home.join("hub/models--org--Tiny/snapshots")).expect("there");
-    flip_a_byte(&snapshots.next().expect("one").expect("listed").path().join(SHARDS[0]));
+    let snapshot = snapshots.next().expect("one").expect("listed").path();
+    flip_a_byte(&snapshot.join(SHARDS[0]));
     assert_eq!(ask(&["import", "hf://org/Tiny"]).expect_code(0).last_json()["version"], 1);
     assert_eq!(hub.asked().matches("GET /large").count(), 1, "only the damaged file");
     let args = ["import", "hf://org/Tiny", "--weights", "int4", "--name", "small"];
-    run(with(&args).env("HF_HUB_OFFLINE", "1")).expect_code(0);
+    let offline = || run(with(&args).env("HF_HUB_OFFLINE", "1")).expect_code(0).stderr;
+    assert!(!offline().contains("the cache lacks"));
+    std::fs::remove_file(snapshot.join("chat_template.jinja")).expect("there");
+    assert!(offline().contains("the cache lacks chat_template.jinja:"));
     assert_eq!(hub.asked(), "");
     answer("small").expect_code(0);
 
@@ -240,6 +244,8 @@ fn a_model_of_the_hub_is_imported_served_and_trained_further() {
         .expect("there")
         .push(b' ');
     drop(state);
+    let planned = ask(&["plan", job.to_str().expect("UTF-8")]).expect_code(0);
+    assert!(!planned.stderr.contains("imported"), "{planned:?}");
     assert!(submit("name=b").expect_code(0).stderr.contains("as `tiny:2`"));
     hub.asked();
     let resume = ["resume", "tuned", "--local", "--set", "stop.max_steps=3"];

@@ -9,12 +9,18 @@ use inference::Format;
 use safetensors::Dtype;
 use safetensors::tensor::{Metadata, TensorInfo};
 use serde_json::Value;
+use sniff::Content;
 
 use super::{ForeignModel, ForeignTensors};
 use crate::error::AlgorithmError;
 
 /// Longest header of a safetensors file: what the format allows.
 const HEADER_BYTES_MAX: u64 = 100_000_000;
+
+/// How a file begins that git has cloned without its content.
+const LFS: &str = "version https://git-lfs";
+const ONLY_POINTER: &str =
+    "is only a pointer of git LFS: run `git lfs pull`, or import hf://ORG/NAME";
 
 /// The files of PEFT.
 const ADAPTER_FILES: [&str; 3] =
@@ -32,8 +38,15 @@ pub const ONLY_PICKLES: &str = "holds the weights as a pickle, which can run cod
 /// If a file is missing or damaged; the message names it.
 pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
     let refuse = |name: &str, message: String| AlgorithmError::foreign(folder.join(name), message);
-    let text = |name: &str| match std::fs::read_to_string(folder.join(name)) {
-        Ok(text) => Ok(Some(text)),
+    let text = |name: &str| match std::fs::read(folder.join(name)).map(sniff::decode) {
+        Ok(Content::Text(text, _)) if text.starts_with(LFS) => {
+            Err(refuse(name, ONLY_POINTER.into()))
+        }
+        // Python reads all line ends as one, so git's on Windows must not reach a prompt.
+        Ok(Content::Text(text, encoding)) if encoding.name().starts_with("UTF") => {
+            Ok(Some(text.replace("\r\n", "\n").replace('\r', "\n")))
+        }
+        Ok(_) => Err(refuse(name, "is not text in UTF-8".into())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(refuse(name, format!("cannot be read: {error}"))),
     };
@@ -141,6 +154,9 @@ impl FolderTensors {
         })?;
         let mut length = [0; 8];
         file.read_exact(&mut length).map_err(unreadable)?;
+        if LFS.as_bytes().starts_with(&length) {
+            return Err(refuse(ONLY_POINTER.into()));
+        }
         let length = u64::from_le_bytes(length);
         if length > HEADER_BYTES_MAX {
             return Err(refuse("is not a safetensors file".into()));

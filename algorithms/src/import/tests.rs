@@ -52,6 +52,10 @@ fn an_exported_model_can_be_imported() {
             assert_eq!(again.parameters[key], parameters[key]);
         }
         assert_eq!(export(folder.path(), &again, &same), files);
+        let windows = "\u{feff}a\r\n{{ messages }}";
+        std::fs::write(folder.path().join("chat_template.jinja"), windows).expect("written");
+        let template = open_folder(folder.path()).expect("opens").chat_template;
+        assert_eq!(template.as_deref(), Some("a\n{{ messages }}"));
     }
 }
 
@@ -101,6 +105,7 @@ fn what_is_not_supported_is_named() {
     assert!(text.contains("model.safetensors`: is missing"), "{text}");
     let text = error("model.safetensors", "x");
     assert!(text.contains("model.safetensors`: cannot be read"), "{text}");
+    assert!(error("model.safetensors", "version https://git-lfs.github.com").contains("lfs pull"));
     let empty = String::from_utf8([&8u64.to_le_bytes()[..], b"{}      "].concat()).expect("text");
     let text = error("model.safetensors", &empty);
     assert!(text.contains("tokenizer.json`: is missing"), "{text}");

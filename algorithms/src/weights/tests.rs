@@ -68,8 +68,10 @@ fn a_damaged_file_is_an_error() {
         let Ok(file) = WeightFile::new(bytes.into()) else { continue };
         let is_same = |spec| file.values(spec).is_ok_and(|it| Some(it) == whole.values(spec).ok());
         let is_read = file.matrices(&fused).is_ok() && file.table(&table).is_ok();
+        // Q4_0 and Q4_1 can need the same room. Only the hash of the file tells them apart.
         assert!(
             !is_read
+                || file.formats() != whole.formats()
                 || file.values(&bias).is_err()
                 || [&fused, &table, &bias].into_iter().all(is_same),
             "{place}"

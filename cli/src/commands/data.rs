@@ -81,7 +81,7 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
     let reports = match args.channels.as_slice() {
         [job] if job.ends_with(".toml") => {
             let file = JobFile { path: job.into(), overrides: Vec::new() };
-            let mut spec = read_job(global, &file).await?;
+            let mut spec = read_job(&global.local(), &file).await?;
             if library::of(&spec).is_some() {
                 let text = format!("`{}` checks its data itself, when it starts", spec.algorithm);
                 return Err(

@@ -17,10 +17,12 @@ use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
 use store::{Store, import_weights};
 
 use crate::args::{Global, Import, Weights};
-use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, LOGIN_FILE, Reader, login_folder};
+use crate::context::{
+    Access, CLIENT_FILE, DIR_DEFAULT, KEY_VARIABLE, LOGIN_FILE, Reader, login_folder,
+};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
-use crate::hub::{Address, Hub};
+use crate::hub::{Address, Hub, RUN_VLLM};
 use crate::output;
 
 /// The tag of a version that says which commit of the hub it has.
@@ -35,7 +37,7 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
             let name = args.name.clone().map_or_else(|| name_after(address.stem()), Ok)?;
             let hub = Hub::of_user()?;
             let pinned = hub.pin(address).await?;
-            (name, hub.fetch(&pinned).await?, Some(pinned.source))
+            (name, hub.fetch(&pinned).await?.path, Some(pinned.source))
         }
         None => {
             let stem = stem_of(&args.path)?;
@@ -74,12 +76,18 @@ fn dir_without_cluster(global: &Global) -> Option<PathBuf> {
     let login = login_folder().filter(|_| global.dir.is_none()).map(|it| it.join(LOGIN_FILE));
     let mut traces =
         [CLIENT_FILE, LOGIN_FILE, "raft"].map(|it| dir.join(it)).into_iter().chain(login);
-    (global.config.is_none() && !traces.any(|path| path.exists())).then_some(dir)
+    // A key or a project belongs to a cluster that exists somewhere.
+    let has_key = std::env::var_os(KEY_VARIABLE).is_some_and(|key| !key.is_empty());
+    let is_named = global.config.is_some() || global.project.is_some() || has_key;
+    (!is_named && !traces.any(|path| path.exists())).then_some(dir)
 }
 
 /// Makes a folder that of a stopped cluster, which can hold models.
 async fn create_cluster(global: &Global, dir: PathBuf) -> Result<()> {
-    eprintln!("creating a cluster in `{}` for the model; `cluster up` starts it", dir.display());
+    eprintln!(
+        "creating a cluster in `{}` for the model, with one coordinator and a folder as its store; `cluster up` starts it",
+        dir.display()
+    );
     let options = EmbeddedOptions::local(global, dir, ClusterConfig::default(), 0);
     let embedded = Embedded::start(EmbeddedOptions { workers: 0, ..options }).await?;
     embedded.access.connect().await?.status().await?;
@@ -99,6 +107,7 @@ impl Conversion {
     /// Writes the two files of a model into the folder `to`. Returns the types of its matrices.
     fn run(&self, path: &Path, to: &Path) -> Result<Vec<Format>> {
         let mut model = import::open(path)?;
+        import::check_config(&model.config).map_err(|it| CliError::from(it).with_hint(RUN_VLLM))?;
         model.format = self.format;
         if self.ignores_generation_config {
             model.ignore_generation_config();
@@ -130,7 +139,8 @@ impl Conversion {
     fn tag(&self) -> Option<String> {
         let address = Address::from(self.source.as_ref()?);
         let format = self.format.map(|format| format!(" as {format}")).unwrap_or_default();
-        Some(format!("{address}{format}"))
+        let plain = if self.ignores_generation_config { " without generation_config" } else { "" };
+        Some(format!("{address}{format}{plain}"))
     }
 }
 

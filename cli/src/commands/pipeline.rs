@@ -140,7 +140,7 @@ pub async fn execute(global: &Global, command: PipelineCommand) -> Result<()> {
     match command {
         PipelineCommand::Run(args) => run(global, &args).await,
         PipelineCommand::Check(File { path, overrides }) => {
-            let checked = file::read(global, &path, &overrides).await?;
+            let checked = file::read(&global.local(), &path, &overrides).await?;
             report::show_pipeline(global, checked.name.as_str(), &checked.spec);
             Ok(())
         }

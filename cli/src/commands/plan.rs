@@ -16,7 +16,7 @@ const COLUMNS_MAX: usize = 100;
 
 /// Compares the plans for a job and recommends one.
 pub async fn show(global: &Global, args: &Args) -> Result<()> {
-    let spec = resolve_job(global, &args.job).await?;
+    let spec = resolve_job(&global.local(), &args.job).await?;
     if super::library::of(&spec).is_some() {
         let text = format!("`{}` needs no plan: each rank is one instance", spec.algorithm);
         return Err(CliError::usage(text));

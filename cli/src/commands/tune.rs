@@ -45,7 +45,7 @@ pub async fn tune(global: &Global, args: &Tune) -> Result<()> {
         return report::print(global, &client, &search, usize::MAX).await;
     }
     if args.run.local {
-        let global = &Global { is_local: true, ..global.clone() };
+        let global = &global.local();
         return local(global, Search::read(global, args).await?).await;
     }
     let (search, (access, store)) = (Search::read(global, args).await?, Access::find(global)?);

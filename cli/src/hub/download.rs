@@ -8,6 +8,7 @@ use std::time::Duration;
 use algorithms::import::Source;
 use api::ExitClass;
 use indicatif::ProgressBar;
+use nix::sys::statvfs::fstatvfs;
 use reqwest::{Method, StatusCode, Url};
 use ring::digest::{Context as Hasher, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 
@@ -83,12 +84,12 @@ fn point(link: &Path, target: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(target, link)
 }
 
-/// Notes which commit a revision means.
-pub(super) fn remember(path: &Path, commit: &str) -> Result<()> {
-    if fs::read(path).is_ok_and(|known| known == commit.as_bytes()) {
+/// Writes a note in the cache, such as the commit that a revision means.
+pub(super) fn remember(path: &Path, note: &str) -> Result<()> {
+    if fs::read(path).is_ok_and(|known| known == note.as_bytes()) {
         return Ok(());
     }
-    let written = append(path).and_then(|_| fs::write(path, commit));
+    let written = append(path).and_then(|_| fs::write(path, note));
     written.or_usage(format!("cannot write `{}`", path.display()))
 }
 
@@ -167,6 +168,14 @@ impl Download<'_> {
             }
         }
         let bytes = start.saturating_add(response.content_length().unwrap_or(0));
+        // A coordinator keeps its records on the same disk.
+        let disk = fstatvfs(&*file).or_usage(unwritable)?;
+        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+        if bytes - start > free {
+            let [needed, free] = [bytes - start, free].map(output::bytes);
+            let text = format!("{unwritable}: `{name}` needs {needed}, and {free} are free");
+            return Err(CliError::usage(text));
+        }
         if bar.is_hidden() && bar.length() == Some(0) && bytes >= TOLD_BYTES {
             eprintln!("downloading `{name}` of `{repository}` ({})", output::bytes(bytes));
         }

@@ -34,6 +34,15 @@ const REVISION: [&str; 4] = ["OPTION_REVISION", "HF_MODEL_REVISION", "HF_REVISIO
 const TOKEN: [&str; 3] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_API_TOKEN"];
 const QUANTIZE: [&str; 3] = ["OPTION_QUANTIZE", "HF_MODEL_QUANTIZE", "QUANTIZE"];
 const DTYPE: [&str; 2] = ["OPTION_DTYPE", "DTYPE"];
+/// Those of which some values are available.
+const CHOICES: [&str; 6] = [
+    "HF_TASK",
+    "OPTION_TASK",
+    "OPTION_ENGINE",
+    "OPTION_ENTRYPOINT",
+    "OPTION_TOKENIZER_MODE",
+    "OPTION_KV_CACHE_DTYPE",
+];
 /// Those that replicas read.
 const PASSED_ON: [&str; 2] = ["OPTION_OUTPUT_FORMATTER", "OPTION_TGI_COMPAT"];
 /// Those of TGI that are not available.
@@ -107,8 +116,11 @@ impl Settings {
     /// Refuses what is not available. Returns the type of the weights.
     fn check(&self) -> Result<Option<&'static str>, ApiError> {
         let refuse = |name: &str, value: &str| {
+            // Any other value may be a secret, and messages reach logs.
+            let is_shown = [&CHOICES[..], &QUANTIZE, &DTYPE].concat().contains(&name);
+            let value = if is_shown { format!(" = `{value:.80}`") } else { String::new() };
             ApiError::validation(format!(
-                "{name} = `{value:.80}` is not available in the engine that stands for this image: remove it, {OTHERWISE}"
+                "{name:.80}{value} is not available in the engine that stands for this image: remove it, {OTHERWISE}"
             ))
         };
         let used = [&MODEL[..], &REVISION, &QUANTIZE, &DTYPE, &PASSED_ON].concat();
@@ -160,24 +172,21 @@ impl Settings {
             let text = format!("{PROPERTIES} has more than {PROPERTIES_BYTES_MAX} bytes");
             return Err(ApiError::validation(text));
         }
-        self.add_properties(&String::from_utf8_lossy(&fs::read(path)?))
+        let sniff::Content::Text(text, _) = sniff::decode(fs::read(path)?) else {
+            return Err(ApiError::validation(format!("{PROPERTIES} is not text")));
+        };
+        self.add_properties(&text);
+        Ok(())
     }
 
-    fn add_properties(&mut self, text: &str) -> Result<(), ApiError> {
-        for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+    fn add_properties(&mut self, text: &str) {
+        for line in text.split(['\n', '\r']).map(str::trim) {
             let (key, value) = line.split_once(['=', ':', ' ', '\t']).unwrap_or((line, ""));
             let value = value.trim_start_matches(['=', ':', ' ', '\t']);
-            // The cluster reads buckets with its own rights, and checks only the addresses in requests.
-            if key.starts_with("option.") && value.starts_with("s3://") {
-                return Err(ApiError::validation(format!(
-                    "{PROPERTIES} has `{key}={value:.200}`: remove this line, and set HF_MODEL_ID to the address"
-                )));
-            }
             if let Some(option) = key.strip_prefix("option.").or((key == "engine").then_some(key)) {
                 self.0.insert(format!("OPTION_{}", option.to_uppercase()), value.to_owned());
             }
         }
-        Ok(())
     }
 }
 
@@ -188,6 +197,18 @@ pub(crate) fn check(container: &Value) -> Result<(), ApiError> {
         "Mode MultiModel with an image for text generation",
         prefix(container).is_some(),
     )])?;
+    settings.check().map(drop)
+}
+
+/// Refuses a variable that is added to a package of this container, if it needs another conversion.
+pub(crate) fn check_added(container: &Value, name: &str, value: &str) -> Result<(), ApiError> {
+    let Some(mut settings) = Settings::of(container) else { return Ok(()) };
+    if [&MODEL[..], &REVISION, &QUANTIZE, &DTYPE].concat().contains(&name) {
+        let text =
+            format!("{name} would change the weights of the package: register another version");
+        return Err(ApiError::validation(text));
+    }
+    settings.0.insert(name.into(), value.into());
     settings.check().map(drop)
 }
 
@@ -213,6 +234,7 @@ pub(super) async fn import(
     {
         data.clone_from(only);
     }
+    let requested = settings.value(&MODEL);
     if settings.0[FORMAT_VARIABLE] == "djl" {
         settings.add_files(&data)?;
     }
@@ -222,6 +244,12 @@ pub(super) async fn import(
     [&fetched, &to].into_iter().try_for_each(fs::create_dir)?;
     let id = settings.value(&MODEL).unwrap_or(MODEL_FOLDER.into());
     let source = if id.starts_with("s3://") {
+        // The cluster reads buckets with its own rights, and has checked only the addresses in the request.
+        if requested.as_ref() != Some(&id) {
+            return Err(ApiError::validation(format!(
+                "{PROPERTIES} names a model in S3: remove that line, and set HF_MODEL_ID to the address"
+            )));
+        }
         unpack(options, &id, &fetched).await?;
         check_links(&fetched, &fetched.canonicalize()?)?;
         TextSource::Folder(fetched)
@@ -304,25 +332,28 @@ mod tests {
     fn a_setting_is_used_harmless_or_refused() {
         let image = "763104351884.dkr.ecr.us-east-1.amazonaws.com/djl-inference:0.33.0-lmi15.0.0";
         assert!(Settings::of(&json!({ "Image": "registry.example/djl-inference:1" })).is_none());
+        let added = |name| check_added(&json!({ "Image": image }), name, "json").is_ok();
+        assert!(added(PASSED_ON[0]) && !added("HF_MODEL_ID") && !added("ROPE_SCALING"));
         for (variables, file, expected) in [
             (json!({ "SM_NUM_GPUS": "1", "OPTION_MAX_MODEL_LEN": "9" }), "", Ok(None)),
             (json!({ "OPTION_DTYPE": "fp16", "OPTION_ENABLE_LORA": "False" }), "", Ok(Some("f16"))),
             (json!({ "DTYPE": "bfloat16", "HF_MODEL_QUANTIZE": "eetq" }), "", Ok(Some("q8_0"))),
             (
                 json!({ "OPTION_DTYPE": "fp16" }),
-                "\u{feff}option.dtype = bf16\r\n#option.x=1",
+                "#option.x=1\roption.dtype = bf16\r\n",
                 Ok(Some("bf16")),
             ),
             (json!({ "QUANTIZE": "awq" }), "", Err("QUANTIZE = `awq`")),
             (json!({ "ROPE_FACTOR": "2" }), "", Err("ROPE_FACTOR")),
+            (json!({ "OPTION_API_KEY": "secret" }), "", Err("OPTION_API_KEY is not")),
             (json!({ "HF_TASK": "text-embedding" }), "", Err("HF_TASK")),
             (json!({}), "engine=OnnxRuntime", Err("OPTION_ENGINE")),
             (json!({}), "option.chat_template: x", Err("OPTION_CHAT_TEMPLATE")),
-            (json!({}), "option.model_id=s3://other/x", Err("set HF_MODEL_ID")),
         ] {
             let container = json!({ "Image": image, "Environment": variables });
             let mut settings = Settings::of(&container).expect("known");
-            match (settings.add_properties(file).and_then(|()| settings.check()), expected) {
+            settings.add_properties(file);
+            match (settings.check(), expected) {
                 (Ok(found), Ok(expected)) => assert_eq!(found, expected),
                 (Err(found), Err(part)) => {
                     assert!(found.message.contains(part), "{}", found.message)

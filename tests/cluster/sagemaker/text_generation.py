@@ -62,6 +62,8 @@ check(DJLModel(model_id="s3://mine/llm/", role=ROLE, dtype="fp32"), False)
 # The coordinator's own cache has this model.
 fails(tgi({"HF_MODEL_ID": "gated/tiny"}), "is gated")
 fails(DJLModel(model_id="org/other", role=ROLE), "vLLM")
+put("elsewhere.tar.gz", pack({"serving.properties": b"option.model_id=\fs3://mine/llm/"}, "w:gz"))
+fails(DJLModel(model_data="s3://mine/elsewhere.tar.gz", role=ROLE), "set HF_MODEL_ID")
 container = tgi({"HF_MODEL_ID": "org/Tiny", "ROPE_FACTOR": "2"}).prepare_container_def(
     "ml.m5.large"
 )

@@ -16,7 +16,10 @@ use super::{Conversion, SOURCE_TAG, name_after, register, staging};
 use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
-use crate::hub::{self, Address, Hub, RUN_VLLM};
+use crate::hub::{self, Address, Fetched, Hub};
+
+/// Raise it when a conversion gives other files, so that those of earlier releases are made again.
+const CONVERTER: u32 = 1;
 
 /// The folder with the converted model on this machine, and the address of its commit. The folder never
 /// changes, so a job that is resumed finds the same weights.
@@ -26,11 +29,17 @@ pub(in crate::commands) async fn on_this_machine(address: Address) -> Result<(Pa
     let (source, exact) = (&pinned.source, Address::from(&pinned.source));
     let all = hub::home()?.join("assets/cohort").join(source.repository.replace('/', "--"));
     let file = source.file.as_ref().map(|file| format!("--{}", file.replace('/', "--")));
-    let folder = all.join(format!("{}{}", source.commit, file.unwrap_or_default()));
+    let name = format!("{CONVERTER}-{}{}", source.commit, file.unwrap_or_default());
+    let folder = all.join(&name);
     if folder.join(DESCRIPTOR_FILE).exists() {
         return Ok((folder, exact));
     }
-    let path = hub.fetch(&pinned).await?;
+    let Fetched { path, doubtful } = hub.fetch(&pinned).await?;
+    // A model that may be incomplete must not stand for the whole one later.
+    let folder = all.join([&[name.as_str()][..], &doubtful].concat().join("--no-"));
+    if folder.join(DESCRIPTOR_FILE).exists() {
+        return Ok((folder, exact));
+    }
     let unwritable = format!("cannot write to `{}` (HF_HOME chooses the folder)", all.display());
     let staged = std::fs::create_dir_all(&all).and_then(|()| tempfile::tempdir_in(&all));
     let staged = staged.or_usage(&unwritable)?;
@@ -65,7 +74,7 @@ pub(in crate::commands) async fn in_cluster(
     if let Some(known) = known.find(|it| it.desired != Desired::Deleted) {
         return Ok(known);
     }
-    let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned).await?);
+    let (name, path) = (name_after(pinned.address.stem())?, hub.fetch(&pinned).await?.path);
     let (access, section) = Access::find(global)?;
     let folder = staging(global, &access)?;
     conversion.run(&path, folder.path())?;
@@ -78,14 +87,7 @@ pub(in crate::commands) async fn in_cluster(
 /// Converts the model of one of SageMaker's images for text generation.
 pub async fn for_sagemaker(model: TextModel) -> Result<()> {
     let (path, source) = match model.source {
-        TextSource::Folder(path) => {
-            let config = std::fs::read(path.join("config.json")).unwrap_or_default();
-            if let Ok(config) = serde_json::from_slice(&config) {
-                algorithms::import::check_config(&config)
-                    .map_err(|error| CliError::usage(error.to_string()).with_hint(RUN_VLLM))?;
-            }
-            (path, None)
-        }
+        TextSource::Folder(path) => (path, None),
         TextSource::Hub { name, revision, token, cache } => {
             let revision = revision.map(|it| format!("@{it}")).unwrap_or_default();
             let address = Address::parse(&format!("hf://{name}{revision}")).ok().flatten();
@@ -95,7 +97,7 @@ pub async fn for_sagemaker(model: TextModel) -> Result<()> {
             })?;
             let hub = Hub::new(token.as_deref(), Some(&cache))?;
             let pinned = hub.pin(address).await?;
-            (hub.fetch(&pinned).await?, Some(pinned.source))
+            (hub.fetch(&pinned).await?.path, Some(pinned.source))
         }
     };
     let format = model.weights.and_then(Format::named);
