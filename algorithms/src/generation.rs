@@ -1,5 +1,7 @@
 //! What a language model is asked, and what it answers.
 
+use std::sync::Arc;
+
 use data::Conversation;
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +12,8 @@ use crate::shaping::Shaping;
 pub enum Prompt {
     /// A text.
     Text(String),
-    /// A conversation, to be continued by the assistant.
-    Chat(Conversation),
+    /// A conversation, to be continued by the assistant. Several answers share it.
+    Chat(Arc<Conversation>),
     /// Tokens as they are: no start token is added.
     Tokens(Vec<u32>),
 }

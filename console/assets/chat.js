@@ -36,7 +36,8 @@
     const note = add(turn, "small", "", "Writing…");
     const notes = adapter.options.length > 1 ? [adapter.value] : [];
     const body = {
-      model: adapter.value,
+      // As `model`, an adapter that an update has removed would mean the default.
+      adapter: adapter.selectedIndex > 0 ? adapter.value : null,
       messages: system.value.trim() ? [{ role: "system", content: system.value }, ...conversation] : conversation,
       temperature: temperature.value ? temperature.valueAsNumber : null,
       stream: true,

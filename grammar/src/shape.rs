@@ -55,6 +55,15 @@ impl Shape {
         }
     }
 
+    /// Its language, unless that is empty.
+    fn inhabited(&self, make: &mut Languages) -> Result<ExprRef> {
+        let language = self.language(make)?;
+        if make.is_empty(language)? {
+            return Err(Error::new("no answer has the form that was asked for"));
+        }
+        Ok(language)
+    }
+
     fn language(&self, make: &mut Languages) -> Result<ExprRef> {
         let mut all = |parts: &[Shape]| -> Result<Vec<_>> {
             parts.iter().map(|part| part.language(make)).collect()
@@ -103,18 +112,30 @@ impl Grammar {
     /// Refuses a schema that is malformed, too complex or cannot be met, and one with a keyword that would not be
     /// enforced. That can take up to a second.
     pub fn new(shape: &Shape) -> Result<Self> {
-        if shape.bytes() > BYTES_MAX {
-            return Err(Error::new("the schema is larger than 1 MiB"));
-        }
-        let mut make = Languages::new();
-        let start = shape.language(&mut make)?;
-        if make.is_empty(start)? {
-            return Err(Error::new("no answer has the form that was asked for"));
-        }
+        let mut make = languages(shape.bytes())?;
+        let start = shape.inhabited(&mut make)?;
         let Languages { set, relevance, .. } = make;
         let (alphabet, set, _) = AlphabetInfo::from_exprset(set, &[start]);
         Ok(Self(Arc::new(Compiled { shape: shape.clone(), set, relevance, alphabet, start })))
     }
+
+    /// What is wrong with each of these shapes. Together they get the size and the work of one grammar, and beyond
+    /// that it fails.
+    pub fn faults(shapes: &[Shape]) -> Result<Vec<Option<Error>>> {
+        let mut make = languages(shapes.iter().map(Shape::bytes).sum())?;
+        let fault = |shape: &Shape| match shape.inhabited(&mut make) {
+            Err(error) if error == Error::too_complex() => Err(error),
+            other => Ok(other.err()),
+        };
+        shapes.iter().map(fault).collect()
+    }
+}
+
+fn languages(bytes: usize) -> Result<Languages> {
+    if bytes > BYTES_MAX {
+        return Err(Error::new("the schema is larger than 1 MiB"));
+    }
+    Ok(Languages::new())
 }
 
 impl PartialEq for Grammar {

@@ -130,6 +130,10 @@ fn a_refusal_names_the_place_and_the_cause() {
         let error = Grammar::new(&Shape::Schema(text.into())).expect_err(text).to_string();
         assert!(error.contains(expected), "{error}");
     }
+    let faults = |texts: [&str; 3]| Grammar::faults(&texts.map(|text| Shape::Schema(text.into())));
+    let found = faults(["{}", r#"{"not": {}}"#, "{}"]).unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(Option::is_some)), [false, true, false]);
+    assert!(faults(["{}", &format!(r#"{{"allOf": [{explosive}]}}"#), "{}"]).is_err());
 }
 
 #[test]

@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-use algorithms::{ImageInput, Prompt, read_messages};
+use algorithms::{Conversation, ImageInput, Prompt, read_messages};
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -140,7 +140,8 @@ impl<'de> Visitor<'de> for DocumentVisitor {
                 Key::Messages => {
                     let messages =
                         read_messages("messages", object.next_value::<&RawValue>()?.get());
-                    Input::Prompt(Prompt::Chat(messages.map_err(A::Error::custom)?.into())).into()
+                    let talk = Conversation::from(messages.map_err(A::Error::custom)?);
+                    Input::Prompt(Prompt::Chat(talk.into())).into()
                 }
                 Key::Image => match object.next_value()? {
                     Document { input: Some(Input::Text(text)), .. } => {

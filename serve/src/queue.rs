@@ -177,16 +177,7 @@ impl Queue {
         wants_parts: bool,
     ) -> Result<mpsc::UnboundedReceiver<Piece>, Refusal> {
         let (came, reader) = (Instant::now(), Arc::clone(reader));
-        // If there is no room, it is not worth tokenising.
-        self.shared.add(|_| ())?;
-        let turn = Arc::clone(&self.reading).acquire_owned().await;
-        let read = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            reader.read(inputs)
-        });
-        // The model is not harmed by a panic of its tokenizer.
-        let unread = |error| (0, RequestError(format!("the prompt cannot be read: {error}")));
-        let read = read.await.unwrap_or_else(|error| Err(unread(error)));
+        let read = self.prepare(move || reader.read(inputs)).await?;
         let drafts = read.map_err(|(at, error)| Refusal::Mistake { at, error })?;
         let (pieces, receiver) = mpsc::unbounded_channel();
         let caller = Caller { pieces, wants_parts, came, open: drafts.len() };
@@ -194,6 +185,24 @@ impl Queue {
             self.shared.add(|state| state.texts.push(TextJob { drafts, caller }))?;
         }
         Ok(receiver)
+    }
+
+    /// Does slow work for a request on another thread, unless the queue is full anyway.
+    pub(crate) async fn prepare<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Refusal> {
+        self.shared.add(|_| ())?;
+        let turn = Arc::clone(&self.reading).acquire_owned().await;
+        let done = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work()
+        });
+        // The model is not harmed by a panic of its tokenizer.
+        done.await.map_err(|error| {
+            let error = RequestError(format!("the request cannot be read: {error}"));
+            Refusal::Mistake { at: 0, error }
+        })
     }
 
     /// Jobs waiting now.

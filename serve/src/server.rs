@@ -380,11 +380,7 @@ async fn read_order(
 ) -> Result<Order, Failure> {
     let queue = Arc::clone(&state.queue);
     let work = move || read(Settings::read("the body", &text("", &bytes)?)?, queue.reader());
-    let order = tokio::task::spawn_blocking(work).await.map_err(|error| Failure {
-        status: StatusCode::INTERNAL_SERVER_ERROR,
-        message: format!("the request could not be read: {error}"),
-    })?;
-    Ok(order?)
+    Ok(state.queue.prepare(work).await.map_err(|refusal| Failure::of(&refusal, false))??)
 }
 
 /// Answers as OpenAI's API does.

@@ -33,6 +33,11 @@ impl Settings {
         self.keys.get(key).is_some_and(|value| value.get() != "null")
     }
 
+    /// A key that has not been read, and is not null or one of `idle`.
+    pub(crate) fn unread(&self, idle: &[&str]) -> Option<&str> {
+        self.keys.keys().map(String::as_str).find(|key| self.has(key) && !idle.contains(key))
+    }
+
     /// A value as it was written, unless it is null or empty.
     pub(crate) fn raw(&mut self, key: &str) -> Option<String> {
         let value = self.keys.remove(key)?;
@@ -163,7 +168,13 @@ fn asks_nothing(key: &str, value: &Value) -> bool {
         || match key {
             "user" | "metadata" | "store" | "service_tier" | "safety_identifier" => true,
             "prompt_cache_key" | "prompt_cache_retention" | "cache_prompt" | "use_cache" => true,
-            "model" | "options" | "pad_token_id" => true,
+            "model" | "pad_token_id" => true,
+            // Those of Hugging Face's hosted API.
+            "options" => value.as_object().is_some_and(|options| {
+                options.keys().all(|key| key == "wait_for_model" || key == "use_cache")
+            }),
+            // Without `tools`, there is nothing to call.
+            "parallel_tool_calls" => true,
             "function_call" => value == "none" || value == "auto",
             "echo" | "use_beam_search" | "watermark" | "early_stopping" => *value == false,
             "include_stop_str_in_output" | "continue_final_message" => *value == false,

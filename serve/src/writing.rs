@@ -81,8 +81,8 @@ impl Failure {
             Refusal::Full => (busy, "the queue is full: try again in a moment".into()),
             Refusal::Waited(time) => {
                 let message = format!(
-                    "the model is busy: the request has waited {:.1} s without a place in its \
-                     cache; try again in a moment",
+                    "the model is busy: the request has waited {:.1} s for its turn; try again in \
+                     a moment, or raise serve.batch_max, serve.cache_size or serve.queue_wait",
                     time.as_secs_f32()
                 );
                 (busy, message)

@@ -59,7 +59,7 @@ fn a_conversation_is_kept_in_the_terminal_and_in_the_browser() {
     assert_eq!(all[0], all[2]);
     assert_eq!(answers("tiny:1"), all, "without the endpoint");
     for (line, input, code, expected) in [
-        ("chat tiny --adapter other", "fn", 3, "has no adapter `other`"),
+        ("chat tiny --adapter other", "fn", 2, "has no adapter"),
         ("chat tiny", &*"fn ".repeat(100), 2, "context"),
         (&format!("chat {model}"), "fn", 2, "no chat template"),
     ] {

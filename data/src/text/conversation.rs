@@ -31,7 +31,8 @@ impl Conversation {
     pub fn bytes(&self) -> usize {
         let calls = self.messages.iter().flat_map(|message| &message.tool_calls);
         let said = self.messages.iter().flat_map(|it| [&it.role, &it.content, &it.reasoning]);
-        said.chain(calls.flat_map(|call| [&call.name, &call.arguments]))
+        said.chain(calls.flat_map(|call| [&call.id, &call.name, &call.arguments]))
+            .chain(self.messages.iter().flat_map(|it| it.tool_call_id.iter().chain(&it.name)))
             .chain(self.tools.iter().map(|tool| &tool.function))
             .chain(self.variables.values())
             .map(String::len)
@@ -57,7 +58,7 @@ pub struct Message {
     pub tool_calls: Vec<ToolCall>,
     /// The call whose result this is.
     pub tool_call_id: Option<String>,
-    /// The tool whose result this is.
+    /// The tool whose result this is, or the assistant's own name.
     pub name: Option<String>,
 }
 
@@ -141,6 +142,8 @@ fn message(json: &str) -> Result<Message, String> {
                 serde_json::from_str(json).map_err(|_| "has `tool_calls` twice")?;
             message.tool_calls = read_calls(calls.tool_calls.get())?;
         }
+        // An agent of LangChain signs its own messages.
+        message.name = take_text(&mut keys, "name")?;
         // OpenAI's client adds this copy of the content to an answer.
         keys.remove("parsed");
     }
@@ -203,6 +206,7 @@ mod tests {
             json!({"id": "1", "type": "function", "function": {"name": "f", "arguments": "{}"}});
         for message in [
             json!({"role": "assistant", "content": "", "tool_calls": [call], "reasoning_content": "a"}),
+            json!({"role": "assistant", "content": "a", "name": "agent"}),
             json!({"role": "tool", "content": "b", "tool_call_id": "1", "name": "f"}),
         ] {
             assert_eq!(json!(read(&message).expect("a message")), json!([message]));

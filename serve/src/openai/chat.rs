@@ -22,13 +22,15 @@ const UNCHECKED_HEADER: HeaderName = HeaderName::from_static("x-cohort-unchecked
 /// Reads a request.
 pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Order, String> {
     let messages = read_messages("messages", &settings.prompts("messages")?)?;
-    let (envelope, mut input) = Envelope::read(&mut settings, "chatcmpl-", 1, CHAT_TOKENS_DEFAULT)?;
+    let (mut envelope, mut input) =
+        Envelope::read(&mut settings, "chatcmpl-", 1, CHAT_TOKENS_DEFAULT)?;
     let (is_scored, top) = (settings.flag("logprobs")?, settings.count("top_logprobs")?);
     if !is_scored && top.is_some_and(|top| top > 0) {
         return Err("`top_logprobs` needs `\"logprobs\": true`".into());
     }
     input.logprobs = is_scored.then_some(top.unwrap_or_default());
     let format = format::read(&mut settings, "response_format")?;
+    envelope.has_format = format.is_some();
     let form = reader.and_then(Reader::call_form).unwrap_or(CallForm::HERMES);
     let offer = Offer::read(&mut settings, form, format)?;
     let variables = variables(&mut settings, offer.is_fixed())?;
@@ -36,7 +38,7 @@ pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Or
     input.grammar = grammar;
     let choice = Choice { calls: offer.calls(), count: 0, has_begun: false };
     let talk = Conversation { messages, tools: offer.tools, variables };
-    let inputs = settings.finish(&input, vec![Prompt::Chat(talk)], envelope.choices)?;
+    let inputs = settings.finish(&input, vec![Prompt::Chat(talk.into())], envelope.choices)?;
     let (framing, choices) = (envelope.framing, vec![choice; inputs.len()]);
     Ok(Order { inputs, framing, reply: Box::new(Chat { envelope, choices, is_scored, unchecked }) })
 }
@@ -121,9 +123,8 @@ impl Reply for Chat {
     fn whole(&mut self, texts: Vec<Written>) -> Value {
         let mut choices = Vec::new();
         for (at, (written, choice)) in texts.iter().zip(&mut self.choices).enumerate() {
-            self.envelope.count(at, written);
             let said = choice.calls.push(&written.text);
-            let (rest, reason) = choice.calls.finish(&written.finish_reason);
+            let (rest, reason) = choice.calls.finish(self.envelope.end(at, written));
             let (mut content, mut calls) = (String::new(), Vec::<(String, String)>::new());
             for said in said.into_iter().chain(rest) {
                 match (said, calls.last_mut()) {
@@ -152,8 +153,8 @@ impl Reply for Chat {
                 (*at, self.choices[*at].calls.push(&part.text), &part.logprobs[..], None)
             }
             Piece::End { at, written } => {
-                self.envelope.count(*at, written);
-                let (rest, reason) = self.choices[*at].calls.finish(&written.finish_reason);
+                let reason = self.envelope.end(*at, written);
+                let (rest, reason) = self.choices[*at].calls.finish(reason);
                 (*at, Vec::from_iter(rest), &[][..], Some(reason))
             }
             Piece::Failed(refusal) => return failed(refusal),

@@ -1,6 +1,6 @@
 //! `POST /v1/completions`: continues texts, and scores them.
 
-use algorithms::{Prompt, Reader, Scored, Written};
+use algorithms::{GenerateInput, Prompt, Reader, Scored, Written};
 use serde_json::{Map, Value, json};
 
 use super::envelope::{Envelope, failed, logprob, token_text};
@@ -20,7 +20,7 @@ pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Or
     let prompts = texts
         .or_else(|| Some(one_or_more(&raw)?.into_iter().map(Prompt::Tokens).collect()))
         .ok_or("`prompt` must be a text, a list of token ids, or a list of either")?;
-    let (envelope, mut input) =
+    let (mut envelope, mut input) =
         Envelope::read(&mut settings, "cmpl-", prompts.len(), TOKENS_DEFAULT)?;
     input.echo = settings.flag("echo")?;
     if input.echo && input.truncate.is_some() {
@@ -33,19 +33,22 @@ pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Or
         )?),
     };
     let format = format::read(&mut settings, "response_format")?;
+    envelope.has_format = format.is_some();
     input.grammar = format.map(|it| format::compile("response_format", &it)).transpose()?;
     let inputs = settings.finish(&input, prompts, envelope.choices)?;
-    let choice = |prompt: &Prompt| {
-        let prompt = match (prompt, reader) {
+    let is_needed = input.echo || input.logprobs.is_some();
+    let choices_of = |twins: &[GenerateInput]| {
+        let prompt = match (&twins[0].prompt, reader) {
+            _ if !is_needed => String::new(),
             (Prompt::Text(text), _) => text.clone(),
             (Prompt::Tokens(ids), Some(reader)) if ids.len() <= reader.window() => {
                 reader.decode(ids)
             }
             _ => String::new(),
         };
-        Choice { offset: prompt.chars().count(), prompt }
+        vec![Choice { offset: prompt.chars().count(), prompt }; twins.len()]
     };
-    let choices = inputs.iter().map(|input| choice(&input.prompt)).collect();
+    let choices = inputs.chunks(envelope.choices as usize).flat_map(choices_of).collect();
     let (framing, is_scored) = (envelope.framing, input.logprobs.is_some());
     Ok(Order { inputs, framing, reply: Box::new(Completions { envelope, choices, is_scored }) })
 }
@@ -56,6 +59,7 @@ struct Completions {
     is_scored: bool,
 }
 
+#[derive(Clone)]
 struct Choice {
     prompt: String,
     /// Characters before the next token.
@@ -116,10 +120,10 @@ impl Reply for Completions {
     fn whole(&mut self, texts: Vec<Written>) -> Value {
         let mut choices = Vec::new();
         for (at, it) in texts.iter().enumerate() {
-            self.envelope.count(at, it);
+            let reason = self.envelope.end(at, it);
             // With the end token: programs that score a text ask for one more token, and drop the last.
             let written: Vec<&Scored> = it.logprobs.iter().chain(&it.end).collect();
-            choices.push(self.choice(at, &it.prompt, &it.text, &written, Some(&it.finish_reason)));
+            choices.push(self.choice(at, &it.prompt, &it.text, &written, Some(reason)));
         }
         self.envelope.whole(OBJECT, choices)
     }
@@ -130,9 +134,9 @@ impl Reply for Completions {
                 self.choice(at, &part.prompt, &part.text, &Vec::from_iter(&part.logprobs), None)
             }
             Piece::End { at, written } => {
-                self.envelope.count(at, &written);
+                let reason = self.envelope.end(at, &written);
                 let end = Vec::from_iter(&written.end);
-                self.choice(at, &[], "", &end, Some(&written.finish_reason))
+                self.choice(at, &[], "", &end, Some(reason))
             }
             Piece::Failed(refusal) => return failed(&refusal),
         };

@@ -6,6 +6,7 @@ use algorithms::{Adapter, GenerateInput, Scored, Written};
 use gateway::openai_error;
 use serde_json::{Value, json};
 
+use super::models::DEFAULT;
 use crate::queue::Refusal;
 use crate::settings::Settings;
 use crate::writing::{Failure, Framing};
@@ -22,6 +23,8 @@ pub(super) struct Envelope {
     /// Answers to each prompt.
     pub(super) choices: u32,
     pub(super) framing: Option<Framing>,
+    /// Whether the answers must be JSON.
+    pub(super) has_format: bool,
     /// Whether a stream ends with the numbers of tokens.
     streams_usage: bool,
     /// Answers that have not ended.
@@ -44,7 +47,7 @@ impl Envelope {
         input.max_tokens = limits.into_iter().flatten().min().unwrap_or(tokens_default);
         input.truncate = settings.count("truncate_prompt_tokens")?;
         let model: String = settings.take("model")?.unwrap_or_default();
-        if input.adapter == Adapter::Default {
+        if input.adapter == Adapter::Default && model != DEFAULT {
             input.adapter = Adapter::IfKnown(model.clone());
         }
         let choices = settings.count("n")?.unwrap_or(1);
@@ -61,6 +64,7 @@ impl Envelope {
             model,
             choices,
             framing: settings.flag("stream")?.then_some(Framing::EventsAndDone),
+            has_format: false,
             streams_usage: options["include_usage"] == true,
             running: prompts * choices as usize,
             prompt_tokens: 0,
@@ -70,14 +74,16 @@ impl Envelope {
         Ok((envelope, input))
     }
 
-    /// Notes the end of the choice `at`. Each prompt counts once.
-    pub(super) fn count(&mut self, at: usize, written: &Written) {
+    /// Notes the end of the choice `at`, and gives its `finish_reason`. Each prompt counts once.
+    pub(super) fn end<'a>(&mut self, at: usize, written: &'a Written) -> &'a str {
         if at.is_multiple_of(self.choices as usize) {
             self.prompt_tokens += written.prompt_tokens;
             self.cached_tokens += written.cached_tokens;
         }
         self.tokens += written.tokens;
         self.running -= 1;
+        // Clients take `stop` for whole JSON, which a stop sequence has cut.
+        if self.has_format && written.stop.is_some() { "length" } else { &written.finish_reason }
     }
 
     /// A document with these choices and the numbers of tokens.

@@ -18,6 +18,13 @@ pub(crate) fn read(settings: &mut Settings, key: &str) -> Result<Option<Shape>, 
     ["json_schema", "value"].into_iter().try_for_each(inner)?;
     let place = ["schema", "value"].into_iter().find(|place| format.has(place));
     let schema = place.map(|place| format.raw(place).unwrap_or_else(|| "{}".into()));
+    let is_known = ["text", "json_object", "json", "json_schema"].contains(&kind.as_str());
+    if let Some(other) = format.unread(&["name", "description", "strict"]).filter(|_| is_known) {
+        return Err(format!(
+            "`{key}` has `{other:.80}`, which the type `{kind}` does not take: a schema is written \
+             as `{{\"type\": \"json_schema\", \"json_schema\": {{\"schema\": …}}}}`"
+        ));
+    }
     match (kind.as_str(), schema) {
         ("text", None) => Ok(None),
         ("json_object" | "json", None) => Ok(Some(Shape::Object)),

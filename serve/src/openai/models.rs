@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::envelope::now;
 
 /// The model as it was deployed. Every name that is no adapter's means the same.
-const DEFAULT: &str = "default";
+pub(super) const DEFAULT: &str = "default";
 
 /// The entries of a model, the default first.
 pub(crate) struct Models(Vec<Value>);

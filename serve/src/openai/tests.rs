@@ -26,7 +26,7 @@ fn a_setting_is_used_or_asks_for_nothing_or_is_refused() {
     let nothing = r#""top_p": 1, "n": 1.0, "stop": [], "tools": [], "tool_choice": "auto",
         "logprobs": false, "logit_bias": { }, "presence_penalty": 0.0, "user": "a", "new": null,
         "response_format": {"type": "text"}, "max_tokens": 7, "max_completion_tokens": null,
-        "seed": -1, "top_k": -1"#;
+        "seed": -1, "top_k": -1, "parallel_tool_calls": 0"#;
     let input = chat_with(nothing).expect("accepted").inputs.remove(0);
     assert_eq!((input.max_tokens, input.seed, input.temperature), (7, Some(u64::MAX), None));
     assert_eq!((input.shaping.top_p, input.grammar), (Some(1.0), None));
@@ -54,6 +54,8 @@ fn a_setting_is_used_or_asks_for_nothing_or_is_refused() {
             r#""response_format": {{"type": "json_schema", "json_schema": {{"schema": {impossible}}}}}"#
         ),
         r#""response_format": {"type": "json_schema"}"#,
+        r#""response_format": {"type": "json_object", "json_schema": {"schema": {}}}"#,
+        r#""options": {"temperature": 0}"#,
         r#""chat_template_kwargs": {"messages": []}"#,
         r#""add_generation_prompt": false"#,
         r#""max_tokns": 5"#,
@@ -78,6 +80,24 @@ fn a_stream_names_the_role_once_and_ends_with_the_usage() {
     let first = |text| json!({"role": "assistant", "content": text});
     assert_eq!(deltas, json!([first("a"), first(""), {"content": "b"}, {}, null]));
     assert_eq!(parts[4]["usage"]["total_tokens"], 9, "the prompt counts once");
+}
+
+#[test]
+fn json_that_a_stop_sequence_cuts_has_not_stopped() {
+    let cut = || Written { stop: Some("\n".into()), ..written("{") };
+    for (kind, expected) in [("text", "stop"), ("json_object", "length")] {
+        let format = format!(r#""response_format": {{"type": "{kind}"}}"#);
+        let completion =
+            Settings::read("the body", &format!(r#"{{"prompt": "a", "n": 2, {format}}}"#));
+        let chat = chat_with(&format!(r#""n": 2, {format}"#));
+        for order in [chat, completions::read(completion.expect("JSON"), None)] {
+            let mut reply = order.expect("accepted").reply;
+            let last = reply.parts(Piece::End { at: 1, written: cut() }).pop().expect("a chunk");
+            for answer in [last, reply.whole(vec![cut()])] {
+                assert_eq!(answer["choices"][0]["finish_reason"], expected);
+            }
+        }
+    }
 }
 
 #[test]

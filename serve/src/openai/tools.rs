@@ -25,7 +25,8 @@ impl Offer {
         format: Option<Shape>,
     ) -> Result<Self, String> {
         let mut tools = read_tools("tools", &settings.raw("tools").unwrap_or_default())?;
-        let mut is_parallel = settings.take("parallel_tool_calls")? != Some(false);
+        let mut is_parallel =
+            tools.is_empty() || settings.take("parallel_tool_calls")? != Some(false);
         let choice: Value = settings.take("tool_choice")?.unwrap_or_else(|| "auto".into());
         match (choice.as_str(), choice["function"]["name"].as_str()) {
             (Some("none"), _) => tools.clear(),
@@ -80,13 +81,15 @@ impl Offer {
             return Ok((Some(grammar), Vec::new()));
         }
         let mut unchecked = Vec::new();
-        for (at, (tool, shape)) in self.tools.iter().zip(&mut arguments).enumerate() {
-            let Err(error) = Grammar::new(shape) else { continue };
+        let faults = Grammar::faults(&arguments);
+        let faults = faults.map_err(|error| format!("`tools` cannot be used: {error}"))?;
+        for (at, (tool, fault)) in self.tools.iter().zip(faults).enumerate() {
+            let Some(error) = fault else { continue };
             if tool.is_strict || self.is_required {
                 let name = &tool.name;
                 return Err(format!("`tools` has `{name}`, whose schema cannot be used: {error}"));
             }
-            *shape = Shape::Object;
+            arguments[at] = Shape::Object;
             unchecked.push(at);
         }
         Ok((Some(compile("tools", &self.shape(&arguments))?), unchecked))

@@ -3,10 +3,9 @@
 use std::io::{BufRead, IsTerminal, Read};
 use std::net::Ipv4Addr;
 
-use api::ExitClass;
 use api::terminal::plain;
 use clap::Args;
-use reqwest::{Method, RequestBuilder};
+use reqwest::RequestBuilder;
 use serde_json::{Value, json};
 use serve::{Server, ServerOptions};
 use tokio::signal::unix::{SignalKind, signal};
@@ -17,7 +16,7 @@ use super::parts::{self, Screen};
 use super::{INPUT_BYTES_MAX, endpoint_url, load, post, successful};
 use crate::args::Global;
 use crate::context::load_config;
-use crate::error::{CliError, Context, Result};
+use crate::error::{Context, Result};
 use crate::signals::EXIT_INTERRUPTED;
 use crate::{http, output};
 
@@ -49,9 +48,6 @@ pub struct Chat {
 /// Each line of standard input is a message.
 pub async fn chat(global: &Global, args: &Chat) -> Result<()> {
     let peer = Peer::find(global, &args.model).await?;
-    if let Some(adapter) = &args.adapter {
-        peer.check_adapter(adapter).await?;
-    }
     let mut interrupts = signal(SignalKind::interrupt()).or_internal("cannot listen for Ctrl-C")?;
     let is_typed = std::io::stdin().is_terminal();
     if is_typed {
@@ -171,8 +167,8 @@ impl<'a> Peer<'a> {
         Ok(Self { global, name, url, is_in_this_process: true })
     }
 
-    fn post(&self, path: &str) -> Result<RequestBuilder> {
-        let url = format!("{}/{path}", self.url);
+    fn post(&self) -> Result<RequestBuilder> {
+        let url = format!("{}/chat/completions", self.url);
         match self.is_in_this_process {
             true => {
                 let client = reqwest::Client::builder().no_proxy().build();
@@ -182,29 +178,6 @@ impl<'a> Peer<'a> {
         }
     }
 
-    async fn send(&self, request: RequestBuilder, method: Method) -> Result<reqwest::Response> {
-        let unreachable = |error: reqwest::Error| http::no_answer(&self.url, &error);
-        let (client, request) = request.build_split();
-        let mut request = request.map_err(unreachable)?;
-        *request.method_mut() = method;
-        successful(&format!("`{}`", self.name), client.execute(request).await.map_err(unreachable)?)
-            .await
-    }
-
-    /// The server takes a name that it does not know for the default, as programs send any name of a model.
-    async fn check_adapter(&self, adapter: &str) -> Result<()> {
-        let list = self.send(self.post("models")?, Method::GET).await?.json::<Value>().await;
-        let list = list.map_err(|error| http::no_answer(&self.url, &error))?;
-        let all = list["data"].as_array().into_iter().flatten();
-        let names: Vec<_> = all.filter_map(|model| model["id"].as_str()).collect();
-        if adapter == "base" || names.contains(&adapter) {
-            return Ok(());
-        }
-        let (name, names) = (self.name, output::cell(&names.join(", ")));
-        let text = format!("`{name}` has no adapter `{adapter}`; expected one of: {names}");
-        Err(CliError::new(ExitClass::NotFound, text))
-    }
-
     /// Prints the answer as it arrives, and returns why it has ended.
     async fn ask(
         &self,
@@ -212,12 +185,18 @@ impl<'a> Peer<'a> {
         messages: &[Value],
         answer: &mut Answer,
     ) -> Result<Option<String>> {
-        let body = json!({
+        let mut body = json!({
             "model": args.adapter.as_deref().unwrap_or("default"), "messages": messages,
             "max_tokens": args.max_tokens, "temperature": args.temperature, "seed": args.seed,
             "stream": true, "stream_options": { "include_usage": true },
         });
-        let response = self.send(self.post("chat/completions")?.json(&body), Method::POST).await?;
+        // As `model`, a misspelt name would mean the default.
+        if let Some(adapter) = args.adapter.as_deref().filter(|name| *name != "default") {
+            body["adapter"] = adapter.into();
+        }
+        let sent = self.post()?.json(&body).send().await;
+        let response = sent.map_err(|error| http::no_answer(&self.url, &error))?;
+        let response = successful(&format!("`{}`", self.name), response).await?;
         let mut reason = None;
         parts::each_line(response, |line| {
             let (_, event) = parts::event(line)?;
