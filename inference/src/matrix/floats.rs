@@ -8,6 +8,10 @@ use crate::Format;
 /// The inputs of a [`Run`]. Their weights stay in the L1 cache while all rows use them.
 pub(super) const RUN: usize = 128;
 
+/// The most panels and rows of [`side_by_side`].
+const STREAMS: usize = 4;
+const FEW: usize = 2;
+
 /// Consecutive activations of one row.
 pub(super) type Run = [f32; RUN];
 
@@ -87,14 +91,7 @@ impl<L: Lanes, const SIZE: usize, const BF16: bool> Tiles<'_, L, SIZE, BF16> {
         for (input, bytes) in (0..RUN).zip(self.weights) {
             lanes.prefetch(self.ahead);
             self.ahead = self.ahead.wrapping_add(self.pace);
-            let mut weights = [lanes.splat(0.0); 2];
-            for part in 0..L::PARTS {
-                weights[part] = match (SIZE, BF16) {
-                    (64, _) => lanes.f32s(bytes, part),
-                    (_, false) => lanes.f16s(bytes, part),
-                    (_, true) => lanes.bf16s(bytes, part),
-                };
-            }
+            let weights = load::<L, SIZE, BF16>(lanes, bytes);
             for row in 0..ROWS {
                 let value = lanes.splat(runs[row][input]);
                 for part in 0..L::PARTS {
@@ -109,4 +106,90 @@ impl<L: Lanes, const SIZE: usize, const BF16: bool> Tiles<'_, L, SIZE, BF16> {
         }
         ROWS
     }
+}
+
+#[inline(always)]
+fn load<L: Lanes, const SIZE: usize, const BF16: bool>(
+    lanes: L,
+    bytes: &[u8; SIZE],
+) -> [L::Floats; 2] {
+    let mut weights = [lanes.splat(0.0); 2];
+    for part in 0..L::PARTS {
+        weights[part] = match (SIZE, BF16) {
+            (64, _) => lanes.f32s(bytes, part),
+            (_, false) => lanes.f16s(bytes, part),
+            (_, true) => lanes.bf16s(bytes, part),
+        };
+    }
+    weights
+}
+
+/// The panels that are read side by side for so many rows: as many as the registers allow. With few
+/// rows, memory is the limit, and a core reads four streams half again as fast as one.
+pub(super) const fn streams(rows: usize) -> usize {
+    if rows <= FEW { STREAMS + 1 - rows } else { 1 }
+}
+
+/// The products of whole panels with a few rows. Only the first [`streams`] panels count.
+pub(super) fn side_by_side<L: Lanes>(
+    lanes: L,
+    format: Format,
+    panels: [&[u8]; STREAMS],
+    runs: &[Run],
+    rows: usize,
+) -> [[Sums; FEW]; STREAMS] {
+    macro_rules! of_rows {
+        ($size:literal, $bf16:literal) => {
+            match rows {
+                1 => side_by_side_as::<L, $size, $bf16, 1>(lanes, panels, runs),
+                _ => side_by_side_as::<L, $size, $bf16, FEW>(lanes, panels, runs),
+            }
+        };
+    }
+    match format {
+        Format::F32 => of_rows!(64, false),
+        Format::F16 => of_rows!(32, false),
+        _ => of_rows!(32, true),
+    }
+}
+
+fn side_by_side_as<L: Lanes, const SIZE: usize, const BF16: bool, const ROWS: usize>(
+    lanes: L,
+    panels: [&[u8]; STREAMS],
+    runs: &[Run],
+) -> [[Sums; FEW]; STREAMS] {
+    let inputs = panels[0].len() / SIZE;
+    lanes.enable(
+        #[inline(always)]
+        || {
+            let mut tile = [[[lanes.splat(0.0); 2]; ROWS]; STREAMS];
+            for (first, runs) in (0..inputs).step_by(RUN).zip(runs.as_chunks::<ROWS>().0) {
+                let (length, mut parts) = (RUN.min(inputs - first), [&[][..]; STREAMS]);
+                for stream in 0..streams(ROWS) {
+                    parts[stream] = &panels[stream].as_chunks::<SIZE>().0[first..][..length];
+                }
+                for input in 0..length {
+                    for stream in 0..streams(ROWS) {
+                        let weights = load::<L, SIZE, BF16>(lanes, &parts[stream][input]);
+                        for row in 0..ROWS {
+                            let (value, sums) =
+                                (lanes.splat(runs[row][input]), &mut tile[stream][row]);
+                            for part in 0..L::PARTS {
+                                sums[part] = lanes.mul_add(weights[part], value, sums[part]);
+                            }
+                        }
+                    }
+                }
+            }
+            let mut sums = [[Sums::default(); FEW]; STREAMS];
+            for stream in 0..streams(ROWS) {
+                for row in 0..ROWS {
+                    for part in 0..L::PARTS {
+                        lanes.store(tile[stream][row][part], &mut sums[stream][row].0, part);
+                    }
+                }
+            }
+            sums
+        },
+    )
 }

@@ -6,6 +6,7 @@
 
 #![allow(unsafe_code, reason = "tasks write different columns of the same rows")]
 
+use std::array::from_fn;
 use std::cell::Cell;
 use std::ops::Range;
 
@@ -137,6 +138,7 @@ fn divide(matrices: &[Matrix], [count, band]: [usize; 2], threads: usize, tasks:
             let mut start = 0;
             while start < panels(matrix) {
                 let size = if threads == 1 { left } else { least.max(left / (2 * threads)) };
+                let size = size.next_multiple_of(streams(matrix, band));
                 let (rows, end) =
                     (first..count.min(first + band), panels(matrix).min(start + size));
                 tasks.push(Task { rows, matrix: index, panels: start..end, column });
@@ -145,6 +147,11 @@ fn divide(matrices: &[Matrix], [count, band]: [usize; 2], threads: usize, tasks:
             column += matrix.outputs;
         }
     }
+}
+
+/// The panels that a task reads side by side.
+fn streams(matrix: &Matrix, rows: usize) -> usize {
+    if matrix.format.is_quantised() { 1 } else { floats::streams(rows) }
 }
 
 struct Product<'a> {
@@ -158,6 +165,9 @@ struct Product<'a> {
 impl Product<'_> {
     fn compute(&self, task: &Task, matrix: &Matrix) {
         let (format, inputs, height) = (matrix.format, matrix.inputs, task.rows.len());
+        if streams(matrix, height) > 1 {
+            return self.stream(task, matrix);
+        }
         let (length, size) = if format.is_quantised() {
             (BLOCK, size_of::<Block>())
         } else {
@@ -171,13 +181,9 @@ impl Product<'_> {
             let bytes = matrix.offset(start)..matrix.offset(inputs.min(start + pass));
             let piece = task.rows.start * inputs.div_ceil(length) + start / length * height;
             for panel in task.panels.clone() {
-                let outputs = PANEL.min(matrix.outputs - panel * PANEL);
-                let at = task.rows.start * self.width + task.column + panel * PANEL;
-                // SAFETY: no other task has these rows and this panel, and each part is used at once.
-                let out = |row: usize| unsafe { self.out.part(at + row * self.width, outputs) };
                 sums.fill(Sums::default());
                 if start > 0 {
-                    (0..height).for_each(|row| copy(out(row), &mut sums[row].0[..outputs]));
+                    self.each_row(task, matrix, panel, sums, |sums, out| copy(out, sums));
                 }
                 let weights = &panels[panel * stride..][bytes.clone()];
                 if format.is_quantised() {
@@ -189,8 +195,45 @@ impl Product<'_> {
                     let runs = &self.runs[piece..];
                     with_lanes!(self.set, |lanes| floats::add(lanes, format, weights, runs, sums));
                 }
-                (0..height).for_each(|row| copy(&sums[row].0[..outputs], out(row)));
+                self.each_row(task, matrix, panel, sums, |sums, out| copy(sums, out));
             }
+        }
+    }
+
+    /// Cuts the panels into a few streams, and reads those side by side.
+    fn stream(&self, task: &Task, matrix: &Matrix) {
+        let (format, inputs, height) = (matrix.format, matrix.inputs, task.rows.len());
+        let (count, stride) = (floats::streams(height), matrix.offset(inputs));
+        let runs = &self.runs[task.rows.start * inputs.div_ceil(RUN)..];
+        let apart = task.panels.len().div_ceil(count);
+        for first in task.panels.clone().take(apart) {
+            // A stream that has ended repeats the last panel.
+            let panels = from_fn(|stream| (first + stream * apart).min(task.panels.end - 1));
+            let weights = panels.map(|panel| &matrix.panels[panel * stride..][..stride]);
+            let sums = with_lanes!(self.set, |lanes| floats::side_by_side(
+                lanes, format, weights, runs, height
+            ));
+            for (panel, mut sums) in panels.into_iter().zip(sums).take(count) {
+                self.each_row(task, matrix, panel, &mut sums, |sums, out| copy(sums, out));
+            }
+        }
+    }
+
+    /// Calls `work` with each row's sums for a panel of the task, and their place in the result.
+    #[inline(always)]
+    fn each_row(
+        &self,
+        task: &Task,
+        matrix: &Matrix,
+        panel: usize,
+        sums: &mut [Sums],
+        work: impl Fn(&mut [f32], &mut [f32]),
+    ) {
+        let outputs = PANEL.min(matrix.outputs - panel * PANEL);
+        for (row, sums) in task.rows.clone().zip(sums) {
+            let at = row * self.width + task.column + panel * PANEL;
+            // SAFETY: no other task has these rows and this panel, and each part is used at once.
+            work(&mut sums.0[..outputs], unsafe { self.out.part(at, outputs) });
         }
     }
 }

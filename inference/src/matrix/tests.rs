@@ -85,7 +85,7 @@ fn products_are_right_and_have_the_same_bits_in_any_batch_on_any_threads_and_ins
             let others = Format::ALL.into_iter().cycle().skip(index + count);
             let other = others.into_iter().find(|other| inputs.is_multiple_of(other.block().0));
             let matrices = [format, other.unwrap()].map(|format| {
-                let shape = [1 + random.below(40), inputs];
+                let shape = [1 + random.below(if count < 3 { 150 } else { 40 }), inputs];
                 Matrix::from_rows(format, shape, &random.rows(format, shape)).unwrap()
             });
             let (rows, mut alone) = (random.numbers(count * inputs), Vec::new());
