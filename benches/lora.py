@@ -91,10 +91,11 @@ warmup_steps = 0
         try:
             assert running.stdout and running.stdout.readline(), "the cluster starts"
             cluster(args, "import", args.model, "--name", "smollm2")
-            cluster(args, "adapt", "smollm2", "--add", "default=adapter", "--default", "default")
+            cluster(args, "adapt", "smollm2", "--add", "lora=adapter", "--default", "lora")
         finally:
             running.terminate()
-    tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
+    # AutoTokenizer would ignore how the model's tokenizer.json splits digits.
+    tokenizer = transformers.PreTrainedTokenizerFast.from_pretrained(args.model)
     tokens = tokenizer(text, verbose=False)["input_ids"] + [tokenizer.eos_token_id]
     samples = torch.tensor(tokens).unfold(0, LENGTH + 1, LENGTH)
     if len(samples) < args.steps * BATCH:

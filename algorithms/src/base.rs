@@ -27,15 +27,30 @@ impl BaseModel {
         let json = std::fs::read(&path).map_err(|error| refuse(&error))?;
         let descriptor = serde_json::from_slice(&json).map_err(|error| refuse(&error))?;
         let weights = WeightFile::open(&folder.join("model.safetensors"))?;
-        let mut hasher = blake3::Hasher::new();
-        for piece in weights.pieces() {
-            hasher.update(&piece);
+        Ok(Self { descriptor, digest: digest(&weights), weights })
+    }
+
+    /// An error if its file, which is mapped, has been overwritten since it was opened.
+    pub(crate) fn check_unchanged(&self) -> Result<(), AlgorithmError> {
+        if digest(&self.weights) == self.digest {
+            return Ok(());
         }
-        Ok(Self { descriptor, digest: hasher.finalize().to_hex().to_string(), weights })
+        Err(AlgorithmError::Adapter(
+            "the weights of `[model] from` have changed during the job: put them back, and resume it"
+                .into(),
+        ))
     }
 
     /// The values of one of its parameters.
     pub(crate) fn values(&self, spec: &ParamSpec) -> Result<Vec<f32>, AlgorithmError> {
         self.weights.values(spec)
     }
+}
+
+fn digest(weights: &WeightFile) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for piece in weights.pieces() {
+        hasher.update(&piece);
+    }
+    hasher.finalize().to_hex().to_string()
 }

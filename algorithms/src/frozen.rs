@@ -6,6 +6,7 @@ use std::io::Write;
 use burn::tensor::Tensor;
 
 use crate::algorithm::Problem;
+use crate::base::BaseModel;
 use crate::block::ParamSpec;
 use crate::error::AlgorithmError;
 use crate::parameters::Table;
@@ -56,7 +57,7 @@ impl Problem {
     /// Writes `model.safetensors`: that of the model to start from, with these values of the entries of `table`.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If it cannot be written, or the model to start from has changed.
     pub fn write_over_base(
         &self,
         table: &Table,
@@ -68,6 +69,7 @@ impl Problem {
             specs.iter().map(|it| it.name.as_str()).zip(values).collect();
         let is_kept: &dyn Fn(&str) -> bool = &|_| true;
         let kept = self.base.as_ref().map(|base| (&base.weights, is_kept));
-        write_weights(kept, &specs, output, |spec| Ok(values[spec.name.as_str()].clone()))
+        write_weights(kept, &specs, output, |spec| Ok(values[spec.name.as_str()].clone()))?;
+        self.base.as_ref().map_or(Ok(()), BaseModel::check_unchanged)
     }
 }

@@ -26,7 +26,7 @@ use crate::files::limits::CHANNEL_BYTES_MAX;
 use crate::files::source::{Source, has_extension, message_of};
 use crate::files::walk::walk;
 use crate::findings::Findings;
-use crate::text::json_rows::{EXPECTED, Shape};
+use crate::text::json_rows::{EXPECTED, Shape, indented_objects, instead_of_rows};
 use crate::text::layout::{Text, TextLayout};
 use crate::text::text_rows::TextRows;
 
@@ -121,6 +121,11 @@ impl TextFile {
         Ok(())
     }
 
+    fn looks_like_rows(&self, text: &str, layout: TextLayout<'_>) -> bool {
+        let shape = Shape::of_rows(text.trim_start().lines().take(1), layout);
+        has_extension(&self.path, &["csv", "tsv"]) || shape != Ok(None)
+    }
+
     fn read_text(
         &self,
         text: String,
@@ -131,10 +136,21 @@ impl TextFile {
         let name = self.name.as_str();
         let is_lines = has_extension(&self.path, &["jsonl", "ndjson"]);
         if !is_lines && !has_extension(&self.path, &["json"]) {
+            if layout.marks.is_some() && self.looks_like_rows(&text, layout) {
+                let what =
+                    format!("read as plain text, not as rows ({EXPECTED}, in a .jsonl file)");
+                match self.is_input {
+                    true => findings.warn(format!("{name} is {what}")),
+                    false => findings.note_file(&what, name),
+                }
+            }
             return each(text.into());
         }
         let is_list = !layout.texts_only && text.trim_start().starts_with('[');
-        let list = is_list.then(|| serde_json::from_str::<Vec<&RawValue>>(&text).ok()).flatten();
+        let list = match is_list {
+            true => serde_json::from_str::<Vec<&RawValue>>(&text).ok(),
+            false => layout.marks.and_then(|_| indented_objects(&text)),
+        };
         let (unit, mut rows): (_, Box<dyn Iterator<Item = (u64, &str)>>) = match &list {
             Some(list) => ("item", Box::new((1..).zip(list.iter().map(|item| item.get())))),
             None => {
@@ -152,7 +168,10 @@ impl TextFile {
             Err(reason) => findings.unusable_file(&reason, name),
             // Who trains a model further hardly wants it to learn the brackets.
             Ok(None) if layout.marks.is_some() => {
-                let reason = format!("has no known rows: {EXPECTED}, or rename it to .txt");
+                let found = instead_of_rows(&text, first.first().map_or("", |(_, row)| row));
+                let reason = format!(
+                    "has no known rows{found}: {EXPECTED}, or rename it to .txt to learn it as plain text"
+                );
                 findings.unusable_file(&reason, name);
             }
             Ok(None) => {
@@ -193,6 +212,33 @@ mod tests {
         let count = texts.len() as u64;
         let error = findings.check(&source, count, false).err().map(|e| e.to_string());
         (texts, findings.of_text(count, count), error)
+    }
+
+    #[test]
+    fn rows_for_a_model_are_read_or_their_fault_is_named() {
+        let row = r#"{"prompt": "a", "completion": "b"}"#;
+        let indented = "{\n  \"prompt\": \"a\",\n  \"completion\": \"b\"\n}\n";
+        let marks = Some(layout::Marks { start: None, ends: &[0] });
+        for (name, content, count, expected) in [
+            ("a.jsonl", indented.repeat(2), 2, "is a separate text"),
+            ("a.jsonl", format!("{row}\n{{\"text\": \"a\"}}"), 1, "line 2: has no `prompt`"),
+            ("a.json", format!("[\n{indented},]"), 0, "at line 6 column 2"),
+            ("a.json", format!("{{\"data\": [{row}]}}"), 0, "the keys of the first: `data`"),
+            ("a.txt", row.into(), 1, "read as plain text, not as rows"),
+            ("a.csv", "prompt,completion\na,b".into(), 1, "read as plain text, not as rows"),
+        ] {
+            let folder = Folder::of(&[(name, content.as_bytes())]);
+            let file = TextFile { path: folder.path(name), name: name.into(), is_input: true };
+            let (mut findings, mut found) = (Findings::default(), 0);
+            let mut add = |_| {
+                found += 1;
+                Ok(())
+            };
+            let layout = TextLayout { marks, ..TextLayout::default() };
+            file.read(layout, &mut findings, &mut add).expect("reads");
+            let report = format!("{findings:?}");
+            assert!(found == count && report.contains(expected), "{content}: {report}");
+        }
     }
 
     #[test]

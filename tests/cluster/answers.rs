@@ -33,8 +33,12 @@ fn packed_examples_give_the_same_weights_on_any_mesh_and_after_a_loss() {
         .expect("written");
     let settings = std::fs::read_to_string(&job).expect("read").replace("text.txt", "sums.jsonl");
     std::fs::write(&job, settings).expect("written");
-    let model =
-        ["hyperparameters.family=qwen3", "hyperparameters.head_size=8", "hyperparameters.layers=3"];
+    let model = [
+        "hyperparameters.family=qwen3",
+        "hyperparameters.head_size=8",
+        "hyperparameters.layers=3",
+        "hyperparameters.validation_fraction=0.1",
+    ];
     let train = |name: &str, mesh: &[&str], is_disturbed: bool| {
         let sets = [&model, mesh].concat();
         let mut running = Running::start(&mut submit_local(&job, &folder.join(name), &sets));

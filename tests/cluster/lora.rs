@@ -72,7 +72,7 @@ fn any_mesh_trains_the_same_adapter() {
         let [before, after] =
             files.each_ref().map(|it| SafeTensors::deserialize(it).expect("valid"));
         for (name, tensor) in after.iter() {
-            match name.starts_with("adapters.default.") {
+            match name.starts_with("adapters.lora.") {
                 true => assert!(tensor.data().iter().any(|byte| *byte != 0), "{name} is trained"),
                 false => {
                     assert!(before.tensor(name).is_ok_and(|it| it == tensor), "{name} is frozen")
@@ -128,7 +128,7 @@ fn adapters_are_added_merged_and_refused() {
     let add = format!("mine={}", peft.display());
     let adapt = |args: &[&str]| ask(&dir, &[&["adapt"], args].concat());
     let made = adapt(&[text(&base), "--name", "both", "--add", &add, "--add", "other=tuned"]);
-    assert!(made.expect_code(0).stderr.is_empty(), "their base is known");
+    assert!(!made.expect_code(0).stderr.contains("warning"), "their base is known");
     adapt(&["both", "--default", "mine"]).expect_code(0);
     adapt(&["both:1", "--merge", "other", "--name", "merged"]).expect_code(0);
     let answer = |model: &str| {

@@ -291,11 +291,12 @@ impl Parameters {
         }
         for (name, adapter) in &self.adapters {
             let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-            if name == BASE || !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(is_legal)
-            {
+            // In a request, `default` is the model as it is deployed.
+            let is_taken = name == BASE || name == "default";
+            if is_taken || !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(is_legal) {
                 return Err(format!(
                     "an adapter cannot be called {name:?}: use 1 to {NAME_MAX} letters, digits, `-` \
-                     and `_`, and not `{BASE}`"
+                     and `_`, and neither `{BASE}` nor `default`"
                 ));
             }
             let checked = adapter.check(self.architecture.family);

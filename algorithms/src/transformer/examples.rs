@@ -190,6 +190,8 @@ mod tests {
         let talk = json!({"messages": messages(&["1", "x|2", "3", "y|4", "5"])});
         let mut weighted = talk.clone();
         weighted["messages"][1]["weight"] = 0.into();
+        let mut rendered = talk.clone();
+        rendered["text"] = "u:1$ a:x|2$".into();
         let answer = json!([{"role": "assistant", "content": "4"}]);
         let lists = json!({"prompt": messages(&["1", "2", "3"]), "completion": answer});
         let thinks = PLAIN.replace("%}a:{%", "%}a:?{%");
@@ -197,6 +199,7 @@ mod tests {
         let endless = PLAIN.replace('$', "");
         for (template, row, expected) in [
             (PLAIN, &talk, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"][..]),
+            (PLAIN, &rendered, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
             (&thinks, &talk, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
             (&twice, &talk, &["u:1$ a:[x|2$] u:3$ a:[y|4$]"]),
             (FORGETS, &talk, &["u:1$ a:2$ u:3$ a:[y|4$]", "u:1$ a:[x|2$]"]),
@@ -223,17 +226,18 @@ mod tests {
     #[test]
     fn an_example_that_cannot_be_learnt_is_named_with_its_line() {
         let talk = |contents: &[&str]| json!({"messages": messages(contents)}).to_string();
-        let good = talk(&["1", "2"]);
+        let (good, knows_bots) = (talk(&["1", "2"]), format!("{PLAIN}{{# 'bot' #}}"));
         for (row, expected) in [
             (talk(&["1"]), ": has no answer to learn"),
             (talk(&["1", " "]), ": has an empty answer: message 2"),
             (talk(&["1", &"2".repeat(20)]), " has 28 tokens, more than 16 tokens: raise hyper"),
+            (good.replace("assistant", "bot"), ": message 2 has the role `bot`"),
             (good[..30].to_owned(), ": is not an object in JSON: it is cut off"),
             (good.replace("content", "text"), ": `messages[0]` has"),
         ] {
             for (line, rows) in [(1, format!("{row}\n{good}")), (3, format!("{good}\n\n{row}"))] {
                 let sets = [("example_length", Some(Value::Integer(16)))];
-                let error = open(PLAIN, &rows, &sets).err().expect(expected);
+                let error = open(&knows_bots, &rows, &sets).err().expect(expected);
                 assert!(error.contains(&format!("a.jsonl line {line}{expected}")), "{error}");
             }
         }

@@ -15,8 +15,8 @@ use crate::schema::{float, integer, text};
 
 /// PEFT's word for all targets.
 pub(super) const ALL: &str = "all-linear";
-/// The name of a new adapter, as in PEFT.
-const NEW: &str = "default";
+/// The name of a new adapter.
+const NEW: &str = "lora";
 
 pub(super) fn hyperparameters() -> [Hyperparameter; 4] {
     [

@@ -85,7 +85,7 @@ pub(super) fn schema() -> AlgorithmSchema {
             0,
             (0, 1 << 20),
             "Most tokens of a conversation, or of a prompt with its completion; 0: sequence_length. \
-             A job that starts from a model and sets neither has 2048, or the model's context.",
+             A job that starts from a model has at least 2048, as far as the model's context allows.",
         ),
         validation_fraction(),
     ];

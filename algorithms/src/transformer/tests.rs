@@ -127,7 +127,9 @@ fn gradients_are_right_through_blocks() {
     for architecture in [TINY, Architecture { tied: true, ..TINY }, TINY_LLAMA, TINY_QWEN3] {
         let model = architecture.model(0.0);
         let values = perturbed(&model, 0.2);
-        check_gradients(&model, &values, &microbatch(architecture, 2), (1e-2, 2e-2, 0.05));
+        // The norms of small heads bend the loss more.
+        let step = if architecture == TINY_QWEN3 { 3e-3 } else { 1e-2 };
+        check_gradients(&model, &values, &microbatch(architecture, 2), (step, 2e-2, 0.05));
     }
 }
 

@@ -14,7 +14,7 @@ use crate::error::AlgorithmError;
 /// Tokens of a training sample, unless the job says otherwise. The memory of a step grows with them, and
 /// models with a long context learn from short samples, too.
 const SEQUENCE_LENGTH: i64 = 128;
-/// Most tokens of an example for such a job. Only the steps that have a long one need its memory.
+/// Most tokens of an example, unless samples are longer. Only the steps that have a long one need its memory.
 const EXAMPLE_LENGTH: i64 = 2048;
 
 /// Gives a job the hyperparameters that describe the model it starts from. One that says otherwise is an
@@ -27,7 +27,8 @@ pub(super) fn adopt(
     Lora::adopt(&parameters, given)?;
     let architecture = parameters.architecture;
     for (name, own) in hyperparameters(architecture) {
-        match given.get(name) {
+        // A job that repeats one of an earlier release has got this default.
+        match given.get(name).filter(|found| (name, *found) != ("head_size", &Value::Integer(0))) {
             Some(found) if *found != own => {
                 return Err(AlgorithmError::Hyperparameters(format!(
                     "hyperparameters.{name} = {found}, but the model to start from has {own}: leave it out"
@@ -37,9 +38,11 @@ pub(super) fn adopt(
         };
     }
     let context = architecture.sequence_length as i64;
-    if !given.contains_key("sequence_length") {
-        given.entry("example_length".into()).or_insert(Value::Integer(EXAMPLE_LENGTH.min(context)));
-    }
+    let longest = match given.get("sequence_length") {
+        Some(Value::Integer(length)) => EXAMPLE_LENGTH.max(*length),
+        _ => EXAMPLE_LENGTH,
+    };
+    given.entry("example_length".into()).or_insert(Value::Integer(longest.min(context)));
     let length = Value::Integer(SEQUENCE_LENGTH.min(context));
     match given.entry("sequence_length".into()).or_insert(length) {
         Value::Integer(length) if *length > context => {
@@ -108,6 +111,7 @@ mod tests {
 
         let text = folder.path().join("text.txt");
         let mut given = BTreeMap::from([("width".to_owned(), Value::Integer(12))]);
+        given.insert("head_size".into(), Value::Integer(0));
         adopt(&descriptor, &mut given).expect("it agrees");
         let mut spec = job(&Transformer, &text, "");
         spec.hyperparameters = Transformer.schema().resolve(&given).expect("legal");

@@ -137,6 +137,14 @@ async fn of_job(global: &Global, mut job: JobSpec, args: &Rerun) -> Result<JobSp
     (job.origin, job.marks) = Default::default();
     let requested = job.requested.take();
     unschedule(&mut job.tags);
+    // A job of a release without these has read its data in this way, which is no longer the default.
+    if job.algorithm == "transformer" {
+        for (name, value) in [("text_layout", "joined"), ("loss_on", "windows")] {
+            job.hyperparameters
+                .entry(name.into())
+                .or_insert(api::schema::Value::Text(value.into()));
+        }
+    }
     changes::refuse_bare(&job, &args.overrides)?;
     crate::retired::warn_about_settings(None, &args.overrides);
     let text = toml::to_string(&job).or_internal("cannot change the job")?;

@@ -11,6 +11,8 @@ use crate::tokenizer::TextTokenizer;
 
 /// Most answers of a conversation. Each is rendered with all messages before it.
 const ANSWERS_MAX: usize = 1000;
+/// The roles of which it is known whether they answer. `ipython` is Llama's name of `tool`.
+const ROLES: [&str; 6] = ["assistant", "system", "developer", "user", "tool", "ipython"];
 /// Stands for an answer, to see where the template puts it.
 const PROBE: &str = "cohortanswer";
 
@@ -72,6 +74,14 @@ impl Tuning<'_> {
     ) -> Result<Vec<Passage>, String> {
         if self.counts_all {
             return Ok(vec![self.whole(text, true)?]);
+        }
+        let mut roles = talk.messages.iter().map(|message| message.role.as_str()).enumerate();
+        if let Some((at, role)) = roles.find(|(at, role)| is_learnt(*at) && !ROLES.contains(role)) {
+            return Err(format!(
+                "message {} has the role `{role:.40}` and would not be learnt: use `system`, `user`, \
+                 `assistant` (also with `tool_calls`) or `tool`, or give it `\"weight\": 0`",
+                at + 1
+            ));
         }
         // No request can ask for a greeting that opens the conversation.
         let is_answer = |at: &usize| talk.messages[*at].role == "assistant" && is_learnt(*at);

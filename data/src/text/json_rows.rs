@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::error::Category;
 use serde_json::value::RawValue;
-use serde_json::{Map, Value};
+use serde_json::{Deserializer, Map, Value};
 
 use crate::text::conversation::{Conversation, Message, is_blank, read_messages};
 use crate::text::layout::{Part, Text, TextLayout};
@@ -60,6 +61,28 @@ fn text_under(row: &str, key: &str) -> Option<String> {
     }
 }
 
+/// The rows of a file whose objects take several lines each, as `jq` writes them.
+pub(crate) fn indented_objects(text: &str) -> Option<Vec<&RawValue>> {
+    text.trim_start().lines().next().filter(|line| line.trim_end() == "{")?;
+    Deserializer::from_str(text).into_iter().collect::<Result<_, _>>().ok()
+}
+
+/// What a file without known rows has, as a part of a sentence.
+pub(crate) fn instead_of_rows(text: &str, first_row: &str) -> String {
+    if let Some(error) =
+        Deserializer::from_str(text).into_iter::<IgnoredAny>().find_map(Result::err)
+    {
+        return format!(", as it is no valid JSON ({error})");
+    }
+    match serde_json::from_str::<Keys<'_>>(first_row) {
+        Ok(keys) => {
+            let keys: Vec<String> = keys.keys().take(8).map(|key| format!("`{key:.40}`")).collect();
+            format!(" (the keys of the first: {})", keys.join(", "))
+        }
+        Err(_) => " (the first is not an object)".into(),
+    }
+}
+
 impl Shape {
     /// The shape of a file with these first rows, if it has a known one.
     ///
@@ -83,15 +106,18 @@ impl Shape {
             return Ok(None);
         }
         let text = NAMES.into_iter().find(|key| text_under(row, key).is_some()).map(Self::Text);
-        if layout.texts_only || text == Some(Self::Text(NAMES[0])) {
+        // Many sets have a conversation both as messages and as a `text`. Only the messages show what the answers are.
+        let named = text.filter(|text| *text == Self::Text(NAMES[0]));
+        if layout.texts_only || (named.is_some() && layout.tuning.is_none()) {
             return Ok(text);
         }
-        let Ok(keys) = serde_json::from_str::<Map<String, Value>>(row) else { return Ok(None) };
+        let Ok(keys) = serde_json::from_str::<Map<String, Value>>(row) else { return Ok(named) };
         let has = |key: &str| keys.get(key).is_some_and(|value| !value.is_null());
         let is_list = |key: &str| keys.get(key).is_some_and(Value::is_array);
         let (shape, is_conversation) = match CONVERSATIONS.into_iter().find(|key| is_list(key)) {
             Some(key) => (Self::Conversation(key), true),
             None if has("prompt") && has("completion") => (Self::Completion, is_list("prompt")),
+            None if named.is_some() => return Ok(named),
             None => {
                 return match EXCHANGES.into_iter().find(|[one, other]| has(one) && has(other)) {
                     Some([one, other]) => {
@@ -102,7 +128,7 @@ impl Shape {
             }
         };
         match layout.render {
-            None if is_conversation => Err(NO_TEMPLATE.into()),
+            None if is_conversation => named.map(Some).ok_or_else(|| NO_TEMPLATE.into()),
             _ => Ok(Some(shape)),
         }
     }
@@ -142,6 +168,11 @@ impl Shape {
             _ => vec!["prompt", "completion"],
         };
         for key in keys {
+            if !row.1.contains_key(key) {
+                return Err(format!(
+                    "has no `{key}`: all rows of a file need the form of the first"
+                ));
+            }
             left_out.extend(0..talk.messages.len());
             let (list, unweighted) = match layout.tuning {
                 Some(tuning) if !tuning.counts_all => without_weights(row.json(key)),
