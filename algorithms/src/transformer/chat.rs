@@ -246,6 +246,8 @@ fn compile(
     environment.set_fuel(Some(STEPS_MAX));
     environment.set_unknown_method_callback(unknown_method_callback);
     environment.add_filter("tojson", json::filter);
+    // minijinja takes `none` for an empty list, and Python does not.
+    environment.add_test("iterable", |value: Value| !value.is_none() && value.try_iter().is_ok());
     environment.add_function("raise_exception", |message: String| {
         Err::<String, _>(Error::new(ErrorKind::InvalidOperation, message))
     });
@@ -309,6 +311,7 @@ mod tests {
             (turns, "<s><user>Hi\n<assistant>"),
             ("a {%- generation -%} generation {%endgeneration%}\nb", "ageneration b"),
             ("{% if tools is not none %}tools{% endif %}", ""),
+            ("{% if messages is iterable and tools is not iterable %}a{% endif %}", "a"),
             ("{{ messages[0].content | tojson(ensure_ascii=false) }}", "\"<Be 'brief'>\""),
         ] {
             assert_eq!(render(template, Purpose::Prompt).as_deref(), Ok(expected));
