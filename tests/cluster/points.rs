@@ -97,6 +97,8 @@ fn every_step_of_a_job_and_the_requests_of_its_endpoint_are_stored() {
     assert_eq!(&curve(&run, "train:loss", 0)["last"], last);
 
     let served = ask_json(at, &["deploy", "small"]).expect_code(0).last_json();
+    // The job, which has ended, and not its endpoint.
+    ask_json(at, &["follow", "small"]).expect_code(0);
     let url = served["url"].as_str().expect("an address").trim_start_matches("http://");
     let (address, _) = url.split_once('/').expect("a path");
     let (request, kind) =
