@@ -30,7 +30,7 @@ mod weights;
 
 pub use algorithm::{
     Algorithm, ImageInput, ModelDescriptor, OtherNetwork, Predictor, Problem, Request,
-    RequestError, Response, Training,
+    RequestError, Response, Training, last_step,
 };
 pub use base::{BASE_CHANNEL, BaseModel};
 pub use block::{Block, Context, Cut, Init, Loss, Model, ParamSpec};

@@ -26,7 +26,7 @@ use crate::files::limits::CHANNEL_BYTES_MAX;
 use crate::files::source::{Source, has_extension, message_of};
 use crate::files::walk::walk;
 use crate::findings::Findings;
-use crate::text::json_rows::{EXPECTED, Shape, indented_objects, instead_of_rows};
+use crate::text::json_rows::{EXPECTED, Shape, instead_of_rows, loose_objects};
 use crate::text::layout::{Text, TextLayout};
 use crate::text::text_rows::TextRows;
 
@@ -149,7 +149,8 @@ impl TextFile {
         let is_list = !layout.texts_only && text.trim_start().starts_with('[');
         let list = match is_list {
             true => serde_json::from_str::<Vec<&RawValue>>(&text).ok(),
-            false => layout.marks.and_then(|_| indented_objects(&text)),
+            // Jobs of earlier releases, which have no tuning, have left such files out.
+            false => layout.marks.and(layout.tuning).and_then(|_| loose_objects(&text)),
         };
         let (unit, mut rows): (_, Box<dyn Iterator<Item = (u64, &str)>>) = match &list {
             Some(list) => ("item", Box::new((1..).zip(list.iter().map(|item| item.get())))),
@@ -218,9 +219,15 @@ mod tests {
     fn rows_for_a_model_are_read_or_their_fault_is_named() {
         let row = r#"{"prompt": "a", "completion": "b"}"#;
         let indented = "{\n  \"prompt\": \"a\",\n  \"completion\": \"b\"\n}\n";
-        let marks = Some(layout::Marks { start: None, ends: &[0] });
+        let (tokenizer, marks) =
+            (&crate::TextTokenizer::bytes(), crate::Marks { start: None, ends: &[0] });
+        let tuning =
+            crate::Tuning { tokenizer, marks, counts_all: false, length_max: 9, if_longer: "" };
+        let layout =
+            TextLayout { marks: Some(marks), tuning: Some(tuning), ..TextLayout::default() };
         for (name, content, count, expected) in [
             ("a.jsonl", indented.repeat(2), 2, "is a separate text"),
+            ("a.jsonl", format!("{row}\r{row}\r"), 2, "is a separate text"),
             ("a.jsonl", format!("{row}\n{{\"text\": \"a\"}}"), 1, "line 2: has no `prompt`"),
             ("a.json", format!("[\n{indented},]"), 0, "at line 6 column 2"),
             ("a.json", format!("{{\"data\": [{row}]}}"), 0, "the keys of the first: `data`"),
@@ -234,7 +241,6 @@ mod tests {
                 found += 1;
                 Ok(())
             };
-            let layout = TextLayout { marks, ..TextLayout::default() };
             file.read(layout, &mut findings, &mut add).expect("reads");
             let report = format!("{findings:?}");
             assert!(found == count && report.contains(expected), "{content}: {report}");

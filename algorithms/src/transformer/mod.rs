@@ -120,10 +120,13 @@ impl Algorithm for Transformer {
             Ok::<_, DataError>(data)
         };
         let train = open(Channel::require(spec, channels, "train")?)?;
-        let (train, validation) = match Channel::find(spec, channels, "validation") {
+        let (mut train, validation) = match Channel::find(spec, channels, "validation") {
             Some(channel) => (train, Some(open(channel)?)),
             None => train.split(validation_fraction),
         };
+        if base.is_some() {
+            tuning::doubts(spec, train.len())?.into_iter().for_each(|text| train.warn(text));
+        }
         parameters.stop_at(train.separating_byte().filter(|_| !is_joined));
         Ok(Training::Network(Problem {
             model: match &lora {

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use api::JobSpec;
 use api::schema::Value;
 
 use super::architecture::Architecture;
 use super::family::Family;
 use super::lora::Lora;
 use super::settings::Parameters;
-use crate::algorithm::ModelDescriptor;
+use crate::algorithm::{ModelDescriptor, last_step};
 use crate::error::AlgorithmError;
+use crate::schema::setting;
 
 /// Tokens of a training sample, unless the job says otherwise. The memory of a step grows with them, and
 /// models with a long context learn from short samples, too.
@@ -53,6 +55,25 @@ pub(super) fn adopt(
         }
         _ => Ok(()),
     }
+}
+
+/// Warnings for a job with so many samples. Sets for fine-tuning are often too small for the defaults.
+pub(super) fn doubts(spec: &JobSpec, samples: u64) -> Result<Vec<String>, AlgorithmError> {
+    let (batch, steps) = (spec.batch.global.get(), last_step(spec, samples));
+    let (warmup, mut found) = (setting::<u64>(spec, "warmup_steps")?, Vec::new());
+    if u64::from(batch) > samples {
+        found.push(format!(
+            "batch.global = {batch} is more than the {samples} samples, so a step repeats them: \
+             lower batch.global and batch.lanes"
+        ));
+    }
+    if spec.stop.max_epochs.is_some() && steps < warmup {
+        found.push(format!(
+            "the job ends at step {steps}, before its warmup of {warmup} steps reaches the learning \
+             rate: lower batch.global or hyperparameters.warmup_steps"
+        ));
+    }
+    Ok(found)
 }
 
 fn hyperparameters(architecture: Architecture) -> [(&'static str, Value); 10] {
@@ -125,6 +146,14 @@ mod tests {
         let initial = |entry| problem.initial(entry, 7, 0).expect("read");
         assert_eq!(table.entries.iter().flat_map(initial).collect::<Vec<f32>>(), values);
         assert_eq!(problem.descriptor, descriptor, "with its chat template");
+        let mut short = spec.clone();
+        short.stop.max_epochs = Some(1);
+        let found =
+            Transformer.open(&short, &channels).expect("opens").reports().remove(0).warnings;
+        assert!(
+            found[0].contains("than the 31 samples") && found[1].contains("ends at step 1,"),
+            "{found:?}"
+        );
         let tokens = |spec| Transformer.open(spec, &channels).expect("opens").reports()[0].tokens;
         let mut released = spec.clone();
         released.hyperparameters.remove("text_layout");

@@ -61,9 +61,11 @@ fn text_under(row: &str, key: &str) -> Option<String> {
     }
 }
 
-/// The rows of a file whose objects take several lines each, as `jq` writes them.
-pub(crate) fn indented_objects(text: &str) -> Option<Vec<&RawValue>> {
-    text.trim_start().lines().next().filter(|line| line.trim_end() == "{")?;
+/// The rows of a file whose objects are not one on each line, such as those that `jq` indents.
+pub(crate) fn loose_objects(text: &str) -> Option<Vec<&RawValue>> {
+    text.trim_start().lines().next().filter(|line| {
+        line.starts_with('{') && serde_json::from_str::<IgnoredAny>(line).is_err()
+    })?;
     Deserializer::from_str(text).into_iter().collect::<Result<_, _>>().ok()
 }
 

@@ -318,6 +318,11 @@ impl TokenDataset {
         self.report.tokens.unwrap_or_default()
     }
 
+    /// Adds a warning to its report.
+    pub fn warn(&mut self, text: String) {
+        Arc::make_mut(&mut self.report).warnings.push(text);
+    }
+
     /// Sets the last `fraction` of the windows aside for validation, or that share of the examples. No second part when either
     /// would be empty. Both keep the digest of the whole.
     pub fn split(self, fraction: f32) -> (Self, Option<Self>) {

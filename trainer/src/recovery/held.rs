@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use algorithms::{Frozen, Problem, Table, Training};
+use algorithms::{Frozen, Problem, Table, Training, last_step};
 use api::samples::SampleTally;
 use api::{JobSpec, Step};
 use learners::Learner;
@@ -173,12 +173,4 @@ impl Held {
             }
         }
     }
-}
-
-/// The step at which a job ends.
-pub fn last_step(spec: &JobSpec, samples: u64) -> u64 {
-    let by_epochs = spec.stop.max_epochs.map(|epochs| {
-        (epochs.saturating_mul(samples)).div_ceil(u64::from(spec.batch.global.get()))
-    });
-    [spec.stop.max_steps, by_epochs].into_iter().flatten().min().unwrap_or(0)
 }
