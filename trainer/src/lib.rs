@@ -27,7 +27,6 @@ pub use device::ON_PROCESSOR;
 pub use error::TrainError;
 pub use parallel::{Action, Deadlock, Pass, Pipeline, Timeline, Times, simulate};
 pub use rank::run_rank;
-pub use recovery::held::last_step;
 pub use self_test::run_self_test;
 pub use train::End;
 
