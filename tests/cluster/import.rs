@@ -55,7 +55,7 @@ fn a_model_of_other_software_is_imported_asked_and_trained_further() {
     std::fs::write(folder.join("talks.jsonl"), format!("{talk}\n").repeat(9)).expect("written");
     std::fs::write(&job, settings.replace("text.txt", "talks.jsonl")).expect("written");
     let checked = ask(&["data", "check", job.to_str().expect("UTF-8")]).expect_code(0);
-    assert_eq!(checked.last_json()["tokens"], 9 * "fn\nstep\n\0".len(), "as the template has them");
+    assert_eq!(checked.last_json()["tokens"], 9 * "fn\nstep\n".len(), "as the template has them");
     // Also while the cluster is stopped.
     up.kill();
     ask(&["import", foreign, "--name", "late"]).expect_code(0);

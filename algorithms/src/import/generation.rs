@@ -8,6 +8,18 @@ use crate::error::AlgorithmError;
 use crate::shaping::Shaping;
 use data::{TextTokenizer, is_blank};
 
+/// Keys that become the defaults of requests.
+const USED: [&str; 8] = [
+    "do_sample",
+    "temperature",
+    "top_k",
+    "top_p",
+    "min_p",
+    "repetition_penalty",
+    "presence_penalty",
+    "frequency_penalty",
+];
+
 /// Keys that change even the most likely answer, and the number with which they do not.
 const REFUSED: [(&str, Option<f64>); 20] = [
     ("encoder_repetition_penalty", Some(1.0)),
@@ -84,6 +96,16 @@ impl ForeignModel {
                  model without it",
                 asked.join(" and ")
             );
+            return Err(AlgorithmError::foreign("generation_config.json", message));
+        }
+        let is_wrong = |key: &&str| match &self.generation[*key] {
+            Value::Null => false,
+            found if *key == "do_sample" => !found.is_boolean(),
+            found => !found.is_number(),
+        };
+        if let Some(key) = USED.into_iter().find(is_wrong) {
+            let expected = if key == "do_sample" { "true or false" } else { "a number" };
+            let message = format!("`{key}` is {}, expected {expected}", self.generation[key]);
             return Err(AlgorithmError::foreign("generation_config.json", message));
         }
         let number = |key: &str| self.generation[key].as_f64().filter(|_| self.is_sampled());

@@ -127,6 +127,7 @@ fn what_is_not_supported_is_named() {
         ("rope_theta", json!("1e6"), "`rope_theta` is \"1e6\", expected a number"),
         ("quantization_config", json!({"bits": 4}), "has a `quantization_config`"),
         ("suppress_tokens", json!([1]), "asks for `suppress_tokens` = [1]"),
+        ("temperature", json!("0.5"), "`temperature` is \"0.5\", expected a number"),
         ("vocab_size", json!(100), "vocabulary 100 is less than the tokenizer's 257"),
     ] {
         let mut config = config.clone();

@@ -58,8 +58,8 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
 
 /// Writes the files that a command left as its model, or those of a learner.
 async fn copy_files(global: &Global, model: &str, to: &Path) -> Result<()> {
-    if models::is_path(model, Path::new(model)) {
-        return write_learned(global, model, &ModelFiles::read(Path::new(model))?, to);
+    if models::is_path(model, Path::new(model)) || crate::hub::Address::parse(model)?.is_some() {
+        return write_learned(global, model, &models::find(global, model).await?, to);
     }
     let (store, record) = models::stored(global, model).await?;
     if let Some(chain) = &record.fact.chain {

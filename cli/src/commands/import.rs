@@ -1,6 +1,7 @@
 //! `cluster import`: makes a model of the cluster from one of other software.
 
 pub mod published;
+mod staging;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
 use crate::hub::{Address, Hub, RUN_VLLM};
 use crate::output;
+use staging::Staging;
 
 /// The tag of a version that says which commit of the hub it has.
 const SOURCE_TAG: &str = "imported-from";
@@ -54,16 +56,18 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
         Conversion { format, ignores_generation_config: args.ignore_generation_config, source };
     let folder = match &found {
         Some((access, _)) => staging(global, access)?,
-        None => tempfile::tempdir_in(".").or_internal("cannot write to the current folder")?,
+        None => Staging::new(Path::new(".")).or_internal("cannot write to the current folder")?,
     };
     let formats = conversion.run(&path, folder.path())?;
+    // That a new cluster is stopped has been said.
+    let quiet = Global { json: global.json || new_dir.is_some(), ..global.clone() };
     if let Some(dir) = new_dir {
         create_cluster(global, dir).await?;
     }
     let (access, section) = found.map_or_else(|| Access::find(global), Ok)?;
     let files = store(&section, &name, folder.path()).await?;
     let size = output::bytes(files.fact.bytes);
-    let record = register(&*Reader::open(global, &access).await?, name, files, &conversion).await?;
+    let record = register(&*Reader::open(&quiet, &access).await?, name, files, &conversion).await?;
     let (id, formats) = (&record.id, names(&formats));
     let text = format!("imported `{id}` ({size}, {formats}); serve it with: cluster serve {id}");
     output::result(global, &super::versions::document(&record, None), &text);
@@ -175,21 +179,22 @@ async fn register(
 }
 
 /// An empty folder for the files of a model on their way to the store.
-pub(super) fn staging(global: &Global, access: &Access) -> Result<tempfile::TempDir> {
+pub(super) fn staging(global: &Global, access: &Access) -> Result<Staging> {
     // Beside the store if that is on this machine, because the folder for temporary files may be small.
     let place = match access.is_here() {
         true => global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into()),
         false => std::env::temp_dir(),
     };
-    let folder = tempfile::tempdir_in(&place);
-    folder.or_internal(format!("cannot write to `{}`", place.display()))
+    Staging::new(&place).or_internal(format!("cannot write to `{}`", place.display()))
 }
 
 /// The name of a folder, or that of a file without its ending.
 fn stem_of(path: &Path) -> Result<String> {
     let absolute = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()));
-    let absolute =
-        absolute.map_err(|it| it.with_hint("a model of the Hugging Face hub is hf://ORG/NAME"))?;
+    let page = path.to_str().and_then(|it| it.strip_prefix("https://huggingface.co/"));
+    let repository = Vec::from_iter(page.unwrap_or("ORG/NAME").split(['/', '?']).take(2)).join("/");
+    let hint = format!("a model of the Hugging Face hub is hf://{repository}");
+    let absolute = absolute.map_err(|it| it.with_hint(hint))?;
     let stem = if absolute.is_dir() { absolute.file_name() } else { absolute.file_stem() };
     Ok(stem.unwrap_or_default().to_string_lossy().into_owned())
 }

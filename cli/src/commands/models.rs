@@ -190,7 +190,7 @@ pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
             if is_folder { "that folder has no model.json" } else { "there is no such path" };
         let text = format!("no model `{model}`: {found}{why}");
         CliError::new(ExitClass::NotFound, text)
-            .with_hint("give a folder with model.safetensors and model.json, or a registered model")
+            .with_hint("give a folder with model.safetensors and model.json, a registered model, or hf://ORG/NAME")
     };
     if model::name_in(model).is_err() {
         return Err(not_found(""));

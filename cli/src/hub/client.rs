@@ -177,7 +177,9 @@ impl Client {
             // The hub does not tell whether a private model exists.
             (_, 401 | 404) => (
                 ExitClass::NotFound,
-                format!("was not found at {origin}: check its name, or if it is private, {token}"),
+                format!(
+                    "was not found at {origin}: check its name and revision, or if it is private, {token}"
+                ),
             ),
             (_, 408 | 429 | 500..) => {
                 (ExitClass::Unavailable, format!("cannot be read now: {origin} answers {status}"))

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import boto3
+from sagemaker import Session
 from sagemaker.djl_inference.model import DJLModel
 from sagemaker.exceptions import UnexpectedStatusException
 from sagemaker.huggingface import HuggingFaceModel, get_huggingface_llm_image_uri
@@ -14,11 +15,13 @@ from support import ROLE, pack, put, refused, sagemaker, same
 FILES = {path.name: path.read_bytes() for path in Path(sys.argv[1]).iterdir()}
 EXPECTED = json.loads(sys.argv[2])
 REQUEST = {"inputs": "fn step_", "parameters": {"max_new_tokens": 8, "return_full_text": False}}
+# One session, because each takes a second to make.
+COMMON = {"role": ROLE, "sagemaker_session": Session()}
+IMAGE = get_huggingface_llm_image_uri("huggingface", session=COMMON["sagemaker_session"])
 
 
 def tgi(variables: dict[str, str], **more: str) -> Any:
-    image = get_huggingface_llm_image_uri("huggingface")
-    return HuggingFaceModel(image_uri=image, role=ROLE, env=variables, **more)
+    return HuggingFaceModel(image_uri=IMAGE, env=variables, **COMMON, **more)
 
 
 def deploy(model: Any) -> Any:
@@ -58,12 +61,12 @@ for name, content in FILES.items():
 put("llm.tar.gz", pack(FILES, "w:gz"))
 check(tgi({"HF_MODEL_ID": "gated/tiny", "HF_TOKEN": "hf_secret", "SM_NUM_GPUS": "1"}), True)
 check(tgi({"HF_MODEL_ID": "/opt/ml/model"}, model_data="s3://mine/llm.tar.gz"), True)
-check(DJLModel(model_id="s3://mine/llm/", role=ROLE, dtype="fp32"), False)
+check(DJLModel(model_id="s3://mine/llm/", dtype="fp32", **COMMON), False)
 # The coordinator's own cache has this model.
 fails(tgi({"HF_MODEL_ID": "gated/tiny"}), "is gated")
-fails(DJLModel(model_id="org/other", role=ROLE), "vLLM")
+fails(DJLModel(model_id="org/other", **COMMON), "vLLM")
 put("elsewhere.tar.gz", pack({"serving.properties": b"option.model_id=\fs3://mine/llm/"}, "w:gz"))
-fails(DJLModel(model_data="s3://mine/elsewhere.tar.gz", role=ROLE), "set HF_MODEL_ID")
+fails(DJLModel(model_data="s3://mine/elsewhere.tar.gz", **COMMON), "set HF_MODEL_ID")
 container = tgi({"HF_MODEL_ID": "org/Tiny", "ROPE_FACTOR": "2"}).prepare_container_def(
     "ml.m5.large"
 )

@@ -12,7 +12,7 @@ use coordinator_core::kinds::model::Model;
 use sagemaker::{TextModel, TextSource};
 use serve::DESCRIPTOR_FILE;
 
-use super::{Conversion, SOURCE_TAG, name_after, register, staging};
+use super::{Conversion, SOURCE_TAG, Staging, name_after, register, staging};
 use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
@@ -41,7 +41,7 @@ pub(in crate::commands) async fn on_this_machine(address: Address) -> Result<(Pa
         return Ok((folder, exact));
     }
     let unwritable = format!("cannot write to `{}` (HF_HOME chooses the folder)", all.display());
-    let staged = std::fs::create_dir_all(&all).and_then(|()| tempfile::tempdir_in(&all));
+    let staged = std::fs::create_dir_all(&all).and_then(|()| Staging::new(&all));
     let staged = staged.or_usage(&unwritable)?;
     Conversion { source: Some(pinned.source), ..Conversion::default() }
         .run(&path, staged.path())?;
@@ -62,9 +62,10 @@ pub(in crate::commands) async fn in_cluster(
     let hub = Hub::of_user()?;
     let pinned = hub.pin(address).await?;
     let conversion = Conversion { source: Some(pinned.source.clone()), ..Conversion::default() };
+    let project = client.whoami().await?.project().to_owned();
     let filter = vec![
         Condition::new(&format!("tags.{SOURCE_TAG}"), Operator::Equal, conversion.tag()),
-        Condition::new("project", Operator::Equal, client.whoami().await?.project()),
+        Condition::new("project", Operator::Equal, project.as_str()),
     ];
     let query = Query { kinds: vec![KIND_MODEL.into()], filter, ..Query::default() };
     let known = client.query_all::<RecordOf<Model>>(query).await?;
@@ -79,7 +80,19 @@ pub(in crate::commands) async fn in_cluster(
     let folder = staging(global, &access)?;
     conversion.run(&path, folder.path())?;
     let fact = super::store(&section, &name, folder.path()).await?;
-    let record = register(client, name, fact, &conversion).await?;
+    let taken = format!("first run `cluster import {} --name NAME`", pinned.address);
+    let record =
+        register(client, name, fact, &conversion).await.map_err(|it| match it.class() {
+            ExitClass::Conflict | ExitClass::Denied => {
+                it.with_hint(format!("if the name is taken, {taken}"))
+            }
+            _ => it,
+        })?;
+    // An administrator gets the version that has these files, whoever owns it.
+    if record.project() != project {
+        let text = format!("model `{}` belongs to project `{}`", record.name, record.project());
+        return Err(CliError::new(ExitClass::Conflict, text).with_hint(taken));
+    }
     eprintln!("imported `{}` as `{}`", pinned.address, record.id);
     Ok(record)
 }

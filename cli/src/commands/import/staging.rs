@@ -1,0 +1,57 @@
+//! A folder for the files of a model on their way to the store.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use store::keys::MODEL_WEIGHTS;
+
+const PREFIX: &str = ".importing-";
+
+/// It is removed when it is dropped.
+pub(in crate::commands) struct Staging {
+    folder: tempfile::TempDir,
+    _lock: File,
+}
+
+impl Staging {
+    /// An empty folder in `place`. Removes those of interrupted commands, which can hold many gigabytes.
+    pub(super) fn new(place: &Path) -> io::Result<Self> {
+        for entry in fs::read_dir(place)?.flatten() {
+            // A new folder is empty until it is locked.
+            let is_used = entry.file_name().to_string_lossy().starts_with(PREFIX)
+                && entry.path().join(MODEL_WEIGHTS).exists();
+            if is_used && File::open(entry.path()).is_ok_and(|it| it.try_lock().is_ok()) {
+                fs::remove_dir_all(entry.path()).ok();
+            }
+        }
+        let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(place)?;
+        let lock = File::open(folder.path())?;
+        // Where folders cannot be locked, none is removed.
+        lock.try_lock().ok();
+        Ok(Self { folder, _lock: lock })
+    }
+
+    pub(in crate::commands) fn path(&self) -> &Path {
+        self.folder.path()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_folder_of_an_interrupted_command_is_removed() {
+        let place = tempfile::tempdir().expect("a folder");
+        let running = Staging::new(place.path()).expect("created");
+        let [left, other] = [".importing-x", "model"].map(|name| place.path().join(name));
+        let all = [running.path(), &left, &other];
+        for folder in all {
+            fs::create_dir_all(folder).expect("created");
+            fs::write(folder.join(MODEL_WEIGHTS), "").expect("written");
+        }
+        Staging::new(place.path()).expect("created");
+        assert_eq!(all.map(Path::exists), [true, false, true]);
+    }
+}
