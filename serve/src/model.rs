@@ -120,6 +120,11 @@ impl ModelFiles {
     /// Rebuilds the model, ready to answer, on a GPU or on the processor.
     pub fn load(self, gpu: Option<Gpu>) -> Result<LoadedModel, ServeError> {
         let algorithm = algorithms::algorithm(&self.descriptor.algorithm)?;
+        // A language model fills its cache bit by bit. In huge pages, the allocator's half-empty blocks
+        // take 35 MiB more, and nothing is faster.
+        if self.descriptor.algorithm == "transformer" {
+            let _ = nix::sys::prctl::set_thp_disable(true);
+        }
         let sha256 = self.sha256.unwrap_or_else(|| sha256_of(&self.weights));
         let (device, bytes) = (gpu.map_or(Device::Processor, Device::Gpu), self.weights.len());
         let loaded = cuda::catch(|| algorithm.predictor(&self.descriptor, &self.weights, &device));
