@@ -80,6 +80,12 @@ class Server:
     def peak_mib(self) -> float:
         return int(find(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.pid}/status").read_text())) / 1024
 
+    def code_mib(self) -> float:
+        """The resident pages of the program and its libraries, which all their processes share."""
+        maps = Path(f"/proc/{self.pid}/smaps").read_text()
+        sizes = re.findall(r" r-xp .*\n(?:.*\n)*?Rss:\s*(\d+)", maps)
+        return sum(map(int, sizes)) / 1024
+
 
 def find(pattern: str, text: str) -> str:
     found = re.search(pattern, text)
@@ -140,13 +146,13 @@ def ours(args: argparse.Namespace, model: Path, *flags: str) -> Iterator[Server]
 
 
 @contextlib.contextmanager
-def theirs(args: argparse.Namespace, model: Path) -> Iterator[Server]:
+def theirs(args: argparse.Namespace, model: Path, more: str = "") -> Iterator[Server]:
     flags = f"-t {args.threads} -np {SLOTS} -c {SLOTS * CONTEXT} --no-cache-prompt --cache-ram 0 --host 127.0.0.1"
     command = [
         args.llama / "llama-server",
         "-m",
         model,
-        *shlex.split(f"{flags} {args.llama_flags}"),
+        *shlex.split(f"{flags} {args.llama_flags} {more}"),
     ]
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -155,12 +161,11 @@ def theirs(args: argparse.Namespace, model: Path) -> Iterator[Server]:
         yield it
 
 
-def check_instructions(peer: Server) -> None:
+def check_instructions(args: argparse.Namespace) -> None:
     """A build without this processor's vector instructions would be too easy to beat."""
-    built, own = (
-        find(r"system_info: (.*)", peer.log.read_text()),
-        Path("/proc/cpuinfo").read_text().split(),
-    )
+    with theirs(args, args.models[0], "--verbose --no-warmup") as peer:
+        built = find(r"system_info: (.*)", peer.log.read_text(errors="replace"))
+    own = Path("/proc/cpuinfo").read_text().split()
     for flag, name in {"avx2": "AVX2", "avx512f": "AVX512", "asimddp": "DOTPROD"}.items():
         if flag in own and f"{name} = 1" not in built:
             sys.exit(f"this llama.cpp was built without {name}: {built}")
@@ -168,11 +173,15 @@ def check_instructions(peer: Server) -> None:
 
 def bandwidth(threads: int) -> float:
     """The bytes per second that the threads can read from memory, at best."""
+    os.environ["OPENBLAS_NUM_THREADS"] = os.environ["MKL_NUM_THREADS"] = "1"
     import numpy
 
-    parts = [numpy.ones((1 << 30) // threads, numpy.uint8) for _ in range(threads)]
+    # BLAS reads several rows side by side, which is faster than one stream.
+    parts = [numpy.ones((16384 // threads, 16384), numpy.float32) for _ in range(threads)]
+    row = parts[0][0].copy()
     with ThreadPoolExecutor(threads) as pool:
-        return (1 << 30) / min(timed(lambda: list(pool.map(numpy.max, parts))) for _ in range(8))
+        times = [timed(lambda: list(pool.map(lambda part: part @ row, parts))) for _ in range(8)]
+    return float(sum(part.nbytes for part in parts) / min(times))
 
 
 def timed(work: Callable[[], object]) -> float:
@@ -215,6 +224,11 @@ def is_busy(server: Server) -> bool:
     return ticks() > before + 1
 
 
+def stolen_seconds() -> float:
+    """The time for which the host of a virtual machine has kept its processors from it."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK")
+
+
 def prompts_of(text: list[int]) -> Callable[[int], list[int]]:
     starts = iter(
         {tuple(text[start : start + 4]): start for start in range(len(text) - LONG)}.values()
@@ -228,22 +242,24 @@ def spread(values: list[float], digits: int) -> str:
 
 def speed(args: argparse.Namespace) -> None:
     rounds, tokens = (1, 32) if args.quick else (args.rounds, 128)
+    check_instructions(args)
     limit = bandwidth(args.threads)
     print(
         f"{args.threads} threads read {limit / 1e9:.1f} GB/s; median (least–most) of {rounds} rounds"
     )
     for model in args.models:
         with ours(args, model) as own, theirs(args, model) as peer:
-            check_instructions(peer)
             text = peer.tokens((ROOT / "LICENSE-APACHE").read_text())
             sides: list[tuple[Server, Callable[[int], list[int]], list[dict[str, float]]]]
             sides = [(server, prompts_of(text), []) for server in (own, peer)]
             for server, prompt, _ in sides:
                 server.complete(prompt(LATE), 4)
+            began, stolen = time.perf_counter(), stolen_seconds()
             for number in range(rounds):
                 for server, prompt, turns in sides[:: -1 if number % 2 else 1]:
                     turns.append(turn(server, prompt, tokens))
-            memory = [own.peak_mib(), peer.peak_mib()]
+            stolen = (stolen_seconds() - stolen) / (time.perf_counter() - began) / args.threads
+            memory = [(it.peak_mib(), it.code_mib()) for it in (own, peer)]
             weights = peer.ask("/v1/models")["data"][0]["meta"]["size"]
         print(f"\n{model.name:30} {'cluster':>20} {'llama.cpp':>20} {'ratio':>20}")
         figures = {
@@ -254,13 +270,16 @@ def speed(args: argparse.Namespace) -> None:
         figures["share of the bandwidth, %"] = [
             [100 * rate * weights / limit for rate in rates] for rates in alone
         ]
-        figures["peak memory, MiB"] = [[peak] for peak in memory]
+        figures["peak memory, MiB"] = [[peak] for peak, _ in memory]
+        figures["the same without code, MiB"] = [[peak - code] for peak, code in memory]
         for name, (first, second) in figures.items():
             ratios = [a / b for a, b in zip(first, second, strict=True)]
             print(
                 f"{name:30} {spread(first, 0):>20} {spread(second, 0):>20} {spread(ratios, 2):>20}",
                 flush=True,
             )
+        if stolen > 0.02:
+            print(f"warning: the host took {stolen:.0%} of the processors' time; measure again")
 
 
 def perplexity(args: argparse.Namespace) -> None:
@@ -300,6 +319,8 @@ def answers(args: argparse.Namespace) -> None:
     import torch
     import transformers
 
+    torch.set_num_threads(args.threads)
+    transformers.logging.disable_progress_bar()
     talks = [
         [{"role": "user", "content": form.format(it)}]
         for form, it in itertools.product(QUESTIONS, TOPICS)
