@@ -55,8 +55,6 @@ pub enum Adapter {
     Default,
     /// This one; an unknown name is an error.
     Named(String),
-    /// This one; an unknown name means the default.
-    IfKnown(String),
 }
 
 /// A text to continue.

@@ -82,13 +82,16 @@ pub fn openai_error(status: StatusCode, message: &str) -> Value {
 
 /// Middleware that gives OpenAI's form to errors under `/v1/` and `/endpoints/NAME/v1/`.
 pub async fn openai_errors(request: Request, next: Next) -> Response {
-    if !request.uri().path().contains("/v1") {
+    // Also with a wrong base URL: its client shows no other form.
+    let is_astray = request.uri().path().ends_with("/completions");
+    if !is_astray && !request.uri().path().contains("/v1") {
         return next.run(request).await;
     }
     let path = request.uri().path().to_owned();
     let response = next.run(request).await;
     let parts: Vec<&str> = path.split('/').skip(1).collect();
-    let is_openai = matches!(parts.as_slice(), ["v1", ..] | ["endpoints", _, "v1", ..]);
+    let is_openai =
+        is_astray || matches!(parts.as_slice(), ["v1", ..] | ["endpoints", _, "v1", ..]);
     let status = response.status();
     if !is_openai || status.as_u16() < 400 {
         return response;

@@ -47,7 +47,7 @@ fn a_conversation_is_kept_in_the_terminal_and_in_the_browser() {
     };
     let answers = |name: &str| -> Vec<Value> {
         let line = format!("chat {name} --json --system s --temperature 0 --max-tokens 2");
-        let output = talk(&line, "\u{feff}fn\r\n\nx\n/new\nfn");
+        let output = talk(&line, "\u{feff}fn\r\n\nx\n/new\nfn\n/exit\nfn");
         assert!(output.status.success(), "{output:?}");
         let lines = output.stdout.lines().map(|line| line.expect("UTF-8"));
         lines.map(|line| serde_json::from_str(&line).expect("JSON")).collect()
@@ -58,7 +58,11 @@ fn a_conversation_is_kept_in_the_terminal_and_in_the_browser() {
     assert_eq!(all.iter().map(|it| &it["prompt_tokens"]).collect::<Vec<_>>(), [3, second, 3]);
     assert_eq!(all[0], all[2]);
     assert_eq!(answers("tiny:1"), all, "without the endpoint");
+    assert!(talk("chat tiny", "").stderr.is_empty());
+    fs::write(exported.join("chat_template.jinja"), "{{ messages }}").expect("written");
+    ask(&dir, &["import", path, "--name", "tiny"]).expect_code(0);
     for (line, input, code, expected) in [
+        ("chat tiny", "", 0, "`cluster chat tiny:2`"),
         ("chat tiny --adapter other", "fn", 2, "has no adapter"),
         ("chat tiny", &*"fn ".repeat(100), 2, "context"),
         (&format!("chat {model}"), "fn", 2, "no chat template"),

@@ -219,6 +219,7 @@ async fn conclude(
     let at =
         url.as_ref().map_or_else(|| format!("but {}", http::NO_HTTP), |url| format!("at {url}"));
     let mut document = document(client, &replicas, Some((&endpoint, first))).await;
+    let base_url = url.as_ref().map(|url| format!("{}/v1", url.trim_end_matches("/invocations")));
     document["url"] = url.into();
     let mut text = format!("endpoint `{name}` serves `{served}` {at}");
     if is_shadow {
@@ -228,6 +229,12 @@ async fn conclude(
         );
     }
     output::result(global, &document, &text);
+    if let Some(base_url) = base_url.filter(|_| !global.json)
+        && let Ok(version) = client.record::<Model>(&served.to_string()).await
+        && model::flat(&version).algorithm == "transformer"
+    {
+        eprintln!("note: OpenAI's clients take the base URL {base_url}");
+    }
     // The endpoint serves, also if the queue cannot be read.
     let waiting = client.queue().await.unwrap_or_default().waiting;
     if let Some(it) = waiting.iter().find(|it| it.id == replicas.id && it.cause == Cause::Quota) {

@@ -154,6 +154,12 @@ fn message(json: &str) -> Result<Message, String> {
         Some(Value::String(text)) => text,
         Some(Value::Array(parts)) => parts.into_iter().map(part).collect::<Result<_, _>>()?,
         None | Some(Value::Null) if !message.tool_calls.is_empty() => String::new(),
+        Some(other) if !other.is_null() => {
+            return Err(
+                "has a `content` that is not a text or a list of parts: write JSON as a text"
+                    .into(),
+            );
+        }
         _ => return Err("has no `content`, expected a text or a list of parts".into()),
     };
     Ok(message)
@@ -229,6 +235,7 @@ mod tests {
             (json!("ab"), "must be an object"),
             (json!({"content": "ab"}), "has no `role`"),
             (json!({"role": "user", "content": null}), "has no `content`"),
+            (json!({"role": "tool", "content": {"a": 1}}), "write JSON as a text"),
             (json!({"role": "user", "content": "ab", "name": "Ann"}), "has `name`"),
             (json!({"role": "assistant", "tool_calls": [{}]}), "has `tool_calls[0]`"),
             (json!({"role": "user", "content": "", "tool_calls": [{}]}), "has `tool_calls`"),

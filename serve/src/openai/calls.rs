@@ -74,7 +74,7 @@ impl Calls {
 
     /// The text that is still held, and why the answer has ended if the model's `reason` is this.
     pub(super) fn finish<'a>(&mut self, reason: &'a str) -> (Option<Said>, &'a str) {
-        let is_text = self.place == Place::Text && !self.held.is_empty();
+        let is_text = self.place == Place::Text && !self.is_required && !self.held.is_empty();
         let rest = is_text.then(|| Said::Text(std::mem::take(&mut self.held)));
         // A stop sequence can cut a call, too.
         let is_cut =

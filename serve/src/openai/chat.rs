@@ -23,7 +23,7 @@ const UNCHECKED_HEADER: HeaderName = HeaderName::from_static("x-cohort-unchecked
 pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Order, String> {
     let messages = read_messages("messages", &settings.prompts("messages")?)?;
     let (mut envelope, mut input) =
-        Envelope::read(&mut settings, "chatcmpl-", 1, CHAT_TOKENS_DEFAULT)?;
+        Envelope::read(&mut settings, reader, "chatcmpl-", 1, CHAT_TOKENS_DEFAULT)?;
     let (is_scored, top) = (settings.flag("logprobs")?, settings.count("top_logprobs")?);
     if !is_scored && top.is_some_and(|top| top > 0) {
         return Err("`top_logprobs` needs `\"logprobs\": true`".into());

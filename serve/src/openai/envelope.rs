@@ -2,11 +2,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use algorithms::{Adapter, GenerateInput, Scored, Written};
+use algorithms::{Adapter, GenerateInput, Reader, Scored, Written};
 use gateway::openai_error;
 use serde_json::{Value, json};
 
-use super::models::DEFAULT;
+use super::models::{BASE, DEFAULT};
 use crate::queue::Refusal;
 use crate::settings::Settings;
 use crate::writing::{Failure, Framing};
@@ -18,7 +18,7 @@ const CHOICES_MAX: u32 = 128;
 pub(super) struct Envelope {
     id: String,
     created: u64,
-    /// As the caller named it.
+    /// As the caller named it. Of a model with adapters, the entry that answers.
     model: String,
     /// Answers to each prompt.
     pub(super) choices: u32,
@@ -38,6 +38,7 @@ impl Envelope {
     /// Also gives the settings of an answer. The id begins with `prefix`.
     pub(super) fn read(
         settings: &mut Settings,
+        reader: Option<&Reader>,
         prefix: &str,
         prompts: usize,
         tokens_default: u32,
@@ -46,9 +47,15 @@ impl Envelope {
         let limits = [settings.count("max_tokens")?, settings.count("max_completion_tokens")?];
         input.max_tokens = limits.into_iter().flatten().min().unwrap_or(tokens_default);
         input.truncate = settings.count("truncate_prompt_tokens")?;
-        let model: String = settings.take("model")?.unwrap_or_default();
-        if input.adapter == Adapter::Default && model != DEFAULT {
-            input.adapter = Adapter::IfKnown(model.clone());
+        let mut model: String = settings.take("model")?.unwrap_or_default();
+        let adapters = reader.map(Reader::adapters).unwrap_or_default();
+        match &input.adapter {
+            Adapter::Named(name) => model.clone_from(name),
+            _ if model == BASE || adapters.contains(&model) => {
+                input.adapter = Adapter::Named(model.clone());
+            }
+            _ if adapters.is_empty() => {}
+            _ => model = DEFAULT.into(),
         }
         let choices = settings.count("n")?.unwrap_or(1);
         if !(1..=CHOICES_MAX).contains(&choices) {

@@ -7,6 +7,8 @@ use super::envelope::now;
 
 /// The model as it was deployed. Every name that is no adapter's means the same.
 pub(super) const DEFAULT: &str = "default";
+/// The model without an adapter.
+pub(super) const BASE: &str = "base";
 
 /// The entries of a model, the default first.
 pub(crate) struct Models(Vec<Value>);
@@ -14,7 +16,7 @@ pub(crate) struct Models(Vec<Value>);
 impl Models {
     pub(crate) fn of(reader: Option<&Reader>) -> Self {
         let adapters = reader.map(Reader::adapters).unwrap_or_default();
-        let base = (!adapters.is_empty()).then_some("base");
+        let base = (!adapters.is_empty()).then_some(BASE);
         let entry = |id: &str| {
             json!({
                 "id": id,
@@ -25,7 +27,7 @@ impl Models {
                 "chat": reader.and_then(Reader::call_form).is_some(),
             })
         };
-        let others = adapters.iter().map(String::as_str).filter(|name| *name != DEFAULT);
+        let others = adapters.iter().map(String::as_str);
         Self([DEFAULT].into_iter().chain(base).chain(others).map(entry).collect())
     }
 

@@ -137,6 +137,12 @@ fn calls_are_found_however_the_answer_is_cut_into_pieces() {
 }
 
 #[test]
+fn the_start_of_a_required_call_is_no_text() {
+    let mut calls = Calls::new(CallForm::HERMES, vec!["f".into()], false, true);
+    assert_eq!((calls.push("<tool_call>"), calls.finish("length")), (vec![], (None, "length")));
+}
+
+#[test]
 fn an_echo_scores_the_prompt_and_the_end_token() {
     let body = r#"{"prompt": "aé", "echo": true, "logprobs": 0, "max_tokens": 1}"#;
     let order = completions::read(Settings::read("the body", body).expect("JSON"), None);

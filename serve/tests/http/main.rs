@@ -433,6 +433,23 @@ async fn a_large_body_shares_the_model_with_small_ones() {
 }
 
 #[tokio::test]
+async fn an_answer_names_the_adapter_that_has_written_it() {
+    let running = start(ServeSection::default()).await;
+    for (names, expected) in [
+        (r#""model": "shop""#, "shop"),
+        (r#""model": "base""#, "base"),
+        (r#""model": "shpo""#, "default"),
+        (r#""model": "base", "adapter": "shop""#, "shop"),
+    ] {
+        let request = running.client.post(format!("{}/v1/completions", running.url));
+        let answer = request.body(format!(r#"{{"prompt": "a", {names}}}"#)).send().await;
+        let body = answer.expect("an answer").text().await.expect("a body");
+        assert!(body.contains(&format!(r#""model":"{expected}""#)), "{names}: {body}");
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
 async fn texts_wait_for_the_cache_and_then_are_refused() {
     // A page of the speller has one byte.
     let (cache_size, queue_wait) = (ByteSize(2), Span::millis(0));
@@ -581,8 +598,9 @@ async fn text_is_streamed_and_running_requests_finish_at_shutdown() {
     assert!(status == 200 && body.contains(r#""text":"yo""#), "{status} {body}");
 
     running.gate.set_shut(true);
+    let before = running.gate.batches().len();
     let slow = running.ask(r#"{"pixels":[5,5]}"#.into());
-    running.wait_for_batches(1).await;
+    running.wait_for_batches(before + 1).await;
     running.shutdown.cancel();
     running.gate.set_shut(false);
     assert_eq!(slow.await.expect("no panic").0, 200);

@@ -181,18 +181,12 @@ impl Reader {
     fn adapter(&self, wanted: &Adapter) -> Result<Option<usize>, String> {
         let place = |name: &String| self.parameters.adapters.keys().position(|own| own == name);
         match wanted {
-            Adapter::Named(name) | Adapter::IfKnown(name)
-                if name == BASE || place(name).is_some() =>
-            {
-                Ok(place(name))
-            }
+            Adapter::Named(name) if name == BASE || place(name).is_some() => Ok(place(name)),
             Adapter::Named(name) => {
                 let names = [vec![BASE.to_owned()], self.adapters()].concat().join("`, `");
                 Err(format!("this model has no adapter {name:?}, expected one of `{names}`"))
             }
-            Adapter::Default | Adapter::IfKnown(_) => {
-                Ok(self.parameters.default_adapter.as_ref().and_then(place))
-            }
+            Adapter::Default => Ok(self.parameters.default_adapter.as_ref().and_then(place)),
         }
     }
 

@@ -3,8 +3,11 @@
 use std::io::{BufRead, IsTerminal, Read};
 use std::net::Ipv4Addr;
 
+use api::Name;
 use api::terminal::plain;
 use clap::Args;
+use coordinator_core::kinds::endpoint::Endpoint;
+use coordinator_core::kinds::model;
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
 use serve::{Server, ServerOptions};
@@ -15,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::parts::{self, Screen};
 use super::{INPUT_BYTES_MAX, endpoint_url, load, post, successful};
 use crate::args::Global;
-use crate::context::load_config;
+use crate::context::{connect, load_config};
 use crate::error::{Context, Result};
 use crate::signals::EXIT_INTERRUPTED;
 use crate::{http, output};
@@ -68,6 +71,7 @@ pub async fn chat(global: &Global, args: &Chat) -> Result<()> {
         let Some(line) = line else { break };
         match line.trim_start_matches('\u{feff}').trim() {
             "" => continue,
+            "/exit" | "/quit" | "/bye" => break,
             NEW => {
                 messages = system.clone().collect();
                 continue;
@@ -134,6 +138,16 @@ fn lines() -> mpsc::Receiver<Result<String>> {
     receiver
 }
 
+/// The newest version of the model that has an endpoint's name, unless the endpoint serves it.
+async fn not_deployed(global: &Global, name: &str) -> Option<String> {
+    let name = name.parse::<Name>().ok()?;
+    let client = connect(global).await.ok()?;
+    let endpoint = client.record::<Endpoint>(name.as_str()).await.ok()?;
+    let newest = model::id(client.models(Some(&name)).await.ok()?.last()?).to_string();
+    let is_served = endpoint.status.variants.iter().any(|it| it.spec.model.to_string() == newest);
+    (!is_served).then_some(newest)
+}
+
 /// What has arrived of an answer.
 #[derive(Default)]
 struct Answer {
@@ -155,6 +169,12 @@ struct Peer<'a> {
 impl<'a> Peer<'a> {
     async fn find(global: &'a Global, name: &'a str) -> Result<Self> {
         if let Some(url) = endpoint_url(global, name).await? {
+            if let Some(newest) = not_deployed(global, name).await {
+                eprintln!(
+                    "note: the endpoint `{name}` answers, and it does not serve the newest version: \
+                     `cluster chat {newest}` talks to that"
+                );
+            }
             let url =
                 format!("{}/v1", url.trim_end_matches("/invocations").trim_end_matches("/v1"));
             return Ok(Self { global, name, url, is_in_this_process: false });
