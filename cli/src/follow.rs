@@ -29,8 +29,13 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
         let event = event?;
         view.show(&event);
         if let JobEvent::Status(status) = event {
-            if last.as_ref().is_none_or(|last| last.data != status.data) {
-                status.data.iter().for_each(|report| view.say(&report.to_string()));
+            for (index, report) in status.data.iter().enumerate() {
+                let known = last.as_ref().and_then(|last| last.data.get(index));
+                if known != Some(report) {
+                    // A warning may be added at the end of the job.
+                    let (text, known) = (report.to_string(), known.map(|it| format!("{it}\n  ")));
+                    view.say(known.and_then(|it| text.strip_prefix(&it)).unwrap_or(&text));
+                }
             }
             // A reason that names a rule has its evidence, too.
             let is_news = |verdict: &&Verdict| {

@@ -175,7 +175,7 @@ impl Findings {
         }
         let what = what.join(" and ");
         let allow = match source.channel {
-            Some(_) => "set `allow_skipped = true`",
+            Some(_) => "set `allow_skipped = true` at the top of the job file, before any [table],",
             None => "use --allow-skipped",
         };
         Err(source.malformed(format!(

@@ -185,6 +185,7 @@ fn a_model_of_the_hub_is_imported_served_and_trained_further() {
     let ask = |args: &[&str]| run(&mut with(args));
     for (address, expected) in [
         ("hf://org/none", "was not found"),
+        ("hf://none", "hf://ORG/none"),
         ("hf://org/Tiny@v2", "no such revision"),
         ("hf://org/Tiny/x.gguf", "lacks the file `x.gguf`"),
         ("hf://gated/tiny", "is gated"),

@@ -119,7 +119,11 @@ fn adapters_are_added_merged_and_refused() {
     refused(train(&[&from, "hyperparameters.lora_alpha=4"]), "but lora_rank = 0");
     refused(train(&[&from, rank, "hyperparameters.lora_targets=c_fc"]), "names `c_fc`");
     let sets = [&from, rank, "hyperparameters.lora_targets=v_proj, up_proj", "stop.max_steps=30"];
-    train(&sets).expect_code(0);
+    let said = train(&sets).expect_code(0).stdout;
+    assert!(said.contains("only the new adapter `lora`, of rank 2"), "{said}");
+    assert!(!said.contains("loss has risen"), "{said}");
+    refused(train(&["hyperparameters.lora_targets=['q_proj']"]), "write a list as one text");
+    refused(train(&["hyperparameters.batch_size=8"]), "`global` in the table [batch]");
     refused(train(&["model.from=tuned", "hyperparameters.lora_rank=0"]), "--merge");
     refused(train(&["model.from=tuned", "hyperparameters.lora_rank=3"]), "has lora_rank = 2");
 
@@ -139,7 +143,19 @@ fn adapters_are_added_merged_and_refused() {
     assert_ne!(answer("both:1"), answer("tuned"));
     assert_eq!([answer("both:2"), answer("merged")], [answer("tuned"), answer("tuned")]);
 
-    refused(adapt(&["both", "--add", &add]), "has an adapter `mine` already");
+    for (model, words) in [("both:1", "left out (mine, other)"), ("both:2", "`mine` is merged")] {
+        let to = folder.join(model);
+        let said = ask(&dir, &["export", model, "--format", "safetensors", "-o", text(&to)]);
+        assert!(said.expect_code(0).stderr.contains(words), "{words}");
+        let foreign = ask(&dir, &["predict", text(&to), "--text", "a"]).expect_code(3);
+        assert!(foreign.stderr.contains("first run `cluster import"), "{foreign:?}");
+    }
+
+    let file = format!("{add}/adapter_model.safetensors");
+    refused(adapt(&["both", "--add", &file]), "has an adapter `mine` already");
+    refused(adapt(&["merged", "--add", &add]), "would be applied twice");
+    let wild = train(&["name=wild", "hyperparameters.learning_rate=5"]).expect_code(0);
+    assert!(wild.stdout.contains("the training loss has risen"), "{wild:?}");
     refused(adapt(&["both", "--add", "base=tuned"]), "cannot be called \"base\"");
     refused(adapt(&["both", "--merge", "theirs"]), "choose one of mine, other, base");
     let sibling = self::base(Llama, &folder.join("sibling"), 2).0;

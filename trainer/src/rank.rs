@@ -165,6 +165,7 @@ fn run(
         former: Vec::new(),
         update: Default::default(),
         progress: Progress::default(),
+        first_loss: None,
     };
     let place = (!assignment.spare).then(|| Place::first(&assignment));
     let mut member = Member {

@@ -135,6 +135,12 @@ impl Lora {
         Self::read(given, model).map(drop)
     }
 
+    /// What a job trains that starts from this model.
+    pub(super) fn describe(&self, model: &Parameters) -> String {
+        let which = if model.adapters.contains_key(&self.name) { "model's" } else { "new" };
+        format!("only the {which} adapter `{}`, of rank {}", self.name, self.adapter.rank)
+    }
+
     /// The model with frozen weights.
     pub(super) fn model(&self, architecture: Architecture, dropout: f32) -> Model {
         let mut blocks = vec![embedding(architecture, dropout).freeze(Vec::new())];

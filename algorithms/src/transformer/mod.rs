@@ -83,6 +83,7 @@ impl Algorithm for Transformer {
             setup;
         let architecture = parameters.architecture;
         let lora = Lora::read(&spec.hyperparameters, &parameters)?;
+        let trained = lora.as_ref().map_or("all weights".into(), |lora| lora.describe(&parameters));
         if let Some(lora) = &lora {
             lora.add_to(&mut parameters, base.as_ref())?;
         }
@@ -125,6 +126,7 @@ impl Algorithm for Transformer {
             None => train.split(validation_fraction),
         };
         if base.is_some() {
+            train.note(format!("the job trains {trained}"));
             tuning::doubts(spec, train.len())?.into_iter().for_each(|text| train.warn(text));
         }
         parameters.stop_at(train.separating_byte().filter(|_| !is_joined));

@@ -8,11 +8,12 @@ use clap::Args;
 use coordinator_core::kinds::model;
 use store::{Store, import_weights};
 
-use super::import::staging;
+use super::import::{name_after, staging};
 use super::models;
 use crate::args::Global;
 use crate::context::{Access, Reader};
 use crate::error::{CliError, Context, Result};
+use crate::hub::Address;
 use crate::output;
 
 /// `cluster adapt`.
@@ -53,6 +54,7 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
     let mut model = open(global, &args.model).await?;
     let is_folder = models::is_path(&args.model, Path::new(&args.model));
     let own = model::name_in(&args.model).ok().filter(|_| !is_folder);
+    let own = own.or(Address::parse(&args.model)?.and_then(|it| name_after(it.stem()).ok()));
     let name = args.name.clone().or(own).ok_or_else(|| {
         CliError::usage(format!("cannot name a model after `{}`", args.model))
             .with_hint("give it a name with --name")
@@ -66,7 +68,8 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
                 "warning: the shapes of `{source}` fit, but nothing shows that it was trained on this model"
             ),
             Err(error) if !args.ignore_base => {
-                let hint = "add it to that model, or use --ignore-base if the weights are the same";
+                let hint = "add it to that model, or use --ignore-base if the weights are the same; \
+                            they are not after --merge, and an adapter that is merged in would be applied twice";
                 return Err(about(source, &error).with_hint(hint));
             }
             _ => {}
@@ -109,8 +112,12 @@ async fn open(global: &Global, model: &str) -> Result<Adapting> {
 
 /// The adapter that `--add NAME=SOURCE` means.
 async fn read(global: &Global, model: &Adapting, name: &str, source: &str) -> Result<Loose> {
-    if is_peft_folder(Path::new(source)) {
-        return Ok(model.read_peft(Path::new(source))?);
+    let path = Path::new(source);
+    let is_part =
+        path.ends_with("adapter_model.safetensors") || path.ends_with("adapter_config.json");
+    let folder = path.parent().filter(|_| is_part).unwrap_or(path);
+    if is_peft_folder(folder) {
+        return Ok(model.read_peft(folder)?);
     }
     let hint = "SOURCE is a folder with PEFT's adapter_config.json, or a model with an adapter";
     let mut other = open(global, source).await.map_err(|error| error.with_hint(hint))?;

@@ -53,7 +53,25 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
     };
     let staged = Staged::beside(&to)?;
     written.write(&staged.path).or_internal(unwritable(&to))?;
+    if args.format != ExportFormat::Peft
+        && let Ok(model) = Adapting::new(&descriptor, &weights)
+    {
+        tell_of_adapters(&model, args.adapter.is_some());
+    }
     staged.publish(global, written.bytes())
+}
+
+/// The files do not show whether they contain an adapter.
+fn tell_of_adapters(model: &Adapting, is_asked: bool) {
+    let (names, chosen) = (model.names(), model.chosen());
+    if names.iter().any(|name| name == chosen) {
+        eprintln!("note: the adapter `{chosen}` is merged into the weights");
+    } else if !names.is_empty() && !is_asked {
+        eprintln!(
+            "warning: the model has no default adapter, so all are left out ({}): --adapter NAME merges one",
+            names.join(", ")
+        );
+    }
 }
 
 /// Writes the files that a command left as its model, or those of a learner.

@@ -195,7 +195,14 @@ fn stem_of(path: &Path) -> Result<String> {
     let repository = Vec::from_iter(page.unwrap_or("ORG/NAME").split(['/', '?']).take(2)).join("/");
     let hint = format!("a model of the Hugging Face hub is hf://{repository}");
     let absolute = absolute.map_err(|it| it.with_hint(hint))?;
-    let stem = if absolute.is_dir() { absolute.file_name() } else { absolute.file_stem() };
+    // The hub's cache has `models--ORG--NAME/snapshots/COMMIT`, whose files are links to `blobs/HASH`.
+    let cached = absolute.ancestors().nth(2).and_then(|it| it.file_name()?.to_str());
+    let stem = match (cached.filter(|it| it.starts_with("models--")), absolute.is_dir()) {
+        (Some(cached), true) => cached.rsplit("--").next().map(AsRef::as_ref),
+        (Some(_), false) => path.file_stem(),
+        (None, true) => absolute.file_name(),
+        (None, false) => absolute.file_stem(),
+    };
     Ok(stem.unwrap_or_default().to_string_lossy().into_owned())
 }
 

@@ -62,7 +62,12 @@ pub(super) async fn ready(
     if let Some(address) = Address::parse(text)? {
         return Ok(model::flat(&published::in_cluster(global, client, address).await?));
     }
-    let mut found = registered(client, text).await?;
+    let mut found = registered(client, text).await.map_err(|error| match error.class() {
+        ExitClass::NotFound | ExitClass::Usage => {
+            refuse_foreign(Path::new(text)).err().unwrap_or(error)
+        }
+        _ => error,
+    })?;
     if runs {
         if !text.contains([':', '@']) || found.spec.is_registered {
             let section = Access::find(global)?.1;
@@ -182,6 +187,7 @@ pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
         return Ok(ModelFiles::read(&published::on_this_machine(address).await?.0)?);
     }
     if is_path(model, Path::new(model)) {
+        refuse_foreign(Path::new(model))?;
         return Ok(ModelFiles::read(Path::new(model))?);
     }
     let not_found = |why: &str| {
@@ -196,6 +202,7 @@ pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
         return Err(not_found(""));
     }
     if let Err(error) = Access::find(global) {
+        refuse_foreign(Path::new(model))?;
         return Err(not_found(&format!(", and {}", error.message())));
     }
     let (store, record) = stored(global, model).await?;
@@ -212,6 +219,20 @@ pub(super) async fn find(global: &Global, model: &str) -> Result<ModelFiles> {
         return Err(CliError::usage(text).with_hint(hint));
     }
     Ok(ModelFiles::fetch(&store, &record.fact).await?)
+}
+
+/// An error if the path has a model as other software saves it.
+pub(super) fn refuse_foreign(path: &Path) -> Result<()> {
+    let is_gguf = path.is_file() && path.extension().is_some_and(|it| it == "gguf");
+    let whole = path.parent().filter(|_| path.is_file() && !is_gguf).unwrap_or(path);
+    let is_saved = whole.join("config.json").exists() && !whole.join(DESCRIPTOR_FILE).exists();
+    if !is_gguf && !is_saved {
+        return Ok(());
+    }
+    let whole = if whole.as_os_str().is_empty() { Path::new(".") } else { whole };
+    let text = format!("no model `{}`: these are the files of other software", path.display());
+    Err(CliError::new(ExitClass::NotFound, text)
+        .with_hint(format!("first run `cluster import {}`", whole.display())))
 }
 
 /// Whether `text` means the file or folder `path`. A folder without a model does not hide the model or endpoint of
@@ -242,6 +263,9 @@ pub(super) async fn base(
     if let Some(address) = address.filter(|_| global.is_local || !has_running_cluster(global)) {
         let (folder, exact) = published::on_this_machine(address).await?;
         (path, model.from) = (folder, exact.to_string());
+    }
+    if is_path(&model.from, &path) {
+        refuse_foreign(&path)?;
     }
     if path.is_dir() && is_path(&model.from, &path) {
         let path = path.canonicalize().or_usage(format!("cannot read `{}`", path.display()))?;

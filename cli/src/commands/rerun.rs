@@ -8,14 +8,16 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
+use algorithms::BASE_CHANNEL;
 use api::config::StoreSection;
 use api::provenance::{Origin, Repeated};
 use api::records::JobStatus;
 use api::spec::command::CommandSpec;
 use api::tracking::Dataset;
-use api::{JobSpec, Name, Spec};
+use api::{ExitClass, JobSpec, Name, Spec};
 use clap::Args;
-use client::ClusterClient;
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::model::Model;
 use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::schedule::{SCHEDULE_TAG, TIME_TAG};
 use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
@@ -71,7 +73,8 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
     let mut has_links = false;
     let spec: Spec = match &original.workload {
         Some((Spec::Job(job), status)) => {
-            let mut job = of_job(global, JobSpec { name, experiment, ..job.clone() }, args).await?;
+            let job = JobSpec { name, experiment, ..job.clone() };
+            let mut job = of_job(global, &client, job, args).await?;
             job.origin = origin(&original, status, &job.channel_uris());
             job.into()
         }
@@ -133,7 +136,12 @@ fn new_name(original: &str) -> Result<Name> {
 }
 
 /// The job is read and checked as if a file contained it.
-async fn of_job(global: &Global, mut job: JobSpec, args: &Rerun) -> Result<JobSpec> {
+async fn of_job(
+    global: &Global,
+    client: &ClusterClient,
+    mut job: JobSpec,
+    args: &Rerun,
+) -> Result<JobSpec> {
     (job.origin, job.marks) = Default::default();
     let requested = job.requested.take();
     unschedule(&mut job.tags);
@@ -152,9 +160,29 @@ async fn of_job(global: &Global, mut job: JobSpec, args: &Rerun) -> Result<JobSp
     let mut changed = JobSpec::parse(&text, &format!("job {}", args.run), here, &args.overrides)?;
     // A relative path to the same model would now start in another folder.
     let is_same_model = changed.model == job.model;
+    if is_same_model {
+        check_base(client, &job).await?;
+    }
     submit::resolve(global, &mut changed, (!is_same_model).then_some(here)).await?;
     changed.requested = requested.map(|it| Box::new(sagemaker::repeated(*it, &job, &changed)));
     submit::check(changed)
+}
+
+/// An error if the model from which the job has started is gone.
+async fn check_base(client: &ClusterClient, job: &JobSpec) -> Result<()> {
+    let Some((model, channel)) = job.model.as_ref().zip(job.channels.get(BASE_CHANNEL)) else {
+        return Ok(());
+    };
+    let is_gone = match channel.uri.strip_prefix("file://") {
+        Some(folder) => !Path::new(folder).join(serve::DESCRIPTOR_FILE).exists(),
+        None => matches!(client.record::<Model>(&model.from).await, Err(ClientError::NotFound(_))),
+    };
+    if !is_gone {
+        return Ok(());
+    }
+    let text = format!("the job has started from the model `{}`, whose files are gone", model.from);
+    Err(CliError::new(ExitClass::NotFound, text)
+        .with_hint("if it was deleted, import it again, and add --set model.from=NAME"))
 }
 
 /// No schedule or trigger has started a rerun.

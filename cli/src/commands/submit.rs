@@ -84,7 +84,12 @@ pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
 
 /// A job file with all defaults, and with the sizes of the model from which it starts.
 pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
-    let mut spec = JobSpec::load(&file.path, &file.overrides)?;
+    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(|error| {
+        // Serde's words for a list or a table as the value of a hyperparameter.
+        let unclear = "data did not match any variant of untagged enum Value";
+        let clear = "a hyperparameter is a number, true, false or a text: write a list as one text, such as \"q_proj,v_proj\"";
+        CliError::from(error).reworded(|text| text.replace(unclear, clear))
+    })?;
     crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
     resolve(global, &mut spec, Some(folder_of(file))).await?;
     Ok(spec)
@@ -110,7 +115,12 @@ pub(super) async fn resolve(
         algorithm.adopt(&descriptor, &mut spec.hyperparameters)?;
         spec.channels.insert(BASE_CHANNEL.into(), Channel { uri, content_type: None });
     }
-    Ok(spec.resolve(&schema)?)
+    let is_batch = |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
+    let has_batch = spec.hyperparameters.keys().any(is_batch);
+    spec.resolve(&schema).map_err(CliError::from).map_err(|error| match has_batch {
+        true => error.with_hint("the samples of a step are `global` in the table [batch]"),
+        false => error,
+    })
 }
 
 /// Shows a progress bar while a pack is created. It stays hidden if there is no terminal.

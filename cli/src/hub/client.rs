@@ -186,6 +186,12 @@ impl Client {
             }
             _ => (ExitClass::Denied, format!("is refused by {origin} with {status}: {token}")),
         };
-        CliError::new(class, format!("model `{repository}` {text}"))
+        let error = CliError::new(class, format!("model `{repository}` {text}"));
+        match repository.contains('/') || class == ExitClass::Unavailable {
+            true => error,
+            false => {
+                error.with_hint(format!("most models need their owner: hf://ORG/{repository}"))
+            }
+        }
     }
 }

@@ -323,6 +323,11 @@ impl TokenDataset {
         Arc::make_mut(&mut self.report).warnings.push(text);
     }
 
+    /// Adds a note to its report.
+    pub fn note(&mut self, text: String) {
+        Arc::make_mut(&mut self.report).notes.push(text);
+    }
+
     /// Sets the last `fraction` of the windows aside for validation, or that share of the examples. No second part when either
     /// would be empty. Both keep the digest of the whole.
     pub fn split(self, fraction: f32) -> (Self, Option<Self>) {

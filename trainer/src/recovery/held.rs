@@ -44,6 +44,8 @@ pub struct Held {
     pub update: Update,
     /// The job's progress besides its state.
     pub progress: Progress,
+    /// The first step that this process has finished, and its loss.
+    pub first_loss: Option<(Step, f64)>,
 }
 
 /// The sum of the gradients of a step, before it is applied: one buffer for each part of a layout.

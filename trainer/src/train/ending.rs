@@ -90,6 +90,7 @@ impl Trainer {
                  of the next"
                 );
             }
+            self.warn_of_risen_loss(held)?;
             println!("model written: sha256 {} ({} bytes)", fact.sha256, fact.bytes);
             self.control.report(&RankReport::Finished(fact))?;
         }
@@ -98,6 +99,23 @@ impl Trainer {
         self.groups.world.turn().barrier()?;
         saver.finish()?;
         Ok(End::Finished)
+    }
+
+    /// Adds a warning to the reports of the data, because these stay in the job's record.
+    fn warn_of_risen_loss(&self, held: &Held) -> Result<(), TrainError> {
+        let losses = held.first_loss.zip(held.progress.metrics.get("train:loss"));
+        // The losses of single batches are noisy, above all near 0.
+        let risen = losses.filter(|((_, first), last)| **last > 2.0 * first + 1.0);
+        let Some(((step, first), last)) = risen else { return Ok(()) };
+        let text = format!(
+            "the training loss has risen from {first:.4} at step {} to {last:.4}, so the model has \
+             probably become worse: lower hyperparameters.learning_rate",
+            step.0
+        );
+        println!("warning: {text}");
+        let mut channels = held.training.reports();
+        channels[0].warnings.push(text);
+        Ok(self.control.report(&RankReport::Data { channels })?)
     }
 
     /// Rank 0 names the parameter that it `wants`, and gets all of it from the `holders` of its parts. So no rank needs

@@ -59,6 +59,7 @@ impl Trainer {
         let names = ["train:loss", "train:accuracy"].map(str::to_owned);
         held.progress.metrics.extend(names.into_iter().zip(loss_and_accuracy(&sums)));
         held.apply(Some(held.optimizer.clip_factor(norm) / count as f32));
+        held.first_loss.get_or_insert((Step(step + 1), loss));
         let samples = f64::from(held.spec.batch.global.get());
         let mut metrics = StepMetrics {
             step: held.step(),

@@ -92,7 +92,9 @@ type Parts = (BTreeMap<String, Value>, BTreeMap<String, Stored>);
 impl Header {
     fn read(&mut self) -> Result<Parts, String> {
         if self.bytes < 4 || self.array()? != *b"GGUF" {
-            return Err("this is not a GGUF file".into());
+            return Err(
+                "this is not a GGUF file; for a model in safetensors, give its folder".into()
+            );
         }
         let version = self.u32()?;
         if !(2..=3).contains(&version) {
