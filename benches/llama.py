@@ -138,10 +138,9 @@ def ours(args: argparse.Namespace, model: Path, *flags: str) -> Iterator[Server]
             f'[serve]\nthreads = {args.threads}\ncache_size = "{args.cache}"\n'
         )
         run([args.cluster, "import", model, "--name", "measured", *flags], folder)
-        with started(
-            lambda port: [args.cluster, "serve", "measured", "--listen", f"127.0.0.1:{port}"],
-            folder,
-        ) as it:
+        [stored] = Path(folder).rglob("model.json")
+        serve = [args.cluster, "--config", "cluster.toml", "serve", stored.parent, "--listen"]
+        with started(lambda port: [*serve, f"127.0.0.1:{port}"], folder) as it:
             yield it
 
 
