@@ -52,7 +52,7 @@ def cluster(args: argparse.Namespace, *words: str) -> list[dict[str, Any]]:
 
 
 def order(samples: int) -> list[int]:
-    """Of the first epoch, as in trainer/src/train/order.rs."""
+    """Of the first epoch, as in training/trainer/src/train/order.rs."""
     key = SEED.to_bytes(8, "little") + bytes(8)
     stream = blake3.blake3(key, derive_key_context="cohort 2026 sample order").digest(8 * samples)
     found = list(range(samples))

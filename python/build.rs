@@ -4,7 +4,7 @@ use std::path::Path;
 use std::{env, fs, io};
 
 /// The one file of the package that is elsewhere.
-const XGBOOST: &str = "../sagemaker/src/xgboost.py";
+const XGBOOST: &str = "../frontends/sagemaker/src/xgboost.py";
 
 fn main() -> io::Result<()> {
     println!("cargo:rerun-if-changed=cohort");

@@ -358,12 +358,22 @@ fn the_buckets_are_those_of_the_store_if_it_is_s3() {
     assert!(trained.stdout.contains("model.joblib"), "{trained:?}");
     assert!(trained.stdout.ends_with("prediction setosa"), "{trained:?}");
     let script = repository("tests/cluster/sagemaker/channels.py");
-    client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
+    let [script, at] = [&script, &dir].map(|path| path.to_str().expect("UTF-8"));
+    client(&python, &dir, &[script, env!("CARGO_BIN_EXE_cluster"), at]).expect_code(0);
 }
 
 #[test]
 fn every_operation_refuses_wrong_requests() {
-    check("operations");
+    let Some(python) = python("COHORT_MOTO_SERVER") else { return };
+    // The script expects `sagemaker/` beside `docs/` and `tests/`.
+    let root = scratch();
+    for path in ["frontends/sagemaker", "docs", "tests"].map(repository) {
+        let link = root.join(path.file_name().expect("a name"));
+        std::os::unix::fs::symlink(path, link).expect("a link");
+    }
+    let (dir, script) = (root.join("c"), root.join("tests/cluster/sagemaker/operations.py"));
+    let _up = up_with_slots(&dir, 2, &[]);
+    client(&python, &dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 }
 
 #[test]

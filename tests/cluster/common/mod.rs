@@ -32,7 +32,7 @@ pub fn cluster() -> Command {
 
 /// A file of the repository.
 pub fn repository(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the root").join(path)
 }
 
 /// A folder that is deleted when this is dropped.

@@ -1,4 +1,4 @@
-//! What a release offered keeps working. cli/src/args/offered.rs checks the commands and flags.
+//! What a release offered keeps working. frontends/cli/src/args/offered.rs checks the commands and flags.
 
 mod json;
 mod list;

@@ -27,7 +27,7 @@ PROGRAM, FOLDER, *KINDS = sys.argv[1:]
 SOURCE = Path(FOLDER, "source")
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
-MODEL = json.loads((ROOT / "sagemaker/src/api-model.json").read_text())
+MODEL = json.loads((ROOT / "frontends/sagemaker/src/api-model.json").read_text())
 ACCESS = json.loads(Path(FOLDER, "cluster/client.json").read_text())
 GUARD_SECONDS = 60
 ROLES = ["viewer", "member", "approver", "administrator"]
@@ -277,7 +277,7 @@ def check_complete(rows):
         wanted.add(f"{front} {method} {path.removeprefix('/api/2.0/')}")
     names = re.findall(r'Self::\w+[^=\n]* => "([a-z-]+)"', source("api/src/protocol/command.rs"))
     wanted |= {f"command {name}" for name in names}
-    for path, handlers in re.findall(r'\.route\(\s*"(.*?)",(.*)', source("console/src/lib.rs")):
+    for path, handlers in re.findall(r'\.route\(\s*"(.*?)",(.*)', source("frontends/console/src/lib.rs")):
         methods = re.findall(r"\b(get|post|put|patch|delete)\(", handlers)
         wanted |= {f"console {method.upper()} {path}" for method in methods}
     assert len(names) > 20 and "console GET /runs" in wanted and "cli jobs" in wanted, wanted

@@ -215,7 +215,7 @@ fn no_route_disappears() {
     }
 
     let keys = ask_json(&dir, &["env", "--user", "user"]).expect_code(0).last_json();
-    let model = fs::read(repository("sagemaker/src/api-model.json")).expect("the model");
+    let model = fs::read(repository("frontends/sagemaker/src/api-model.json")).expect("the model");
     let model: Value = serde_json::from_slice(&model).expect("JSON");
     let own = model["operations"].as_object().expect("operations").keys();
     let own = own.map(|name| ("sagemaker", name.as_str(), "/"));

@@ -145,7 +145,7 @@ impl Client {
         self.folder.join(SDK_FILE)
     }
 
-    /// `client.json` is read by `cli/src/context.rs`.
+    /// `client.json` is read by `frontends/cli/src/context.rs`.
     pub(super) fn write(&self) -> io::Result<()> {
         fs::create_dir_all(self.folder.join("bin"))?;
         // The processes of a replica share the folder.

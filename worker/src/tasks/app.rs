@@ -137,7 +137,7 @@ impl App {
         })))
     }
 
-    /// `client.json` is read by `cli/src/context.rs`. The settings of the store can contain keys.
+    /// `client.json` is read by `frontends/cli/src/context.rs`. The settings of the store can contain keys.
     fn write(&self, shared: &Surroundings) -> io::Result<()> {
         let (bin, settings) = (self.0.join("bin"), self.0.join("store.toml"));
         let _ = fs::remove_dir_all(&self.0);

@@ -1,1 +1,1 @@
-"""XGBoost, on one or several instances. Its `__main__.py` is `sagemaker/src/xgboost.py`."""
+"""XGBoost, on one or several instances. Its `__main__.py` is `frontends/sagemaker/src/xgboost.py`."""

@@ -1,4 +1,4 @@
-//! Names a metric as CloudWatch does, and asks for its values. `client/src/statistics` reads them.
+//! Names a metric as CloudWatch does, and asks for its values. `frontends/client/src/statistics` reads them.
 
 use std::collections::BTreeMap;
 use std::fmt;

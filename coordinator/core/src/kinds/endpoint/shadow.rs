@@ -1,4 +1,4 @@
-//! The shadow variant gets copies of requests, and nobody gets its answers. `gateway/src/shadow.rs` compares them.
+//! The shadow variant gets copies of requests, and nobody gets its answers. `serve/gateway/src/shadow.rs` compares them.
 
 use api::ids::Name;
 use serde::{Deserialize, Serialize};

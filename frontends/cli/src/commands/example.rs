@@ -1,0 +1,168 @@
+//! `cluster example`: writes an example that runs without a checkout.
+//!
+//! The files are those of the repository's `examples/`. `frontends/cli/examples` is a link to them, because
+//! `cargo package` takes only what is inside of the crate.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+
+use api::ExitClass;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::args::{self, Global};
+use crate::error::{CliError, Context, Result};
+use crate::output;
+
+#[derive(Serialize)]
+struct Example {
+    name: &'static str,
+    description: &'static str,
+    /// Paths in the written folder, with their contents.
+    #[serde(skip)]
+    files: &'static [(&'static str, &'static [u8])],
+    /// The commands that run it from its folder.
+    #[serde(skip)]
+    next: &'static [&'static str],
+}
+
+/// Embeds files of the folder `$from` in `examples/`, to be written below `$to`.
+macro_rules! files {
+    ($($from:literal => $to:literal: [$($file:literal),+]),+) => {
+        &[$($((
+            concat!($to, $file),
+            include_bytes!(concat!("../../examples/", $from, "/", $file)),
+        )),+),+]
+    };
+}
+
+// `rust-lm` is missing because it trains on the sources of the crates in the repository's Cargo.lock.
+const EXAMPLES: &[Example] = &[
+    Example {
+        name: "digits",
+        description: "classify handwritten digits; includes the data and trains in seconds",
+        files: files!("digits" => "": [
+            "README.md", "job.toml", "train.csv.gz", "validation.csv.gz", "sample.json", "prepare.py"
+        ]),
+        next: &[
+            UP,
+            "cluster submit job.toml --follow",
+            "cluster deploy digits",
+            "cluster predict digits --input sample.json",
+        ],
+    },
+    Example {
+        name: "chat",
+        description: "fine-tune a small language model with LoRA, deploy it and talk to it; downloads 270 MB",
+        files: files!("chat" => "": ["README.md", "job.toml", "train.jsonl", "questions.txt", "run.sh"]),
+        next: &["bash run.sh"],
+    },
+    Example {
+        name: "churn",
+        description: "a pipeline: prepare data, tune XGBoost, register, approve, deploy, monitor and score; needs Python",
+        files: files!("churn" => "": [
+            "README.md", "pipeline.toml", "customers.csv.gz", "customer.csv", "prepare.py", "train.py",
+            "requirements.txt", "traffic.py", "exports/README.md"
+        ]),
+        next: &[
+            "cluster up --slots 4    # keeps running; use a second terminal in this folder",
+            "cluster pipeline run pipeline.toml",
+        ],
+    },
+    Example {
+        name: "flow",
+        description: "prepare a table, train on it, and serve the model with the flow in front; needs Python",
+        files: files!("flow" => "": ["flow.toml", "job.toml"], "churn" => "": ["customers.csv.gz", "customer.csv"]),
+        next: &[
+            UP,
+            "cluster flow run flow.toml --output tables",
+            "cluster submit job.toml --follow",
+            "cluster combine customers leaving --name churn-raw",
+            "cluster deploy churn-raw",
+            "cluster predict churn-raw --input customer.csv",
+        ],
+    },
+    Example {
+        name: "fashion-mnist",
+        description: "classify images of clothing; needs the Debian package dataset-fashion-mnist",
+        files: files!("fashion-mnist" => "": ["README.md", "job.toml"]),
+        next: &["sudo apt-get install dataset-fashion-mnist", "cluster submit --local job.toml"],
+    },
+    Example {
+        name: "pytorch",
+        description: "run a script for torchrun on two ranks; needs PyTorch",
+        files: files!("pytorch" => "": ["train.py"]),
+        next: &["cluster run --local --ranks 2 -- python3 train.py"],
+    },
+    Example {
+        name: "sklearn",
+        description: "train and serve a scikit-learn script written for SageMaker; needs Python",
+        files: files!("sklearn" => "": ["train.py", "iris.csv", "requirements.txt"]),
+        next: &[
+            UP,
+            "cluster run --name iris --sagemaker --data train=iris.csv --requirements requirements.txt \
+             -- python train.py --max-depth 3",
+            "cluster deploy iris",
+        ],
+    },
+    Example {
+        name: "sagemaker",
+        description: "train and serve through the SageMaker API; needs boto3 or the SageMaker SDK",
+        // The scripts look for `../sklearn`.
+        files: files!(
+            "sagemaker" => "scripts/": ["boto.py", "sdk.py", "v3.py"],
+            "sklearn" => "sklearn/": ["train.py", "iris.csv", "requirements.txt"]
+        ),
+        next: &[UP, "eval \"$(cluster env)\"", "python3 scripts/boto.py"],
+    },
+];
+
+const UP: &str = "cluster up --slots 2    # keeps running; use a second terminal in this folder";
+
+/// Writes the example, or lists all of them.
+pub fn example(global: &Global, args: &args::Example) -> Result<()> {
+    let Some(name) = &args.name else {
+        let row = |example: &Example| vec![example.name.into(), example.description.into()];
+        output::list(global, EXAMPLES, &["name", "description"], row, "");
+        return Ok(());
+    };
+    let example = EXAMPLES.iter().find(|example| example.name == name).ok_or_else(|| {
+        let names: Vec<_> = EXAMPLES.iter().map(|example| example.name).collect();
+        CliError::usage(format!("unknown example `{name}`; expected one of {}", names.join(", ")))
+    })?;
+    let folder = args.output.as_deref().unwrap_or(Path::new(name));
+    write(example, folder)?;
+
+    let folder = folder.to_string_lossy();
+    let files: Vec<_> = example.files.iter().map(|(path, _)| path).collect();
+    let document = json!({ "name": name, "folder": folder, "files": files, "next": example.next });
+    let text = format!(
+        "wrote {} to {folder}. To run the example:\n\n  cd {}\n  {}",
+        output::count(files.len(), "file"),
+        shlex::try_quote(&folder).unwrap_or_else(|_| folder.clone()),
+        example.next.join("\n  "),
+    );
+    output::result(global, &document, &text);
+    Ok(())
+}
+
+/// Writes nothing if one of the files exists.
+fn write(example: &Example, folder: &Path) -> Result<()> {
+    let files = || example.files.iter().map(|(path, bytes)| (folder.join(path), bytes));
+    if let Some((path, _)) = files().find(|(path, _)| path.symlink_metadata().is_ok()) {
+        let message = format!("`{}` already exists", path.display());
+        return Err(CliError::new(ExitClass::Conflict, message)
+            .with_hint("choose another folder with --output"));
+    }
+    if folder.is_file() {
+        return Err(CliError::usage(format!("`{}` is a file, not a folder", folder.display()))
+            .with_hint("choose another folder with --output"));
+    }
+    for (path, bytes) in files() {
+        fs::create_dir_all(path.parent().unwrap_or(folder))
+            .and_then(|()| File::create_new(&path)?.write_all(bytes))
+            .or_usage(format!("cannot write `{}`", path.display()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,127 @@
+//! Compares clap's tree of commands with tests/releases/offered.txt and docs/reference/commands.md.
+
+#[path = "../../../../tests/cluster/offered/list.rs"]
+mod list;
+
+use std::collections::BTreeSet;
+
+use clap::{Arg, Command, CommandFactory};
+
+use super::Cli;
+
+/// Every command for users with its full name, and with the arguments that it does not inherit.
+fn commands() -> Vec<(String, Command, Vec<Arg>)> {
+    fn visit(
+        name: String,
+        command: &Command,
+        inherited: &[Arg],
+        all: &mut Vec<(String, Command, Vec<Arg>)>,
+    ) {
+        let is_own = |arg: &&Arg| {
+            !inherited.iter().any(|other| other.is_global_set() && other.get_id() == arg.get_id())
+                && (inherited.is_empty() || !["help", "version"].contains(&arg.get_id().as_str()))
+        };
+        let own = command.get_arguments().filter(is_own).cloned().collect();
+        all.push((name.clone(), command.clone(), own));
+        let arguments: Vec<Arg> = command.get_arguments().cloned().collect();
+        for sub in
+            command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
+        {
+            visit(format!("{name} {}", sub.get_name()), sub, &arguments, all);
+        }
+    }
+    let (mut root, mut all) = (Cli::command(), Vec::new());
+    root.build();
+    visit("cluster".to_owned(), &root, &[], &mut all);
+    all
+}
+
+fn flags(arg: &Arg) -> Vec<String> {
+    let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
+    let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+    shorts.map(|short| format!("-{short}")).chain(longs.map(|long| format!("--{long}"))).collect()
+}
+
+#[test]
+fn no_command_flag_or_value_disappears() {
+    let mut found = BTreeSet::new();
+    for (name, _, arguments) in commands() {
+        for arg in arguments {
+            // The name of a positional argument may change, but its position may not.
+            let position = arg.get_index().map(|index| format!("<{index}>"));
+            for flag in flags(&arg).into_iter().chain(position) {
+                for value in arg.get_possible_values() {
+                    let values = value.get_name_and_aliases();
+                    found.extend(values.map(|value| format!("{name} {flag} = {value}")));
+                }
+                found.extend(arg.get_env().map(|env| format!("{name} {flag} ${}", env.display())));
+                found.insert(format!("{name} {flag}"));
+            }
+        }
+        found.insert(name);
+    }
+    list::compare("command", &found);
+}
+
+/// clap removes the final period.
+fn sentence(text: Option<&clap::builder::StyledStr>) -> String {
+    let text = text.map(ToString::to_string).unwrap_or_default();
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    if text.is_empty() || text.ends_with('.') { text } else { text + "." }
+}
+
+fn row(arg: &Arg) -> String {
+    let has_value = arg.get_action().takes_values();
+    let value = arg.get_value_names().filter(|_| has_value).unwrap_or_default().join(" ");
+    let name = format!("{} {value}", flags(arg).join(", "));
+    let mut text = sentence(arg.get_help());
+    let values = arg.get_possible_values();
+    if values.iter().any(|value| value.get_help().is_some()) {
+        for value in values {
+            text += &format!("<br>`{}`: {}", value.get_name(), sentence(value.get_help()));
+        }
+    } else if !values.is_empty() {
+        let names: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
+        text += &format!(" One of `{}`.", names.join("`, `"));
+    }
+    if let Some(variable) = arg.get_env() {
+        text += &format!(" Variable: `{}`.", variable.display());
+    }
+    let defaults: Vec<_> =
+        arg.get_default_values().iter().map(|one| one.to_string_lossy()).collect();
+    let default = match defaults.is_empty() || !has_value {
+        true if arg.is_required_set() => "required".to_owned(),
+        true => String::new(),
+        false => format!("`{}`", defaults.join(",")),
+    };
+    format!("| `{}` | {default} | {} |\n", name.trim(), text.replace('|', "\\|"))
+}
+
+#[test]
+fn the_page_of_commands_is_current() {
+    let mut page = "# Commands and options\n\nGenerated from the program; `cluster COMMAND --help` prints the same. \
+                    The options of `cluster` apply to every command.\n[json.md](json.md) lists the fields that `--json` prints.\n"
+        .to_owned();
+    for (name, mut command, arguments) in commands() {
+        let usage = command.render_usage().to_string();
+        let (usage, about) = (usage.trim_start_matches("Usage: "), sentence(command.get_about()));
+        page += &format!("\n## `{name}`\n\n{about}\n\n```text\n{usage}\n```\n");
+        if !arguments.is_empty() {
+            page += "\n| argument | default | meaning |\n|---|---|---|\n";
+            page.extend(arguments.iter().map(row));
+        }
+        let subs: Vec<_> = command
+            .get_subcommands()
+            .filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
+            .collect();
+        if !subs.is_empty() {
+            page += "\n| command | what it does |\n|---|---|\n";
+        }
+        for sub in subs {
+            let anchor = format!("{name} {}", sub.get_name()).replace(' ', "-");
+            page +=
+                &format!("| [`{}`](#{anchor}) | {} |\n", sub.get_name(), sentence(sub.get_about()));
+        }
+    }
+    list::compare_page("docs/reference/commands.md", &page);
+}
