@@ -40,7 +40,7 @@ pub use kind::{Action, AnyKind, Envelope, Kind, Plan, RecordOf, Row};
 pub use view::{Observation, View};
 
 /// All kinds.
-pub const KINDS: &[&dyn AnyKind] = &[
+pub static KINDS: &[&dyn AnyKind] = &[
     // Workloads: the engine in `leader/` runs their processes.
     &workload::Job,
     &workload::Replicas,
