@@ -72,7 +72,7 @@ impl Index {
         if query.filter.iter().any(|condition| condition.field == "experiment") {
             let records = raft.records();
             self.reach(needed(&records, &[KIND_EXPERIMENT, KIND_NAME])).await?;
-            experiments::resolve_titles(&records, &mut query).map_err(|why| refused(why, false))?;
+            experiments::resolve_titles(&records, &mut query).map_err(refused)?;
         }
         let query = Checked::new(&query, &self.cluster_id).map_err(Status::invalid_argument)?;
         let mut kinds: Vec<&str> =

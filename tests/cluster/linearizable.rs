@@ -104,7 +104,7 @@ async fn call(
         match client.apply::<Flow>(name, &spec, BTreeMap::new(), expected).await {
             // The answer to a repeated request, whose record was deleted meanwhile.
             Ok(_) | Err(ClientError::NotFound(_)) => Some(true),
-            Err(ClientError::Conflict(text)) if text.contains("already exists") => Some(false),
+            Err(ClientError::Exists(_)) => Some(false),
             Err(_) => None,
         }
     };
@@ -201,7 +201,10 @@ async fn run(seed: u64, faults: u64) -> String {
         let new = Member { node: NodeId(4), address };
         sleep(delay).await;
         while let Err(error) = admin.change_members(Some(&new), Some(old), |_| {}).await {
-            let is_refused = matches!(error, ClientError::Conflict(_) | ClientError::Invalid(_));
+            let is_refused = matches!(
+                error,
+                ClientError::Exists(_) | ClientError::Conflict(_) | ClientError::Invalid(_)
+            );
             assert!(!is_refused || error.to_string().contains("is needed"), "{error}");
             sleep(Duration::from_millis(100)).await;
         }

@@ -176,7 +176,10 @@ pub enum Refusal {
     /// There is no such job, model or endpoint.
     #[error("{0}")]
     NotFound(String),
-    /// The name is taken or the state does not allow it.
+    /// A record of this name exists.
+    #[error("{0}")]
+    Exists(String),
+    /// The state does not allow it.
     #[error("{0}")]
     Conflict(String),
     /// The request itself is wrong.

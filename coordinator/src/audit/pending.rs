@@ -142,9 +142,13 @@ impl Attempt {
     pub(crate) fn refused(self, records: &Records, sink: &Sink, refusal: &Refusal) {
         let reason = match refusal {
             Refusal::Denied(denied) => denied.message.as_str(),
-            Refusal::Conflict(why) | Refusal::Invalid(why) if !self.may_quote => why.as_str(),
+            Refusal::Exists(why) | Refusal::Conflict(why) | Refusal::Invalid(why)
+                if !self.may_quote =>
+            {
+                why.as_str()
+            }
             Refusal::NotFound(_) => "not found",
-            Refusal::Conflict(_) => "not possible in the present state",
+            Refusal::Exists(_) | Refusal::Conflict(_) => "not possible in the present state",
             Refusal::Invalid(_) => "not valid",
             Refusal::Unavailable(_) => return,
         };

@@ -85,7 +85,7 @@ impl Admission {
         if self.applied == records.applied() {
             return Ok(());
         }
-        let found = find(records, run).map_err(|fault| refused(fault.into(), false))?;
+        let found = find(records, run).map_err(|fault| refused(fault.into()))?;
         let missing = || Status::not_found(format!("there is no run with the id `{run:.80}`"));
         let Versioned { version, json } = found.ok_or_else(missing)?;
         if self.version != version {
@@ -96,7 +96,7 @@ impl Admission {
             self.version = version;
             self.learn(metrics.into_keys());
         }
-        check_active(&records.clone(), run, &self.tracking).map_err(|it| refused(it, false))?;
+        check_active(&records.clone(), run, &self.tracking).map_err(refused)?;
         self.applied = records.applied();
         Ok(())
     }

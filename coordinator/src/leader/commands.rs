@@ -80,7 +80,7 @@ impl Commands {
                 let mut all = self.index.all(&self.raft, kind.clone(), id_prefix.clone()).await?;
                 let records = self.raft.records();
                 all.retain(|found| rights.sees(&records, kind, &found.json));
-                records.sound().map_err(|fault| refused(fault.into(), false))?;
+                records.sound().map_err(|fault| refused(fault.into()))?;
                 return reply(to_json(&all.iter().map(recorded).collect::<Result<Vec<_>, _>>()?));
             }
             Command::Query(query) => {
@@ -164,7 +164,7 @@ impl Commands {
             return Ok(());
         };
         let id = first.record["id"].as_str().unwrap_or_default();
-        Err(refused(Project::not_empty(project, &first.kind, id), false))
+        Err(refused(Project::not_empty(project, &first.kind, id)))
     }
 
     async fn get(
@@ -178,14 +178,14 @@ impl Commands {
         let records = self.raft.records();
         let key = entrance.find(rights, "get", |records| match kind {
             KIND_WORKLOAD => Ok(find_any(records, id)?.0),
-            KIND_ANY_RUN => run::find(records, id).map_err(|why| refused(why, false)),
+            KIND_ANY_RUN => run::find(records, id).map_err(refused),
             _ => find(records, kind, id),
         })?;
         let found = leadership.journal.get(&key).await?;
         let mut answer = listed(&key, &found)?;
         if kind == KIND_ANY_RUN {
             let inherited = run::is_in_discarded(&records, &found.json);
-            answer.is_discarded = inherited.map_err(|why| refused(why, false))?;
+            answer.is_discarded = inherited.map_err(refused)?;
         }
         reply(to_json(&answer))
     }

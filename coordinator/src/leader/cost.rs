@@ -29,7 +29,7 @@ pub(crate) async fn report(
     let report = store::off_runtime(move || async move {
         spending::report(&records, &request, now, &|project| is_shown(&rights, project))
     });
-    Ok(Report { idle, ..report.await.map_err(|why| refused(why, false))? })
+    Ok(Report { idle, ..report.await.map_err(refused)? })
 }
 
 /// What the rules would do now. `tried`: other rules than those of the caller's project.
@@ -46,6 +46,6 @@ pub(crate) async fn dry_run(
     };
     rules.retain(|project, _| is_shown(rights, project));
     let found = crate::cleanup::candidates(raft, rules).await;
-    let (_, all) = found.map_err(|why| refused(why, false))?;
+    let (_, all) = found.map_err(refused)?;
     Ok(all.into_iter().map(|one| one.item).collect())
 }

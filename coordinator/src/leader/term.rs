@@ -431,7 +431,6 @@ impl Term {
             return self.reply(reply, to_json(&())).map(|()| false);
         }
         self.attempt = Attempt::of(&caller, &command).filter(|_| is_new);
-        let is_submission = matches!(command, Command::Submit { .. });
         let is_deletion = matches!(command, Command::Delete { .. });
         let mut has_written = false;
         // A repeated request is answered with the record of the first attempt.
@@ -439,7 +438,7 @@ impl Term {
             let decided =
                 self.decide(Input::Command { caller, command }, Some(request_id.clone()))?;
             if let Some(Err(refusal)) = decided.reply {
-                let status = refused(refusal, is_submission);
+                let status = refused(refusal);
                 // Another copy of the request may still be on its way, and arrive when it would succeed.
                 if let Some(refusal) = remember(&status).filter(|_| !decided.has_written) {
                     self.commit(refusal, Some(request_id))?;

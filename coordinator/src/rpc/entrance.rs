@@ -111,7 +111,7 @@ impl Entrance {
     ) -> Status {
         let who = crate::audit::who_is_refused(&self.raft.records(), caller, what, target);
         self.audit.refused(who, what, target, &denied.message);
-        refused(denied.into(), false)
+        refused(denied.into())
     }
 
     /// The rights of a caller that is no key for an endpoint.
@@ -132,7 +132,7 @@ impl Entrance {
         action: Action<'_>,
     ) -> Result<(), Status> {
         let Err(denied) = rights.allow(records, action) else { return Ok(()) };
-        records.sound().map_err(|fault| refused(fault.into(), false))?;
+        records.sound().map_err(|fault| refused(fault.into()))?;
         let target = match action {
             Action::Record(_, kind, id) => format!("{kind}/{id}"),
             Action::Workload(_, id) => format!("run/{id}"),

@@ -48,7 +48,7 @@ pub(crate) async fn change(
         return Err(Status::unavailable(text));
     }
     let seen = look(peers, &members, change.add.as_ref()).await;
-    let step = members.step(&change, peers.node, &seen).map_err(|why| refused(why, false))?;
+    let step = members.step(&change, peers.node, &seen).map_err(refused)?;
     let text = match step {
         Step::Done => return Ok(pb::ChangeMembersReply { done: true, text: String::new() }),
         Step::Wait(text) => text,

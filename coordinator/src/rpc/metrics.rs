@@ -207,7 +207,7 @@ fn read<T: DeserializeOwned>(
     name: &str,
 ) -> Result<Option<T>, Status> {
     let found = locate(records, kind, name).and_then(|key| records.get(kind, &key.id));
-    records.sound().map_err(|fault| refused(fault.into(), false))?;
+    records.sound().map_err(|fault| refused(fault.into()))?;
     found.map(|found| serde_json::from_slice(&found.json).map_err(internal)).transpose()
 }
 

@@ -36,14 +36,14 @@ pub(crate) fn to_json<T: Serialize>(answer: &T) -> Result<Vec<u8>, Status> {
 
 /// The key of the record with this name or id.
 pub(crate) fn find(records: &Records, kind: &str, text: &str) -> Result<RecordKey, Status> {
-    coordinator_core::find(records, kind, text).map_err(|refusal| refused(refusal, false))
+    coordinator_core::find(records, kind, text).map_err(refused)
 }
 
 /// A record by its key.
 pub(crate) fn get(records: &Records, key: &RecordKey) -> Result<Versioned, Status> {
     let records = records.clone();
     let found = records.get(&key.kind, &key.id);
-    records.sound().map_err(|fault| refused(fault.into(), false))?;
+    records.sound().map_err(|fault| refused(fault.into()))?;
     let gone = || Status::not_found(format!("{} `{}` was deleted meanwhile", key.kind, key.id));
     found.ok_or_else(gone)
 }

@@ -30,11 +30,11 @@ pub(crate) fn leadership_lost() -> Status {
     Status::unavailable("this coordinator no longer leads: try again")
 }
 
-/// A refusal of the core; `taken`: because the name is in use.
-pub(crate) fn refused(refusal: Refusal, taken: bool) -> Status {
+/// A refusal of the core.
+pub(crate) fn refused(refusal: Refusal) -> Status {
     match refusal {
         Refusal::NotFound(text) => Status::not_found(text),
-        Refusal::Conflict(text) if taken => Status::already_exists(text),
+        Refusal::Exists(text) => Status::already_exists(text),
         Refusal::Conflict(text) => Status::failed_precondition(text),
         Refusal::Invalid(text) => Status::invalid_argument(text),
         Refusal::Denied(denied) if denied.is_unknown => Status::unauthenticated(denied.message),

@@ -100,7 +100,7 @@ impl ClusterClient {
     /// the record.
     ///
     /// # Errors
-    /// `Conflict` if the name is taken, `NotFound` if the model does not exist, `Invalid` for a
+    /// `Exists` if the name is taken, `NotFound` if the model does not exist, `Invalid` for a
     /// wrong specification.
     pub async fn submit<S>(&self, spec: &S) -> Result<Workload<S>, ClientError>
     where

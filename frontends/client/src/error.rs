@@ -31,7 +31,10 @@ pub enum ClientError {
     /// There is no such record.
     #[error("{0}")]
     NotFound(String),
-    /// The name is taken, or the state does not allow it.
+    /// A record of this name exists.
+    #[error("{0}")]
+    Exists(String),
+    /// The state does not allow it.
     #[error("{0}")]
     Conflict(String),
     /// The request is wrong.
@@ -60,7 +63,7 @@ impl ClientError {
             }
             Self::Denied(_) => ExitClass::Denied,
             Self::NotFound(_) => ExitClass::NotFound,
-            Self::Conflict(_) => ExitClass::Conflict,
+            Self::Exists(_) | Self::Conflict(_) => ExitClass::Conflict,
             Self::Invalid(_) | Self::Connect(_) | Self::NoAddress => ExitClass::Usage,
             Self::Random(_) | Self::Protocol(_) => ExitClass::Internal,
         }
@@ -78,7 +81,8 @@ impl ClientError {
             }
             Code::Unauthenticated | Code::PermissionDenied => Self::Denied(text),
             Code::NotFound => Self::NotFound(text),
-            Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted => Self::Conflict(text),
+            Code::AlreadyExists => Self::Exists(text),
+            Code::FailedPrecondition | Code::Aborted => Self::Conflict(text),
             Code::InvalidArgument | Code::OutOfRange | Code::ResourceExhausted => {
                 Self::Invalid(text)
             }

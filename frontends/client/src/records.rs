@@ -22,7 +22,7 @@ impl ClusterClient {
         Ok(self.get(K::NAME, name).await?.1)
     }
 
-    /// Creates a record, or replaces its specification. `Conflict` if it is not as `expected`.
+    /// Creates a record, or replaces its specification. `Exists` or `Conflict` if it is not as `expected`.
     pub async fn apply<K: Kind>(
         &self,
         name: Name,

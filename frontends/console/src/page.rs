@@ -180,7 +180,7 @@ impl From<ClientError> for Problem {
     fn from(error: ClientError) -> Self {
         let status = match error {
             ClientError::NotFound(_) => StatusCode::NOT_FOUND,
-            ClientError::Conflict(_) => StatusCode::CONFLICT,
+            ClientError::Exists(_) | ClientError::Conflict(_) => StatusCode::CONFLICT,
             ClientError::Invalid(_) => StatusCode::BAD_REQUEST,
             ClientError::Denied(_) => StatusCode::FORBIDDEN,
             ClientError::Protocol(_) => StatusCode::INTERNAL_SERVER_ERROR,

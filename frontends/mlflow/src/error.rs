@@ -84,7 +84,9 @@ impl From<ClientError> for Error {
             | ClientError::Unavailable(_) => Code::TemporarilyUnavailable,
             ClientError::Denied(_) => Code::PermissionDenied,
             ClientError::NotFound(_) => Code::ResourceDoesNotExist,
-            ClientError::Conflict(_) | ClientError::Invalid(_) => Code::InvalidParameterValue,
+            ClientError::Exists(_) | ClientError::Conflict(_) | ClientError::Invalid(_) => {
+                Code::InvalidParameterValue
+            }
             _ => Code::InternalError,
         };
         Self::new(code, error.to_string())

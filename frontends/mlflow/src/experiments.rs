@@ -142,7 +142,7 @@ fn location(fields: &Fields) -> Result<Option<String>> {
 async fn name(client: &ClusterClient, edit: ExperimentEdit) -> Result<Experiment> {
     let title = shown(edit.title.as_deref().unwrap_or_default());
     match client.edit_experiment(edit).await {
-        Err(ClientError::Conflict(_)) => Err(Error::new(
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(Error::new(
             Code::ResourceAlreadyExists,
             format!(
                 "Experiment(name={title}) already exists. A deleted experiment keeps its name."

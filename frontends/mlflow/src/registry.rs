@@ -130,7 +130,7 @@ async fn recorded(client: &ClusterClient, fields: &Fields) -> Result<Name> {
             .apply::<ModelGroup>(name.clone(), &spec, BTreeMap::new(), Expected::Absent)
             .await
         {
-            Ok(_) | Err(ClientError::Conflict(_)) => {}
+            Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -174,7 +174,7 @@ async fn create(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Va
     }
     let spec = ModelGroupSpec { title: title.to_owned(), description, ..ModelGroupSpec::default() };
     match client.create_group(spec, tags).await {
-        Err(ClientError::Conflict(_)) => Err(taken(title)),
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(taken(title)),
         created => whole(&client, &created?).await,
     }
 }
@@ -208,7 +208,7 @@ async fn rename(Caller { client, .. }: Caller, fields: Fields) -> Result<Json<Va
         return Err(taken(new));
     }
     match change(&client, &name, |spec| spec.title = new.to_owned()).await {
-        Err(ClientError::Conflict(_)) => Err(taken(new)),
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(taken(new)),
         changed => whole(&client, &changed?).await,
     }
 }

@@ -82,7 +82,7 @@ pub(crate) async fn answer(
             let apply = resources::new::<Optimization>(name, &spec, values::tags(request))?;
             match api.client.applied::<Optimization>(apply).await {
                 Ok(_) => Ok(json!({ "CompilationJobArn": arn })),
-                Err(ClientError::Conflict(text)) if text.contains("already exists") => {
+                Err(ClientError::Exists(_)) => {
                     let text = format!("A job with this name already exists ({arn})");
                     Err(ApiError::new("ResourceInUse", text))
                 }

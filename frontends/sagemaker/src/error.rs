@@ -44,7 +44,9 @@ impl From<client::ClientError> for ApiError {
         match error {
             client::ClientError::Invalid(text) => Self::validation(text),
             client::ClientError::NotFound(text) => Self::new("ResourceNotFound", text),
-            client::ClientError::Conflict(text) => Self::new("ResourceInUse", text),
+            client::ClientError::Exists(text) | client::ClientError::Conflict(text) => {
+                Self::new("ResourceInUse", text)
+            }
             client::ClientError::Denied(text) => Self::denied("AccessDeniedException", text),
             error => Self::unavailable(&error),
         }

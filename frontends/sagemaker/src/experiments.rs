@@ -105,12 +105,14 @@ pub(crate) async fn answer(
 async fn create(api: &Api, name: &str, request: &Value) -> Result<(), ApiError> {
     let edit = ExperimentEdit { title: Some(name.to_owned()), ..edit(request) };
     match api.client.edit_experiment(edit).await {
-        Err(ClientError::Conflict(_)) if api.client.experiment_named(name).await?.is_discarded => {
+        Err(ClientError::Exists(_) | ClientError::Conflict(_))
+            if api.client.experiment_named(name).await?.is_discarded =>
+        {
             Err(ApiError::validation(format!(
                 "Experiment '{name}' was deleted with MLflow: restore it there, or choose another name."
             )))
         }
-        Err(ClientError::Conflict(_)) => Err(taken(EXPERIMENT, name)),
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Err(taken(EXPERIMENT, name)),
         created => Ok(created.map(drop)?),
     }
 }

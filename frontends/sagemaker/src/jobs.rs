@@ -168,7 +168,7 @@ pub(crate) async fn submit(api: &Api, mut spec: Spec, noun: &str) -> Result<(), 
             tags.extend(assignment.run.clone().map(|id| ("mlflow.parentRunId".to_owned(), id)));
         }
         match api.client.submit(&spec).await {
-            Err(ClientError::Conflict(_))
+            Err(ClientError::Exists(_) | ClientError::Conflict(_))
                 if get(api, spec.kind(), name.as_str()).await?.is_some() => {}
             submitted => return assignment.complete(api, submitted?.id.as_str()).await,
         }

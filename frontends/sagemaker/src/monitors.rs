@@ -152,7 +152,7 @@ fn not_found(noun: &str, name: &str) -> ApiError {
 
 fn in_use(error: ClientError, noun: &str, name: &str) -> ApiError {
     match error {
-        ClientError::Conflict(text) if text.contains("already exists") => {
+        ClientError::Exists(_) => {
             ApiError::new("ResourceInUse", format!("{noun} '{name}' already exists"))
         }
         error => error.into(),

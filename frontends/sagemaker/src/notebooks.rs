@@ -110,9 +110,9 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, Ap
     let (id, tags, arn) = (name_of(name)?, values::tags(request), caller.arn(ARN, name));
     match api.client.apply::<Notebook>(id, &spec, tags, Expected::Absent).await {
         Ok(_) => Ok(json!({ "NotebookInstanceArn": arn })),
-        Err(ClientError::Conflict(text)) if text.contains("already exists") => Err(
-            ApiError::validation(format!("Cannot create a duplicate Notebook Instance ({arn})")),
-        ),
+        Err(ClientError::Exists(_)) => Err(ApiError::validation(format!(
+            "Cannot create a duplicate Notebook Instance ({arn})"
+        ))),
         Err(error) => Err(error.into()),
     }
 }

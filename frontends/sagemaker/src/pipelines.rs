@@ -164,7 +164,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, Ap
     let tags = values::tags(request);
     let saved =
         match api.client.apply::<Pipeline>(id_of(name)?, &spec, tags, Expected::Absent).await {
-            Err(ClientError::Conflict(text)) if text.contains("already exists") => {
+            Err(ClientError::Exists(_)) => {
                 let saved = find(api, caller, name).await?;
                 if kept(saved.spec.request.as_ref())["ClientRequestToken"]
                     != request["ClientRequestToken"]

@@ -56,10 +56,8 @@ pub(crate) async fn answer(
         "CreateInferenceRecommendationsJob" => {
             let spec = spec(api, caller, request).await?;
             let apply = resources::new::<Recommendation>(name, &spec, values::tags(request))?;
-            match api.client.applied::<Recommendation>(apply).await {
-                Err(ClientError::Conflict(text)) => Err(ApiError::new("ResourceInUse", text)),
-                applied => Ok(applied.map(|_| json!({ "JobArn": caller.arn(ARN, name) }))?),
-            }
+            api.client.applied::<Recommendation>(apply).await?;
+            Ok(json!({ "JobArn": caller.arn(ARN, name) }))
         }
         "StopInferenceRecommendationsJob" => {
             let job = find(api, name).await?;

@@ -153,7 +153,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Version, 
     }
     let arn = caller.arn("model-package", apply.name.as_str());
     match api.client.applied::<Model>(apply).await {
-        Err(ClientError::Conflict(text)) if text.contains("already exists: choose") => {
+        Err(ClientError::Exists(_)) => {
             Err(ApiError::validation(format!("Model Package already exists: {arn}")))
         }
         created => Ok(created?),

@@ -56,12 +56,10 @@ impl Kind {
         let arn = caller.arn(self.arn, name);
         match api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await {
             Ok(_) => Ok(json!({ format!("{}Arn", self.name): arn })),
-            Err(ClientError::Conflict(text)) if text.contains("already exists") => {
-                Err(ApiError::validation(format!(
-                    "Cannot create already existing {} \"{arn}\".",
-                    self.noun
-                )))
-            }
+            Err(ClientError::Exists(_)) => Err(ApiError::validation(format!(
+                "Cannot create already existing {} \"{arn}\".",
+                self.noun
+            ))),
             Err(error) => Err(error.into()),
         }
     }

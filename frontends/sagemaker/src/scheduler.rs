@@ -105,7 +105,7 @@ fn absent(message: String) -> ApiError {
 
 fn refused(error: ClientError) -> ApiError {
     match error {
-        ClientError::Conflict(text) => {
+        ClientError::Exists(text) | ClientError::Conflict(text) => {
             ApiError { status: StatusCode::CONFLICT, ..ApiError::new("ConflictException", text) }
         }
         ClientError::NotFound(text) => ApiError::validation(text),

@@ -42,7 +42,7 @@ pub(crate) async fn answer(
         "CreateTransformJob" => {
             match api.client.applied::<Transform>(apply(api, caller, request).await?).await {
                 Ok(_) => Ok(json!({ "TransformJobArn": caller.arn(ARN, name) })),
-                Err(ClientError::Conflict(text)) if text.contains("already exists") => {
+                Err(ClientError::Exists(_)) => {
                     let text = format!(
                         "Job name must be unique within an AWS account and region, and a job with this name already exists ({})",
                         caller.arn(ARN, name)

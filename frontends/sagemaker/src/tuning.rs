@@ -48,7 +48,7 @@ pub(crate) async fn answer(
         "CreateHyperParameterTuningJob" => {
             let create = Command::Apply(apply(api, caller, request).await?);
             match api.client.execute::<IgnoredAny>(&create).await {
-                Err(ClientError::Conflict(text)) if text.contains("already exists") => {
+                Err(ClientError::Exists(_)) => {
                     let text = format!(
                         "A tuning job with the name {name} already exists, or has existed: choose another name."
                     );

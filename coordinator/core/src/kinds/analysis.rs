@@ -110,7 +110,7 @@ impl Kind for Analysis {
     ) -> Result<(), Refusal> {
         if former.is_some() {
             let text = format!("analysis `{}` already exists: choose another name", record.name);
-            return Err(Refusal::Conflict(text));
+            return Err(Refusal::Exists(text));
         }
         // Such a window names a folder of the store, in which the leader writes and deletes.
         let has_cursor = record.spec.window.as_ref().is_some_and(|it| it.selects != Selects::Hours);

@@ -79,7 +79,7 @@ impl Kind for Labeling {
         // The same again ends a stop, so that its command can be resumed.
         if former.is_some_and(|former| former.spec != record.spec) {
             let text = format!("labeling job `{name}` already exists: choose another name");
-            return Err(Refusal::Conflict(text));
+            return Err(Refusal::Exists(text));
         }
         let invalid = |problem| Refusal::Invalid(format!("labeling job `{name}`: {problem}"));
         record.spec.check().map_err(invalid)

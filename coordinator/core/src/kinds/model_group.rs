@@ -137,7 +137,7 @@ pub(crate) fn checked(
         for (key, _) in records.live(ModelGroup::NAME, "") {
             if read(records, &key.id)?.is_some_and(|other| other.spec.title == spec.title) {
                 let (title, other) = (quoted(&spec.title), &key.id);
-                return Err(Refusal::Conflict(format!(
+                return Err(Refusal::Exists(format!(
                     "a group with the title {title} already exists: it is model-group `{other}`"
                 )));
             }

@@ -102,7 +102,7 @@ impl Kind for Optimization {
         let (name, spec) = (&record.name, &mut record.spec);
         if let Some(former) = former {
             let text = format!("optimization `{name}` already exists: choose another name");
-            return (former.spec == *spec).then_some(()).ok_or(Refusal::Conflict(text));
+            return (former.spec == *spec).then_some(()).ok_or(Refusal::Exists(text));
         }
         let invalid = |problem| Refusal::Invalid(format!("optimization `{name}`: {problem}"));
         spec.check().map_err(invalid)?;

@@ -168,7 +168,7 @@ impl Kind for Recommendation {
     ) -> Result<(), Refusal> {
         let name = format!("recommendation `{}`", record.name);
         if former.is_some() {
-            return Err(Refusal::Conflict(format!("{name} already exists: choose another name")));
+            return Err(Refusal::Exists(format!("{name} already exists: choose another name")));
         }
         record.spec.check().map_err(|problem| Refusal::Invalid(format!("{name}: {problem}")))?;
         record.spec.model = model::find(view.records(), &record.spec.model)?.id;

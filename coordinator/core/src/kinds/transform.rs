@@ -235,7 +235,7 @@ impl Kind for Transform {
         if let Some(former) = former {
             // The same again ends a stop, so that its command can be resumed.
             let text = format!("transform `{name}` already exists: choose another name");
-            return (former.spec == record.spec).then_some(()).ok_or(Refusal::Conflict(text));
+            return (former.spec == record.spec).then_some(()).ok_or(Refusal::Exists(text));
         }
         let invalid = |problem| Refusal::Invalid(format!("transform `{name}`: {problem}"));
         for uri in [&record.spec.batch.data, &record.spec.batch.output] {

@@ -191,7 +191,7 @@ impl Leader {
         }
         // SageMaker's clients know a job only by its name.
         if spec.request().is_some() && names::locate(records, kind, name.as_str()).is_some() {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Exists(format!(
                 "{kind} `{name}` already exists: choose another name"
             )));
         }
@@ -200,7 +200,7 @@ impl Leader {
             && records.get_live(Notebook::NAME, name.as_str()).is_some()
         {
             let text = format!("notebook `{name}` already exists: choose another name");
-            return Err(Refusal::Conflict(text));
+            return Err(Refusal::Exists(text));
         }
         let live = self.live_of(records, kind, name);
         records.sound()?;
@@ -210,7 +210,7 @@ impl Leader {
             }
             // The runs of one parent may overlap.
             Some(live) if live.parent != origin.parent || live.parent.is_none() => {
-                Err(Refusal::Conflict(format!(
+                Err(Refusal::Exists(format!(
                     "{kind} `{name}` already exists ({}): choose another name, or stop it first",
                     live.phase()
                 )))

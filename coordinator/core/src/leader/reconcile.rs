@@ -164,7 +164,10 @@ impl Leader {
             (Some(former), _) if former.parent != origin.parent && !is_open => {
                 return conflict("belongs to another record");
             }
-            (Some(_), Expected::Absent) => return conflict("already exists: choose another name"),
+            (Some(_), Expected::Absent) => {
+                let text = format!("{kind} `{name}` already exists: choose another name");
+                return Err(Refusal::Exists(text));
+            }
             (Some(former), Expected::Revision(read)) if former.revision != read => {
                 return conflict("was changed meanwhile: try again");
             }

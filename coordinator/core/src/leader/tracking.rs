@@ -101,7 +101,7 @@ impl Leader {
             Refusal::Invalid(format!("found the run id {found}, expected 32 digits of 0-9 and a-f"))
         })?;
         let taken =
-            |text: &str| Err(Refusal::Conflict(format!("run {} already exists", quoted(text))));
+            |text: &str| Err(Refusal::Exists(format!("run {} already exists", quoted(text))));
         if records.get(KIND_RUN, &log.run).is_some() || names::is_used(records, &name) {
             return taken(&log.run);
         }
@@ -228,7 +228,7 @@ impl Leader {
         let Some(id) = experiment::titled(records, title) else { return Ok(records.sound()?) };
         let note = experiment::check_active(records, &id).err().map(|why| format!("; {why}"));
         let (title, note) = (quoted(title), note.unwrap_or_default());
-        Err(Refusal::Conflict(format!(
+        Err(Refusal::Exists(format!(
             "experiment {title} already exists: choose another name{note}"
         )))
     }

@@ -827,7 +827,9 @@ impl Stage {
         match &decision.reply {
             Some(Ok(key)) => lines.push(format!("  reply {key}")),
             Some(Err(Refusal::NotFound(text))) => lines.push(format!("  not found: {text}")),
-            Some(Err(Refusal::Conflict(text))) => lines.push(format!("  conflict: {text}")),
+            Some(Err(Refusal::Exists(text) | Refusal::Conflict(text))) => {
+                lines.push(format!("  conflict: {text}"))
+            }
             Some(Err(Refusal::Invalid(text))) => lines.push(format!("  invalid: {text}")),
             Some(Err(Refusal::Denied(why))) => lines.push(format!("  denied: {why}")),
             Some(Err(Refusal::Unavailable(fault))) => lines.push(format!("  unavailable: {fault}")),

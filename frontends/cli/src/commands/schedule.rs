@@ -175,7 +175,7 @@ async fn create(global: &Global, name: Option<api::Name>, run: Child, when: When
         return change(global, name.as_str(), update).await;
     }
     match client.apply::<Schedule>(name, &spec(None), BTreeMap::new(), Expected::Absent).await {
-        Err(error @ ClientError::Conflict(_)) => {
+        Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             Err(CliError::from(error).with_hint("--update changes the schedule of this name"))
         }
         created => Ok(created.map(|record| starter::tell::<Schedule>(global, &record))?),

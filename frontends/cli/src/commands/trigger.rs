@@ -246,13 +246,13 @@ pub async fn create(global: &Global, args: &Create) -> Result<()> {
     let created =
         client.apply::<Trigger>(args.name.clone(), &spec, BTreeMap::new(), Expected::Absent);
     let mut record = match created.await {
-        Err(ClientError::Conflict(_)) if args.update => {
+        Err(ClientError::Exists(_) | ClientError::Conflict(_)) if args.update => {
             let update = |former: &mut TriggerSpec, was_stopped| {
                 *former = TriggerSpec { paused: former.paused || was_stopped, ..spec.clone() };
             };
             starter::changed::<Trigger>(&client, name, update).await?
         }
-        Err(error @ ClientError::Conflict(_)) => {
+        Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             return Err(
                 CliError::from(error).with_hint("--update replaces the trigger of this name")
             );

@@ -120,7 +120,7 @@ impl ClusterClient {
             ..Log::default()
         };
         match self.log(log).await {
-            Ok(_) | Err(ClientError::Conflict(_)) => Ok(()),
+            Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }

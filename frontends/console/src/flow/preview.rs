@@ -154,7 +154,9 @@ pub(super) async fn ask(visit: &Visit, flow: &Name, draft: &Draft, step: usize) 
             let command =
                 CommandSpec { app: true, channels, secrets: draft.secrets.clone(), ..command };
             return match visit.client.submit(&command).await {
-                Ok(_) | Err(ClientError::Conflict(_)) => Ok(Answer::Starting("submitted".into())),
+                Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => {
+                    Ok(Answer::Starting("submitted".into()))
+                }
                 Err(ClientError::Invalid(why)) => Ok(Answer::Failed(why)),
                 Err(error) => Err(error.into()),
             };

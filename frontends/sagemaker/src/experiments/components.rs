@@ -64,7 +64,7 @@ async fn create(api: &Api, name: &str, request: &Value) -> Result<Run, ApiError>
     let title = log.title.clone().or(Some(name.to_owned()));
     let alias = Some(component::alias(name));
     match api.client.log(Log { creates: true, alias, title, ..log }).await {
-        Err(conflict @ ClientError::Conflict(_)) => {
+        Err(conflict @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             Err(match optional(api.client.run(&component::alias(name)).await)? {
                 Some(run) if run.tracking.is_discarded => ApiError::validation(format!(
                     "TrialComponent '{name}' was deleted with MLflow: restore the run {} there, or choose another name.",

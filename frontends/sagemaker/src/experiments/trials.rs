@@ -77,9 +77,7 @@ async fn create(api: &Api, experiment: &str, request: &Value) -> Result<TrialRec
         .apply::<Trial>(id_of(name)?, &spec, values::tags(request), Expected::Absent)
         .await
     {
-        Err(ClientError::Conflict(text)) if text.contains("already exists") => {
-            Err(taken(TRIAL, name))
-        }
+        Err(ClientError::Exists(_)) => Err(taken(TRIAL, name)),
         created => Ok(created?),
     }
 }

@@ -147,7 +147,7 @@ async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Value, Api
     let name = name_of(&format!("query-{id}"))?;
     let command = api.client.offline_command(&api.options.store, name, work).await?;
     match api.client.submit(&CommandSpec { tags, ..command }).await {
-        Ok(_) | Err(ClientError::Conflict(_)) => Ok(reply),
+        Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => Ok(reply),
         Err(error) => Err(error.into()),
     }
 }

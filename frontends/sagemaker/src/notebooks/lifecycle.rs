@@ -33,12 +33,10 @@ pub(super) async fn answer(
             let (id, tags, arn) = (name_of(name)?, values::tags(request), caller.arn(ARN, name));
             match api.client.apply::<Lifecycle>(id, &spec, tags, Expected::Absent).await {
                 Ok(_) => Ok(json!({ format!("{NOUN}Arn"): arn })),
-                Err(ClientError::Conflict(text)) if text.contains("already exists") => {
-                    Err(ApiError::validation(format!(
-                        "Unable to create Notebook Instance Lifecycle Config {arn}. (Details: Notebook Instance \
+                Err(ClientError::Exists(_)) => Err(ApiError::validation(format!(
+                    "Unable to create Notebook Instance Lifecycle Config {arn}. (Details: Notebook Instance \
                          Lifecycle Config already exists.)"
-                    )))
-                }
+                ))),
                 Err(error) => Err(error.into()),
             }
         }

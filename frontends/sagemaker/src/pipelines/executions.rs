@@ -128,7 +128,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Run, ApiE
     let apply = start(api, caller, request).await?;
     let id = apply.name.clone();
     match api.client.applied::<PipelineRun>(apply).await {
-        Err(conflict @ ClientError::Conflict(_)) => {
+        Err(conflict @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
             match api.client.record::<PipelineRun>(id.as_str()).await {
                 Err(ClientError::NotFound(_)) => Err(refusal(conflict)),
                 found => Ok(found?),
@@ -141,7 +141,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Run, ApiE
 /// The operations on executions report no `ResourceInUse`.
 pub(super) fn refusal(error: ClientError) -> ApiError {
     match error {
-        ClientError::Conflict(text) => ApiError::validation(text),
+        ClientError::Exists(text) | ClientError::Conflict(text) => ApiError::validation(text),
         error => error.into(),
     }
 }

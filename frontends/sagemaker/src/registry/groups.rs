@@ -33,7 +33,7 @@ pub(super) async fn answer(
         let description = text(request, "ModelPackageGroupDescription").to_owned();
         let (spec, tags) = (ModelGroupSpec { description, ..new(title) }, values::tags(request));
         return match api.client.apply::<ModelGroup>(name, &spec, tags, Expected::Absent).await {
-            Err(ClientError::Conflict(text)) if text.contains("already exists") => {
+            Err(ClientError::Exists(_)) => {
                 Err(ApiError::validation(format!("Model Package Group already exists: {arn}")))
             }
             created => Ok(created.map(|_| json!({ "ModelPackageGroupArn": arn }))?),

@@ -59,7 +59,7 @@ fn registered_already(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Option<
 }
 
 fn taken(name: &Name) -> Refusal {
-    Refusal::Conflict(format!("model `{name}` already exists: choose another name"))
+    Refusal::Exists(format!("model `{name}` already exists: choose another name"))
 }
 
 /// The version that a source means, unless it needs a new one. `present`: the one that SageMaker's API shows.
@@ -103,7 +103,11 @@ pub(super) fn admit(
     let Some(edit) = edit else { return Ok(()) };
     let group = model_group::read(view.records(), model.name.as_str())?;
     if group.is_none() && !model.spec.is_unversioned {
-        model_group::checked(view.records(), &model.name, edit.group.clone(), None)?;
+        match model_group::checked(view.records(), &model.name, edit.group.clone(), None) {
+            // The title of the group is taken, not the name of the model.
+            Err(Refusal::Exists(text)) => return Err(Refusal::Conflict(text)),
+            checked => checked?,
+        };
     }
     let aliases = group.map(|group| group.status.aliases).unwrap_or_default();
     let version = super::id(model).version;

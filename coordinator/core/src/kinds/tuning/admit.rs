@@ -20,7 +20,7 @@ pub(super) fn admit(
     view: &View<'_>,
 ) -> Result<(), Refusal> {
     if former.is_some() {
-        return Err(Refusal::Conflict(format!(
+        return Err(Refusal::Exists(format!(
             "tuning `{}` already exists: choose another name; a warm start continues a search",
             record.id
         )));

@@ -142,7 +142,7 @@ pub(super) async fn create(global: &Global, args: &Create) -> Result<()> {
     let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
     let expected = if args.update || has_failed { Expected::Any } else { Expected::Absent };
     let mut record = match client.applied::<Monitor>(Apply { expected, ..wanted }).await {
-        Err(error @ ClientError::Conflict(_)) if !args.update => {
+        Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) if !args.update => {
             return Err(
                 CliError::from(error).with_hint("--update replaces the monitor of this name")
             );
