@@ -2,6 +2,9 @@
 //!
 //! Decisions are taken in `coordinator-core`. This crate gives it one input at a time, commits what it writes,
 //! and then carries out the effects.
+//!
+//! Commands are linearizable: a leader answers only after a majority has confirmed it, and remembers results and refusals by
+//! request id. Every coordinator remembers the latest changes, so a watch continues under a new leader.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,10 @@
 //!
 //! It trains nothing and knows nothing of jobs; an endpoint of the cluster is this server started
 //! by a worker. In a batch transform, the same server gets its requests from files.
+//!
+//! A program, a built-in model, a chain of models and many models under a prefix all implement the interface in `container.rs`.
+//! For many models, one Python forks a process for each, so that its memory returns, and the gateway hashes a model's name to a
+//! replica. Replicas report histograms, so that percentiles can be merged.
 
 #![forbid(unsafe_code)]
 

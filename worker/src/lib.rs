@@ -3,6 +3,10 @@
 //!
 //! All decisions are the leading coordinator's, and no tensor or GPU library is used here. While no
 //! coordinator can be reached, the ranks continue to run.
+//!
+//! It keeps important reports until the leader has committed them. It exchanges JSON lines with a rank over a socket, the rank's
+//! standard input; when that closes, the rank exits. The metric points of a process are one numbered stream, like its log: a hole
+//! in the numbers or a missing end marker is a gap, which readers state.
 
 #![deny(unsafe_code)]
 

@@ -1,4 +1,7 @@
 //! Runs language models on the processor.
+//!
+//! Requests share one batch (`scheduler.rs`), and equal prefixes share pages of 16 tokens (`pages.rs`). No sum runs across rows, so
+//! a token has the same bits in any batch. An import writes the weights in the panels of `matrix.rs`, and replicas map that file.
 
 mod attention;
 mod backend;

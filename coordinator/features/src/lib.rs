@@ -8,6 +8,7 @@
 //! repeats this writes the same files. Then a *checkpoint* replaces these steps (`flusher.rs`).
 //!
 //! The online store, SQLite or Valkey, is only a copy: the checkpoint and the journal give it again.
+//! Reads hold a lease of one second, so a former leader soon stops answering them.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,9 @@
 //!
 //! It is a client of the cluster, as the command line is, and keeps no state. Templates escape all text, and no page has a
 //! script or a style of its own, so the browser can refuse those.
+//!
+//! A page's state is in its address. A live page fetches itself again and replaces what differs; charts and logs ask for their own
+//! data. These are short requests instead of a stream, because a browser opens only six connections to a host for all its tabs.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,7 @@
 //! SageMaker SDK find it at `AWS_ENDPOINT_URL`.
 //!
 //! All services have one port. The signature of a request tells for which one it is.
+//! Requests are checked against `api-model.json`. The API is a client of the cluster: it keeps no state and decides nothing.
 
 #![forbid(unsafe_code)]
 

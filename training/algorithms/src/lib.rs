@@ -2,6 +2,9 @@
 //!
 //! An algorithm is a schema, a way to read data, a model as a list of blocks, and a predictor. It
 //! knows nothing of ranks, steps or checkpoints: the trainer does.
+//!
+//! A language model contains its adapters, so versions, rollouts and rights need nothing for them. The state of a LoRA job is only
+//! the adapter. The requests of OpenAI, TGI and DJL all become the one type in `generation.rs`.
 
 mod algorithm;
 mod base;

@@ -2,6 +2,9 @@
 //!
 //! A [`Learner`] computes what the samples of each lane contribute to a step, and applies the total. It knows nothing of
 //! ranks or checkpoints: the trainer gives it [`Lanes`], whose results have the same bits on any number of ranks.
+//!
+//! All that a learner changes is one flat buffer, so checkpoints and recovery are those of a network. Lanes combine as a sum in the
+//! fixed tree or, for sparse rows, as a list in their order. A validation is a step, too, so early stopping survives a failure.
 
 #![forbid(unsafe_code)]
 

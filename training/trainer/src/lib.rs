@@ -3,6 +3,10 @@
 //! It decides nothing about placement or generations; it does what its assignment says and reports.
 //! The numeric promise of the project lives here: the final weights depend on the job, not on the
 //! number of ranks or on how often they died.
+//!
+//! The ranks form a mesh of pipeline stages, data-parallel groups and tensor groups (`parallel/mesh.rs`). Checkpoints and models
+//! always describe whole tensors, so a job can continue on another mesh. If no other rank has the same part of the state, a rank
+//! on another host keeps a copy. That keeper applies the gradient as the owner does, so no step copies the state.
 
 mod channels;
 pub mod check;
