@@ -20,6 +20,7 @@ mod hex;
 pub mod histogram;
 pub mod ids;
 pub mod job;
+pub mod json;
 pub mod json_path;
 pub mod metrics;
 pub mod picture;

@@ -35,6 +35,15 @@ impl Entry {
         Ok(Self { kind, envelope, row, json })
     }
 
+    /// The whole record as a type.
+    ///
+    /// # Errors
+    /// If it is not a `T`.
+    pub fn record<T: serde::de::DeserializeOwned>(&self) -> serde_json::Result<T> {
+        // Not `from_str`: see `api::json`.
+        serde_json::from_slice(self.json.get().as_bytes())
+    }
+
     /// The value of a field, for a table.
     pub fn cell(&self, field: &str) -> String {
         let Record { owner, parent, tags, .. } = &self.envelope;

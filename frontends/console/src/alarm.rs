@@ -25,7 +25,7 @@ pub(crate) fn badge(state: &str) -> Markup {
 }
 
 pub(crate) fn pictures(entry: &Entry, page: &mut Page) -> Result<()> {
-    let alarm: AlarmRecord = serde_json::from_str(entry.json.get())?;
+    let alarm: AlarmRecord = entry.record()?;
     let (spec, status) = (&alarm.spec, &alarm.status);
     let changes = html! {
         @for change in status.history.iter().rev() {

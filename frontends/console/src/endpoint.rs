@@ -58,7 +58,7 @@ fn minutes(visit: &Visit) -> u64 {
 }
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let endpoint: EndpointRecord = serde_json::from_str(entry.json.get())?;
+    let endpoint: EndpointRecord = entry.record()?;
     let (name, status, shown) = (segment(&endpoint.id), &endpoint.status, minutes(visit));
     let mut rows = Vec::new();
     for variant in status.all_variants() {

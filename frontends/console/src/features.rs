@@ -24,7 +24,7 @@ fn about(feature: &Feature) -> Markup {
 }
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let group: FeatureGroupRecord = serde_json::from_str(entry.json.get())?;
+    let group: FeatureGroupRecord = entry.record()?;
     let (spec, name) = (&group.spec, title(&group));
     let id = visit.query.get("id").filter(|_| spec.online);
     let (mut record, mut mistake) = (None, None);

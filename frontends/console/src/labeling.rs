@@ -12,8 +12,7 @@ use crate::parts::{self, card};
 use crate::visit::Visit;
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Labeling> { spec, status, id, name, .. } =
-        serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Labeling> { spec, status, id, name, .. } = entry.record()?;
     let is_open = status.has_editor && matches!(status.phase, Phase::Starting | Phase::Running);
     let mut facts = vec![
         (

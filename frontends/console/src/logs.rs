@@ -169,7 +169,7 @@ pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Pag
 
 /// The log of the replicas of a model.
 pub(crate) fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let replicas: ReplicasRecord = serde_json::from_str(entry.json.get())?;
+    let replicas: ReplicasRecord = entry.record()?;
     viewer(visit, replicas.id.as_str(), &replicas.status, page)
 }
 

@@ -27,7 +27,7 @@ type Group = RecordOf<ModelGroup>;
 
 /// The page of a version.
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let version: Version = serde_json::from_str(entry.json.get())?;
+    let version: Version = entry.record()?;
     let group = visit.client.group_of(&version.name).await?;
     let (spec, status, metrics) = (&version.spec, &version.status, model::metrics(&version));
     let (serving, approval) = (model::serving(&version), model::approval(&version));
@@ -108,7 +108,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
 
 /// The page of a group.
 pub(crate) async fn group_pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let group: Group = serde_json::from_str(entry.json.get())?;
+    let group: Group = entry.record()?;
     let mut endpoints = crate::endpoint::all(visit).await?;
     endpoints.retain(|it| it.status.variants.iter().any(|one| one.spec.model.name == group.name));
     let rows = html! {

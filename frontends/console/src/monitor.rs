@@ -78,7 +78,7 @@ fn violations(found: &Findings) -> Markup {
 }
 
 pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Monitor> { id, spec, status, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Monitor> { id, spec, status, .. } = entry.record()?;
     let query = Query {
         kinds: vec![Analysis::NAME.into()],
         filter: vec![Condition::new("monitor", Operator::Equal, id.as_str())],
@@ -230,7 +230,7 @@ fn chart(name: &str, points: &[(usize, f64, bool)], runs: usize) -> Markup {
 }
 
 pub(crate) fn analysis(entry: &Entry, page: &mut Page) -> Result<()> {
-    let run: Run = serde_json::from_str(entry.json.get())?;
+    let run: Run = entry.record()?;
     let (spec, status) = (&run.spec, &run.status);
     let mut places =
         Vec::from_iter(spec.output.iter().map(|uri| ("Results", html! { code { (uri) } })));

@@ -87,7 +87,7 @@ pub(crate) async fn create(visit: Visit, form: Bytes) -> Response {
 }
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Notebook> { spec, status, id, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Notebook> { spec, status, id, .. } = entry.record()?;
     let can_open = matches!(status.phase, Phase::Queued | Phase::Starting | Phase::Running);
     page.actions = html! {
         @if can_open && visit.may_change(Notebook::NAME, &id) { a.button.primary href={ "/apps/" (id) } target="_blank" rel="noopener" { "Open JupyterLab" } }

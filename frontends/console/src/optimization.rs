@@ -14,7 +14,7 @@ use crate::parts::{self, card, path_of};
 use crate::visit::Visit;
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Optimization> { spec, status, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Optimization> { spec, status, .. } = entry.record()?;
     page.body = html! {
         @if !status.metrics.is_empty() {
             (figures(&spec, &status))

@@ -46,7 +46,7 @@ pub(crate) async fn image(
 ) -> Result<Response> {
     let model = if kind == KIND_MODEL {
         let entry = actions::find(&visit, &kind, &id).await?;
-        model::flat(&serde_json::from_str::<RecordOf<model::Model>>(entry.json.get())?).fact.key
+        model::flat(&entry.record::<RecordOf<model::Model>>()?).fact.key
     } else {
         let found = visit.client.workload(KIND_WORKLOAD, &format!("@{id}")).await?;
         found.status.model.map(|model| model.key).unwrap_or_default()

@@ -90,9 +90,9 @@ fn shown(value: &Value) -> Markup {
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     page.assets.push("graph.css");
     if entry.kind == KIND_PIPELINE_RUN {
-        return of_run(visit, serde_json::from_str(entry.json.get())?, page).await;
+        return of_run(visit, entry.record()?, page).await;
     }
-    let record: RecordOf<Pipeline> = serde_json::from_str(entry.json.get())?;
+    let record: RecordOf<Pipeline> = entry.record()?;
     let query = Query {
         kinds: vec![KIND_PIPELINE_RUN.into()],
         filter: vec![Condition::new("pipeline", Operator::Equal, record.id.as_str())],

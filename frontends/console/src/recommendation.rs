@@ -13,8 +13,7 @@ use crate::parts::{self, card};
 use crate::scatter::Scatter;
 
 pub(crate) fn pictures(entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Recommendation> { spec, status, id, .. } =
-        serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Recommendation> { spec, status, id, .. } = entry.record()?;
     let rows = html! {
         @for (at, test) in status.tests.iter().enumerate() {
             tr { @for cell in test.cells(status.best == Some(at)) { td { (parts::clipped(&cell, 60)) } } }

@@ -316,7 +316,7 @@ pub(crate) async fn show(
     }));
     let known = columns(&kind).into_iter().filter(|column| row.columns.contains_key(*column));
     facts.extend(known.map(|column| (column_name(column), cell(&entry, column))));
-    let record: serde_json::Value = serde_json::from_str(entry.json.get())?;
+    let record: serde_json::Value = entry.record()?;
     let children = children(&visit, &entry).await?;
     page.body = html! {
         @if has_state(&kind) { p.lead { (parts::sentence(&row.reason)) } }

@@ -17,7 +17,7 @@ const RUNS_SHOWN: u32 = 20;
 const TIMES_SHOWN: usize = 5;
 
 pub(crate) async fn schedule(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Schedule> { id, spec, status, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Schedule> { id, spec, status, .. } = entry.record()?;
     let mut rules = vec![("When", html! { (spec.timing()) })];
     rules.extend(about(&spec.run, &spec.pass, spec.overlap));
     rules.push(("Missed times", html! { (format!("{:?}", spec.missed).to_lowercase()) }));
@@ -44,7 +44,7 @@ pub(crate) async fn schedule(visit: &Visit, entry: &Entry, page: &mut Page) -> R
 }
 
 pub(crate) async fn trigger(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Trigger> { id, spec, status, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Trigger> { id, spec, status, .. } = entry.record()?;
     let mut rules = vec![("Waits for", parts::sentence(&spec.source.shown()))];
     if let Source::Objects(it) = &spec.source {
         rules.push(("Looks", html! { "every " (it.every) ", for up to " (api::count(it.batch, "object")) " unchanged for " (it.settle) }));

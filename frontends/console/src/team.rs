@@ -125,7 +125,7 @@ pub(crate) fn expiry(time_ms: Option<u64>) -> String {
 
 /// What the page of a project adds.
 pub(crate) async fn project(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Project> { id, spec, status, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Project> { id, spec, status, .. } = entry.record()?;
     let buckets = all::<Bucket>(&visit.client.in_project(&id)).await?;
     let list = |names: Vec<String>| if names.is_empty() { "none".into() } else { names.join(", ") };
     let facts = [
@@ -143,7 +143,7 @@ pub(crate) async fn project(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
 
 /// What the page of a user adds.
 pub(crate) fn user(entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<User> { spec, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<User> { spec, .. } = entry.record()?;
     page.body =
         html! { p.lead { @if !spec.title.is_empty() { (spec.title) ": " } (spec.summary()) } };
     Ok(())

@@ -14,7 +14,7 @@ use crate::parts::{self, card, path_of};
 use crate::visit::Visit;
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let RecordOf::<Transform> { spec, status, id, .. } = serde_json::from_str(entry.json.get())?;
+    let RecordOf::<Transform> { spec, status, id, .. } = entry.record()?;
     let places = [("Data", &spec.batch.data), ("Output", &spec.batch.output)];
     page.body = card("Files", parts::facts(places));
     let Some(command) = &status.command else { return Ok(()) };

@@ -21,7 +21,7 @@ const ROWS_MAX: usize = 100;
 const LINES_MAX: usize = 300;
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    let search: RecordOf<Tuning> = serde_json::from_str(entry.json.get())?;
+    let search: RecordOf<Tuning> = entry.record()?;
     let (spec, status, trials) =
         (&search.spec, &search.status, visit.client.trials(&search).await?);
     let mut ranked = trials.clone();

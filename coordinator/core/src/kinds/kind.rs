@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
+use api::json::convert;
 use api::protocol::command::Apply;
 use api::records::{AnyRecord, Phase, Record};
 use api::spec::Spec;
@@ -176,11 +177,6 @@ pub trait AnyKind: Sync {
     fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)>;
 }
 
-/// The same document as another type.
-pub(crate) fn convert<T: DeserializeOwned>(document: &impl Serialize) -> serde_json::Result<T> {
-    serde_json::from_value(serde_json::to_value(document)?)
-}
-
 impl<K: Kind> AnyKind for K {
     fn name(&self) -> &'static str {
         K::NAME
@@ -224,12 +220,12 @@ impl<K: Kind> AnyKind for K {
         let invalid = |error| Refusal::Invalid(format!("{} `{}`: {error}", K::NAME, record.name));
         let mut filled = record.clone();
         if former.is_none() {
-            filled.status = convert(&K::Status::default()).map_err(invalid)?;
+            filled.status = serde_json::to_value(K::Status::default()).map_err(invalid)?;
         }
         let mut typed: RecordOf<K> = convert(&filled).map_err(invalid)?;
-        let former = former.map(convert::<RecordOf<K>>).transpose().map_err(invalid)?;
+        let former: Option<RecordOf<K>> = former.map(convert).transpose().map_err(invalid)?;
         K::admit(&mut typed, former.as_ref(), view)?;
-        convert(&typed).map_err(invalid)
+        serde_json::to_value(&typed).and_then(serde_json::from_value).map_err(invalid)
     }
 
     fn upgrade(&self, json: &[u8]) -> serde_json::Result<Option<Vec<u8>>> {
@@ -247,7 +243,7 @@ impl<K: Kind> AnyKind for K {
         }
         let upgrade = |record, format| K::upgrade(format, record);
         let record = (found..K::FORMAT).try_fold(serde_json::from_slice(json)?, upgrade)?;
-        let record = RecordOf::<K> { format: K::FORMAT, ..serde_json::from_value(record)? };
+        let record = RecordOf::<K> { format: K::FORMAT, ..convert::<RecordOf<K>>(&record)? };
         serde_json::to_vec(&record).map(Some)
     }
 
@@ -282,7 +278,7 @@ impl<K: Kind> AnyKind for K {
 
     fn sources_of_spec(&self, name: &Name, spec: &Value) -> Vec<SourceId> {
         let record = |spec| Record::of(name.to_string(), name.clone(), spec, K::Status::default());
-        K::Spec::deserialize(spec).map_or_else(|_| Vec::new(), |spec| K::sources(&record(spec)))
+        convert(spec).map_or_else(|_| Vec::new(), |spec| K::sources(&record(spec)))
     }
 
     fn reconcile(&self, record: &AnyRecord, view: &View<'_>) -> serde_json::Result<(Value, Plan)> {

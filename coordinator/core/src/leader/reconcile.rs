@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use api::ids::ModelId;
+use api::json::convert;
 use api::protocol::command::{Apply, Expected};
 use api::protocol::events::ModelFact;
 use api::records::{
@@ -20,7 +21,6 @@ use super::index::Workload;
 use super::registry;
 use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
-use crate::kinds::kind::convert;
 use crate::kinds::model::{Files, ModelSpec};
 use crate::kinds::model_group::ModelGroup;
 use crate::kinds::{self, Action, AnyKind, KINDS, Kind, View};

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use api::ids::Name;
+use api::json::convert;
 use api::records::{AnyRecord, Desired, KIND_MODEL, Phase};
 use serde::Deserialize;
 use serde_json::Value;
@@ -11,7 +12,6 @@ use serde_json::Value;
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
 use crate::kinds::endpoint::{EndpointStatus, VariantState};
-use crate::kinds::kind::convert;
 use crate::kinds::model::{self, Edit, Model, Served};
 use crate::kinds::model_group::{self, ModelGroup, ModelGroupStatus};
 use crate::kinds::{Kind, RecordOf};

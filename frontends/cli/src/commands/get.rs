@@ -43,8 +43,7 @@ struct Records<'a> {
 
 /// The record with its kind and state.
 fn document(entry: &Entry) -> Result<Value> {
-    let mut document: Value =
-        serde_json::from_str(entry.json.get()).or_internal("cannot read a record")?;
+    let mut document: Value = entry.record().or_internal("cannot read a record")?;
     document["kind"] = entry.kind.as_str().into();
     document["state"] = entry.row.phase.to_string().into();
     Ok(document)

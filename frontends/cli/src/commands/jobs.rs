@@ -29,7 +29,7 @@ pub(super) async fn find(
     name: &str,
     wanted: impl Fn(&Workload<Spec>) -> bool,
 ) -> Result<Workload<Spec>> {
-    let read = |entry: &Entry| serde_json::from_str(entry.json.get());
+    let read = |entry: &Entry| entry.record();
     let is_wanted = |entry: &Entry| read(entry).is_ok_and(|one| wanted(&one));
     let found =
         named::find(client, &[KIND_JOB, KIND_REPLICAS, KIND_COMMAND], name, is_wanted).await?;

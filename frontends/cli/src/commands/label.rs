@@ -181,8 +181,7 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
             std::process::exit(EXIT_INTERRUPTED)
         }
     };
-    let job: Job = serde_json::from_str(ended.json.get())
-        .map_err(|error| CliError::internal(error.to_string()))?;
+    let job: Job = ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     let hint = format!("`cluster resume {name}` continues with the answers so far");
     follow::outcome_of(&ended).map_err(|error| error.with_hint(hint))?;
     let (reason, to) = (&job.status.reason, job.spec.manifest(&job.name));

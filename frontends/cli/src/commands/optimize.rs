@@ -145,8 +145,8 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
             std::process::exit(EXIT_INTERRUPTED)
         }
     };
-    let record: RecordOf<Optimization> = serde_json::from_str(ended.json.get())
-        .map_err(|error| CliError::internal(error.to_string()))?;
+    let record: RecordOf<Optimization> =
+        ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     let status = &record.status;
     if !global.json && !status.metrics.is_empty() {
         let row = |(what, old, new): (&str, f64, f64)| {

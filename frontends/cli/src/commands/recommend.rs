@@ -121,8 +121,8 @@ pub async fn watch(
     target: &Target<'_>,
 ) -> Result<()> {
     let ended = follow::record(client, Recommendation::NAME, id, global.json).await?;
-    let RecordOf::<Recommendation> { spec, status, .. } = serde_json::from_str(ended.json.get())
-        .map_err(|error| CliError::internal(error.to_string()))?;
+    let RecordOf::<Recommendation> { spec, status, .. } =
+        ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     let (costs, unit) = Test::costs(&status.tests);
     let command = status.best.map(|best| {
         format!("cluster deploy {} {}", spec.model, status.tests[best].setting.options())

@@ -263,7 +263,7 @@ struct ExperimentTable;
 impl Layout for ExperimentTable {
     fn json(&self, entry: &Entry) -> Result<()> {
         let record: RecordOf<experiment::Experiments> =
-            serde_json::from_str(entry.json.get()).or_internal("cannot read an experiment")?;
+            entry.record().or_internal("cannot read an experiment")?;
         let Experiment { id, title, user, created_ms, updated_ms, is_discarded, tags, .. } =
             record.into();
         output::json(&json!({

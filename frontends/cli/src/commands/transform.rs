@@ -198,8 +198,8 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
             std::process::exit(EXIT_INTERRUPTED)
         }
     };
-    let record: RecordOf<Kind> = serde_json::from_str(ended.json.get())
-        .map_err(|error| CliError::internal(error.to_string()))?;
+    let record: RecordOf<Kind> =
+        ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     follow::outcome_of(&ended).map_err(|error| match record.status.command {
         Some(_) => error.with_hint(format!(
             "`cluster logs {name}` shows the output of the model; `cluster resume {name}` continues with the same options"

@@ -58,7 +58,7 @@ struct Table {
 
 fn workload(entry: &Entry) -> Result<Workload<Spec>> {
     let what = format!("cannot read {} `{}`", entry.kind, entry.envelope.id);
-    serde_json::from_str(entry.json.get()).or_internal(&what)
+    entry.record().or_internal(&what)
 }
 
 impl Layout for Table {
