@@ -208,7 +208,7 @@ fn job(former: &Records, found: &Versioned, translated: &mut Translated) -> serd
             section.remove(key);
         }
     }
-    let mut job = JobRecord::new(serde_json::from_value(spec)?, status);
+    let mut job = JobRecord::new(api::json::convert(&spec)?, status);
     for (name, value) in added_hyperparameters(&job.spec.algorithm) {
         job.spec.hyperparameters.insert(name.into(), value);
     }
@@ -241,7 +241,7 @@ fn added_hyperparameters(algorithm: &str) -> Vec<(&'static str, Setting)> {
 fn model(found: &Versioned) -> serde_json::Result<ModelRecord> {
     let mut model: Map<String, Value> = serde_json::from_slice(&found.json)?;
     model.insert("version".into(), 1.into());
-    serde_json::from_value(model.into())
+    api::json::convert(&model)
 }
 
 #[derive(Deserialize)]
@@ -258,7 +258,7 @@ fn endpoint(
 ) -> serde_json::Result<()> {
     let FormerEndpoint { mut spec, status } = serde_json::from_slice(&found.json)?;
     let address = Option::<SocketAddr>::deserialize(&status["address"])?;
-    let mut status: JobStatus = serde_json::from_value(status)?;
+    let mut status: JobStatus = api::json::convert(&status)?;
     spec.model = ModelId { version: Some(1), ..spec.model };
     let served = former.get_live(KIND_MODEL, spec.model.name.as_str());
     status.model = served.map(model).transpose()?.map(|model| model.fact);

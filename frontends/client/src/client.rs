@@ -20,6 +20,7 @@ use api::units::Span;
 use api::{Address, Generation, Name, Secret};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Model};
+use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::coordinators::Coordinators;
@@ -85,15 +86,26 @@ impl ClusterClient {
     /// # Errors
     /// See [`ClientError`].
     pub async fn execute<T: DeserializeOwned>(&self, command: &Command) -> Result<T, ClientError> {
-        let command_json = serde_json::to_vec(command);
-        let command_json = command_json.map_err(|error| ClientError::Invalid(error.to_string()))?;
-        let request_id = random_hex::<REQUEST_ID_BYTES>()?;
-        let request =
-            pb::ExecuteRequest { request_id, command_json, user: Some(self.caller().user.clone()) };
-        let ask = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
-        let reply = self.coordinators.call(request, ask).await?;
-        serde_json::from_slice(&reply.json)
+        serde_json::from_slice(&self.send(command).await?)
             .map_err(|error| ClientError::Protocol(error.to_string()))
+    }
+
+    /// Not generic and boxed, so that it is compiled once, not for each answer and each crate.
+    #[inline(never)]
+    fn send<'a>(&'a self, command: &'a Command) -> BoxFuture<'a, Result<Vec<u8>, ClientError>> {
+        Box::pin(async move {
+            let command_json = serde_json::to_vec(command);
+            let command_json =
+                command_json.map_err(|error| ClientError::Invalid(error.to_string()))?;
+            let request_id = random_hex::<REQUEST_ID_BYTES>()?;
+            let request = pb::ExecuteRequest {
+                request_id,
+                command_json,
+                user: Some(self.caller().user.clone()),
+            };
+            let ask = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
+            Ok(self.coordinators.call(request, ask).await?.json)
+        })
     }
 
     /// Submits a job, an endpoint or a command, or changes the model of a running endpoint. Returns

@@ -62,8 +62,7 @@ pub(crate) async fn job(
 ) -> Result<JobSpec, ApiError> {
     refuse_missing(schema, request)?;
     let mut spec: JobSpec =
-        serde_json::from_value(json!({ "name": name, "algorithm": schema.name }))
-            .map_err(invalid)?;
+        api::json::convert(&json!({ "name": name, "algorithm": schema.name })).map_err(invalid)?;
     let (mut sources, mut notes) = (Channels::default(), Vec::new());
     for channel in channels(request) {
         let name = text(channel, "ChannelName");

@@ -268,7 +268,7 @@ pub fn flat(model: &RecordOf<Model>) -> ModelRecord {
 
 /// A record as clients of the releases up to 2e51e9c know it. They only know those that are ready.
 pub fn former(record: &Value) -> Option<Value> {
-    let model = RecordOf::<Model>::deserialize(record).ok()?;
+    let model = api::json::convert::<RecordOf<Model>>(record).ok()?;
     matches!(state(&model), State::Ready(_)).then(|| json!(flat(&model)))
 }
 
@@ -352,7 +352,7 @@ impl Kind for Model {
     }
 
     fn upgrade(_format: u32, record: Value) -> serde_json::Result<Value> {
-        let former: ModelRecord = serde_json::from_value(record)?;
+        let former: ModelRecord = api::json::convert(&record)?;
         let id = former.id().to_string();
         let ModelRecord { name, job, algorithm, fact, created_ms, .. } = former;
         let job = Some(job).filter(|_| !may_be_shared(&fact.key));

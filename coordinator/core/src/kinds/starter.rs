@@ -165,7 +165,8 @@ pub(super) fn check(
 
 /// Whether the pipeline of a run exists, and gets the parameters that it has.
 fn check_parameters(apply: &Apply, pass: &Pass, view: &View<'_>) -> Result<(), Refusal> {
-    let run = RunSpec::deserialize(&apply.spec).map_err(|e| Refusal::Invalid(e.to_string()))?;
+    let run: RunSpec =
+        api::json::convert(&apply.spec).map_err(|e| Refusal::Invalid(e.to_string()))?;
     let key = crate::names::find(view.records(), KIND_PIPELINE, run.pipeline.as_str())?;
     let found = view.get::<api::records::Record<PipelineSpec, Value>>(&key.kind, &key.id);
     let mut declared = found.map(|it| it.spec.definition.parameters).unwrap_or_default();
@@ -240,7 +241,8 @@ fn set(run: &mut Child, name: &str, value: &Value, path: Option<&Value>) -> Resu
         }
         Child::Workload(Spec::Replicas(_)) => {}
         Child::Record(Apply { kind, spec, .. }) if kind == KIND_PIPELINE_RUN => {
-            let mut typed = RunSpec::deserialize(&*spec).map_err(|error| error.to_string())?;
+            let mut typed: RunSpec =
+                api::json::convert(&*spec).map_err(|error| error.to_string())?;
             // The pipeline reads a text as the type of its parameter.
             typed.parameters.insert(name.to_owned(), text(value).into());
             *spec = serde_json::json!(typed);

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use api::ids::Name;
 use api::json::convert;
 use api::records::{AnyRecord, Desired, KIND_MODEL, Phase};
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::decision::{Millis, Refusal};
@@ -73,7 +72,7 @@ pub(super) fn note_serving(
     [before, after]: [&Value; 2],
     now: Millis,
 ) {
-    let read = |status| EndpointStatus::deserialize(status).unwrap_or_default();
+    let read = |status| convert::<EndpointStatus>(status).unwrap_or_default();
     let (before, after) = (read(before), read(after));
     // With faults of its own: the endpoint does not wait for the archive.
     let stored = |id: &str| Some(records.clone().read::<RecordOf<Model>>(KIND_MODEL, id).ok()??.1);

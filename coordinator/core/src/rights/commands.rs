@@ -7,7 +7,6 @@ use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, Log};
-use serde::Deserialize;
 
 use super::{Action, Denied, Rights, are_on, project_of};
 use crate::decision::Refusal;
@@ -133,7 +132,7 @@ impl Rights {
         let name = apply.name.as_str();
         let project = match apply.kind.as_str() {
             Key::NAME => {
-                self.allow_key(records, &KeySpec::deserialize(&apply.spec).unwrap_or_default())?;
+                self.allow_key(records, &api::json::convert(&apply.spec).unwrap_or_default())?;
                 DEFAULT_PROJECT.to_owned()
             }
             Bucket::NAME => {
@@ -207,7 +206,8 @@ fn requires_approval(records: &Records, group: &str) -> Result<bool, Refusal> {
 /// The change of a model, if it is a decision. A new version is pending anyway.
 fn review(apply: &Apply) -> Option<Edit> {
     // As the kind reads it, which also accepts an array.
-    let spec = ModelSpec::deserialize(&apply.spec).ok().filter(|_| apply.kind == KIND_MODEL)?;
+    let spec: ModelSpec =
+        api::json::convert(&apply.spec).ok().filter(|_| apply.kind == KIND_MODEL)?;
     let edit = spec.edit?;
     let is_new = edit.version.is_none() && spec.is_registered && !edit.is_automatic;
     let decides = edit.approval? != Approval::Pending || !is_new;

@@ -110,7 +110,7 @@ impl Edit {
                 }
                 let mut settings = json!(first.serving);
                 merge(&mut settings, serving.into());
-                first.serving = serde_json::from_value(settings)
+                first.serving = api::json::convert(&settings)
                     .map_err(|error| Refusal::Invalid(error.to_string()))?;
                 targets.extend(target_requests.map(|it| Policy::new(Metric::Requests, it.into())));
                 scaling::deploy(spec, was_serverless, replicas, targets, sets_idle)

@@ -158,7 +158,7 @@ fn scaling(target: &Value) -> Result<Scaling> {
     let policy = limits.as_object_mut().and_then(|limits| limits.remove("policy"));
     let policy = policy.filter(Value::is_object).map(|policy| {
         let tracking = &policy["tracking"];
-        Policy::deserialize(json!({
+        api::json::convert::<Policy>(&json!({
             "name": policy["name"],
             "created_ms": policy["created_ms"],
             "target": tracking["TargetValue"],
@@ -167,7 +167,10 @@ fn scaling(target: &Value) -> Result<Scaling> {
             "only_grows": tracking["DisableScaleIn"],
         }))
     });
-    Ok(Scaling { policies: Vec::from_iter(policy.transpose()?), ..Scaling::deserialize(limits)? })
+    Ok(Scaling {
+        policies: Vec::from_iter(policy.transpose()?),
+        ..api::json::convert::<Scaling>(&limits)?
+    })
 }
 
 /// A workload of `cluster deploy` that has not ended gets an endpoint.

@@ -55,8 +55,8 @@ pub struct Scaling {
 /// Earlier records have one policy, or none.
 fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Policy>, D::Error> {
     let policies = match serde_json::Value::deserialize(deserializer)? {
-        many @ serde_json::Value::Array(_) => Vec::deserialize(many),
-        one => Option::deserialize(one).map(Vec::from_iter),
+        many @ serde_json::Value::Array(_) => api::json::convert(&many),
+        one => api::json::convert::<Option<_>>(&one).map(Vec::from_iter),
     };
     policies.map_err(serde::de::Error::custom)
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::json_path::Step as Part;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::definition::{Condition, Definition, Operator, Parameter, Step, StepAction, Type};
@@ -206,7 +205,8 @@ impl Known<'_> {
             after.insert(branch.step.clone());
         }
         after.iter().try_for_each(|name| self.step(name).map(drop))?;
-        let mut action = StepAction::deserialize(action).map_err(|error| error.to_string())?;
+        let mut action: StepAction =
+            api::json::convert(&action).map_err(|error| error.to_string())?;
         match &mut action {
             StepAction::Condition(_) if step.each.is_some() => {
                 return Err("a condition cannot run for each element of a list".into());

@@ -7,7 +7,6 @@ use api::protocol::command::Expected;
 use api::records::{Phase, Reference};
 use api::spec::Spec;
 use api::spec::buckets::{Form, Output, SAVED_OUTPUT, When};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::answer::PipelineAnswer;
@@ -72,7 +71,7 @@ impl<'a> Engine<'a> {
     }
 
     fn action(&self, unit: &Unit<'_>) -> Result<StepAction, String> {
-        serde_json::from_str(unit.step.action.get()).map_err(|error| error.to_string())
+        serde_json::from_slice(unit.step.action.get().as_bytes()).map_err(|error| error.to_string())
     }
 
     fn attempt(&self, unit: &Unit<'_>) -> u32 {
@@ -414,8 +413,8 @@ pub(super) fn short(text: &str) -> String {
 /// Says what is wrong, which [`Child`] itself cannot.
 fn read_child(value: &Value) -> Result<Child, String> {
     let child = match value.get("spec") {
-        Some(_) => Deserialize::deserialize(value).map(Child::Record),
-        None => Deserialize::deserialize(value).map(Child::Workload),
+        Some(_) => api::json::convert(value).map(Child::Record),
+        None => api::json::convert(value).map(Child::Workload),
     };
     child.map_err(|error| format!("a value does not fit its place: {error}"))
 }

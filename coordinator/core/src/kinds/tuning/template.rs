@@ -156,7 +156,7 @@ pub fn job_with(template: &JobSpec, point: &Point) -> Result<JobSpec, String> {
             _ => json!(text),
         };
     }
-    let job: JobSpec = serde_json::from_value(job).map_err(|e| with_suggestion(&e.to_string()))?;
+    let job: JobSpec = api::json::convert(&job).map_err(|e| with_suggestion(&e.to_string()))?;
     job.validate().map_err(|error| error.to_string())?;
     Ok(job)
 }
