@@ -34,7 +34,7 @@ pub fn ended(records: &Records, version: u64) -> Vec<(RecordKey, Versioned)> {
                 let has_ended = record.as_ref().is_ok_and(|it| it.desired != Desired::Deleted)
                     && !record
                         .as_ref()
-                        .is_ok_and(|it| kinds::notebook::has_files(it.parent.as_ref()))
+                        .is_ok_and(|it| kinds::parent_hooks(it.parent.as_ref()).keeps_command)
                     && (kind.is_archived_when_idle()
                         || kind.row(&found.json).is_ok_and(|row| row.ended_ms.is_some()));
                 if !(has_ended && is_old) && Spec::KINDS.contains(&kind.name()) {

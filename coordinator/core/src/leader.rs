@@ -38,7 +38,6 @@ mod policy;
 mod preempt;
 mod presence;
 mod reconcile;
-mod registry;
 mod regroup;
 mod replicas;
 mod reports;

@@ -12,12 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::records::{JobRecord, KIND_JOB, KIND_MODEL};
-use api::spec::command::KIND_COMMAND;
 use api::{Generation, Name};
 use checkpoint::{References, Stays, StoredCheckpoint, delete_checkpoint, list_checkpoints};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::kinds::model;
-use coordinator_core::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_COPY};
 use coordinator_core::{RecordError, RecordKey, Records, Retention};
 use store::{Store, StoreError, delete_old_sources, keys};
 use tokio::sync::Semaphore;
@@ -217,11 +215,9 @@ impl Shared {
             let mut needed = BTreeSet::new();
             for kind in KINDS {
                 let live = records.live(kind.name(), "").map(|(key, it)| (key.clone(), it.clone()));
-                let all: Vec<_> = match kind.name() {
-                    name @ (KIND_COMMAND | KIND_PIPELINE | KIND_PIPELINE_COPY) => {
-                        records.list(name, "").collect()
-                    }
-                    _ => live.collect(),
+                let all: Vec<_> = match kind.hooks().keeps_sources {
+                    true => records.list(kind.name(), "").collect(),
+                    false => live.collect(),
                 };
                 for (key, found) in all {
                     let (sources, version) = (kind.sources(&found.json), found.version);

@@ -59,10 +59,8 @@ fn exactly(kind: &str, id: &str) -> String {
     if Spec::KINDS.contains(&kind) { format!("@{id}") } else { id.to_owned() }
 }
 
-pub(crate) fn check_kind(kind: &str) -> Result<()> {
-    kinds::named(kind)
-        .map(drop)
-        .ok_or_else(|| Problem::missing(format!("there is no kind `{kind:.80}`")))
+pub(crate) fn check_kind(kind: &str) -> Result<&'static dyn kinds::AnyKind> {
+    kinds::named(kind).ok_or_else(|| Problem::missing(format!("there is no kind `{kind:.80}`")))
 }
 
 /// The record with this id.

@@ -47,100 +47,10 @@ async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     }
 }
 
-/// How to create the first one.
-fn beginning(kind: &str) -> (&'static str, &'static str) {
-    match kind {
-        KIND_MODEL => (
-            "Every job that succeeds leaves a model.",
-            "cluster example digits\ncluster submit digits/job.toml",
-        ),
-        "model-group" => (
-            "A group has the versions of a model, with their approvals and aliases.",
-            "cluster register MODEL --group NAME",
-        ),
-        KIND_ENDPOINT => (
-            "An endpoint serves a model over HTTP. Deploy one from its page, or with:",
-            "cluster deploy MODEL",
-        ),
-        KIND_EXPERIMENT => {
-            ("An experiment groups runs.", "cluster submit job.toml --experiment NAME")
-        }
-        "tuning" => (
-            "A search finds the best hyperparameters of a job or of any program.",
-            "cluster example digits\ncluster tune digits/job.toml --param learning_rate=log:1e-4..0.1",
-        ),
-        KIND_PIPELINE | KIND_PIPELINE_RUN => (
-            "A pipeline goes from data to a deployed model, step by step.",
-            "cluster example churn\ncluster pipeline run churn/pipeline.toml",
-        ),
-        "recommendation" => (
-            "Load tests find the cheapest way to deploy a model.",
-            "cluster recommend MODEL --p99 50ms --rate 500",
-        ),
-        "transform" => (
-            "In a batch transform, a model answers all records of some files.",
-            "cluster transform MODEL --data rows.csv --output scores.csv",
-        ),
-        "labeling" => (
-            "In a labeling job, people label texts, images or videos. A model can take over the easy ones.",
-            "cluster label photos --task image-classes --classes cat,dog --output labels",
-        ),
-        "optimization" => (
-            "An optimisation makes a faster version of a model, if its answers stay the same.",
-            "cluster optimize MODEL --data rows.csv",
-        ),
-        "monitor" => (
-            "A monitor compares the requests of an endpoint with a baseline, and raises an alarm if they drift.",
-            "cluster deploy MODEL --capture 100\ncluster monitor create MODEL --baseline train.csv",
-        ),
-        "analysis" => (
-            "An analysis compares two tables, measures bias or explains a model. Each run of a monitor is one, too.",
-            "cluster monitor compare train.csv today.csv\ncluster clarify MODEL --data test.csv --label LABEL",
-        ),
-        "schedule" => (
-            "A schedule starts a job, a command or a pipeline at regular times.",
-            "cluster schedule submit job.toml --cron @daily",
-        ),
-        "trigger" => (
-            "A trigger starts a run or calls a webhook when objects arrive, or when something changes.",
-            "cluster trigger create --help",
-        ),
-        "alarm" => (
-            "An alarm watches a metric. It can roll an update back, start a pipeline or call a webhook.",
-            "cluster alarm create slow --endpoint NAME --metric ModelLatency --statistic p99 --above 50ms",
-        ),
-        "notebook" => (
-            "A notebook is JupyterLab on a worker. Its files are kept when it stops.",
-            "cluster notebook\ncluster notebook NAME --gpus 1",
-        ),
-        "flow" => (
-            "A flow prepares a table for training. Build one here without code, or run a file with:",
-            "cluster flow run flow.toml",
-        ),
-        "feature-group" => (
-            "A feature group keeps the newest values of each record for endpoints, and their history for training.",
-            "cluster features create customers --id customer --time updated --from customers.csv",
-        ),
-        "user" | "project" | "key" | "bucket" | "roles" => (
-            "Users, projects and keys let a team share this cluster.",
-            "cluster user add NAME\ncluster project add NAME",
-        ),
-        "event" => ("Events are here while they wait for their trigger.", "cluster trigger list"),
-        _ => (
-            "They appear here when a command, SageMaker's API or MLflow's creates them.",
-            "cluster --help",
-        ),
-    }
-}
-
 /// "Endpoint configs".
 fn plural(kind: &str) -> String {
-    match kind {
-        "labeling" => "Labeling jobs".to_owned(),
-        "analysis" => "Analyses".to_owned(),
-        "pipeline-copy" => "Pipeline copies".to_owned(),
-        _ => capital(&format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" })),
-    }
+    let regular = format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" });
+    capital(kinds::named(kind).and_then(|it| it.plural()).unwrap_or(&regular))
 }
 
 pub(crate) fn capital(name: &str) -> String {
@@ -161,13 +71,13 @@ pub(crate) async fn kinds() -> Page {
 }
 
 pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page> {
-    actions::check_kind(&kind)?;
+    let known = actions::check_kind(&kind)?;
     let (fields, path) = (&visit.query, format!("/records/{kind}"));
     let (text, list) = (fields.get("filter"), List { path: &path, fields });
     let found =
         async { Ok::<_, Problem>(visit.client.entries(&list.query(&[&kind])?).await?) }.await;
     let is_new = fields.0.is_empty() && found.as_ref().is_ok_and(|(entries, _)| entries.is_empty());
-    let (advice, commands) = beginning(&kind);
+    let [advice, commands] = known.first();
     let body = html! {
         @if is_new { (parts::empty(&format!("No {} yet", plural(&kind).to_lowercase()), advice, commands)) }
         @else {

@@ -204,6 +204,10 @@ impl Kind for Alarm {
     const NAME: &'static str = "alarm";
     const COLUMNS: &'static [&'static str] = &["alarm", "title", "metric", "endpoint"];
     const IS_OPEN_TO_USERS: bool = true;
+    const FIRST: [&'static str; 2] = [
+        "An alarm watches a metric. It can roll an update back, start a pipeline or call a webhook.",
+        "cluster alarm create slow --endpoint NAME --metric ModelLatency --statistic p99 --above 50ms",
+    ];
     type Spec = AlarmSpec;
     type Status = AlarmStatus;
 

@@ -100,6 +100,11 @@ impl Kind for Analysis {
     const NAME: &'static str = "analysis";
     const COLUMNS: &'static [&'static str] =
         &["monitor", "window", "outcome", "rows", "violations", "drifting", "command", "metrics."];
+    const FIRST: [&'static str; 2] = [
+        "An analysis compares two tables, measures bias or explains a model. Each run of a monitor is one, too.",
+        "cluster monitor compare train.csv today.csv\ncluster clarify MODEL --data test.csv --label LABEL",
+    ];
+    const PLURAL: Option<&'static str> = Some("analyses");
     type Spec = AnalysisSpec;
     type Status = AnalysisStatus;
 

@@ -4,6 +4,7 @@ use api::records::JobStatus;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use serde_json::Value;
 
+use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::links::Links;
 use super::publish::{self, Results};
@@ -35,6 +36,7 @@ impl Kind for Command {
     ];
     // Most commands publish nothing. The engine names those that do.
     const IS_ACTIVE: bool = false;
+    const HOOKS: &'static Hooks = &Hooks { keeps_sources: true, ..Hooks::NONE };
     type Spec = CommandSpec;
     type Status = JobStatus;
 

@@ -11,6 +11,7 @@ mod reconcile;
 pub(super) mod record;
 mod rollout;
 mod scaling;
+mod served;
 mod settings;
 mod shadow;
 mod strategy;
@@ -32,6 +33,7 @@ pub use self::scaling::{
 pub use self::shadow::Role;
 pub use self::strategy::{Shift, Size, Strategy};
 pub use self::usage::Usage;
+use super::hooks::{self, Hooks};
 use super::kind::{Kind, Plan, Row};
 use super::view::View;
 use crate::decision::Refusal;
@@ -44,6 +46,19 @@ impl Kind for Endpoint {
     const NAME: &'static str = KIND_ENDPOINT;
     const COLUMNS: &'static [&'static str] =
         &["model", "variants", "replicas", "config", "changing", "failure"];
+    const FIRST: [&'static str; 2] = [
+        "An endpoint serves a model over HTTP. Deploy one from its page, or with:",
+        "cluster deploy MODEL",
+    ];
+    const HOOKS: &'static Hooks = &Hooks {
+        needs_budget: true,
+        reconciled: served::note,
+        // It checks this itself, because what it serves already may go on.
+        skips_approval: true,
+        rolls_out: true,
+        activity: Some(hooks::Activity::Requests),
+        ..Hooks::NONE
+    };
     type Spec = EndpointSpec;
     type Status = EndpointStatus;
 

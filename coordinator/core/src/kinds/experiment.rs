@@ -10,6 +10,8 @@ use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::KINDS;
+use super::hooks::Hooks;
 use super::kind::{Kind, RecordOf, Row};
 use super::run::detail_columns;
 use super::view::View;
@@ -86,6 +88,10 @@ impl Kind for Experiments {
     const NAME: &'static str = KIND_EXPERIMENT;
     const COLUMNS: &'static [&'static str] = &["title", "updated", "discarded", "details."];
     const IS_ACTIVE: bool = false;
+    const FIRST: [&'static str; 2] =
+        ["An experiment groups runs.", "cluster submit job.toml --experiment NAME"];
+    const HOOKS: &'static Hooks =
+        &Hooks { deleting: |draft, records, key| release(draft, records, &key.id), ..Hooks::NONE };
     type Spec = ExperimentSpec;
     type Status = ();
 
@@ -183,4 +189,39 @@ pub(crate) fn check_title(title: &str) -> Result<(), Refusal> {
             "the name of the experiment has {found} characters, expected 1 to {TITLE_CHARS_MAX}"
         ))),
     }
+}
+
+/// Frees the title of an experiment that is about to be deleted. It is refused while anything belongs to it.
+fn release(draft: &mut Draft, records: &Records, id: &str) -> Result<(), Refusal> {
+    if id == DEFAULT_EXPERIMENT {
+        return Err(default_stays());
+    }
+    let title = read(records, id)?.spec.title;
+    let (mut members, written) = (records.archived_members(id), format!("\"{id}\""));
+    for kind in KINDS.iter().filter(|kind| kind.columns().contains(&"experiment")) {
+        // The search for the text saves parsing nearly all records.
+        let belongs = |json: &[u8]| {
+            str::from_utf8(json).is_ok_and(|text| text.contains(&written))
+                && kind
+                    .row(json)
+                    .is_ok_and(|row| row.columns.get("experiment").is_some_and(|it| it == id))
+        };
+        let member = records.live(kind.name(), "").find(|(_, found)| belongs(&found.json));
+        members.extend(member.map(|(key, _)| key.clone()));
+    }
+    records.sound()?;
+    if let Some(RecordKey { kind, id }) = members.first() {
+        return Err(Refusal::Conflict(format!(
+            "experiment {} is not empty, it has the {kind} `{id}`: delete what belongs to it first",
+            quoted(&title)
+        )));
+    }
+    draft.delete(names::key(KIND_EXPERIMENT, &title));
+    Ok(())
+}
+
+pub(crate) fn default_stays() -> Refusal {
+    Refusal::Conflict(
+        "the default experiment cannot be deleted: it takes the runs that name none".into(),
+    )
 }

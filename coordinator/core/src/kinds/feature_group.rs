@@ -188,6 +188,10 @@ impl Kind for FeatureGroup {
     const NAME: &'static str = "feature-group";
     const COLUMNS: &'static [&'static str] =
         &["title", "description", "features", "online", "offline"];
+    const FIRST: [&'static str; 2] = [
+        "A feature group keeps the newest values of each record for endpoints, and their history for training.",
+        "cluster features create customers --id customer --time updated --from customers.csv",
+    ];
     type Spec = FeatureGroupSpec;
     type Status = FeatureGroupStatus;
 

@@ -31,6 +31,10 @@ impl Kind for Flow {
     const NAME: &'static str = "flow";
     const COLUMNS: &'static [&'static str] = &["source", "steps", "updated"];
     const IS_ACTIVE: bool = false;
+    const FIRST: [&'static str; 2] = [
+        "A flow prepares a table for training. Build one here without code, or run a file with:",
+        "cluster flow run flow.toml",
+    ];
     type Spec = FlowSpec;
     /// When it was last changed.
     type Status = u64;

@@ -12,6 +12,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::hooks::Hooks;
 use super::links::Links;
 use super::view::View;
 use crate::decision::{Millis, Refusal, Task};
@@ -39,6 +40,15 @@ pub trait Kind: Sized + Sync {
     const IS_OPEN_TO_USERS: bool = false;
     /// Whether only administrators can create, change and delete its records.
     const IS_FOR_ADMINISTRATORS: bool = false;
+    /// What several are called, unless that is its name with an `s`.
+    const PLURAL: Option<&'static str> = None;
+    /// What it is for, and the commands that create the first one.
+    const FIRST: [&'static str; 2] = [
+        "They appear here when a command, SageMaker's API or MLflow's creates them.",
+        "cluster --help",
+    ];
+    /// Its special cases in the leader.
+    const HOOKS: &'static Hooks = &Hooks::NONE;
     /// What users ask for.
     type Spec: Serialize + DeserializeOwned;
     /// What has become of it.
@@ -156,6 +166,9 @@ pub trait AnyKind: Sync {
     fn is_archived_when_idle(&self) -> bool;
     fn is_open_to_users(&self) -> bool;
     fn is_for_administrators(&self) -> bool;
+    fn plural(&self) -> Option<&'static str>;
+    fn first(&self) -> [&'static str; 2];
+    fn hooks(&self) -> &'static Hooks;
     fn id(&self, name: &Name, spec: &Value, view: &View<'_>) -> Result<String, Refusal>;
     /// The status of a new record is `null`.
     fn admit(
@@ -204,6 +217,18 @@ impl<K: Kind> AnyKind for K {
 
     fn is_for_administrators(&self) -> bool {
         K::IS_FOR_ADMINISTRATORS
+    }
+
+    fn plural(&self) -> Option<&'static str> {
+        K::PLURAL
+    }
+
+    fn first(&self) -> [&'static str; 2] {
+        K::FIRST
+    }
+
+    fn hooks(&self) -> &'static Hooks {
+        K::HOOKS
     }
 
     fn id(&self, name: &Name, spec: &Value, view: &View<'_>) -> Result<String, Refusal> {

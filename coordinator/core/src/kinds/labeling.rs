@@ -59,6 +59,11 @@ pub struct LabelingStatus {
 impl Kind for Labeling {
     const NAME: &'static str = KIND_LABELING;
     const COLUMNS: &'static [&'static str] = &["task", "done", "total"];
+    const FIRST: [&'static str; 2] = [
+        "In a labeling job, people label texts, images or videos. A model can take over the easy ones.",
+        "cluster label photos --task image-classes --classes cat,dog --output labels",
+    ];
+    const PLURAL: Option<&'static str> = Some("labeling jobs");
     type Spec = LabelingSpec;
     type Status = LabelingStatus;
 

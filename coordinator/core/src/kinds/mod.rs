@@ -1,89 +1,89 @@
-//! The kinds of records. A new kind is a file here, its entry in [`KINDS`], and its golden scripts. Creating, changing,
-//! tagging, stopping, deleting and listing work for it at once.
+//! The kinds of records.
+//!
+//! # A new kind
+//!
+//! It needs at most four files, and one line for each in a table `kinds!`:
+//!
+//! | file | what it has | its table |
+//! |---|---|---|
+//! | here | a [`Kind`]: specification, status, and how one follows the other | below |
+//! | `frontends/cli/src/commands/` | the command that creates one | `kinds.rs` there |
+//! | `frontends/console/src/` | the pictures on its page | `lib.rs` there |
+//! | `frontends/sagemaker/src/` | a `Resource`, and what its operations answer | `lib.rs` there |
+//!
+//! Only the first is required. With it, `cluster get`, `tag`, `stop` and `delete` work, and the console has a list and a
+//! page. The leader needs no change: what it must do differently for a kind is in [`Hooks`]. Test the decisions with golden
+//! scripts in `tests/decisions/scripts`.
 
-pub mod alarm;
-pub mod analysis;
-pub mod artifact;
 pub mod child;
-pub mod command;
 pub mod demand;
-pub mod endpoint;
-pub mod endpoint_config;
-pub mod experiment;
-pub mod feature_group;
-pub mod flow;
+mod hooks;
 pub(crate) mod kind;
-pub mod labeling;
 pub mod links;
-pub mod logged_model;
-pub mod model;
-pub mod model_group;
-pub mod monitor;
-pub mod notebook;
-pub mod optimization;
 pub mod options;
-pub mod pipeline;
 pub mod publish;
-pub mod recommendation;
-pub mod run;
-pub mod schedule;
 pub mod starter;
-pub mod team;
-pub mod transform;
-pub mod trial;
-pub mod trigger;
-pub mod tuning;
 pub(crate) mod view;
-pub mod workload;
 
+use api::records::Reference;
+
+pub use hooks::Hooks;
+pub(crate) use hooks::{Activity, Applied};
 pub use kind::{Action, AnyKind, Envelope, Kind, Plan, RecordOf, Row};
 pub use view::{Observation, View};
 
-/// All kinds.
-pub static KINDS: &[&dyn AnyKind] = &[
+/// Declares the modules, and lists their kinds.
+macro_rules! kinds {
+    ($(mod $module:ident: $($kind:ident),+;)*) => {
+        $(pub mod $module;)*
+
+        /// All kinds.
+        pub static KINDS: &[&dyn AnyKind] = &[$($(&$module::$kind,)+)*];
+    };
+}
+
+kinds! {
     // Workloads: the engine in `leader/` runs their processes.
-    &workload::Job,
-    &workload::Replicas,
-    &command::Command,
+    mod workload: Job, Replicas;
+    mod command: Command;
+    mod schedule: Schedule;
     // All others.
-    &schedule::Schedule,
-    &trigger::Trigger,
-    &trigger::Event,
-    &tuning::Tuning,
-    &tuning::Page,
-    &pipeline::Pipeline,
-    &pipeline::PipelineRun,
-    &pipeline::PipelineCopy,
-    &pipeline::PipelineAnswer,
-    &run::Outside,
-    &experiment::Experiments,
-    &logged_model::LoggedModel,
-    &trial::Trial,
-    &artifact::Artifact,
-    &model::Model,
-    &model_group::ModelGroup,
-    &endpoint_config::EndpointConfig,
-    &endpoint::Endpoint,
-    &transform::Transform,
-    &labeling::Labeling,
-    &analysis::Analysis,
-    &monitor::Monitor,
-    &monitor::MonitorDefinition,
-    &optimization::Optimization,
-    &recommendation::Recommendation,
-    &alarm::Alarm,
-    &feature_group::FeatureGroup,
-    &flow::Flow,
-    &notebook::Notebook,
-    &notebook::Lifecycle,
-    &team::User,
-    &team::Project,
-    &team::Key,
-    &team::Bucket,
-    &team::Roles,
-];
+    mod trigger: Trigger, Event;
+    mod tuning: Tuning, Page;
+    mod pipeline: Pipeline, PipelineRun, PipelineCopy, PipelineAnswer;
+    mod run: Outside;
+    mod experiment: Experiments;
+    mod logged_model: LoggedModel;
+    mod trial: Trial;
+    mod artifact: Artifact;
+    mod model: Model;
+    mod model_group: ModelGroup;
+    mod endpoint_config: EndpointConfig;
+    mod endpoint: Endpoint;
+    mod transform: Transform;
+    mod labeling: Labeling;
+    mod analysis: Analysis;
+    mod monitor: Monitor, MonitorDefinition;
+    mod optimization: Optimization;
+    mod recommendation: Recommendation;
+    mod alarm: Alarm;
+    mod feature_group: FeatureGroup;
+    mod flow: Flow;
+    mod notebook: Notebook, Lifecycle;
+    mod team: User, Project, Key, Bucket, Roles;
+}
 
 /// The kind with this name.
 pub fn named(name: &str) -> Option<&'static dyn AnyKind> {
     KINDS.iter().copied().find(|kind| kind.name() == name)
+}
+
+/// The special cases of a kind.
+pub(crate) fn hooks(kind: &str) -> &'static Hooks {
+    named(kind).map_or(&Hooks::NONE, |kind| kind.hooks())
+}
+
+/// Those of the parent of a workload.
+pub(crate) fn parent_hooks(parent: Option<&Reference>) -> &'static Hooks {
+    parent.map_or(&Hooks::NONE, |parent| hooks(&parent.kind))
 }

@@ -8,6 +8,7 @@
 mod admit;
 mod approval;
 mod entry;
+mod registry;
 pub mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,10 +24,11 @@ use serde_json::{Value, json};
 
 pub use self::approval::{approval, check_approved};
 pub use self::entry::{About, Approval, Edit, Review, Served};
+use super::KINDS;
 use super::endpoint::record::EndpointRecord;
+use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
-use super::transform;
 use super::view::View;
 use crate::decision::{Refusal, Task};
 use crate::names;
@@ -302,8 +304,25 @@ pub(crate) fn built_in_instance(asked: Option<&Instance>) -> Option<Instance> {
     Some(instance)
 }
 
+/// What needs a version, and what to do about it.
+fn in_use(view: &View<'_>, id: &ModelId) -> Option<String> {
+    let running = KINDS.iter().find_map(|kind| {
+        let (name, kind) = ((kind.hooks().uses)(view, id)?, kind.name());
+        Some(format!("{kind} `{name}` uses model `{id}`: stop it, or wait for its end"))
+    });
+    running.or_else(|| {
+        let name = user(view, id)?;
+        Some(format!("endpoint `{name}` uses model `{id}`: stop it or deploy another model first"))
+    })
+}
+
+fn check_unused(view: &View<'_>, name: &str) -> Result<(), Refusal> {
+    let id = id(&find(view.records(), name)?);
+    in_use(view, &id).map_or(Ok(()), |text| Err(Refusal::Conflict(text)))
+}
+
 /// The name of an endpoint that needs a version.
-pub(crate) fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
+fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
     let serves = |ReplicasRecord { spec, status, .. }: &ReplicasRecord| {
         let mut served = status.gang.iter().filter_map(|place| place.model.as_ref());
         (spec.model == *model || served.any(|one| one == model)) && !status.phase.is_terminal()
@@ -336,6 +355,18 @@ impl Kind for Model {
         "metrics.",
         "metadata.",
     ];
+    const FIRST: [&'static str; 2] = [
+        "Every job that succeeds leaves a model.",
+        "cluster example digits\ncluster submit digits/job.toml",
+    ];
+    const HOOKS: &'static Hooks = &Hooks {
+        shares_names_with_jobs: true,
+        // Nothing else that a version names can change.
+        references: |it| if it.revision > 1 { &it.spec["source"] } else { &it.spec },
+        applied: registry::note,
+        check_unused,
+        ..Hooks::NONE
+    };
     type Spec = ModelSpec;
     type Status = ModelStatus;
 
@@ -444,8 +475,7 @@ impl Kind for Model {
         let key = import_key(model);
         let mut plan = Plan::default();
         if model.desired == Desired::Deleted {
-            let users = [user, transform::user, super::optimization::user];
-            plan.holds = users.iter().any(|user| user(view, &id(model)).is_some());
+            plan.holds = in_use(view, &id(model)).is_some();
             plan.folder =
                 Some(model.spec.files.as_ref().map_or(key.clone(), |it| it.fact.key.clone()));
             if !plan.holds {

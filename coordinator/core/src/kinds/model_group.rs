@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
-use api::records::{Desired, KIND_MODEL, Phase};
+use api::records::{AnyRecord, Desired, KIND_MODEL, Phase};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::hooks::Hooks;
 use super::kind::{Envelope, Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
@@ -63,6 +64,15 @@ impl ModelGroupStatus {
 impl Kind for ModelGroup {
     const NAME: &'static str = "model-group";
     const COLUMNS: &'static [&'static str] = &["title", "updated", "requires-approval", "aliases."];
+    const FIRST: [&'static str; 2] = [
+        "A group has the versions of a model, with their approvals and aliases.",
+        "cluster register MODEL --group NAME",
+    ];
+    const HOOKS: &'static Hooks = &Hooks {
+        shares_names_with_jobs: true,
+        deleting: |_, records, key| check_empty(records, &key.id),
+        ..Hooks::NONE
+    };
     type Spec = ModelGroupSpec;
     type Status = ModelGroupStatus;
 
@@ -104,6 +114,20 @@ impl Kind for ModelGroup {
         });
         Plan::default()
     }
+}
+
+/// Deleting a group would lift its policy from the versions that were registered under it.
+fn check_empty(records: &Records, group: &str) -> Result<(), Refusal> {
+    let all = records.list(KIND_MODEL, &format!("{group}:"));
+    let mut all = all.filter_map(|(_, it)| serde_json::from_slice::<AnyRecord>(&it.json).ok());
+    let found = all.find(|it| it.spec["is_registered"] == true && it.desired != Desired::Deleted);
+    records.sound()?;
+    found.map_or(Ok(()), |found| {
+        Err(Refusal::Conflict(format!(
+            "model-group `{group}` still has versions: delete them first, as with `cluster delete {}`",
+            found.id
+        )))
+    })
 }
 
 /// The group of a name.

@@ -39,6 +39,10 @@ impl Kind for Monitor {
     const NAME: &'static str = "monitor";
     const COLUMNS: &'static [&'static str] =
         &["watches", "endpoint", "alarm", "last", "drifting", "runs", "next"];
+    const FIRST: [&'static str; 2] = [
+        "A monitor compares the requests of an endpoint with a baseline, and raises an alarm if they drift.",
+        "cluster deploy MODEL --capture 100\ncluster monitor create MODEL --baseline train.csv",
+    ];
     type Spec = MonitorSpec;
     type Status = MonitorStatus;
 

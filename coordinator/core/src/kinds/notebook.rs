@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::protocol::session::ExitCause;
-use api::records::{Desired, JobStatus, Phase, Reference, Workload};
+use api::records::{Desired, JobStatus, Phase, Workload};
 use api::resources::{Instance, TaskResources};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::units::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::hooks::{Activity, Hooks};
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
@@ -81,11 +82,6 @@ pub struct NotebookStatus {
     pub changed_ms: u64,
 }
 
-/// Whether a command with this parent has the files of a notebook. It then stays in Raft, and does not expire.
-pub(crate) fn has_files(parent: Option<&Reference>) -> bool {
-    parent.is_some_and(|parent| parent.kind == Notebook::NAME)
-}
-
 impl NotebookSpec {
     /// The time without activity after which it stops.
     pub fn idle(&self) -> Option<Span> {
@@ -136,6 +132,16 @@ impl Kind for Notebook {
     const NAME: &'static str = "notebook";
     const COLUMNS: &'static [&'static str] =
         &["worker", "cpus", "memory", "gpus", "instance", "lifecycle"];
+    const FIRST: [&'static str; 2] = [
+        "A notebook is JupyterLab on a worker. Its files are kept when it stops.",
+        "cluster notebook\ncluster notebook NAME --gpus 1",
+    ];
+    const HOOKS: &'static Hooks = &Hooks {
+        keeps_command: true,
+        // See `python/cohort/notebook/idle.py`.
+        activity: Some(Activity::IdleSince("idle_since")),
+        ..Hooks::NONE
+    };
     type Spec = NotebookSpec;
     type Status = NotebookStatus;
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use self::spec::{Compilation, Demands, OptimizationSpec};
+use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::model::{self, Approval, Edit, Files, Import, Imported, Model, ModelSpec, State};
@@ -81,7 +82,7 @@ impl OptimizationStatus {
 type End = (Phase, String);
 
 /// The name of an optimisation that needs a version of a model.
-pub(crate) fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
+fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
     let (all, model) = (view.live::<RecordOf<Optimization>>(KIND_OPTIMIZATION), model.to_string());
     let mut running = all.into_iter().filter(|one| one.status.ended_ms.is_none());
     running.find(|one| one.spec.model == model).map(|one| one.name)
@@ -91,6 +92,11 @@ impl Kind for Optimization {
     const NAME: &'static str = KIND_OPTIMIZATION;
     const COLUMNS: &'static [&'static str] =
         &["model", "precision", "result", "speedup", "command", "request", "metrics."];
+    const FIRST: [&'static str; 2] = [
+        "An optimisation makes a faster version of a model, if its answers stay the same.",
+        "cluster optimize MODEL --data rows.csv",
+    ];
+    const HOOKS: &'static Hooks = &Hooks { uses: user, ..Hooks::NONE };
     type Spec = OptimizationSpec;
     type Status = OptimizationStatus;
 

@@ -38,6 +38,7 @@ pub use self::record::{
     CHECK_JOB, DESCRIBE, Describe, KIND_PIPELINE, KIND_PIPELINE_COPY, KIND_PIPELINE_RUN,
     PipelineSpec, PipelineStatus, RunSpec, RunStatus, StepState, StepStatus, TAGS,
 };
+use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
@@ -54,6 +55,11 @@ impl Kind for Pipeline {
     const NAME: &'static str = KIND_PIPELINE;
     const COLUMNS: &'static [&'static str] = &["steps", "revision"];
     const IS_ACTIVE: bool = false;
+    const FIRST: [&'static str; 2] = [
+        "A pipeline goes from data to a deployed model, step by step.",
+        "cluster example churn\ncluster pipeline run churn/pipeline.toml",
+    ];
+    const HOOKS: &'static Hooks = &Hooks { keeps_sources: true, ..Hooks::NONE };
     type Spec = PipelineSpec;
     type Status = PipelineStatus;
 
@@ -91,6 +97,8 @@ pub struct PipelineCopy;
 impl Kind for PipelineCopy {
     const NAME: &'static str = KIND_PIPELINE_COPY;
     const IS_ACTIVE: bool = false;
+    const PLURAL: Option<&'static str> = Some("pipeline copies");
+    const HOOKS: &'static Hooks = Pipeline::HOOKS;
     type Spec = PipelineSpec;
     type Status = ();
 
@@ -120,6 +128,7 @@ impl Kind for PipelineRun {
     const NAME: &'static str = KIND_PIPELINE_RUN;
     const COLUMNS: &'static [&'static str] = &["pipeline", "done", "total"];
     const IS_OPEN_TO_USERS: bool = true;
+    const FIRST: [&'static str; 2] = Pipeline::FIRST;
     type Spec = RunSpec;
     type Status = RunStatus;
 

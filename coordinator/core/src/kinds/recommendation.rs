@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 pub use self::results::{Measured, Test};
 use super::endpoint::VariantSpec;
+use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::model::{self, Model, State};
 use super::view::View;
@@ -158,6 +159,12 @@ impl RecommendationSpec {
 impl Kind for Recommendation {
     const NAME: &'static str = "recommendation";
     const COLUMNS: &'static [&'static str] = &["model", "done", "total"];
+    const FIRST: [&'static str; 2] = [
+        "Load tests find the cheapest way to deploy a model.",
+        "cluster recommend MODEL --p99 50ms --rate 500",
+    ];
+    /// A load test serves no user.
+    const HOOKS: &'static Hooks = &Hooks { skips_approval: true, ..Hooks::NONE };
     type Spec = RecommendationSpec;
     type Status = RecommendationStatus;
 

@@ -128,6 +128,10 @@ pub struct Schedule;
 impl Kind for Schedule {
     const NAME: &'static str = "schedule";
     const COLUMNS: &'static [&'static str] = &["next", "runs", "last"];
+    const FIRST: [&'static str; 2] = [
+        "A schedule starts a job, a command or a pipeline at regular times.",
+        "cluster schedule submit job.toml --cron @daily",
+    ];
     type Spec = ScheduleSpec;
     type Status = ScheduleStatus;
 

@@ -14,12 +14,12 @@ pub use self::key::{Key, KeySpec};
 pub(crate) use self::project::check_exists;
 pub use self::project::{Project, ProjectSpec, project, projects};
 pub use self::user::{User, UserSpec};
+use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
 use crate::records::Records;
 use crate::text::quoted;
-use crate::transaction::RecordKey;
 
 /// The kinds whose records belong to no project.
 pub const SHARED: [&str; 4] = [User::NAME, Key::NAME, Project::NAME, Roles::NAME];
@@ -52,18 +52,6 @@ fn row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> Row {
     }
 }
 
-/// Whether a record can be deleted.
-pub(crate) fn check_removal(records: &Records, key: &RecordKey) -> Result<(), Refusal> {
-    match key.kind.as_str() {
-        User::NAME => user::check_others_administer(records, &key.id),
-        Project::NAME => project::check_empty(records, &key.id),
-        Roles::NAME => {
-            Err(Refusal::Invalid("this record cannot be deleted: use `cluster roles off`".into()))
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Says to which project a bucket belongs. A bucket without such a record belongs to the default project.
 #[derive(Debug)]
 pub struct Bucket;
@@ -85,6 +73,8 @@ pub fn claim(bucket: &str) -> Apply {
 impl Kind for Bucket {
     const NAME: &'static str = "bucket";
     const IS_ACTIVE: bool = false;
+    const FIRST: [&'static str; 2] = Roles::FIRST;
+    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
     type Spec = BucketSpec;
     type Status = ();
 
@@ -130,6 +120,17 @@ impl Roles {
 impl Kind for Roles {
     const NAME: &'static str = "roles";
     const IS_FOR_ADMINISTRATORS: bool = true;
+    const FIRST: [&'static str; 2] = [
+        "Users, projects and keys let a team share this cluster.",
+        "cluster user add NAME\ncluster project add NAME",
+    ];
+    const HOOKS: &'static Hooks = &Hooks {
+        is_of_rights: true,
+        deleting: |_, _, _| {
+            Err(Refusal::Invalid("this record cannot be deleted: use `cluster roles off`".into()))
+        },
+        ..Hooks::NONE
+    };
     type Spec = RolesSpec;
     /// The address of the store. No project may name the objects of another one in it.
     type Status = String;

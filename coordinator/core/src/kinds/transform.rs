@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::analysis::hour_folder;
+use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::model::{self, Model, State};
@@ -203,7 +204,7 @@ fn variables(batch: &Batch) -> impl Iterator<Item = (String, String)> {
 }
 
 /// The name of a transform that needs a version of a model.
-pub(crate) fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
+fn user(view: &View<'_>, model: &ModelId) -> Option<Name> {
     let (all, model) = (view.live::<RecordOf<Transform>>(KIND_TRANSFORM), model.to_string());
     let mut running = all.into_iter().filter(|one| one.status.ended_ms.is_none());
     running.find(|one| one.spec.model == model).map(|one| one.name)
@@ -213,6 +214,11 @@ impl Kind for Transform {
     const NAME: &'static str = KIND_TRANSFORM;
     const COLUMNS: &'static [&'static str] =
         &["model", "data", "output", "records", "done", "total", "command"];
+    const FIRST: [&'static str; 2] = [
+        "In a batch transform, a model answers all records of some files.",
+        "cluster transform MODEL --data rows.csv --output scores.csv",
+    ];
+    const HOOKS: &'static Hooks = &Hooks { uses: user, ..Hooks::NONE };
     type Spec = TransformSpec;
     type Status = TransformStatus;
 

@@ -181,6 +181,10 @@ pub struct Trigger;
 impl Kind for Trigger {
     const NAME: &'static str = "trigger";
     const COLUMNS: &'static [&'static str] = &["runs", "waiting", "failed", "last"];
+    const FIRST: [&'static str; 2] = [
+        "A trigger starts a run or calls a webhook when objects arrive, or when something changes.",
+        "cluster trigger create --help",
+    ];
     type Spec = TriggerSpec;
     type Status = TriggerStatus;
 

@@ -27,6 +27,7 @@ pub use self::spec::{
 pub use self::status::{Counts, End, Trial, TuningStatus};
 pub use self::template::{TRIAL_TAG, TUNING_TAG, examples, is_job_key, job_with};
 use super::child::Child;
+use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::{Millis, Refusal};
@@ -39,6 +40,15 @@ impl Kind for Tuning {
     const NAME: &'static str = "tuning";
     const COLUMNS: &'static [&'static str] =
         &["strategy", "done", "total", "objective", "best", "best_trial", "model", "request"];
+    const FIRST: [&'static str; 2] = [
+        "A search finds the best hyperparameters of a job or of any program.",
+        "cluster example digits\ncluster tune digits/job.toml --param learning_rate=log:1e-4..0.1",
+    ];
+    const HOOKS: &'static Hooks = &Hooks {
+        // The record of a trial does not say which of the two it was.
+        stopped_by: "stopped by its search or a user",
+        ..Hooks::NONE
+    };
     type Spec = TuningSpec;
     type Status = TuningStatus;
 

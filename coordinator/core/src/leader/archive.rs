@@ -103,7 +103,7 @@ impl Leader {
                 kinds::named(kind)?.row(&json).ok()?.ended_ms?;
                 serde_json::from_slice::<Workload<Spec>>(&json).ok()
             });
-            let found = found.filter(|it| !kinds::notebook::has_files(it.parent.as_ref()));
+            let found = found.filter(|it| !kinds::parent_hooks(it.parent.as_ref()).keeps_command);
             // It may have been resumed, and have ended again later.
             if let Some(record) = found.filter(|record| record.status.ended_ms == Some(ended)) {
                 return self.delete_workload(draft, records, &record.into());

@@ -9,28 +9,23 @@ use api::job::{Determinism, JobSpec};
 use api::protocol::command::{Apply, Command};
 use api::protocol::events::ModelFact;
 use api::records::{
-    Desired, JobStatus, KIND_CHECKPOINT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS,
-    ModelRecord, Phase, Reference, ReplicasSpec, Workload as Record,
+    Desired, JobStatus, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, ModelRecord, Phase,
+    Reference, ReplicasSpec, Workload as Record,
 };
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
-use api::tracking::{KIND_EXPERIMENT, TITLE_TAG, Tracking};
+use api::tracking::{TITLE_TAG, Tracking};
 
 use super::Leader;
 use super::archive::{fetch, needs, served};
 use super::index::Workload;
 use super::policy::check;
-use super::tracking::release_experiment;
 use super::wait::restart_limits;
 use crate::decision::{Effect, Millis, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{self, Files, ModelSpec, State};
-use crate::kinds::model_group::ModelGroup;
-use crate::kinds::notebook::{self, Notebook};
-use crate::kinds::recommendation::Recommendation;
-use crate::kinds::team::{self, Project};
-use crate::kinds::transform;
-use crate::kinds::{Envelope, Kind};
+use crate::kinds::team::Project;
+use crate::kinds::{self, Envelope, KINDS, Kind};
 use crate::names;
 use crate::records::Records;
 use crate::rights::{self, Rights};
@@ -87,7 +82,7 @@ impl Leader {
         let (owner, stored) = (rights.caller.user, api::records::stored_project(&project));
         let origin = Origin { owner, project: stored, ..Origin::default() };
         let refers = match &command {
-            Command::Apply(apply) => !team::has_kind(&apply.kind),
+            Command::Apply(apply) => !kinds::hooks(&apply.kind).is_of_rights,
             other => matches!(other, Command::Submit { .. }),
         };
         match self.execute(draft, records, self.now, origin, command) {
@@ -120,7 +115,7 @@ impl Leader {
             Command::Tag { kind, name, set, remove } => {
                 self.tag(draft, records, names::find(records, &kind, &name)?, set, &remove)
             }
-            Command::Stop { kind, .. } if team::has_kind(&kind) => {
+            Command::Stop { kind, .. } if kinds::hooks(&kind).is_of_rights => {
                 Err(Refusal::Invalid(format!("a {kind} does not run, so it cannot be stopped")))
             }
             Command::Stop { kind, name } if !Spec::KINDS.contains(&kind.as_str()) => {
@@ -129,8 +124,9 @@ impl Leader {
             Command::Stop { kind, name } => self.stop_by_name(draft, records, now, &kind, &name),
             Command::Resume { name, spec } => self.resume(draft, records, &name, spec),
             Command::Delete { kind, name, when_unused } => {
-                if kind == KIND_MODEL && !when_unused {
-                    self.check_unused(records, &name)?;
+                if !when_unused {
+                    let view = self.view(records, &RecordKey::new(&kind, &name));
+                    (kinds::hooks(&kind).check_unused)(&view, &name)?;
                 }
                 self.delete(draft, records, &kind, &name)
             }
@@ -182,10 +178,9 @@ impl Leader {
         if kind != KIND_REPLICAS {
             rights::check_name(records, origin.project(), name)?;
         }
-        // An endpoint checks this itself, because what it serves already may go on. A load test serves no user.
-        let exempt = [KIND_ENDPOINT, Recommendation::NAME];
+        let parent = kinds::parent_hooks(origin.parent.as_ref());
         if let Spec::Replicas(replicas) = spec
-            && origin.parent.as_ref().is_none_or(|parent| !exempt.contains(&parent.kind.as_str()))
+            && !parent.skips_approval
         {
             model::check_approved(records, &model::find(records, &replicas.model.to_string())?)?;
         }
@@ -195,11 +190,12 @@ impl Leader {
                 "{kind} `{name}` already exists: choose another name"
             )));
         }
+        let mut keepers = KINDS.iter().filter(|it| it.hooks().keeps_command).map(|it| it.name());
         if kind == KIND_COMMAND
-            && !notebook::has_files(origin.parent.as_ref())
-            && records.get_live(Notebook::NAME, name.as_str()).is_some()
+            && !parent.keeps_command
+            && let Some(keeper) = keepers.find(|it| records.get_live(it, name.as_str()).is_some())
         {
-            let text = format!("notebook `{name}` already exists: choose another name");
+            let text = format!("{keeper} `{name}` already exists: choose another name");
             return Err(Refusal::Exists(text));
         }
         let live = self.live_of(records, kind, name);
@@ -347,11 +343,9 @@ impl Leader {
         let job = self.find(records, KIND_JOB, name).or_else(command)?;
         let kind = job.spec.kind();
         let refuse = |text: String| Err(Refusal::Conflict(text));
-        if notebook::has_files(job.parent.as_ref()) {
-            return refuse(format!(
-                "`{0}` is a notebook: `cluster notebook {0}` starts it",
-                job.name
-            ));
+        if let Some(keeper) = keeper(&job) {
+            let name = &job.name;
+            return refuse(format!("`{name}` is a {keeper}: `cluster {keeper} {name}` starts it"));
         }
         match job.phase() {
             Phase::Stopped | Phase::Failed => {}
@@ -465,19 +459,13 @@ impl Leader {
     fn delete(&mut self, draft: &mut Draft, records: &Records, kind: &str, name: &str) -> Reply {
         if !Spec::KINDS.contains(&kind) {
             let key = names::find(records, kind, name)?;
-            team::check_removal(records, &key)?;
-            if kind == KIND_EXPERIMENT {
-                release_experiment(draft, records, &key.id)?;
-            }
-            if kind == ModelGroup::NAME {
-                super::registry::check_empty(records, &key.id)?;
-            }
+            (kinds::hooks(kind).deleting)(draft, records, &key)?;
             return self.end(draft, records, key, Desired::Deleted);
         }
         let workload = self.find(records, kind, name)?;
-        if notebook::has_files(workload.parent.as_ref()) {
+        if let Some(keeper) = keeper(&workload) {
             return Err(Refusal::Conflict(format!(
-                "`{0}` is a notebook: `cluster delete {0} --kind notebook` deletes it with all its files",
+                "`{0}` is a {keeper}: `cluster delete {0} --kind {keeper}` deletes it with all its files",
                 workload.name
             )));
         }
@@ -512,27 +500,12 @@ impl Leader {
         draft.effect(Effect::Delete { workload: workload.id.clone(), model: None });
         draft.decided(format!("deleted `{}` with its checkpoints and logs", workload.id));
     }
+}
 
-    fn check_unused(&self, records: &Records, name: &str) -> Result<(), Refusal> {
-        let id = model::id(&model::find(records, name)?);
-        let view = self.view(records, &RecordKey::new(KIND_MODEL, id.to_string()));
-        if let Some(name) = transform::user(&view, &id) {
-            let text =
-                format!("transform `{name}` uses model `{id}`: stop it, or wait for its end");
-            return Err(Refusal::Conflict(text));
-        }
-        if let Some(name) = crate::kinds::optimization::user(&view, &id) {
-            let text =
-                format!("optimization `{name}` uses model `{id}`: stop it, or wait for its end");
-            return Err(Refusal::Conflict(text));
-        }
-        match model::user(&view, &id) {
-            Some(endpoint) => Err(Refusal::Conflict(format!(
-                "endpoint `{endpoint}` uses model `{id}`: stop it or deploy another model first"
-            ))),
-            None => Ok(()),
-        }
-    }
+/// The kind of the record whose files a command has.
+fn keeper(workload: &Workload) -> Option<&str> {
+    let kind = workload.parent.as_ref()?.kind.as_str();
+    kinds::hooks(kind).keeps_command.then_some(kind)
 }
 
 /// Checks a specification again on the leader, because the client may have another version.

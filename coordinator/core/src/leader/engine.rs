@@ -22,16 +22,11 @@ use super::train::saved_at;
 use super::workers::{Stage, Task};
 use crate::decision::{Effect, Millis};
 use crate::draft::Draft;
-use crate::kinds::Kind;
-use crate::kinds::tuning::Tuning;
+use crate::kinds;
 use crate::records::Records;
 
 /// How long tasks may take to finish their work after they were asked to stop.
 const STOP_WAIT_MS: u64 = 600_000;
-/// The reason that tasks are given when a user stops their workload.
-const BY_A_USER: &str = "stopped by a user";
-/// The same for a trial. Its record does not say which of the two it was.
-const BY_A_SEARCH: &str = "stopped by its search or a user";
 
 impl Leader {
     /// Records a workload as it is about to be.
@@ -339,8 +334,7 @@ impl Leader {
     /// Orders the tasks of a workload that stops to do so, for the reason that it has.
     pub(super) fn repeat_stop(&mut self, draft: &mut Draft, workload: &Workload) {
         let why = workload.status.fails_with.clone().or_else(|| workload.limit_reached());
-        let is_trial = workload.parent.as_ref().is_some_and(|parent| parent.kind == Tuning::NAME);
-        let by = if is_trial { BY_A_SEARCH } else { BY_A_USER };
+        let by = kinds::parent_hooks(workload.parent.as_ref()).stopped_by;
         // SageMaker's clients expect the model of a job that was stopped.
         let with_model = workload.job().is_some_and(|job| job.spec.requested.is_some())
             && workload.status.fails_with.is_none();

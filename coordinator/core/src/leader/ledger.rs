@@ -4,16 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use api::records::{KIND_ENDPOINT, Phase};
+use api::records::Phase;
 use api::spending::{Idle, Request};
 
 use super::Leader;
 use super::index::Workload;
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
-use crate::kinds::Kind;
-use crate::kinds::notebook::Notebook;
 use crate::kinds::team::{self, Project};
+use crate::kinds::{self, Activity};
 use crate::records::Records;
 use crate::spending::{self, Account, DAY_MS, Day, Entry, KIND_SPENT, KIND_USAGE, Spent, Used};
 use crate::transaction::RecordKey;
@@ -23,8 +22,6 @@ const OPEN_MAX: usize = 10_000;
 const HOUR_MS: u64 = 3_600_000;
 /// The default of [`Request::idle`].
 const IDLE_MS: u64 = 30 * 60_000;
-/// The metric in which a notebook reports since when it is not used, in seconds of Unix time (`python/cohort/notebook/idle.py`).
-const IDLE_SINCE: &str = "idle_since";
 
 /// What this leader has written.
 #[derive(Debug)]
@@ -99,18 +96,18 @@ impl Leader {
             let Some(parent) = &workload.parent else { continue };
             let status = &workload.status;
             let began = status.running_since_ms.filter(|_| status.phase == Phase::Running);
-            let since = match parent.kind.as_str() {
-                KIND_ENDPOINT => {
+            let since = match kinds::hooks(&parent.kind).activity {
+                Some(Activity::Requests) => {
                     let demands = self.owners.memory(&parent.into()).demands.get(&workload.name);
                     let used = demands.map_or(self.since, |it| it.used.max(self.since));
                     began.map(|began| began.max(used.0))
                 }
-                Notebook::NAME => {
-                    let said = status.metrics.get(IDLE_SINCE).map(|seconds| (seconds * 1e3) as u64);
+                Some(Activity::IdleSince(metric)) => {
+                    let said = status.metrics.get(metric).map(|seconds| (seconds * 1e3) as u64);
                     // An earlier time is from its last start.
                     said.filter(|said| began.is_some_and(|began| *said >= began))
                 }
-                _ => continue,
+                None => continue,
             };
             let (idle, hour) = found.entry((&parent.kind, &parent.id)).or_insert_with(|| {
                 let idle = Idle {
@@ -138,7 +135,7 @@ impl Leader {
     }
 }
 
-/// Refuses a new endpoint of a project whose budget holds new work back. Only jobs and commands wait for a budget.
+/// Refuses a new record of a project whose budget holds new work back. Only jobs and commands wait for a budget.
 pub(super) fn check_budget(records: &Records, project: &str) -> Result<(), Refusal> {
     team::read::<Project>(records, project).and_then(|it| it.status.held).map_or(Ok(()), |why| {
         Err(Refusal::Conflict(format!(

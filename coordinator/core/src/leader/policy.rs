@@ -21,7 +21,7 @@ use super::room::Asks;
 use super::train::begins_at;
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
-use crate::kinds::model;
+use crate::kinds::{self, model};
 use crate::records::Records;
 use crate::text::count;
 
@@ -207,7 +207,7 @@ impl Leader {
                 let former = former.filter_map(|place| workload.status.replicas.get(&place.rank));
                 // In a rollout, they belong to an earlier workload of the same variant.
                 let is_earlier = |other: &&Workload| {
-                    other.parent.as_ref().is_some_and(|it| it.kind == api::records::KIND_ENDPOINT)
+                    kinds::parent_hooks(other.parent.as_ref()).rolls_out
                         && other.parent == workload.parent
                         && other.phase() == Phase::Running
                         && other.status.submitted_ms < workload.status.submitted_ms

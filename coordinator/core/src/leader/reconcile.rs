@@ -8,9 +8,7 @@ use api::ids::ModelId;
 use api::json::convert;
 use api::protocol::command::{Apply, Expected};
 use api::protocol::events::ModelFact;
-use api::records::{
-    AnyRecord, Desired, KIND_ENDPOINT, KIND_MODEL, Reference, Workload as WorkloadRecord,
-};
+use api::records::{AnyRecord, Desired, KIND_MODEL, Reference, Workload as WorkloadRecord};
 use api::spec::Spec;
 use api::tracking::{RUN_KINDS, TITLE_TAG};
 use serde_json::{Value, json};
@@ -18,12 +16,10 @@ use serde_json::{Value, json};
 use super::Leader;
 use super::client::{Origin, SPEC_BYTES_MAX};
 use super::index::Workload;
-use super::registry;
 use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{Files, ModelSpec};
-use crate::kinds::model_group::ModelGroup;
-use crate::kinds::{self, Action, AnyKind, KINDS, Kind, View};
+use crate::kinds::{self, Action, AnyKind, Applied, KINDS, View};
 use crate::names;
 use crate::records::{Records, SOME};
 use crate::rights;
@@ -71,12 +67,11 @@ impl Leader {
         origin: &Origin,
         apply: Apply,
     ) -> Reply {
-        let edit = apply.spec.get("edit").and_then(|edit| convert(edit).ok());
+        let edit = apply.spec.get("edit").cloned();
         let (kind, record) = self.admit_within_limits(records, origin, apply)?;
         let key = RecordKey::new(kind.name(), &record.id);
-        if key.kind == KIND_MODEL {
-            registry::note_version(draft, records, &record, edit, &origin.owner, self.now)?;
-        }
+        let applied = Applied { record: &record, edit, user: &origin.owner, now: self.now };
+        (kind.hooks().applied)(draft, records, applied)?;
         count_version(draft, records, &record);
         self.reconcile(draft, records, kind, record, true);
         Ok(key)
@@ -115,17 +110,20 @@ impl Leader {
                 format!("{kind} `{name}` has {bytes} bytes, expected at most {SPEC_BYTES_MAX}");
             return Err(Refusal::Invalid(text));
         }
-        if [KIND_MODEL, ModelGroup::NAME].contains(&kind.as_str()) {
+        let hooks = kinds::hooks(kind);
+        if hooks.shares_names_with_jobs {
             rights::check_name(records, origin.project(), name)?;
         }
         let (kind, record) = self.admitted(records, origin, apply)?;
-        // Nothing else that a version names can change.
-        let is_edit = kind.name() == KIND_MODEL && record.revision > 1;
-        let spec = if is_edit { &record.spec["source"] } else { &record.spec };
-        rights::check_references(records, origin.project(), kind.name(), spec)?;
+        rights::check_references(
+            records,
+            origin.project(),
+            kind.name(),
+            (hooks.references)(&record),
+        )?;
         if record.revision == 1 {
             self.check_room(records, kind.name())?;
-            if kind.name() == KIND_ENDPOINT {
+            if hooks.needs_budget {
                 super::ledger::check_budget(records, origin.project())?;
             }
         }
@@ -278,7 +276,7 @@ impl Leader {
         }
         let own = asked.of_project(origin.project());
         let mut view = self.view(&own, &key);
-        if key.kind == kinds::team::Project::NAME {
+        if kind.hooks().sees_spending {
             view.spent = self.spent(&key.id);
         }
         // The outer error is no fault of the plan, so the kind is not told of it.
@@ -317,15 +315,13 @@ impl Leader {
         };
         self.owners.wait(&key, read, plan.wake);
         self.owners.set_tasks(draft, &key, plan.tasks);
-        if key.kind == KIND_ENDPOINT {
-            registry::note_serving(
-                draft,
-                records,
-                &record.name,
-                [&record.status, &status],
-                self.now,
-            );
-        }
+        (kind.hooks().reconciled)(
+            draft,
+            records,
+            &record.name,
+            [&record.status, &status],
+            self.now,
+        );
         is_changed |= status != record.status;
         record.status = status;
         let children = self.owners.memory(&key).children.clone();

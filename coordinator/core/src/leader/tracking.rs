@@ -17,9 +17,9 @@ use super::client::Origin;
 use super::reconcile::check_tags;
 use crate::decision::Refusal;
 use crate::draft::Draft;
+use crate::kinds::RecordOf;
 use crate::kinds::experiment::{self, Experiments};
 use crate::kinds::run::{self, Outside, RunStatus, log};
-use crate::kinds::{KINDS, RecordOf};
 use crate::names;
 use crate::records::Records;
 use crate::text::quoted;
@@ -196,7 +196,7 @@ impl Leader {
             (RecordKey::new(KIND_EXPERIMENT, &record.id), record.spec.title.clone());
         let is_default = record.id == DEFAULT_EXPERIMENT;
         if is_default && edit.is_discarded == Some(true) {
-            return Err(default_stays());
+            return Err(experiment::default_stays());
         }
         if edit.id.is_some() && edit.is_discarded != Some(false) {
             experiment::check_active(records, &key.id)?;
@@ -295,45 +295,6 @@ impl Leader {
         tracking.experiment = Some(id).filter(|id| id != DEFAULT_EXPERIMENT);
         Ok(())
     }
-}
-
-/// Frees the title of an experiment that is about to be deleted. It is refused while anything belongs to it.
-pub(super) fn release_experiment(
-    draft: &mut Draft,
-    records: &Records,
-    id: &str,
-) -> Result<(), Refusal> {
-    if id == DEFAULT_EXPERIMENT {
-        return Err(default_stays());
-    }
-    let title = experiment::read(records, id)?.spec.title;
-    let (mut members, written) = (records.archived_members(id), format!("\"{id}\""));
-    for kind in KINDS.iter().filter(|kind| kind.columns().contains(&"experiment")) {
-        // The search for the text saves parsing nearly all records.
-        let belongs = |json: &[u8]| {
-            str::from_utf8(json).is_ok_and(|text| text.contains(&written))
-                && kind
-                    .row(json)
-                    .is_ok_and(|row| row.columns.get("experiment").is_some_and(|it| it == id))
-        };
-        let member = records.live(kind.name(), "").find(|(_, found)| belongs(&found.json));
-        members.extend(member.map(|(key, _)| key.clone()));
-    }
-    records.sound()?;
-    if let Some(RecordKey { kind, id }) = members.first() {
-        return Err(Refusal::Conflict(format!(
-            "experiment {} is not empty, it has the {kind} `{id}`: delete what belongs to it first",
-            quoted(&title)
-        )));
-    }
-    draft.delete(names::key(KIND_EXPERIMENT, &title));
-    Ok(())
-}
-
-fn default_stays() -> Refusal {
-    Refusal::Conflict(
-        "the default experiment cannot be deleted: it takes the runs that name none".into(),
-    )
 }
 
 fn put_experiment(draft: &mut Draft, record: &RecordOf<Experiments>, has_new_title: bool) {

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{User, all, read, row};
 use crate::decision::{Millis, Refusal};
+use crate::kinds::Hooks;
 use crate::kinds::{Kind, Plan, RecordOf, Row, View};
 use crate::text::quoted;
 
@@ -36,6 +37,8 @@ pub struct KeySpec {
 impl Kind for Key {
     const NAME: &'static str = "key";
     const COLUMNS: &'static [&'static str] = &["expires", "endpoint", "rate"];
+    const FIRST: [&'static str; 2] = super::Roles::FIRST;
+    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
     type Spec = KeySpec;
     /// Whether it has expired, for lists.
     type Status = bool;

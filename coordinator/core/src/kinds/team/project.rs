@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::{SHARED, User, all, read, row};
 use crate::decision::Refusal;
+use crate::kinds::Hooks;
 use crate::kinds::{KINDS, Kind, Plan, RecordOf, Row, View};
 use crate::records::Records;
 use crate::rights::Belongs;
@@ -69,7 +70,7 @@ pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal>
 }
 
 /// A later project of the same name must inherit nothing. The shell looks for archived records.
-pub(super) fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
+fn check_empty(records: &Records, name: &str) -> Result<(), Refusal> {
     if name == DEFAULT_PROJECT {
         return Err(Refusal::Conflict("the default project cannot be removed".into()));
     }
@@ -100,6 +101,13 @@ impl Kind for Project {
     const NAME: &'static str = "project";
     const COLUMNS: &'static [&'static str] = &["description", "budget"];
     const IS_FOR_ADMINISTRATORS: bool = true;
+    const FIRST: [&'static str; 2] = super::Roles::FIRST;
+    const HOOKS: &'static Hooks = &Hooks {
+        is_of_rights: true,
+        sees_spending: true,
+        deleting: |_, records, key| check_empty(records, &key.id),
+        ..Hooks::NONE
+    };
     type Spec = ProjectSpec;
     type Status = Standing;
 

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::{all, project, row};
 use crate::decision::Refusal;
+use crate::kinds::Hooks;
 use crate::kinds::{Kind, RecordOf, Row, View};
 use crate::records::Records;
 use crate::rights;
@@ -50,7 +51,7 @@ impl UserSpec {
 }
 
 /// Refuses to take the rights of the last administrator, while roles are on.
-pub(super) fn check_others_administer(records: &Records, name: &str) -> Result<(), Refusal> {
+fn check_others_administer(records: &Records, name: &str) -> Result<(), Refusal> {
     let mut users = all::<User>(records);
     users.retain(|user| user.spec.is_administrator);
     match &users[..] {
@@ -65,6 +66,12 @@ impl Kind for User {
     const NAME: &'static str = "user";
     const COLUMNS: &'static [&'static str] = &["title", "subject"];
     const IS_FOR_ADMINISTRATORS: bool = true;
+    const FIRST: [&'static str; 2] = super::Roles::FIRST;
+    const HOOKS: &'static Hooks = &Hooks {
+        is_of_rights: true,
+        deleting: |_, records, key| check_others_administer(records, &key.id),
+        ..Hooks::NONE
+    };
     type Spec = UserSpec;
     type Status = ();
 

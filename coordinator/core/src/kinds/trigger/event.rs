@@ -71,6 +71,8 @@ impl Event {
 
 impl Kind for Event {
     const NAME: &'static str = "event";
+    const FIRST: [&'static str; 2] =
+        ["Events are here while they wait for their trigger.", "cluster trigger list"];
     type Spec = EventSpec;
     type Status = Empty;
 
