@@ -3,8 +3,16 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-cargo build --release --locked
-cluster=${CARGO_TARGET_DIR:-target}/release/cluster
+target=${CARGO_TARGET_DIR:-target}
+cluster=$target/debug/cluster
+cat <<TEXT
+Building $cluster with the development profile. It is ready soonest, and the arithmetic of training is optimised.
+The coordinator and the servers are not. For real work and for measurements, build $target/release/cluster:
+  cargo build --release --locked
+
+TEXT
+# A first build is quicker if it keeps nothing for the next edit.
+CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} cargo build --locked
 
 run=$(mktemp -d "${TMPDIR:-/tmp}/cohort-digits.XXXXXX")
 "$cluster" submit --local --dir "$run" examples/digits/job.toml
