@@ -24,6 +24,7 @@ use crate::price::{HostPrice, SlotRate};
 use crate::protocol::events::{CheckpointFact, ModelFact};
 use crate::protocol::exit_cause::ExitCause;
 use crate::provenance::Provenance;
+use crate::queue::Cause;
 use crate::resources::{HostResources, Instance};
 use crate::rules::{Mark, Verdict};
 use crate::spec::buckets::Published;
@@ -200,6 +201,23 @@ pub struct NameRecord {
     pub versions: u32,
 }
 
+/// A reason that says what a workload waits for. It ends when the workload gets another reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    /// The same for programs.
+    pub cause: Cause,
+    /// The reason.
+    pub reason: String,
+}
+
+impl JobStatus {
+    /// Gives it a reason that says what it waits for.
+    pub fn wait_for(&mut self, wait: Wait) {
+        self.reason.clone_from(&wait.reason);
+        self.wait = Some(wait);
+    }
+}
+
 /// The status of a workload. Fields that only matter for training are empty for other workloads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -208,6 +226,9 @@ pub struct JobStatus {
     pub phase: Phase,
     /// Why it is in this phase, in one sentence.
     pub reason: String,
+    /// What it waits for, if its reason is about that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Wait>,
     /// Number of the current or last group of processes; 0 before the first.
     pub generation: Generation,
     /// The processes of the current generation. While the workload is queued, and after its end:

@@ -169,5 +169,8 @@ pub enum JobEvent {
         rank: Option<Rank>,
         /// One sentence.
         text: String,
+        /// Whether it is shown also to users who see only the output of their program.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_warning: bool,
     },
 }

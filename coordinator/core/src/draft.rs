@@ -84,7 +84,10 @@ impl Draft {
         rank: Option<Rank>,
         text: impl Into<String>,
     ) {
-        self.publish(job, JobEvent::Note { generation, rank, text: text.into() });
+        self.publish(
+            job,
+            JobEvent::Note { generation, rank, text: text.into(), is_warning: false },
+        );
     }
 
     pub(crate) fn answer(&mut self, reply: Result<RecordKey, Refusal>) {

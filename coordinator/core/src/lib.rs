@@ -40,7 +40,7 @@ pub mod upgrade;
 
 pub use decision::{Decision, Effect, Input, LeaderOptions, Millis, Refusal, SessionId, Task};
 pub use leader::{Leader, TaskPlace};
-pub use names::{find, locate};
+pub use names::{Miss, find, locate, miss};
 pub use records::{Outcome, RecordError, Records, Unavailable, Versioned};
 pub use retention::Retention;
 pub use transaction::{DecodeError, Precondition, RecordKey, Transaction, Write};

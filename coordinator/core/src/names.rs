@@ -35,8 +35,7 @@ use crate::transaction::RecordKey;
 pub fn find(records: &Records, kind: &str, text: &str) -> Result<RecordKey, Refusal> {
     let found = locate(records, kind, text);
     records.sound()?;
-    // Suggestions may be incomplete.
-    found.ok_or_else(|| Refusal::NotFound(not_found(&records.clone(), kind, text)))
+    found.ok_or_else(|| Refusal::NotFound(miss(records, kind, text).text))
 }
 
 /// The same without a word on what there is instead.
@@ -189,27 +188,37 @@ fn why_no_model(records: &Records, name: &str) -> String {
     }
 }
 
-fn not_found(records: &Records, kind: &str, text: &str) -> String {
+/// What is known about a name that means no record.
+#[derive(Debug)]
+pub struct Miss {
+    /// The message.
+    pub text: String,
+    /// The kind and the name that it suggests.
+    pub meant: Option<(String, String)>,
+}
+
+/// Why a name cannot mean a record of this kind, if that is known.
+fn explain(records: &Records, kind: &str, text: &str) -> Option<String> {
     // Their ids would be no help.
     if [KIND_RUN, KIND_EXPERIMENT].contains(&kind) {
-        return format!("no {kind} {}: `cluster {kind}s` lists them", quoted(text));
+        return Some(format!("no {kind} {}: `cluster {kind}s` lists them", quoted(text)));
     }
     // All their ids are alike, and who follows a suggestion revokes the wrong one.
     if kind == Key::NAME {
-        return format!("no key {}: `cluster key list` lists them", quoted(text));
+        return Some(format!("no key {}: `cluster key list` lists them", quoted(text)));
     }
     let aliased = text.split_once('@').filter(|(name, _)| kind == KIND_MODEL && !name.is_empty());
     if let Some((name, alias)) = aliased {
         let group = model_group::read(records, name).ok().flatten();
         if group.is_none() && model(records, name).is_none() {
-            return not_found(records, kind, name);
+            return Some(miss(records, kind, name).text);
         }
         let aliases = group.map(|group| group.status.aliases).unwrap_or_default();
         let known = match Vec::from_iter(aliases.keys().map(String::as_str)).as_slice() {
             [] => format!("`cluster alias {name}:VERSION ALIAS` gives it one"),
             known => format!("it has {}", list(known)),
         };
-        return format!("model `{name}` has no alias {}: {known}", quoted(alias));
+        return Some(format!("model `{name}` has no alias {}: {known}", quoted(alias)));
     }
     let text: String = text.chars().take(80).collect();
     let what = noun(kind);
@@ -218,13 +227,26 @@ fn not_found(records: &Records, kind: &str, text: &str) -> String {
             && (records.get(other, &text).is_some()
                 || !read(records, other, &text).newest.is_empty())
     };
-    if let Some(other) = Spec::KINDS.iter().find(exists) {
-        return match kind {
-            KIND_MODEL => format!("no model `{text}`: {}", why_no_model(records, &text)),
-            _ if *other == KIND_REPLICAS => format!("no {what} `{text}`: that is an endpoint"),
-            _ => format!("no {what} `{text}`: that is a {other}"),
-        };
+    let other = Spec::KINDS.iter().find(exists)?;
+    Some(match kind {
+        KIND_MODEL => format!("no model `{text}`: {}", why_no_model(records, &text)),
+        _ if *other == KIND_REPLICAS => format!("no {what} `{text}`: that is an endpoint"),
+        _ => format!("no {what} `{text}`: that is a {other}"),
+    })
+}
+
+/// What to tell a user whose `text` means no record.
+pub fn miss(records: &Records, kind: &str, text: &str) -> Miss {
+    // Suggestions may be incomplete: a fault of the archive stays in this copy.
+    let records = &records.clone();
+    if let Some(text) = explain(records, kind, text) {
+        return Miss { text, meant: None };
     }
+    let (text, what) = (text.chars().take(80).collect::<String>(), noun(kind));
+    let miss = |hint: String, meant: Option<(&str, &str)>| Miss {
+        text: format!("no {what} `{text}`: {hint}"),
+        meant: meant.map(|(kind, name)| (kind.to_owned(), name.to_owned())),
+    };
     // SageMaker's names may have capitals, which the cluster's lack.
     let lower = text.to_lowercase();
     let has_it = |other: &&str| {
@@ -236,7 +258,7 @@ fn not_found(records: &Records, kind: &str, text: &str) -> String {
     if Spec::KINDS.contains(&kind)
         && let Some(other) = Spec::KINDS.iter().copied().chain(records.kinds()).find(has_it)
     {
-        return format!("no {what} `{text}`: did you mean the {} `{lower}`?", noun(other));
+        return miss(format!("did you mean the {} `{lower}`?", noun(other)), Some((other, &lower)));
     }
     // For a checkpoint, only those of the same job are suggested.
     let owner = text.split_once('/').map_or("", |(owner, _)| owner);
@@ -249,8 +271,8 @@ fn not_found(records: &Records, kind: &str, text: &str) -> String {
     known.sort_unstable();
     known.dedup();
     match nearest(&text, &known) {
-        Some(near) => format!("no {what} `{text}`: did you mean `{near}`?"),
-        None if known.is_empty() => format!("no {what} `{text}`: there is none yet"),
-        None => format!("no {what} `{text}`: there are {}", list(&known)),
+        Some(near) => miss(format!("did you mean `{near}`?"), Some((kind, near))),
+        None if known.is_empty() => miss("there is none yet".into(), None),
+        None => miss(format!("there are {}", list(&known)), None),
     }
 }

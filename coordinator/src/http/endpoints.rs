@@ -12,7 +12,7 @@ use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::endpoint::{EndpointRecord, VariantState};
 use coordinator_core::kinds::feature_group::{FeatureGroup, FeatureGroupRecord, name_of};
 use coordinator_core::rights::are_on;
-use coordinator_core::{Records, Refusal, Versioned, find};
+use coordinator_core::{Records, Versioned, locate, miss};
 use futures::future::BoxFuture;
 use gate::Gate;
 use gateway::{Choice, Completion, Demands, Directory, Lookup, Replica, Scaled, Shown};
@@ -199,13 +199,11 @@ impl Endpoints {
             return Ok(known);
         }
         let (index, records) = (records.index, records.all());
-        let key = find(records, KIND_REPLICAS, name).map_err(|refusal| {
-            let text = refusal.to_string();
-            if let Refusal::Unavailable(_) = refusal {
-                return Lookup::NotReady { reason: text };
-            }
-            let nearest = text.split("did you mean `").nth(1).and_then(|t| t.split('`').next());
-            Lookup::Unknown { nearest: nearest.map(str::to_owned) }
+        let key = locate(records, KIND_REPLICAS, name);
+        records.sound().map_err(|fault| Lookup::NotReady { reason: fault.to_string() })?;
+        let key = key.ok_or_else(|| {
+            let meant = miss(records, KIND_REPLICAS, name).meant;
+            Lookup::Unknown { nearest: meant.filter(|it| it.0 == KIND_REPLICAS).map(|it| it.1) }
         })?;
         let found = records.get(KIND_REPLICAS, &key.id).ok_or(Lookup::Unknown { nearest: None })?;
         let workload = self.workloads.get(&key.id, &found)?;

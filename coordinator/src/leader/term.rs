@@ -632,7 +632,7 @@ impl Term {
                     "the store cannot be searched for newer checkpoints ({error}): training continues \
                      from the last recorded one"
                 );
-                let note = JobEvent::Note { generation, rank: None, text };
+                let note = JobEvent::Note { generation, rank: None, text, is_warning: false };
                 leadership.feeds.publish(&job, note, None);
                 Vec::<CheckpointFact>::new()
             });

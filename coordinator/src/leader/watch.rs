@@ -171,7 +171,12 @@ mod tests {
             feeds.publish(&job, step(number), None);
             if number == 10 || number == 590 {
                 let text = format!("note {number}");
-                let note = JobEvent::Note { generation: Generation(1), rank: None, text };
+                let note = JobEvent::Note {
+                    generation: Generation(1),
+                    rank: None,
+                    text,
+                    is_warning: false,
+                };
                 feeds.publish(&job, note, None);
             }
         }

@@ -11,7 +11,7 @@ use api::{Name, Spec, pb};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::run::Outside;
 use coordinator_core::rights::{Action, Rights};
-use coordinator_core::{Records, locate};
+use coordinator_core::{Records, locate, miss};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use history::curves::{CurveError, Run, Selection, Source, send_run};
 use serde::de::DeserializeOwned;
@@ -23,7 +23,6 @@ use tonic::Status;
 use crate::leader::commands::Commands;
 use crate::leader::leadership::Leadership;
 use crate::rpc::entrance::Entrance;
-use crate::rpc::reply;
 use crate::rpc::status::refused;
 
 /// The kinds that have metrics. A name means the first one that has it.
@@ -153,13 +152,14 @@ async fn find(
         }
     }
     // Only now, because suggestions take time.
-    let misses = kinds.iter().filter_map(|kind| reply::find(&records, stored_as(kind), name).err());
-    let mut misses = misses.filter(|it| kind.is_some() || it.message().contains("did you mean"));
-    Err(misses.next().unwrap_or_else(|| {
-        Status::not_found(format!(
+    let absent = kinds.iter().filter(|kind| locate(&records, stored_as(kind), name).is_none());
+    let mut misses = absent.map(|kind| miss(&records, stored_as(kind), name));
+    Err(Status::not_found(match misses.find(|it| kind.is_some() || it.meant.is_some()) {
+        Some(miss) => miss.text,
+        None => format!(
             "there is no job, command or endpoint `{name}`, and no other run: `cluster runs` and `cluster endpoints` \
              list them"
-        ))
+        ),
     }))
 }
 

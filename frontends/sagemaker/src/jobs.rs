@@ -11,7 +11,7 @@ use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use api::{JobSpec, Name, Secret, now_ms};
 use client::ClientError;
-use coordinator_core::kinds::publish::{self, NOT_PUBLISHED};
+use coordinator_core::kinds::publish;
 use serde_json::{Map, Value};
 use store::{Tree, save_source, seal_secret};
 
@@ -146,8 +146,7 @@ pub(crate) fn description(job: &Workload<Spec>) -> Map<String, Value> {
     reply.remove("Tags");
     if phase(job) == Phase::Failed {
         let reason = &job.status.reason;
-        let class =
-            if reason.starts_with(NOT_PUBLISHED) { "ClientError" } else { "AlgorithmError" };
+        let class = if publish::has_failed(&job.status) { "ClientError" } else { "AlgorithmError" };
         let reason: String = format!("{class}: {reason}").chars().take(REASON_CHARS_MAX).collect();
         reply.insert("FailureReason".into(), reason.into());
     }

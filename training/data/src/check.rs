@@ -7,8 +7,6 @@ use crate::dataset::Dataset;
 use crate::error::DataError;
 use crate::files::limits::VOCABULARY_MAX;
 use crate::images::{ImageOptions, holds_images, open_images};
-use crate::rows::NOT_SQUARE;
-use crate::rows::columns::NO_LABEL;
 use crate::text::tokens::open_tokens;
 
 /// Reports what is in each channel, images or text. Images must have the shape and the labels of
@@ -31,11 +29,4 @@ pub fn check(channels: &[Channel<'_>]) -> Result<Vec<ChannelReport>, DataError> 
         });
     }
     Ok(reports)
-}
-
-/// Whether an error of [`check`] says that a table is not one of images: it has no column for the
-/// label, or its rows are not square.
-pub fn holds_other_rows(error: &DataError) -> bool {
-    matches!(error, DataError::Malformed { message, .. }
-        if message.contains(NO_LABEL) || message.contains(NOT_SQUARE))
 }

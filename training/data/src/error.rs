@@ -24,8 +24,29 @@ pub enum DataError {
         path: PathBuf,
         /// What was found, what was expected, where.
         message: String,
+        /// Whether it is a table of something else than images: it has no column for the label, or its rows are not square.
+        has_other_rows: bool,
     },
     /// The data and the hyperparameters do not fit each other.
     #[error("{0}")]
     Mismatch(String),
+}
+
+/// What is wrong with the content of a file, without its name.
+#[derive(Debug)]
+pub struct Flaw {
+    pub(crate) message: String,
+    pub(crate) has_other_rows: bool,
+}
+
+impl<T: Into<String>> From<T> for Flaw {
+    fn from(message: T) -> Self {
+        Self { message: message.into(), has_other_rows: false }
+    }
+}
+
+impl Flaw {
+    pub(crate) fn in_line(self, line: u64) -> Self {
+        Self { message: format!("line {line}: {}", self.message), ..self }
+    }
 }

@@ -21,7 +21,7 @@ mod text;
 mod tokenizer;
 
 pub use channel::{Channel, LocalChannels};
-pub use check::{check, holds_other_rows};
+pub use check::check;
 pub use dataset::{BlockInput, Dataset, Microbatch, Packing};
 pub use error::DataError;
 pub use files::decoded::Decoded;

@@ -9,7 +9,7 @@ pub(crate) mod parquet_records;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::error::DataError;
+use crate::error::{DataError, Flaw};
 use crate::files::source::Source;
 use crate::findings::Findings;
 use crate::images::geometry::{ImageGeometry, Shape};
@@ -17,8 +17,6 @@ use crate::images::labels::excerpt;
 use crate::images::pixels::PixelBuffer;
 use crate::images::store::{ImageStore, check_shape};
 use crate::rows::columns::{Columns, canonical_label};
-
-pub(crate) const NOT_SQUARE: &str = "pixel values are not a square image";
 
 /// Rows parsed by one thread.
 #[derive(Default)]
@@ -110,7 +108,7 @@ impl<'a> Rows<'a> {
         values: usize,
         declared: Option<Shape>,
         findings: &mut Findings,
-    ) -> Result<Columns, String> {
+    ) -> Result<Columns, Flaw> {
         let first = self.columns.as_ref().and_then(|first| first.names.clone());
         let trained = self.expect.map(|geometry| geometry.columns.clone());
         let names = first.or(trained).filter(|names| !names.is_empty());
@@ -130,12 +128,15 @@ impl<'a> Rows<'a> {
             Some(store) => {
                 let (expected, shape) = (store.shape.values(), store.shape);
                 if values != expected {
-                    return Err(format!("{values} pixel values, expected {expected} ({shape})"));
+                    return Err(
+                        format!("{values} pixel values, expected {expected} ({shape})").into()
+                    );
                 }
                 if let Some(found) = declared.filter(|found| *found != shape) {
                     return Err(format!(
                         "images of {found}, expected {shape} as in the earlier tables"
-                    ));
+                    )
+                    .into());
                 }
             }
         }
@@ -200,13 +201,14 @@ fn shape_of(
     values: usize,
     declared: Option<Shape>,
     expect: Option<&ImageGeometry>,
-) -> Result<Shape, String> {
+) -> Result<Shape, Flaw> {
     if let Some(shape) = declared {
         if shape.values() != values {
             return Err(format!(
                 "{values} pixel values, expected {} for the declared shape {shape}",
                 shape.values()
-            ));
+            )
+            .into());
         }
         check_shape(shape, expect)?;
         return Ok(shape);
@@ -217,16 +219,18 @@ fn shape_of(
             return Err(format!(
                 "{values} pixel values, expected {} ({shape}) as in the training channel",
                 shape.values()
-            ));
+            )
+            .into());
         }
         None => {}
     }
     let side = values.isqrt();
     if side * side != values {
-        return Err(format!(
-            "{values} {NOT_SQUARE}: give the shape in the first line of a CSV \
+        let message = format!(
+            "{values} pixel values are not a square image: give the shape in the first line of a CSV \
              file, `# 24x32x1` (height x width x channels), or write nested lists"
-        ));
+        );
+        return Err(Flaw { message, has_other_rows: true });
     }
-    Shape::new(side, side, 1)
+    Ok(Shape::new(side, side, 1)?)
 }

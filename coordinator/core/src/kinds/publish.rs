@@ -11,8 +11,6 @@ use crate::decision::{Millis, Task};
 
 /// The work of a task whose input is a [`Publication`].
 pub const PUBLISH: &str = "publish the results";
-/// The reason of a workload that has failed only because of its outputs begins with this.
-pub const NOT_PUBLISHED: &str = "cannot write the results";
 /// How often the continuous outputs of a running command are published.
 const INTERVAL_MS: u64 = 30_000;
 
@@ -88,10 +86,17 @@ pub fn phase(outputs: &[Output], status: &JobStatus) -> Phase {
     }
 }
 
+/// Whether it has failed only because its results are missing. One that had failed before keeps its own reason.
+pub fn has_failed(status: &JobStatus) -> bool {
+    let error = status.published.as_ref().and_then(|it| it.error.as_deref());
+    error.is_some_and(|error| status.reason.ends_with(error))
+}
+
 /// Records the end of the last publication. A workload whose results are missing has failed, and can be resumed.
 pub(crate) fn conclude(status: &mut JobStatus, error: Option<String>, now: Millis) {
     if let Some(error) = error.as_ref().filter(|_| status.phase != Phase::Failed) {
-        (status.phase, status.reason) = (Phase::Failed, format!("{NOT_PUBLISHED}: {error}"));
+        (status.phase, status.reason) =
+            (Phase::Failed, format!("cannot write the results: {error}"));
         if let Some(end) = status.history.last_mut() {
             (end.phase, end.text) = (status.phase, status.reason.clone());
         }

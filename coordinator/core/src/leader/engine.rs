@@ -52,6 +52,7 @@ impl Leader {
     ) -> Workload {
         let is_served = matches!(record.spec, Spec::Replicas(_));
         let status = &mut record.status;
+        status.wait.take_if(|wait| wait.reason != status.reason);
         status.settle_rules(record.spec.rules(), self.now.0);
         if !status.phase.is_active() {
             status.overtook.clear();
@@ -197,7 +198,8 @@ impl Leader {
         draft.note(&name, generation, None, reason);
         if let Some(warning) = self.terms.get(workload.project()).and_then(|it| it.warning.clone())
         {
-            draft.note(&name, generation, None, format!("warning: {warning}"));
+            let text = format!("warning: {warning}");
+            draft.publish(&name, JobEvent::Note { generation, rank: None, text, is_warning: true });
         }
         for place in workload.gang() {
             self.start(draft, &workload, place);

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Name, Rank, Secret};
 use api::protocol::session::{ExitCause, RankOrder, Regroup};
-use api::records::{Failure, Phase, Placement, StartedAs};
+use api::queue::Cause;
+use api::records::{Failure, Phase, Placement, StartedAs, Wait};
 use api::units::Span;
 
 use super::Leader;
@@ -217,7 +218,9 @@ impl Leader {
         if job.status.reason == reason {
             return draft.waits(&job.id, text);
         }
-        self.change(draft, &job, |status| status.reason = reason);
+        // A gang that has lost nobody may go on as it is, and then this reason is taken back.
+        let wait = lost.is_empty().then(|| Wait { cause: Cause::Capacity, reason: reason.clone() });
+        self.change(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
     }
 
     /// Records the next generation and tells all its ranks.

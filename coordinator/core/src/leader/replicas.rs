@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use api::ids::{Name, Rank};
 use api::protocol::events::ModelFact;
 use api::protocol::session::RankOrder;
-use api::records::{Failure, Phase, Placement, ReplicasSpec, StartedAs};
+use api::queue::Cause;
+use api::records::{Failure, Phase, Placement, ReplicasSpec, StartedAs, Wait};
 use api::spec::Spec;
 use api::spec::command::PING_VARIABLE;
 
@@ -302,7 +303,8 @@ impl Leader {
             let reason =
                 format!("a new replica waits for a free slot{}", room::describe(&endpoint.asks()));
             if endpoint.status.reason != reason {
-                self.change(draft, endpoint, |status| status.reason = reason);
+                let wait = Wait { cause: Cause::Capacity, reason };
+                self.change(draft, endpoint, |status| status.wait_for(wait));
             }
         }
     }

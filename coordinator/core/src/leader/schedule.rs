@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Name, Rank};
 use api::queue::Cause;
-use api::records::{Phase, Placement};
+use api::records::{Phase, Placement, Wait};
 
 use super::Leader;
 use super::index::Workload;
@@ -62,8 +62,8 @@ pub(super) fn place(free: &BTreeMap<Name, u32>, ranks: u32) -> Option<Vec<Placem
 }
 
 /// Whether a recorded reason would mislead about a workload that only waits behind another one.
-fn is_outdated(reason: &str) -> bool {
-    reason.starts_with("waits for the ") || reason.starts_with("waits for other ")
+fn is_outdated(wait: &Wait) -> bool {
+    wait.cause != Cause::Capacity
 }
 
 /// What is written about a queued workload.
@@ -72,7 +72,7 @@ enum Change {
     Preempt(Victim),
     /// With the free slots, and why its project does not let it start, if that is so.
     GiveUp(BTreeMap<Name, u32>, Option<String>),
-    Reason(String),
+    Wait(Wait),
 }
 
 /// What a look at the line has found.
@@ -135,7 +135,7 @@ impl Leader {
                 self.preempt(draft, victim);
             }
             Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar, now),
-            Change::Reason(text) => self.change(draft, &workload, |status| status.reason = text),
+            Change::Wait(wait) => self.change(draft, &workload, |status| status.wait_for(wait)),
         }
     }
 
@@ -150,7 +150,7 @@ impl Leader {
             let (mut lacks_room, mut reason) = (workload.gang().is_empty(), None);
             // That workloads wait for those before them is not recorded: there may be thousands.
             let change = if entry.is_barred() {
-                reason = (lacks_room && told.insert(workload.project())).then(|| entry.bar(self).1);
+                reason = (lacks_room && told.insert(workload.project())).then(|| entry.bar(self));
                 None
             } else {
                 match pass.step(entry, now) {
@@ -160,12 +160,12 @@ impl Leader {
                         found.clearing.extend(waits.is_clearing.then(|| workload.id.clone()));
                         lacks_room = waits.cause != Cause::Soon;
                         draft.waits(&workload.id, &waits.text);
-                        reason = waits.is_recorded.then_some(waits.text);
+                        reason = waits.is_recorded.then_some((waits.cause, waits.text));
                         None
                     }
                     Step::Behind => {
-                        reason = is_outdated(&workload.status.reason)
-                            .then(|| "waits for its turn".into());
+                        reason = (workload.status.wait.as_ref().is_some_and(is_outdated))
+                            .then(|| (Cause::Capacity, "waits for its turn".into()));
                         None
                     }
                 }
@@ -179,8 +179,10 @@ impl Leader {
                     Change::GiveUp(room::fits(&pass.rooms, &workload.asks()), bar)
                 })
             };
-            let reason = reason.filter(|text| *text != workload.status.reason).map(Change::Reason);
-            if let Some(change) = change.or_else(give_up).or(reason) {
+            let wait = reason.map(|(cause, reason)| Wait { cause, reason });
+            let wait =
+                wait.filter(|it| workload.status.wait.as_ref() != Some(it)).map(Change::Wait);
+            if let Some(change) = change.or_else(give_up).or(wait) {
                 found.change = Some((workload.clone(), change));
                 break;
             }

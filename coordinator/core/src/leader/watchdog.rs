@@ -11,7 +11,8 @@ use api::ids::{Generation, Name, Rank};
 use api::job::Stragglers;
 use api::protocol::events::StepMetrics;
 use api::protocol::session::ExitCause;
-use api::records::{Moment, Phase};
+use api::queue::Cause;
+use api::records::{Moment, Phase, Wait};
 
 use super::Leader;
 use super::gang::{FailureReport, Gang};
@@ -32,8 +33,6 @@ const ORDER_TIMES: u64 = 4;
 const BEATS_MIN: u64 = 3;
 /// A longer wait between two steps is shown as the reason of the job.
 const WORTH_TELLING_MS: u64 = 2_000;
-/// How such a reason begins.
-const WAITING: &str = "waiting for ";
 /// How long the comparison of the flight logs may take before the gang restarts without it.
 const DIAGNOSIS_WAIT_MS: u64 = 15_000;
 /// A rank is slow if its microbatches take this many times the median of all ranks …
@@ -196,18 +195,19 @@ impl Leader {
     pub(super) fn show_wait(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) -> bool {
         let waits_for = self.gangs.get(&job.id).and_then(|gang| gang.pace.waits_for(now));
         let reason = match waits_for {
-            Some(what) => format!("{WAITING}{what}"),
-            None if job.status.reason.starts_with(WAITING) => trains_with(job.gang().len()),
+            Some(what) => format!("waiting for {what}"),
+            None if job.status.wait.is_some() => trains_with(job.gang().len()),
             None => return false,
         };
         if job.phase() != Phase::Running || job.status.reason == reason {
             return false;
         }
-        if waits_for.is_some() {
+        let wait = waits_for.map(|_| Wait { cause: Cause::Soon, reason: reason.clone() });
+        if wait.is_some() {
             // What is no longer needed may fill the store.
             draft.sweep_store(&job.id);
         }
-        self.change(draft, &job, |status| status.reason = reason);
+        self.change(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
         true
     }
 

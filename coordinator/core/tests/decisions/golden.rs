@@ -1261,7 +1261,7 @@ fn trace_event(event: &JobEvent) -> String {
         JobEvent::Step(metrics) => format!("step {}", metrics.step),
         JobEvent::Evaluation(evaluation) => format!("evaluation {}", evaluation.step),
         JobEvent::Checkpoint(fact) => format!("checkpoint {}", fact.step),
-        JobEvent::Note { generation, rank, text } => {
+        JobEvent::Note { generation, rank, text, .. } => {
             let rank = rank.map(|rank| format!(" {rank}")).unwrap_or_default();
             format!("note {generation}{rank}: {text}")
         }

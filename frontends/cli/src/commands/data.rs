@@ -134,7 +134,7 @@ fn check_files(channels: &[Channel<'_>], are_rows: bool) -> Result<Vec<ChannelRe
             Err(CliError::usage("the manifest names no image that exists")
                 .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"))
         }
-        Err(error) if data::holds_other_rows(&error) => Ok(tables::check(channels)?),
+        Err(DataError::Malformed { has_other_rows: true, .. }) => Ok(tables::check(channels)?),
         Err(error @ DataError::Malformed { .. }) => {
             Err(CliError::from(error).with_hint("if the data are rows of features, add --rows"))
         }

@@ -250,8 +250,8 @@ async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
         let change = endpoint.status.change?;
         let shadow = change.shadow.filter(|it| endpoint.status.shadow.as_ref() != Some(it));
         let workload = &shadow.as_ref().or(change.variants.first())?.workload;
-        let JobStatus { phase, reason, .. } = client.replicas(workload).await.ok()?.status;
-        (phase == Phase::Queued || reason.contains("waits for")).then(|| sentence(phase, &reason))
+        let JobStatus { phase, reason, wait, .. } = client.replicas(workload).await.ok()?.status;
+        (phase == Phase::Queued || wait.is_some()).then(|| sentence(phase, &reason))
     };
     let mut said = None;
     loop {

@@ -270,11 +270,12 @@ pub(super) async fn follow(
                 None => break,
             },
             event = events.next(), if !are_over => match event {
-                Some(Ok(JobEvent::Note { rank: None, generation, text }))
-                    if text.starts_with("warning: ") && generation.0 > started.known => eprintln!("{text}"),
+                Some(Ok(JobEvent::Note { is_warning: true, generation, text, .. }))
+                    if generation.0 > started.known => eprintln!("{text}"),
                 Some(Ok(JobEvent::Status(status))) if status.phase == Phase::Queued => {
+                    let is_new = status.wait.is_none() && status.generation.0 == 0;
                     let reason = status.reason;
-                    if !global.json && reason != told && reason != "submitted" {
+                    if !global.json && reason != told && !is_new {
                         eprintln!("`{name}` is queued: {reason}");
                         told = reason;
                     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
 
-use crate::error::DataError;
+use crate::error::{DataError, Flaw};
 use crate::files::decoded::Decoded;
 use crate::files::limits::FILES_MAX;
 
@@ -55,10 +55,12 @@ impl<'a> Source<'a> {
     }
 
     /// The error for content that is not as expected.
-    pub fn malformed(&self, message: impl Into<String>) -> DataError {
-        let (path, message) = (self.path.to_owned(), message.into());
+    pub fn malformed(&self, flaw: impl Into<Flaw>) -> DataError {
+        let (path, Flaw { message, has_other_rows }) = (self.path.to_owned(), flaw.into());
         match self.channel {
-            Some(channel) => DataError::Malformed { channel: channel.to_owned(), path, message },
+            Some(channel) => {
+                DataError::Malformed { channel: channel.to_owned(), path, message, has_other_rows }
+            }
             None => DataError::Mismatch(format!("`{}`: {message}", path.display())),
         }
     }

@@ -3,12 +3,11 @@
 
 use std::borrow::Cow;
 
+use crate::error::Flaw;
 use crate::images::labels::excerpt;
 
 /// Names of the label's column, the clearest first. The last one may also be a label: the letter.
 pub const LABELS: [&str; 5] = ["label", "labels", "class", "target", "y"];
-
-pub(crate) const NO_LABEL: &str = "no column is named `label`";
 
 /// The columns of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +46,7 @@ impl Columns {
     }
 
     /// The columns of a table with a header.
-    pub(crate) fn named(names: &[&str]) -> Result<Self, String> {
+    pub(crate) fn named(names: &[&str]) -> Result<Self, Flaw> {
         let is = |name: &str, known: &str| name.trim().eq_ignore_ascii_case(known);
         let found = LABELS.iter().find_map(|known| {
             let mut at = names.iter().enumerate().filter(|(_, name)| is(name, known));
@@ -56,14 +55,15 @@ impl Columns {
         let label = match found {
             Some((label, _, 1)) => label,
             Some((_, known, count)) => {
-                return Err(format!("{count} columns are named `{known}`, expected 1"));
+                return Err(format!("{count} columns are named `{known}`, expected 1").into());
             }
             None => {
                 let shown: Vec<String> = names.iter().take(4).map(|n| excerpt(n)).collect();
-                return Err(format!(
-                    "{NO_LABEL} ({}, …): rename the column that holds the classes",
+                let message = format!(
+                    "no column is named `label` ({}, …): rename the column that holds the classes",
                     shown.join(", ")
-                ));
+                );
+                return Err(Flaw { message, has_other_rows: true });
             }
         };
         let (index, mut pixels): (Vec<usize>, Vec<usize>) =
@@ -256,7 +256,7 @@ mod tests {
             (&["label", "label", "b"], "2 columns are named `label`"),
             (&["id", "label"], "no column with pixel values"),
         ] {
-            let error = Columns::named(names).expect_err(message);
+            let error = Columns::named(names).expect_err(message).message;
             assert!(error.contains(message), "{error}");
         }
     }

@@ -9,7 +9,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
-use crate::error::DataError;
+use crate::error::{DataError, Flaw};
 use crate::files::source::Source;
 use crate::findings::Findings;
 use crate::images::geometry::Shape;
@@ -68,7 +68,7 @@ pub(crate) fn read(
         let Some((line, text)) = lines.find(|(_, text)| !is_blank(text)) else { continue };
         if form.is_none() {
             let found = begin(text, rows, findings);
-            form = Some(found.map_err(|m| source.malformed(format!("line {line}: {m}")))?);
+            form = Some(found.map_err(|flaw| source.malformed(flaw.in_line(line)))?);
         }
         let Some(form) = &form else { continue };
         let pieces = block.pieces(rayon::current_num_threads());
@@ -95,7 +95,7 @@ fn parse(text: &[u8]) -> Result<Row, String> {
 }
 
 /// The form of a file by its first line.
-fn begin(text: &[u8], rows: &mut Rows<'_>, findings: &mut Findings) -> Result<Form, String> {
+fn begin(text: &[u8], rows: &mut Rows<'_>, findings: &mut Findings) -> Result<Form, Flaw> {
     let row = parse(text)?;
     let keys: Vec<String> = row.0.iter().map(|(key, _)| key.clone()).collect();
     let columns = Columns::named(&keys.iter().map(String::as_str).collect::<Vec<_>>())?;

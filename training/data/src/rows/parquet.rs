@@ -65,6 +65,7 @@ pub(crate) fn read(
         let size = columns.pixels.len() * form.len();
         let columns = lengths_of(&form, depth)
             .and_then(|lengths| Shape::of_lists(&lengths))
+            .map_err(Into::into)
             .and_then(|shape| rows.begin(columns, size, shape, findings))
             .map_err(|m| source.malformed(m))?;
         let pixels = columns.pixels.iter().map(|at| Ok((names[*at], column(*at)?)));

@@ -120,8 +120,8 @@ fn select(
         for name in elements.chain([name.clone()]) {
             let found = source.status.steps.get(&name).cloned().unwrap_or_default();
             let from_run = found.from_run.clone().or(Some(source.id.clone()));
-            let (state, cache) = (StepState::Reused, String::new());
-            steps.insert(name, StepStatus { state, from_run, cache, attempts: 0, ..found });
+            let (state, cache, unkept) = (StepState::Reused, String::new(), String::new());
+            steps.insert(name, StepStatus { state, from_run, cache, unkept, attempts: 0, ..found });
         }
     }
     Ok(steps)

@@ -9,7 +9,9 @@ use api::ids::Name;
 use api::records::Reference;
 use api::spec::buckets::Rule;
 use api::spec::command::SourceId;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::definition::{Cache, StepAction};
@@ -277,6 +279,17 @@ impl StepAction {
             self,
             Self::Start { is_unowned: true, .. } | Self::Request { is_unowned: true, .. }
         )
+    }
+
+    /// Whether an action in JSON is `Start` or `Request`. Thousands may wait for room, so the rest is not decoded.
+    pub(super) fn has_record(json: &RawValue) -> bool {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        enum WithRecord {
+            Start(IgnoredAny),
+            Request(IgnoredAny),
+        }
+        serde_json::from_str::<WithRecord>(json.get()).is_ok()
     }
 
     pub(super) fn can_be_cached(&self) -> bool {

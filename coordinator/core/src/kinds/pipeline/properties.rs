@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::check::not_among;
 use super::definition::{Step, StepAction, Type};
 use crate::kinds::optimization::KIND_OPTIMIZATION;
-use crate::kinds::publish::NOT_PUBLISHED;
+use crate::kinds::publish;
 use crate::kinds::{Row, View};
 use crate::transaction::RecordKey;
 
@@ -122,14 +122,14 @@ pub(super) fn is_fault(view: &View<'_>, key: &RecordKey) -> bool {
     let is_workload = Spec::KINDS.contains(&key.kind.as_str());
     let found = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&key.kind, &key.id));
     found.flatten().is_some_and(|Workload { status, .. }| {
-        let cause = status.first_cause.map(|failure| failure.cause);
+        let cause = status.first_cause.as_ref().map(|failure| &failure.cause);
         let is_lost = matches!(
             cause,
             Some(
                 ExitCause::WorkerLost { .. } | ExitCause::Killed { .. } | ExitCause::Signal { .. }
             )
         );
-        is_lost || status.reason.starts_with(NOT_PUBLISHED)
+        is_lost || publish::has_failed(&status)
     })
 }
 

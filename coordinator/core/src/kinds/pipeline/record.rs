@@ -172,6 +172,9 @@ pub struct StepStatus {
     /// Why the cache had its result, or had not.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cache: String,
+    /// Why the cache has not taken its result.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub unkept: String,
     /// While it runs: what the cache has found out about its inputs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inputs: Option<super::cache::Inputs>,
@@ -187,6 +190,12 @@ pub struct StepStatus {
 }
 
 impl StepStatus {
+    /// All that there is to say about the cache.
+    pub fn cache_note(&self) -> String {
+        let separator = if self.unkept.is_empty() { "" } else { "; " };
+        format!("{}{separator}{}", self.cache, self.unkept)
+    }
+
     /// The list of a step with `each`.
     pub fn list(&self) -> Option<&[Value]> {
         self.arguments.as_array().filter(|_| self.token.is_none()).map(Vec::as_slice)

@@ -37,8 +37,7 @@ const PAUSE_MS_MAX: f64 = 24.0 * 3_600_000.0;
 impl<'a> Engine<'a> {
     /// Makes the next attempt, if it needs no room or there is some.
     pub(super) fn begin(&mut self, unit: &Unit<'a>, room: &mut usize) {
-        let json = unit.step.action.get();
-        let has_record = json.starts_with(r#"{"start""#) || json.starts_with(r#"{"request""#);
+        let has_record = StepAction::has_record(&unit.step.action);
         if has_record && *room == 0 {
             return;
         }
@@ -317,8 +316,7 @@ impl<'a> Engine<'a> {
             match self.ask(unit, (KEEP, ""), keep) {
                 None => return Ok(()),
                 Some(Ok(Value::String(why)) | Err(why)) => {
-                    self.step(&unit.name).cache +=
-                        &short(&format!("; its result is not kept: {why}"));
+                    self.step(&unit.name).unkept = short(&format!("its result is not kept: {why}"));
                 }
                 Some(Ok(_)) => {}
             }

@@ -111,8 +111,7 @@ fn details(run: &str, name: &str, step: &StepStatus) -> String {
         StepState::Cached => vec![step.cache.clone()],
         StepState::Reused => step.from_run.iter().map(|run| format!("from run `{run}`")).collect(),
         StepState::Succeeded => {
-            let unkept =
-                step.cache.split_once("; its result").map(|(_, why)| format!("its result{why}"));
+            let unkept = [step.unkept.clone()];
             record.chain(["best", "model"].into_iter().filter_map(result)).chain(unkept).collect()
         }
         _ => Vec::new(),
@@ -138,7 +137,7 @@ pub(super) async fn show_run(
         let step = |Node { name, kind, after, status, .. }: &Node| {
             json!({
                 "name": name, "kind": kind, "after": after, "state": status.state, "reason": status.reason,
-                "cache": status.cache, "attempts": status.attempts, "record": status.record,
+                "cache": status.cache_note(), "attempts": status.attempts, "record": status.record,
                 "from_run": status.from_run, "token": status.token, "arguments": status.arguments,
                 "properties": status.properties, "started_ms": status.started_ms, "ended_ms": status.ended_ms,
             })
@@ -160,10 +159,7 @@ pub(super) async fn show_run(
         let took = status.started_ms.map(|start| Duration::from_millis(end.saturating_sub(start)));
         let mut details = details(id, name, status);
         if status.state == StepState::Succeeded && !status.cache.is_empty() {
-            details += &format!(
-                "; not cached: {}",
-                status.cache.split("; its result").next().unwrap_or_default()
-            );
+            details += &format!("; not cached: {}", status.cache);
         }
         let took = took.map(output::span).unwrap_or_default();
         vec![name.clone(), kind.clone(), status.state.to_string(), took, details]

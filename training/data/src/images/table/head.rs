@@ -4,6 +4,7 @@ use csv::ByteRecord;
 use sniff::separator_of;
 
 use super::{quotes, reader};
+use crate::error::Flaw;
 use crate::findings::Findings;
 use crate::images::geometry::Shape;
 use crate::images::labels::excerpt;
@@ -47,7 +48,7 @@ pub(super) fn read(
     file: &str,
     rows: &mut Rows<'_>,
     findings: &mut Findings,
-) -> Result<Option<Head>, String> {
+) -> Result<Option<Head>, Flaw> {
     let first = text.split(|b| *b == b'\n').next().unwrap_or_default();
     let declared = first.strip_prefix(b"#").map(declared_shape).transpose();
     let declared = declared.map_err(|message| format!("line 1: {message}"))?.flatten();
@@ -59,7 +60,6 @@ pub(super) fn read(
         findings.note_file("a title above the table is ignored", &place);
     }
     let Some(top) = lines.first() else { return Ok(None) };
-    let fault = |line: &Line<'_>, message: String| format!("line {}: {message}", line.number);
     let found = borrowed(&top.cells);
     // NumPy writes its header as a comment.
     let commented = top.comment.map(|text| cells(top.separator, text));
@@ -73,14 +73,16 @@ pub(super) fn read(
             (Err(_), Some(columns)) => (Ok(columns), Some(top)),
             (columns, _) => (columns, lines.get(1)),
         },
-        (None, FirstLine::Image { label }) => {
-            (continued.map_or_else(|| Columns::unnamed(&found, label), Ok), Some(top))
-        }
+        (None, FirstLine::Image { label }) => (
+            continued.map_or_else(|| Columns::unnamed(&found, label), Ok).map_err(Flaw::from),
+            Some(top),
+        ),
     };
-    let columns = columns.map_err(|message| fault(top, message))?;
+    let columns = columns.map_err(|flaw| flaw.in_line(top.number))?;
     let Some(row) = row else { return Ok(None) };
     let values = columns.pixels.len();
-    let columns = rows.begin(columns, values, declared, findings).map_err(|m| fault(row, m))?;
+    let columns =
+        rows.begin(columns, values, declared, findings).map_err(|flaw| flaw.in_line(row.number))?;
     Ok(Some(Head { columns, separator: top.separator, line: row.number, offset: row.offset }))
 }
 
