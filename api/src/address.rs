@@ -5,9 +5,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::str::FromStr;
 
+use api_job::written_as_text;
 use serde::{Deserialize, Serialize};
-
-use crate::ids::written_as_text;
 
 /// An IP address or a DNS name, and a port. A name is looked up for every connection, because it can move to another
 /// host.

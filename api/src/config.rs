@@ -5,29 +5,27 @@ mod coordinator;
 mod http;
 mod notices;
 mod openid;
-mod serve;
 mod store;
-mod tls;
 mod worker;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use api_job::STREAMS_MAX;
+pub use api_job::serve::ServeSection;
+pub use api_tls::TlsSection;
 use serde::{Deserialize, Serialize};
 
 pub use self::coordinator::{CoordinatorSection, Member};
 pub use self::http::HttpSection;
 pub use self::notices::{NoticeSource, NoticesSection};
 pub use self::openid::OpenIdSection;
-pub use self::serve::ServeSection;
 pub use self::store::{EncryptionSection, S3Section, StoreSection};
-pub use self::tls::TlsSection;
 pub use self::worker::WorkerSection;
 use crate::address::Address;
 use crate::document::{self, DocumentError};
 use crate::ids::Secret;
-use crate::protocol::data_plane::STREAMS_MAX;
 use crate::resources::InstanceSize;
 
 /// The whole file.

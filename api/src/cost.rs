@@ -6,7 +6,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::price::{Market, SlotRate};
-use crate::records::JobStatus;
 
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
@@ -60,16 +59,6 @@ impl Cost {
             used.on_demand = prices.on_demand * hours;
         }
         *entry = entry.plus(used);
-    }
-
-    /// Adds the time of a workload's present gang.
-    pub fn charge_gang(&mut self, status: &JobStatus, milliseconds: u64) {
-        for place in &status.gang {
-            self.charge(
-                &status.rates.get(&place.worker).copied().unwrap_or_default(),
-                milliseconds,
-            );
-        }
     }
 
     /// The sum of two.

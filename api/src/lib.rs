@@ -1,5 +1,6 @@
 //! All data that processes exchange or store: the gRPC services, cluster.toml, job.toml, records, events
-//! and messages. This crate depends on no other crate of the project.
+//! and messages. It re-exports its two parts `api/job` and `api/tls`, on which the numeric crates depend instead, and
+//! uses no other crate of the project.
 
 #![forbid(unsafe_code)]
 
@@ -7,41 +8,27 @@ pub mod address;
 pub mod audit;
 pub mod budget;
 pub mod caller;
-mod channel_uri;
 pub mod cleanup;
 pub mod config;
 pub mod cost;
-pub mod data_report;
 pub mod diagnosis;
-pub mod document;
 pub mod exit;
 pub mod fingerprint;
 mod hex;
 pub mod histogram;
-pub mod ids;
-pub mod job;
 pub mod json;
 pub mod json_path;
 pub mod metrics;
-pub mod picture;
 pub mod price;
 pub mod protocol;
 pub mod provenance;
-pub mod queue;
 pub mod random;
 pub mod records;
-pub mod resources;
-pub mod retired;
-pub mod rules;
 pub mod samples;
-pub mod schema;
-pub mod shown;
-pub mod space;
 pub mod spec;
 pub mod spending;
 pub mod terminal;
 pub mod tracking;
-pub mod units;
 
 /// Generated from `proto/`.
 #[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]
@@ -50,6 +37,10 @@ pub mod pb {
 }
 
 pub use address::Address;
+pub use api_job::{
+    data_report, document, ids, job, picture, queue, resources, retired, rules, schema, shown,
+    space, units,
+};
 pub use exit::ExitClass;
 pub use hex::hex;
 pub use ids::{Generation, ModelId, Name, NodeId, Rank, Secret, Step, TaskId};

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
+pub use api_job::origin::{Git, Origin, Repeated};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::records::JobStatus;
 use crate::spec::command::SourceId;
 use crate::tracking::Dataset;
 
@@ -15,86 +15,6 @@ use crate::tracking::Dataset;
 pub type Packages = BTreeMap<String, String>;
 /// Lists of packages by their digests.
 pub type PackageLists = BTreeMap<String, Packages>;
-
-/// What a client adds to a specification. It has no effect on the training.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Origin {
-    /// Of the job file, or of the folder that was sent along.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub git: Option<Box<Git>>,
-    /// The run that it repeats.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repeats: Option<Box<Repeated>>,
-}
-
-impl Origin {
-    /// Whether nothing is known.
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-/// The state of a git repository.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Git {
-    /// Absent: there is no commit yet.
-    pub commit: Option<String>,
-    /// Absent: HEAD is detached.
-    pub branch: Option<String>,
-    /// The address of its remote, without credentials.
-    pub remote: Option<String>,
-    /// Whether tracked files differ from the commit; absent: git did not answer in time.
-    pub has_changes: Option<bool>,
-}
-
-/// The original of a rerun. Its digests are copied, because it can be deleted.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Repeated {
-    /// Its id.
-    pub run: String,
-    /// The digests of the channels whose addresses were not changed.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub data: BTreeMap<String, String>,
-    /// The digest of its packages.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub packages: Option<String>,
-    /// The id of its image.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image: Option<String>,
-}
-
-impl Repeated {
-    /// A sentence if these are not the data of the original.
-    pub fn changed_data(&self, found: &Dataset) -> Option<String> {
-        let (run, name, digest) = (&self.run, &found.name, &found.digest);
-        let former = self.data.get(name).filter(|it| *it != digest || it.is_empty())?;
-        found.digest_of()?;
-        Some(match digest.is_empty() || former.is_empty() {
-            true => {
-                format!("the data of channel `{name}` could not be compared with those of `{run}`")
-            }
-            false => format!(
-                "the data of channel `{name}` have changed since `{run}`: their digest was {former:.12}, and is {digest:.12}"
-            ),
-        })
-    }
-
-    /// A sentence for everything that a rerun has found to be different from the original.
-    pub fn changes(&self, status: &JobStatus, data: &[Dataset]) -> Vec<String> {
-        let Provenance { packages, image, .. } = &status.provenance;
-        let packages = packages.as_ref().map(|packages| &packages.digest);
-        let others = [
-            ("the Python packages differ from those", self.packages.as_ref().zip(packages)),
-            ("the image differs from that", self.image.as_ref().zip(image.as_ref())),
-        ];
-        let others = others.into_iter().filter(|(_, both)| both.is_some_and(|(a, b)| a != b));
-        let others = others.map(|(what, _)| format!("{what} of `{}`", self.run));
-        data.iter().filter_map(|found| self.changed_data(found)).chain(others).collect()
-    }
-}
 
 /// What the worker of the first process has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +44,18 @@ impl Provenance {
     /// Whether nothing is known.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// A sentence for everything that a rerun has found to be different from the original.
+    pub fn changes_since(&self, original: &Repeated, data: &[Dataset]) -> Vec<String> {
+        let packages = self.packages.as_ref().map(|packages| &packages.digest);
+        let others = [
+            ("the Python packages differ from those", original.packages.as_ref().zip(packages)),
+            ("the image differs from that", original.image.as_ref().zip(self.image.as_ref())),
+        ];
+        let others = others.into_iter().filter(|(_, both)| both.is_some_and(|(a, b)| a != b));
+        let others = others.map(|(what, _)| format!("{what} of `{}`", original.run));
+        data.iter().filter_map(|found| found.change_since(original)).chain(others).collect()
     }
 
     /// Takes everything that `newer` knows.
@@ -197,6 +129,21 @@ impl Dataset {
             profile: Some(profile.to_string()),
             tags: BTreeMap::from([("mlflow.data.context".to_owned(), name.to_owned())]),
         }
+    }
+
+    /// A sentence if these are not the data of the original.
+    pub fn change_since(&self, original: &Repeated) -> Option<String> {
+        let (run, name, digest) = (&original.run, &self.name, &self.digest);
+        let former = original.data.get(name).filter(|it| *it != digest || it.is_empty())?;
+        self.digest_of()?;
+        Some(match digest.is_empty() || former.is_empty() {
+            true => {
+                format!("the data of channel `{name}` could not be compared with those of `{run}`")
+            }
+            false => format!(
+                "the data of channel `{name}` have changed since `{run}`: their digest was {former:.12}, and is {digest:.12}"
+            ),
+        })
     }
 
     /// Where the data are, without the JSON around it.

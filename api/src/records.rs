@@ -4,6 +4,7 @@
 //! version can still be read.
 
 mod envelope;
+pub(crate) mod phase;
 mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,26 +16,26 @@ use serde::{Deserialize, Serialize};
 pub use self::envelope::{
     AnyRecord, DEFAULT_PROJECT, Desired, Record, Reference, place, project_name, stored_project,
 };
+pub use self::phase::Phase;
 pub use self::timeline::{Incident, Timeline};
 use crate::cost::Cost;
 use crate::data_report::ChannelReport;
 use crate::ids::{Generation, ModelId, Name, Rank, Step, TaskId};
 use crate::job::JobSpec;
+pub use crate::job::KIND_JOB;
 use crate::price::{HostPrice, SlotRate};
-use crate::protocol::events::{CheckpointFact, ModelFact};
 use crate::protocol::exit_cause::ExitCause;
 use crate::provenance::Provenance;
 use crate::queue::Cause;
 use crate::resources::{HostResources, Instance};
-use crate::rules::{Mark, Verdict};
+use crate::rules::{Mark, RuleState, Rules, Verdict};
 use crate::spec::buckets::Published;
 use crate::spec::limit::{Limit, Resumed};
+use crate::spec::model::ModelFact;
 use crate::spec::serving::Serving;
 use crate::spec::transform::Progress;
 use crate::tracking::Tracking;
 
-/// Kind of [`JobRecord`]s; the key is the workload's id.
-pub const KIND_JOB: &str = "job";
 /// Kind of [`CheckpointRecord`]s; the id is `<job>/<step, 12 digits>`.
 pub const KIND_CHECKPOINT: &str = "checkpoint";
 /// Kind of the records of models; the key is a [`ModelId`] with its version.
@@ -55,53 +56,6 @@ pub const KIND_WORKLOAD: &str = "workload";
 /// What users call a record of a kind.
 pub fn noun(kind: &str) -> &str {
     if kind == KIND_REPLICAS { KIND_ENDPOINT } else { kind }
-}
-
-/// The state of a workload.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Phase {
-    /// Waiting for enough free slots.
-    #[default]
-    Queued,
-    /// The processes are being started and connect to each other.
-    Starting,
-    /// All processes run.
-    Running,
-    /// The processes write a checkpoint and end.
-    Stopping,
-    /// Stopped by a user or by a stop condition; a job can be resumed.
-    Stopped,
-    /// Completed.
-    Succeeded,
-    /// Failed; `reason` and `first_cause` say why.
-    Failed,
-}
-
-impl Phase {
-    /// Whether the workload has ended.
-    pub fn is_terminal(self) -> bool {
-        matches!(self, Self::Stopped | Self::Succeeded | Self::Failed)
-    }
-
-    /// Whether the workload should have processes.
-    pub fn is_active(self) -> bool {
-        matches!(self, Self::Starting | Self::Running | Self::Stopping)
-    }
-}
-
-impl fmt::Display for Phase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Queued => "queued",
-            Self::Starting => "starting",
-            Self::Running => "running",
-            Self::Stopping => "stopping",
-            Self::Stopped => "stopped",
-            Self::Succeeded => "succeeded",
-            Self::Failed => "failed",
-        })
-    }
 }
 
 /// The worker and the process of one rank.
@@ -359,6 +313,46 @@ pub struct JobStatus {
     pub tracking: Tracking,
 }
 
+impl JobStatus {
+    /// The mark at the `count`-th value, if the workload has reached it.
+    pub fn mark(&self, count: u64) -> Option<&Mark> {
+        self.marks.iter().find(|mark| mark.count == count)
+    }
+
+    /// Adds the time of its present gang to `cost`.
+    pub fn charge_gang(&self, cost: &mut Cost, milliseconds: u64) {
+        for place in &self.gang {
+            cost.charge(&self.rates.get(&place.worker).copied().unwrap_or_default(), milliseconds);
+        }
+    }
+
+    /// The rules that have found their problem.
+    pub fn findings(&self) -> impl Iterator<Item = &Verdict> {
+        self.rules.iter().filter(|verdict| verdict.state == RuleState::Found)
+    }
+
+    /// Gives each rule a verdict, and makes them final if the workload has ended.
+    pub fn settle_rules(&mut self, rules: &Rules, time_ms: u64) {
+        if self.rules.is_empty() {
+            let text = "it has seen no values";
+            let first = |rule: &String| Verdict {
+                rule: rule.clone(),
+                state: RuleState::Waiting,
+                text: text.into(),
+                time_ms,
+            };
+            self.rules = rules.keys().map(first).collect();
+        }
+        for verdict in self.rules.iter_mut().filter(|_| self.phase.is_terminal()) {
+            verdict.state = match verdict.state {
+                RuleState::Waiting => RuleState::Unjudged,
+                RuleState::Watching => RuleState::Passed,
+                state => state,
+            };
+        }
+    }
+}
+
 /// A user's request to drain or undrain a worker. It is kept until the worker has confirmed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -439,6 +433,24 @@ pub struct Moment {
     pub phase: Phase,
     /// Why.
     pub text: String,
+}
+
+/// A complete checkpoint in the store.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct CheckpointFact {
+    /// Number of completed steps.
+    pub step: Step,
+    /// The generation that wrote it.
+    pub generation: Generation,
+    /// The key of its manifest in the store.
+    pub manifest_key: String,
+    /// BLAKE3 hash of the manifest, in hexadecimal digits.
+    pub manifest_digest: String,
+    /// Number of bytes that were written for it.
+    pub bytes: u64,
+    /// Metrics at its step, by which the best checkpoints are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metrics: BTreeMap<String, f64>,
 }
 
 /// A committed checkpoint.

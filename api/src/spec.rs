@@ -1,18 +1,16 @@
 //! The specification of a workload of any kind.
 
-pub mod buckets;
-pub mod chain;
 pub mod command;
-pub mod limit;
-mod request;
+pub mod model;
 pub mod serving;
 pub mod transform;
 
 use std::collections::BTreeMap;
 
+pub use api_job::request::Requested;
+pub use api_job::{buckets, limit};
 use serde::{Deserialize, Serialize};
 
-pub use self::request::Requested;
 use crate::ids::Name;
 use crate::job::JobSpec;
 use crate::provenance::Origin;

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::records::{KIND_JOB, Phase};
+use crate::job::KIND_JOB;
+use crate::records::phase::Phase;
 use crate::spec::command::KIND_COMMAND;
 
 /// Kind of the runs of programs outside the cluster. No workload has the id of one.

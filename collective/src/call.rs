@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use api::Rank;
+use api_job::Rank;
 
 use crate::buffer::ElementType;
 

@@ -1,7 +1,7 @@
 //! Checks that the arguments of a call fit each other and the group. A wrong call is refused before
 //! anything is sent.
 
-use api::Rank;
+use api_job::Rank;
 
 use crate::buffer::{Buffer, BufferMut};
 use crate::call::{Call, CallSite, ReduceOp};

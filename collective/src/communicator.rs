@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use api::{Generation, Name, Rank, Secret};
+use api_job::{Generation, Name, Rank, Secret};
 
 use crate::abort::AbortHandle;
 use crate::buffer::{Buffer, BufferMut};

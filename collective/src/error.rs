@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Generation, Rank};
+use api_job::{Generation, Rank};
 
 use crate::call::CallSite;
 

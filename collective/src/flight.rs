@@ -9,11 +9,11 @@ use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use api::diagnosis::flight::{
+use api_job::flight::{
     FLIGHT_ENTRIES_MAX, FLIGHT_ERROR_BYTES_MAX, FLIGHT_TAG_BYTES_MAX, FlightCall, FlightDetail,
     FlightEntry, FlightGroup, FlightLog, FlightState,
 };
-use api::{Generation, Rank};
+use api_job::{Generation, Rank};
 
 use crate::call::{CallSite, Operation};
 
@@ -474,7 +474,7 @@ mod tests {
             recorder.finish(token, Err(&"\"".repeat(FLIGHT_ERROR_BYTES_MAX)));
         }
         let json = serde_json::to_vec(&recorder.snapshot()).expect("serialises");
-        assert!(json.len() < api::protocol::session::MESSAGE_BYTES_MAX / 2, "{}", json.len());
+        assert!(json.len() < api_job::MESSAGE_BYTES_MAX / 2, "{}", json.len());
     }
 
     /// The fastest of many batches, so that a busy machine does not matter.

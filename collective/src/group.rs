@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use api::{Generation, Rank};
+use api_job::{Generation, Rank};
 
 use crate::abort::AbortHandle;
 use crate::buffer::{Buffer, BufferMut};

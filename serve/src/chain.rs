@@ -1,6 +1,6 @@
 //! A model with several containers: in series, or each called by its name.
 
-use api::spec::chain::{Chain, Member, TARGET_CONTAINER};
+use api::spec::model::{Chain, Member, TARGET_CONTAINER};
 use api::spec::serving::TARGET_MODEL;
 use axum::body::to_bytes;
 use axum::http::request::Parts;

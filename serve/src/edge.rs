@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::protocol::events::ModelFact;
-use api::spec::chain::TARGET_CONTAINER;
+use api::spec::model::TARGET_CONTAINER;
 use api::spec::serving::TARGET_MODEL;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};

@@ -33,7 +33,7 @@ const HEADERS: [HeaderName; 5] = [
     header::ACCEPT,
     crate::handlers::ATTRIBUTES,
     HeaderName::from_static(api::spec::serving::TARGET_MODEL),
-    HeaderName::from_static(api::spec::chain::TARGET_CONTAINER),
+    HeaderName::from_static(api::spec::model::TARGET_CONTAINER),
 ];
 
 /// A request: its headers and its decompressed body.

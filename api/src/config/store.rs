@@ -66,5 +66,5 @@ pub struct S3Section {
     pub allow_http: bool,
     /// No setting: the server is a coordinator, which a login reaches with these certificates.
     #[serde(skip)]
-    pub coordinator: Option<super::TlsSection>,
+    pub coordinator: Option<api_tls::TlsSection>,
 }

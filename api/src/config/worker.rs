@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::NoticesSection;
+use super::notices::NoticesSection;
 use crate::price::{HostPrice, Market};
 use crate::queue::Labels;
 use crate::resources::GpuList;

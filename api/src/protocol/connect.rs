@@ -7,19 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use api_tls::CERTIFICATE_NAME;
+use api_tls::{Renewed, TlsError, read_file};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use crate::address::Address;
 use crate::config::TlsSection;
 use crate::ids::Secret;
-use crate::protocol::renewed::Renewed;
-use crate::protocol::tls::{TlsError, read_file};
 
 /// The names of the cookies with sessions of the console begin with this.
 pub const SESSION_COOKIE: &str = "cohort-session-";
-/// The DNS name in every certificate of a cluster.
-pub const CERTIFICATE_NAME: &str = "cohort";
 /// The gRPC metadata key of the cluster token.
 pub const TOKEN_KEY: &str = "cohort-token";
 /// The gRPC metadata key with which another coordinator names the leader's address.

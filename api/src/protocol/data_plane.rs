@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{ClusterConfig, TlsSection};
 
-/// Largest number of data connections to one rank. More do not make it faster.
-pub const STREAMS_MAX: u32 = 8;
-
 /// How a rank connects to the others. Except for the address and the paths, it must be the same on all
 /// workers of a job. The ranks compare it when they connect.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

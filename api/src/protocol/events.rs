@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Rank, Step};
+pub use crate::records::CheckpointFact;
 use crate::records::JobStatus;
-use crate::samples::SampleTally;
-use crate::spec::chain::Chain;
-use crate::spec::command::CommandSpec;
+pub use crate::spec::model::ModelFact;
 
 /// The parts of one step's time, in seconds. Data, compute, communication and checkpoint add up to
 /// `total`.
@@ -84,69 +83,6 @@ pub struct Evaluation {
     /// `validation:loss` and the other metrics of the algorithm.
     #[serde(flatten, with = "crate::metrics")]
     pub metrics: BTreeMap<String, f64>,
-}
-
-/// A complete checkpoint in the store.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct CheckpointFact {
-    /// Number of completed steps.
-    pub step: Step,
-    /// The generation that wrote it.
-    pub generation: Generation,
-    /// The key of its manifest in the store.
-    pub manifest_key: String,
-    /// BLAKE3 hash of the manifest, in hexadecimal digits.
-    pub manifest_digest: String,
-    /// Number of bytes that were written for it.
-    pub bytes: u64,
-    /// Metrics at its step, by which the best checkpoints are kept.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub metrics: BTreeMap<String, f64>,
-}
-
-/// The finished model.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ModelFact {
-    /// Key of its folder in the store, with `model.safetensors` and `model.json`.
-    pub key: String,
-    /// SHA-256 hash of `model.safetensors`, in hexadecimal digits.
-    pub sha256: String,
-    /// Size of `model.safetensors`.
-    pub bytes: u64,
-    /// Number of completed steps.
-    pub step: Step,
-    /// The last metrics of training and validation.
-    pub metrics: BTreeMap<String, f64>,
-    /// The samples that it was trained with, if known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub samples: Option<SampleTally>,
-    /// The program that serves it, in the folder with its files; absent: its algorithm does. Without a command and an
-    /// image, these are the functions of its `inference.py`, or the defaults for its kind of file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub program: Option<Box<CommandSpec>>,
-    /// If it stands for many models, of which each request names one: their folder, as `s3://BUCKET/PREFIX` or
-    /// `file:///PATH`. Its own files are the code and the requirements that they share.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub many: Option<String>,
-    /// Its containers, if it has several.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub chain: Option<Box<Chain>>,
-    /// The variables that a model of a built-in algorithm gets. A program has its own.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub environment: BTreeMap<String, String>,
-}
-
-impl ModelFact {
-    /// The variables with which it is served.
-    pub fn environment_mut(&mut self) -> &mut BTreeMap<String, String> {
-        self.program.as_mut().map_or(&mut self.environment, |program| &mut program.environment)
-    }
-
-    /// The folders with many models: its own, or those of its containers.
-    pub fn places(&self) -> impl Iterator<Item = &str> {
-        let members = self.chain.iter().flat_map(|chain| &chain.containers);
-        members.map(|member| &member.fact).chain([self]).filter_map(|fact| fact.many.as_deref())
-    }
 }
 
 /// An event of a job, for clients that follow it.

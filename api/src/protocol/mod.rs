@@ -13,7 +13,7 @@ pub mod health;
 pub mod invitation;
 pub mod members;
 pub mod query;
-mod renewed;
 pub mod session;
 pub mod tenant;
-pub mod tls;
+
+pub use api_tls as tls;

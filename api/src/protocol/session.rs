@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+pub use api_job::MESSAGE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ServeSection, StoreSection};
@@ -29,9 +30,6 @@ use crate::spec::serving::Serving;
 use crate::spec::transform::{Progress, Share};
 use crate::tracking::Dataset;
 use crate::units::Span;
-
-/// Longest line on a rank's control socket and largest session frame, in bytes.
-pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The request number of the flight log that a rank sends by itself when it fails. The worker saves
 /// it in the object store.

@@ -6,17 +6,19 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use api_job::request;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank};
 use crate::job::Ranks;
-use crate::protocol::events::ModelFact;
 use crate::provenance::Origin;
 use crate::queue::Queueing;
 use crate::resources::{Instance, TaskResources};
 use crate::rules::{Marks, Rules, Watch};
+pub use crate::spec::buckets::SourceId;
 use crate::spec::buckets::{Output, Selection};
 use crate::spec::limit::Limit;
+use crate::spec::model::ModelFact;
 use crate::spec::transform::BatchWork;
 use crate::units::Span;
 
@@ -209,6 +211,21 @@ impl CommandSpec {
         Self::new(name, start.into_iter().chain(arguments.into_iter().map(Into::into)).collect())
     }
 
+    /// The same command as the result of `CreateTrainingJob` or `CreateProcessingJob`.
+    #[must_use]
+    pub fn with_request(self, given: serde_json::Value) -> Self {
+        Self {
+            tags: request::tags(&given),
+            limits: request::limits(&given),
+            outputs: request::outputs(&given),
+            network_isolation: [&given, &given["NetworkConfig"]]
+                .iter()
+                .any(|part| part["EnableNetworkIsolation"] == true),
+            request: Some(given),
+            ..self
+        }
+    }
+
     /// The module of `python/cohort` that it runs, if any.
     pub fn module(&self) -> Option<&str> {
         let [_, option, module, ..] = &self.argv[..] else { return None };
@@ -275,16 +292,6 @@ pub struct ImageSpec {
     /// Whether the program can write only to its own folders and `/tmp`.
     #[serde(default)]
     pub is_read_only: bool,
-}
-
-/// A copy of a folder in the store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SourceId {
-    /// The week in which it was made, counted from the Unix epoch.
-    pub week: u64,
-    /// The hash of the list of its files.
-    pub digest: String,
 }
 
 /// One process of a command.

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Name, Rank};
 use crate::json_path::JsonPath;
-use crate::protocol::events::ModelFact;
 use crate::spec::buckets::Rule;
+use crate::spec::model::ModelFact;
 use crate::units::{ByteSize, Span};
 
 /// Kind of the records of transforms; the id is the name.

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use api::Rank;
+use api_job::Rank;
 
 use super::Mixed;
 use crate::call::{CallSite, ReduceOp};

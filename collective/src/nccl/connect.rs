@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use api::Rank;
+use api_job::Rank;
 use cuda::Gpu;
 use serde::{Deserialize, Serialize};
 

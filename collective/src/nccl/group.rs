@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use api::Rank;
+use api_job::Rank;
 use cuda::{Buffer, Element, Event, Gpu};
 
 use crate::buffer::ElementType;

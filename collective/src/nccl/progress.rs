@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use api::Generation;
+use api_job::Generation;
 use cuda::Event;
 
 use crate::call::{Call, CallSite};

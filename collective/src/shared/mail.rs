@@ -291,7 +291,7 @@ mod tests {
     use std::thread;
     use std::time::Instant;
 
-    use api::Rank;
+    use api_job::Rank;
 
     use super::*;
     use crate::carrier::Carrier;

@@ -1,6 +1,6 @@
 //! Which rank has which partials of a tree, and how all of them are combined into one sum.
 
-use api::Rank;
+use api_job::Rank;
 
 use crate::call::ReduceOp;
 use crate::sums::combine::Plan;

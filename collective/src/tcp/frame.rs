@@ -9,7 +9,7 @@
 //! header: it shows that a header is in the wrong place, or from another program, before its
 //! numbers are used.
 
-use api::{Generation, Name, Rank};
+use api_job::{Generation, Name, Rank};
 
 use crate::call::{CALL_BYTES, Call, CallSite, Operation};
 

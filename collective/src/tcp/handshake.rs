@@ -19,7 +19,7 @@
 
 use std::io::Read;
 
-use api::{Generation, Secret};
+use api_job::{Generation, Secret};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
@@ -448,7 +448,7 @@ fn wrong_secret() -> Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::Rank;
+    use api_job::Rank;
     use std::time::Duration;
 
     fn identity(rank: u32, change: impl Fn(&mut GroupOptions)) -> Identity {

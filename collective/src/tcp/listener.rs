@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-use api::Rank;
+use api_job::Rank;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::TcpCongestion;
 use socket2::{SockRef, TcpKeepalive};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use api::Rank;
+use api_job::Rank;
 use nix::poll::PollFlags;
 
 use crate::abort::AbortHandle;

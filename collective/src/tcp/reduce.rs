@@ -1,7 +1,7 @@
 //! Reductions over the connections: small ones in one step, large ones in two. Both combine
 //! partials in the order of the tree, so both give the same bits.
 
-use api::Rank;
+use api_job::Rank;
 
 use crate::call::{CallSite, ReduceOp};
 use crate::error::Outcome;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::tcp::tls::TlsMaterial;
 
 /// Most streams to one peer.
-pub(crate) const STREAMS_MAX: usize = api::protocol::data_plane::STREAMS_MAX as usize;
+pub(crate) const STREAMS_MAX: usize = api_job::STREAMS_MAX as usize;
 
 /// Options for connections. All ranks must use the same number of streams; they compare it when the
 /// group forms.

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use api::protocol::tls::{Certificates, TlsError, member_name};
+use api_tls::{Certificates, TlsError, member_name};
 use nix::sys::socket::MsgFlags;
 use rustls::{ClientConfig, Connection, ServerConfig};
 use socket2::SockRef;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::protocol::tls::Certificates;
+use api_tls::Certificates;
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -57,7 +57,7 @@ fn large() {
                 for (i, value) in buffer.iter().enumerate() {
                     assert_eq!(*value, i as i32 * factor + (world * step) as i32);
                 }
-                let root = api::Rank(step % world);
+                let root = api_job::Rank(step % world);
                 let mut buffer = vec![(rank + step) as u8; LEN];
                 communicator.broadcast((&mut buffer).into(), root).unwrap();
                 assert!(buffer.iter().all(|value| *value == (root.0 + step) as u8));

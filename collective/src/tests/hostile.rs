@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use api::{Generation, Rank};
+use api_job::{Generation, Rank};
 
 use super::{HANG, error, listeners, options};
 use crate::buffer::ElementType;

@@ -15,7 +15,7 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use api::{Generation, Rank, Secret};
+use api_job::{Generation, Rank, Secret};
 
 use crate::{CollectiveError, GroupOptions, Listener, ProcessGroup, TcpOptions, Transport};
 

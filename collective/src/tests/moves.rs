@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use api::diagnosis::flight::FlightState;
-use api::{Generation, Rank};
+use api_job::flight::FlightState;
+use api_job::{Generation, Rank};
 
 use super::results::{assert_bits, data};
 use super::{HANG, group};

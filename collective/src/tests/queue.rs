@@ -3,7 +3,7 @@
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Barrier};
 
-use api::Rank;
+use api_job::Rank;
 
 use super::in_parallel;
 use crate::tests::options;

@@ -1,6 +1,6 @@
 //! Every operation must have the bits of a simple reference.
 
-use api::Rank;
+use api_job::Rank;
 use chaos::Random;
 use half::{bf16, f16};
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use api::{Generation, Rank, Secret};
+use api_job::{Generation, Rank, Secret};
 use chaos::Random;
 use collective::{
     AbortHandle, CollectiveError, Communicator, GroupOptions, Listener, ProcessGroup, Queue,

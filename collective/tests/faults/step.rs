@@ -118,7 +118,7 @@ impl Step {
         for<'a> &'a mut [T]: Into<BufferMut<'a>>,
     {
         let (rank, world) = (communicator.rank(), communicator.world_size());
-        let (len, op, root) = (self.len, self.reduce, api::Rank(self.root));
+        let (len, op, root) = (self.len, self.reduce, api_job::Rank(self.root));
         let chunk = chunk_range(len, world, rank.0).len();
         let (input, output) = memory.elements::<T>();
         match self.operation {

@@ -3,8 +3,8 @@
 use std::sync::Barrier;
 use std::time::Duration;
 
-use api::Rank;
-use api::diagnosis::flight::FlightState;
+use api_job::Rank;
+use api_job::flight::FlightState;
 use collective::nccl::NcclGroup;
 use collective::{CollectiveError, Communicator};
 use cuda::Gpu;

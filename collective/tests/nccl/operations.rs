@@ -1,6 +1,6 @@
 //! What the exchanges give.
 
-use api::Rank;
+use api_job::Rank;
 use collective::nccl::Pending;
 use collective::{Communicator, LaneTree, Partial, ReduceOp};
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use api::{Generation, Rank, Secret};
+use api_job::{Generation, Rank, Secret};
 use collective::nccl::{Exchanges, Nccl};
 use collective::{Communicator, Group, GroupOptions, Listener, ProcessGroup, Transport};
 use cuda::{Gpu, Libraries};

@@ -111,7 +111,7 @@ impl Used {
     /// That of a workload's present gang in this time.
     pub(crate) fn by(status: &JobStatus, milliseconds: u64) -> Self {
         let mut cost = Cost::default();
-        cost.charge_gang(status, milliseconds);
+        status.charge_gang(&mut cost, milliseconds);
         let gpus: usize = status.gang.iter().map(|place| place.gpus.len()).sum();
         Self { cost, gpu_ms: milliseconds.saturating_mul(gpus as u64) }
     }

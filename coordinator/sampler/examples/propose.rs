@@ -3,7 +3,7 @@
 
 use std::error::Error;
 
-use api::space::{Outcome, Proposal, Search, Trial};
+use api_job::space::{Outcome, Proposal, Search, Trial};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut lines = std::io::stdin().lines();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::f64::consts::{SQRT_2, TAU};
 
-use api::space::Range;
+use api_job::space::Range;
 
 use crate::cube::{Cube, bits};
 use crate::gaussian_process::GaussianProcess;

@@ -3,7 +3,7 @@
 //! A point has one more coordinate, which is 0 for a trial of this search and 1 for one that only resembles it.
 //! The Gaussian process learns how far results carry over between the two.
 
-use api::space::{Outcome, Point, Range, Space, Trial};
+use api_job::space::{Outcome, Point, Range, Space, Trial};
 
 use crate::random::Random;
 

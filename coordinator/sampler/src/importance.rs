@@ -1,6 +1,6 @@
 //! How much each parameter matters.
 
-use api::space::{Space, Trial};
+use api_job::space::{Space, Trial};
 
 use crate::cube::Cube;
 use crate::gaussian_process::{GaussianProcess, SAMPLES_MAX};

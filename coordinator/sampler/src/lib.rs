@@ -18,7 +18,7 @@ mod tests;
 mod tpe;
 mod warp;
 
-use api::space::{Method, Proposal, Search};
+use api_job::space::{Method, Proposal, Search};
 
 pub use importance::importance;
 use random::Random;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::space::{Method, Outcome, Point, Space, Trial};
+use api_job::space::{Method, Outcome, Point, Space, Trial};
 
 use crate::cube::{self, Cube, Sample};
 use crate::gaussian_process::{GaussianProcess, SAMPLES_MAX};

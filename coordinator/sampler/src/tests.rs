@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use api::space::{Outcome, Point, Space, Trial};
+use api_job::space::{Outcome, Point, Space, Trial};
 
 use super::*;
 

@@ -160,7 +160,7 @@ pub(crate) async fn try_request(
     let mut request = Request::post(format!("/endpoints/{name}/invocations"))
         .body(Body::new(body))
         .unwrap_or_default();
-    let container = header::HeaderName::from_static(api::spec::chain::TARGET_CONTAINER);
+    let container = header::HeaderName::from_static(api::spec::model::TARGET_CONTAINER);
     let model = header::HeaderName::from_static(api::spec::serving::TARGET_MODEL);
     for name in [header::CONTENT_TYPE, header::CONTENT_LENGTH, container, model] {
         request.headers_mut().extend(head.headers.get(&name).map(|value| (name, value.clone())));

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use api::ids::Name;
 use api::protocol::events::ModelFact;
-use api::spec::chain::{Chain, Member};
 use api::spec::command::CommandSpec;
+use api::spec::model::{Chain, Member};
 use coordinator_core::kinds::model::{Files, Import, Imported, Source};
 use serde_json::{Value, json};
 use store::{Store, Tree, import_weights, keys};

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use api::Name;
 use api::protocol::events::ModelFact;
-use api::spec::chain::Chain;
 use api::spec::command::CommandSpec;
+use api::spec::model::Chain;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 

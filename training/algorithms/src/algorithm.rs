@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use api::JobSpec;
-use api::data_report::ChannelReport;
-use api::picture::Picture;
-use api::schema::{AlgorithmSchema, Value};
+use api_job::JobSpec;
+use api_job::data_report::ChannelReport;
+use api_job::picture::Picture;
+use api_job::schema::{AlgorithmSchema, Value};
 use learners::{Answer, Learner, Refusal};
 use ops::Device;
 use serde::de::DeserializeOwned;

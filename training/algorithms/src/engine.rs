@@ -12,7 +12,7 @@
 
 use std::ops::Range;
 
-use api::job::Recompute;
+use api_job::job::Recompute;
 use burn::tensor::Tensor;
 
 use crate::block::{Block, Context, Model, ParamSpec};

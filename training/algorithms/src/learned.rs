@@ -1,7 +1,7 @@
 //! The algorithms of the crate `learners`, as jobs and replicas see them.
 
-use api::JobSpec;
-use api::schema::AlgorithmSchema;
+use api_job::JobSpec;
+use api_job::schema::AlgorithmSchema;
 use data::LocalChannels;
 use learners::{Job, Method, Model, Saved};
 use ops::Device;

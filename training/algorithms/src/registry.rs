@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use api::document::unknown;
-use api::schema::AlgorithmSchema;
+use api_job::document::unknown;
+use api_job::schema::AlgorithmSchema;
 
 use crate::algorithm::{Algorithm, ModelDescriptor};
 use crate::error::AlgorithmError;

@@ -1,8 +1,8 @@
 //! What the schemas of neural networks share: the optimiser's hyperparameters, and typed access to resolved values.
 
-use api::JobSpec;
-use api::schema::{ChannelSchema, Direction, Hyperparameter, MetricSchema, channel, metric};
-pub(crate) use api::schema::{boolean, choice, float, integer, text};
+use api_job::JobSpec;
+use api_job::schema::{ChannelSchema, Direction, Hyperparameter, MetricSchema, channel, metric};
+pub(crate) use api_job::schema::{boolean, choice, float, integer, text};
 use serde::de::DeserializeOwned;
 
 use crate::error::AlgorithmError;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use api::JobSpec;
-use api::job::Recompute;
+use api_job::JobSpec;
+use api_job::job::Recompute;
 use burn::tensor::{Device, Tensor};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use api::JobSpec;
+use api_job::JobSpec;
 
 use crate::error::DataError;
 use crate::files::parts;

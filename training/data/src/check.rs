@@ -1,6 +1,6 @@
 //! Reads channels without a job.
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 
 use crate::channel::Channel;
 use crate::dataset::Dataset;

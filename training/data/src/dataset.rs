@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use burn::tensor::{Int, Tensor};
 
 use crate::error::DataError;

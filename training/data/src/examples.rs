@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use api::JobSpec;
+use api_job::JobSpec;
 
 use crate::dataset::Dataset;
 use crate::{Channel, ImageDataset, ImageGeometry, ImageOptions, open_images};

@@ -4,7 +4,7 @@
 //! Nothing is left out without being named here. Files that are not data (a README beside pictures)
 //! are only listed; unusable data are an error if there are too many.
 
-use api::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples, LeftOut, NAMES_LISTED};
+use api_job::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples, LeftOut, NAMES_LISTED};
 
 use crate::error::DataError;
 use crate::files::source::Source;

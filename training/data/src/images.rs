@@ -20,7 +20,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use burn::tensor::{Device, Int, Tensor, TensorData};
 
 use crate::channel::Channel;

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
-use api::spec::buckets::{Gathered, GatheredFile, REFERENCE_SUFFIX, attributes};
+use api_job::buckets::{Gathered, GatheredFile, REFERENCE_SUFFIX, attributes};
 use serde_json::{Map, Value};
 
 use crate::channel::Channel;

@@ -191,7 +191,7 @@ impl TextFile {
 
 #[cfg(test)]
 mod tests {
-    use api::data_report::ChannelReport;
+    use api_job::data_report::ChannelReport;
     use parquet::data_type::{ByteArrayType, Int32Type};
 
     use super::*;

@@ -1,7 +1,7 @@
 //! What a learner gets to know of its job.
 
-use api::JobSpec;
-use api::schema::AUTO;
+use api_job::JobSpec;
+use api_job::schema::AUTO;
 use data::{Channel, LocalChannels};
 use serde::de::DeserializeOwned;
 

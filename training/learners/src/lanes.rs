@@ -5,7 +5,7 @@
 
 use std::ops::{AddAssign, Range};
 
-use api::Rank;
+use api_job::Rank;
 use bytemuck::Pod;
 use collective::{Buffer, BufferMut, Communicator, LaneFold, LaneTree, Partial, ReduceOp};
 use rayon::prelude::*;

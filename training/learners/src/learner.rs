@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
 
-use api::data_report::ChannelReport;
-use api::picture::Picture;
-use api::schema::AlgorithmSchema;
+use api_job::data_report::ChannelReport;
+use api_job::picture::Picture;
+use api_job::schema::AlgorithmSchema;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde::de::DeserializeOwned;

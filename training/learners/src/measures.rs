@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use api::picture::{Figure, Picture};
+use api_job::picture::{Figure, Picture};
 
 use crate::error::LearnError;
 use crate::lanes::Lanes;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use api::JobSpec;
+use api_job::JobSpec;
 
 use crate::{Job, Lanes, Method, Model, Request, Saved, Trained};
 

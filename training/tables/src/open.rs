@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io::Read;
 use std::path::PathBuf;
 
-use api::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples};
+use api_job::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples};
 use data::{Channel, DataError, Findings, excerpt, has_extension};
 
 use crate::collected::Collected;

@@ -1,6 +1,6 @@
 //! What a job and its algorithm say about a table.
 
-use api::schema::{Hyperparameter, ignored, integer, text};
+use api_job::schema::{Hyperparameter, ignored, integer, text};
 use serde::{Deserialize, Serialize};
 
 /// Most features of a table.

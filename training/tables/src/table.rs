@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use data::DataError;
 use unicode_normalization::UnicodeNormalization;
 

@@ -146,7 +146,7 @@ fn account(status: &mut JobStatus, unwritten: &Unwritten, now: Millis) -> u64 {
     let elapsed = now.since(since);
     if status.phase.is_active() {
         let mut cost = status.cost;
-        cost.charge_gang(status, elapsed);
+        status.charge_gang(&mut cost, elapsed);
         status.cost = cost;
     }
     let ranks = status.gang.len() as u64;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use api::protocol::events::ModelFact;
 use api::records::ModelRecord;
-use api::spec::chain::{CONTAINERS_MAX, Chain, Member};
+use api::spec::model::{CONTAINERS_MAX, Chain, Member};
 use api::{Name, now_ms};
 use clap::Args;
 use coordinator_core::kinds::model::name_in;

@@ -123,12 +123,8 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     }
     if let Some(repeated) = job.spec.origin().and_then(|origin| origin.repeats.as_ref()) {
         facts.push(("repeats", repeated.run.clone()));
-        facts.extend(
-            repeated
-                .changes(status, &status.tracking.datasets)
-                .into_iter()
-                .map(|it| ("warning", it)),
-        );
+        let changes = status.provenance.changes_since(repeated, &status.tracking.datasets);
+        facts.extend(changes.into_iter().map(|it| ("warning", it)));
     }
     facts.extend(status.warning.clone().map(|warning| ("warning", warning)));
     facts.extend(

@@ -10,7 +10,7 @@ use std::path::Path;
 use algorithms::{ModelDescriptor, Response};
 use api::job::ModelSection;
 use api::records::{KIND_MODEL, ModelRecord};
-use api::spec::chain::TARGET_CONTAINER;
+use api::spec::model::TARGET_CONTAINER;
 use api::spec::serving::TARGET_MODEL;
 use api::{ExitClass, ModelId, Name};
 use client::{ClientError, ClusterClient};

@@ -230,7 +230,7 @@ async fn check_data(spec: &Spec, access: &Access, section: &StoreSection) -> Vec
             false => None,
         };
         sentences.extend(match found {
-            Some(_) => repeated.changed_data(&Dataset::of_channel(name, uri, found)),
+            Some(_) => Dataset::of_channel(name, uri, found).change_since(repeated),
             None => Some(format!(
                 "cannot check the data of channel `{name}` from here; `cluster job {}` will say if they have changed",
                 spec.name()

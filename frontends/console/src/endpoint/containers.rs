@@ -2,7 +2,7 @@
 
 use api::records::KIND_MODEL;
 use api::shown;
-use api::spec::chain::{Chain, Member};
+use api::spec::model::{Chain, Member};
 use client::ClientError;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};

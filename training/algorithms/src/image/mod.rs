@@ -10,8 +10,8 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use api::JobSpec;
-use api::schema::AlgorithmSchema;
+use api_job::JobSpec;
+use api_job::schema::AlgorithmSchema;
 use ops::Device;
 
 use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem, Training};

@@ -1,6 +1,6 @@
 //! The confusion matrix of a trained classifier.
 
-use api::picture::Picture;
+use api_job::picture::Picture;
 use burn::tensor::Tensor;
 use data::DataError;
 use learners::Confusion;

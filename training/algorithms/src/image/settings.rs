@@ -1,7 +1,7 @@
 //! The schema of image classification, a job's hyperparameters as sizes, and `model.json`.
 
-use api::JobSpec;
-use api::schema::AlgorithmSchema;
+use api_job::JobSpec;
+use api_job::schema::AlgorithmSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::ModelDescriptor;
@@ -62,10 +62,10 @@ pub(super) fn schema() -> AlgorithmSchema {
          files, or an augmented manifest.",
     );
     let lists = "Lines with a number, the number of a class and the path of a picture in that channel, separated by tabs.";
-    channels.extend(LISTS.map(|name| api::schema::channel(name, &["text/plain"], lists)));
+    channels.extend(LISTS.map(|name| api_job::schema::channel(name, &["text/plain"], lists)));
     AlgorithmSchema {
         name: NAME.into(),
-        engine: api::schema::Engine::Network,
+        engine: api_job::schema::Engine::Network,
         description: "A small residual network that classifies images.".into(),
         hyperparameters,
         channels,

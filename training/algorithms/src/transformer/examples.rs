@@ -1,6 +1,6 @@
 //! How a job learns from conversations and completions.
 
-use api::JobSpec;
+use api_job::JobSpec;
 use data::{Marks, SEPARATOR, TextTokenizer, Tuning};
 
 use crate::error::AlgorithmError;
@@ -47,7 +47,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::ops::Range;
 
-    use api::schema::Value;
+    use api_job::schema::Value;
     use burn::tensor::{Device, Int, Tensor};
     use data::{BlockInput, LocalChannels, Microbatch, Packing};
     use ops::{Mode, Sequences};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::schema::{Hyperparameter, Value};
+use api_job::schema::{Hyperparameter, Value};
 
 use super::adapter::{Adapter, RANK_MAX, Target};
 use super::architecture::Architecture;

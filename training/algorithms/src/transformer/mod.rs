@@ -32,8 +32,8 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 
-use api::JobSpec;
-use api::schema::{AlgorithmSchema, Value};
+use api_job::JobSpec;
+use api_job::schema::{AlgorithmSchema, Value};
 use ops::Device;
 
 use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem, Training};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use api::JobSpec;
-use api::schema::{AlgorithmSchema, ChannelSchema};
+use api_job::JobSpec;
+use api_job::schema::{AlgorithmSchema, ChannelSchema};
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::ModelDescriptor;
@@ -103,7 +103,7 @@ pub(super) fn schema() -> AlgorithmSchema {
     });
     AlgorithmSchema {
         name: NAME.into(),
-        engine: api::schema::Engine::Network,
+        engine: api_job::schema::Engine::Network,
         description:
             "A decoder-only language model (the architecture of GPT-2 or Llama), byte-level or \
                       with a tokenizer.json."

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use api::JobSpec;
-use api::schema::Value;
+use api_job::JobSpec;
+use api_job::schema::Value;
 
 use super::architecture::Architecture;
 use super::family::Family;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use api::config::ServeSection;
-use api::units::ByteSize;
+use api_job::serve::ServeSection;
+use api_job::units::ByteSize;
 use inference::{Backend, Id, Limits, Load, PAGE_TOKENS, Scheduler};
 use ops::Device;
 

@@ -42,7 +42,7 @@ pub fn crate_sources(
 ) -> Result<Vec<PathBuf>, DataError> {
     let text = Source::plain(lock_file).text(DOCUMENT_BYTES_MAX)?;
     let origin = lock_file.display().to_string();
-    let lock: LockFile = api::document::parse(&text, &origin)
+    let lock: LockFile = api_job::document::parse(&text, &origin)
         .map_err(|e| DataError::Mismatch(format!("not a Cargo.lock: {e}")))?;
     let folders = match registry {
         Some(folder) => vec![folder.to_owned()],

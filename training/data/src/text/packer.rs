@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use rayon::prelude::*;
 use serde::Serialize;
 

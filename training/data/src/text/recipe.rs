@@ -52,7 +52,7 @@ fn ensure(
         return Ok(false);
     }
     let text = Source::plain(&recipe_path).text(DOCUMENT_BYTES_MAX)?;
-    let recipe: Recipe = api::document::parse(&text, &recipe_path.display().to_string())
+    let recipe: Recipe = api_job::document::parse(&text, &recipe_path.display().to_string())
         .map_err(|e| DataError::Mismatch(e.to_string()))?;
     if path.exists() {
         check_digest(path, &recipe_path, &recipe)?;
@@ -159,7 +159,7 @@ mod tests {
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/rust-lm");
         let recipe_path = example.join("data/rust.pack.recipe.toml");
         let text = Source::plain(&recipe_path).text(DOCUMENT_BYTES_MAX).expect("reads");
-        let recipe: Recipe = api::document::parse(&text, "recipe").expect("parses");
+        let recipe: Recipe = api_job::document::parse(&text, "recipe").expect("parses");
         assert_eq!(recipe.crates, read_crate_names(&example.join("crates.txt")).expect("reads"));
         let folder = tempfile::tempdir().expect("a folder");
         let lock = example.join("data").join(&recipe.lock);

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::sync::Arc;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use burn::tensor::{Device, Int, Tensor, TensorData};
 
 use crate::channel::Channel;

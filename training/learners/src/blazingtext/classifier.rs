@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use data::Findings;
 use ops::{Matrix, dot, prefetch, product, softmax_in_place, vectorized};
 

@@ -16,8 +16,8 @@ mod windows;
 
 use std::path::Path;
 
-use api::schema::Direction::{Maximize, Minimize};
-use api::schema::{AlgorithmSchema, Engine, boolean, channel, choice, float, integer, metric};
+use api_job::schema::Direction::{Maximize, Minimize};
+use api_job::schema::{AlgorithmSchema, Engine, boolean, channel, choice, float, integer, metric};
 use data::Findings;
 use serde::{Deserialize, Serialize};
 

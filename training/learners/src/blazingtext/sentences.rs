@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples};
+use api_job::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples};
 use data::{Channel, Findings, excerpt};
 
 use super::corpus::{self, Tape};

@@ -1,6 +1,6 @@
 //! Compares the similarities of word vectors with those that people gave to pairs of words, as in WordSimilarity-353.
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use data::{Channel, Findings};
 use serde::{Deserialize, Serialize};
 

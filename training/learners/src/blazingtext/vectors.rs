@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
-use api::picture::{Figure, Picture};
+use api_job::data_report::ChannelReport;
+use api_job::picture::{Figure, Picture};
 use data::{Findings, excerpt};
 use ops::{prefetch, vectorized};
 use rayon::prelude::*;

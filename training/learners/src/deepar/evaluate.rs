@@ -1,6 +1,6 @@
 //! Forecasts the end of each series of a channel from the values before it.
 
-use api::picture::{Figure, POINTS_MAX, Picture};
+use api_job::picture::{Figure, POINTS_MAX, Picture};
 
 use super::forecast::Forecaster;
 use super::panel::Panel;

@@ -14,7 +14,7 @@ mod tests;
 mod train;
 mod window;
 
-use api::schema::{
+use api_job::schema::{
     AUTO, AlgorithmSchema, Direction, Engine, channel, choice, float, integer, metric, text,
 };
 

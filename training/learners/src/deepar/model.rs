@@ -164,7 +164,11 @@ impl Forecasts {
         let instances = instances.ok_or("the request has no series, expected {\"instances\": [{\"start\": …, \"target\": […]}]}")?;
         let keys = ["instances", "configuration"];
         if let Some(key) = whole.keys().find(|key| !keys.contains(&key.as_str())) {
-            return Err(api::document::unknown("key of the request:", &data::excerpt(key), &keys));
+            return Err(api_job::document::unknown(
+                "key of the request:",
+                &data::excerpt(key),
+                &keys,
+            ));
         }
         let series = (1..).zip(instances).map(|(number, instance)| {
             let record = instance.as_object().ok_or_else(|| "it is not a JSON object".to_owned());

@@ -1,6 +1,6 @@
 //! Reads the hyperparameters and the channels, and derives the shape of the model from them.
 
-use api::schema::AUTO;
+use api_job::schema::AUTO;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, BufRead};
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use data::{Channel, Findings};
 use serde_json::{Map, Value};
 use tables::Spool;

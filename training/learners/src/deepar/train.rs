@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use ops::{Factor, add_scaled, dot, vectorized};
 
 use super::evaluate::{evaluate, pictures};

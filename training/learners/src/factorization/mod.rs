@@ -9,7 +9,7 @@ mod tests;
 mod training;
 mod update;
 
-use api::schema::AlgorithmSchema;
+use api_job::schema::AlgorithmSchema;
 use serde::{Deserialize, Serialize};
 use tables::{Answer, Refusal, Request, Sparse};
 

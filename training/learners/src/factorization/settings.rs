@@ -1,6 +1,6 @@
 //! The hyperparameters, channels and metrics of Factorization Machines.
 
-use api::schema::{AlgorithmSchema, Engine, choice, float, integer};
+use api_job::schema::{AlgorithmSchema, Engine, choice, float, integer};
 use serde::Deserialize;
 
 use crate::error::LearnError;

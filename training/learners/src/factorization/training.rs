@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use rayon::prelude::*;
 use tables::Table;
 

@@ -7,7 +7,9 @@ mod tests;
 mod train;
 mod tree;
 
-use api::schema::{AlgorithmSchema, Direction, Engine, boolean, channel, ignored, integer, metric};
+use api_job::schema::{
+    AlgorithmSchema, Direction, Engine, boolean, channel, ignored, integer, metric,
+};
 
 use crate::error::LearnError;
 use crate::job::Job;

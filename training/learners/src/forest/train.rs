@@ -1,7 +1,7 @@
 //! Grows the trees, some in each step, and scores the test channel.
 
-use api::data_report::ChannelReport;
-use api::picture::{Figure, POINTS_MAX, Picture};
+use api_job::data_report::ChannelReport;
+use api_job::picture::{Figure, POINTS_MAX, Picture};
 use serde::Deserialize;
 use tables::{Table, Target};
 

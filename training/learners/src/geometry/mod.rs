@@ -4,8 +4,8 @@ mod block;
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
-use api::schema::{ChannelSchema, channel};
+use api_job::data_report::ChannelReport;
+use api_job::schema::{ChannelSchema, channel};
 use ops::{add_scaled, dot, vectorized};
 use tables::{Table, Target};
 

@@ -8,7 +8,9 @@ mod seeding;
 mod tests;
 mod training;
 
-use api::schema::{AlgorithmSchema, Direction, Engine, choice, float, ignored, integer, metric};
+use api_job::schema::{
+    AlgorithmSchema, Direction, Engine, choice, float, ignored, integer, metric,
+};
 use serde::Deserialize;
 
 use crate::geometry::channels;

@@ -1,6 +1,6 @@
 //! A trained K-Means: its files, its metrics and picture, and its answers.
 
-use api::picture::{Figure, Picture};
+use api_job::picture::{Figure, Picture};
 use serde::{Deserialize, Serialize};
 use tables::{Field, Preparation, Table};
 

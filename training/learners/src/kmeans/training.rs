@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 use ops::vectorized;
 
 use super::centres::{Centres, Search};

@@ -7,7 +7,7 @@ mod sketch;
 mod tests;
 mod training;
 
-use api::schema::{AlgorithmSchema, Direction, Engine, choice, ignored, integer, metric};
+use api_job::schema::{AlgorithmSchema, Direction, Engine, choice, ignored, integer, metric};
 use serde::Deserialize;
 
 use crate::geometry::channels;

@@ -5,8 +5,8 @@
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
-use api::data_report::ChannelReport;
-use api::picture::Picture;
+use api_job::data_report::ChannelReport;
+use api_job::picture::Picture;
 use rayon::prelude::*;
 use tables::Target;
 

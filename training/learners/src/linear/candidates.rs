@@ -1,6 +1,6 @@
 //! The models that are trained at once, and the choice of the best.
 
-use api::schema::Value;
+use api_job::schema::Value;
 use serde::Serialize;
 
 use super::settings::{Criterion, Optimizer, Settings};

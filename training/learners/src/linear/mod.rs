@@ -12,7 +12,7 @@ mod tests;
 mod training;
 mod update;
 
-use api::schema::AlgorithmSchema;
+use api_job::schema::AlgorithmSchema;
 use tables::{Answer, Refusal, Request};
 
 use self::scorer::Scorer;

@@ -1,6 +1,6 @@
 //! The hyperparameters, channels and metrics of Linear Learner.
 
-use api::schema::{
+use api_job::schema::{
     AlgorithmSchema, Engine, Hyperparameter, Value, boolean, choice, float, integer, text,
 };
 use serde::Deserialize;

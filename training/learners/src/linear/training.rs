@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use api::data_report::ChannelReport;
+use api_job::data_report::ChannelReport;
 
 use super::candidates::{Candidate, candidates};
 use super::loss::{Loss, Objective};

@@ -7,8 +7,10 @@ mod regular;
 #[cfg(test)]
 mod tests;
 
-use api::data_report::ChannelReport;
-use api::schema::{AlgorithmSchema, Direction, Engine, boolean, choice, ignored, integer, metric};
+use api_job::data_report::ChannelReport;
+use api_job::schema::{
+    AlgorithmSchema, Direction, Engine, boolean, choice, ignored, integer, metric,
+};
 use serde::Deserialize;
 use tables::{Table, Target};
 

@@ -1,6 +1,6 @@
 //! A trained PCA: its files, its metrics and pictures, and its answers.
 
-use api::picture::{Figure, Picture};
+use api_job::picture::{Figure, Picture};
 use ops::vectorized;
 use serde::{Deserialize, Serialize};
 use tables::{Field, Preparation, Table};

@@ -1,8 +1,8 @@
 //! What scores mean: the answers to requests, and the metrics.
 
-use api::picture::Picture;
-use api::schema::Direction::{Maximize, Minimize};
-use api::schema::{Direction, MetricSchema, metric};
+use api_job::picture::Picture;
+use api_job::schema::Direction::{Maximize, Minimize};
+use api_job::schema::{Direction, MetricSchema, metric};
 use serde::{Deserialize, Serialize};
 use tables::{Answer, Field, Preparation, Refusal, Request, Table};
 

@@ -5,8 +5,8 @@ mod plan;
 mod statistics;
 mod touched;
 
-use api::data_report::ChannelReport;
-use api::schema::{ChannelSchema, channel};
+use api_job::data_report::ChannelReport;
+use api_job::schema::{ChannelSchema, channel};
 use serde::{Deserialize, Serialize};
 use tables::{Table, Target};
 

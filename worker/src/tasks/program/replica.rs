@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use api::protocol::session::ServeAssignment;
 use api::rules::Watch;
-use api::spec::chain::Member;
 use api::spec::command::{CommandAssignment, CommandSpec};
+use api::spec::model::Member;
 use api::units::ByteSize;
 use api::{Rank, TaskId};
 use serde_json::{Value, json};

@@ -163,7 +163,9 @@ impl Run {
     pub fn changes(&self) -> Vec<String> {
         let Some((spec, status)) = &self.workload else { return Vec::new() };
         let repeated = spec.origin().and_then(|origin| origin.repeats.as_ref());
-        repeated.map(|it| it.changes(status, &self.tracking.datasets)).unwrap_or_default()
+        repeated
+            .map(|it| status.provenance.changes_since(it, &self.tracking.datasets))
+            .unwrap_or_default()
     }
 
     /// Names the list of its Python packages in the store.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use api::spec::chain::TARGET_CONTAINER;
+use api::spec::model::TARGET_CONTAINER;
 use api::spec::serving::TARGET_MODEL;
 use api::units::Span;
 use api::{ExitClass, shown};

@@ -305,7 +305,7 @@ impl AlgorithmSchema {
     /// Checks the names and content types of the channels, and that none is missing.
     pub fn check_channels(
         &self,
-        given: &BTreeMap<String, crate::job::Channel>,
+        given: &BTreeMap<String, crate::channel::Channel>,
     ) -> Result<(), SchemaError> {
         let names: Vec<&str> = self.channels.iter().map(|c| c.name.as_str()).collect();
         if let Some(name) = given.keys().find(|name| !names.contains(&name.as_str())) {

@@ -1,10 +1,23 @@
-//! Reads the address of a channel's data when a job file is read.
+//! A channel of data, and how its address is read with a job file.
 //!
 //! The result is `file://` with an absolute path, or `s3://bucket/key`. Nothing in it is escaped.
 
 use std::path::{Component, Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
+
+/// One data channel.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table such as { uri = \"train.csv\" }")]
+pub struct Channel {
+    /// A file or folder: a path, `file:///path` or `s3://bucket/key`. A relative path in job.toml
+    /// starts at the folder of job.toml.
+    pub uri: String,
+    /// The format, such as `text/csv`; absent: the file name tells it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+}
 
 /// Advice for addresses that are not supported, by their beginning.
 const ELSEWHERE: [(&str, &str); 6] = [

@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::buckets::{Form, Output, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT, Selection, When};
-use super::command::CommandSpec;
-use super::limit::Limit;
+use crate::buckets::{Form, Output, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT, Selection, When};
+use crate::limit::Limit;
 use crate::resources::Instance;
 use crate::units::Span;
 
@@ -49,32 +48,27 @@ impl Requested {
     }
 }
 
-impl CommandSpec {
-    /// The same command as the result of `CreateTrainingJob` or `CreateProcessingJob`.
-    #[must_use]
-    pub fn with_request(self, request: Value) -> Self {
-        let tag = |tag: &Value| (text(&tag["Key"]).to_owned(), text(&tag["Value"]).to_owned());
-        Self {
-            tags: request["Tags"].as_array().into_iter().flatten().map(tag).collect(),
-            limits: limits(&request),
-            outputs: match request["ProcessingJobName"].is_string() {
-                true => of_processing(&request),
-                false => of_training(&request),
-            },
-            network_isolation: [&request, &request["NetworkConfig"]]
-                .iter()
-                .any(|part| part["EnableNetworkIsolation"] == true),
-            request: Some(request),
-            ..self
-        }
-    }
+/// The tags of a request.
+pub fn tags(request: &Value) -> BTreeMap<String, String> {
+    let tag = |tag: &Value| (text(&tag["Key"]).to_owned(), text(&tag["Value"]).to_owned());
+    request["Tags"].as_array().into_iter().flatten().map(tag).collect()
 }
 
-fn limits(request: &Value) -> BTreeMap<Limit, Span> {
+/// Its time limits.
+pub fn limits(request: &Value) -> BTreeMap<Limit, Span> {
     let limit = |(member, limit): (&str, Limit)| {
         Some((limit, Span::seconds(request["StoppingCondition"][member].as_u64()?)))
     };
     LIMITS.into_iter().filter_map(limit).collect()
+}
+
+/// What it publishes.
+pub fn outputs(request: &Value) -> Vec<Output> {
+    if request["ProcessingJobName"].is_string() {
+        of_processing(request)
+    } else {
+        of_training(request)
+    }
 }
 
 fn of_training(request: &Value) -> Vec<Output> {

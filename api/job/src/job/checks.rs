@@ -6,7 +6,7 @@ use super::{
 };
 use crate::schema::{AlgorithmSchema, Engine};
 use crate::units::Span;
-use crate::{channel_uri, document};
+use crate::{channel, document};
 
 /// Shortest `stop.max_wait`: it also takes some time to start a job on free slots.
 const MAX_WAIT_MIN: Span = Span::seconds(1);
@@ -89,7 +89,7 @@ impl JobSpec {
             ));
         }
         for (name, channel) in &self.channels {
-            channel_uri::check(&channel.uri)
+            channel::check(&channel.uri)
                 .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
         }
         self.watch().validate().map_err(JobError::Disagreement)

@@ -18,18 +18,20 @@ use self::checks::unusable_uri;
 pub use self::overrides::apply;
 pub use self::parallel::{Determinism, Parallel, Planning, Recompute, Schedule};
 pub use self::ranks::{Elastic, Ranks};
-use crate::channel_uri;
+use crate::buckets::{self, Output, Selection};
+pub use crate::channel::Channel;
 use crate::document::{self, DocumentError};
 use crate::ids::{Name, Step};
-use crate::provenance::Origin;
+use crate::origin::Origin;
 use crate::queue::Queueing;
+use crate::request::Requested;
 use crate::retired::Retired;
 use crate::rules::{Marks, Rules, Watch};
 use crate::schema::{SchemaError, Value};
-use crate::spec::Requested;
-use crate::spec::buckets::{self, Output, Selection};
 use crate::units::{ByteSize, Span};
 
+/// Kind of the records of jobs; the key is the workload's id.
+pub const KIND_JOB: &str = "job";
 /// Default of `batch.lanes`.
 pub const LANES_DEFAULT: u32 = 8;
 /// Largest `batch.lanes`.
@@ -110,18 +112,6 @@ pub struct ModelSection {
     /// A registered model, such as `smollm2` or `smollm2:1`, or a folder with model.safetensors and
     /// model.json. A relative path starts at the folder of job.toml.
     pub from: String,
-}
-
-/// One data channel.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table such as { uri = \"train.csv\" }")]
-pub struct Channel {
-    /// A file or folder: a path, `file:///path` or `s3://bucket/key`. A relative path in job.toml
-    /// starts at the folder of job.toml.
-    pub uri: String,
-    /// The format, such as `text/csv`; absent: the file name tells it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub content_type: Option<String>,
 }
 
 /// Number of samples per step. The global batch is lanes × microbatches per lane × microbatch.
@@ -503,7 +493,7 @@ impl JobSpec {
             return Err(JobError::Disagreement(text));
         }
         for (name, channel) in &mut spec.channels {
-            channel.uri = channel_uri::resolve(&channel.uri, folder)
+            channel.uri = crate::channel::resolve(&channel.uri, folder)
                 .map_err(|problem| unusable_uri(name, &channel.uri, &problem))?;
         }
         spec.validate()?;
@@ -517,7 +507,7 @@ impl JobSpec {
         table.insert("algorithm".into(), String::new().into());
         let mut spec: Self = document::from_table(table, "the channel")?;
         spec.stop.max_steps = Some(1);
-        let uri = channel_uri::resolve(uri, Path::new("."))
+        let uri = crate::channel::resolve(uri, Path::new("."))
             .map_err(|problem| unusable_uri(name, uri, &problem))?;
         spec.channels.insert(name.to_owned(), Channel { uri, content_type: None });
         spec.validate()?;

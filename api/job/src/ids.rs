@@ -34,6 +34,7 @@ macro_rules! counter {
 }
 
 /// The conversions with which serde reads and writes a type as its text.
+#[macro_export]
 macro_rules! written_as_text {
     ($name:ty) => {
         impl TryFrom<String> for $name {
@@ -50,7 +51,6 @@ macro_rules! written_as_text {
         }
     };
 }
-pub(crate) use written_as_text;
 
 counter!(
     /// Number of a workload's group of processes. It grows whenever the group changes. All messages

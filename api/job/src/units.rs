@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::written_as_text;
+use crate::written_as_text;
 
 /// Milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::records::JobStatus;
-
 /// Most marks of a workload.
 pub const MARKS_MAX: usize = 256;
 
@@ -46,11 +44,4 @@ pub struct Mark {
     pub least: Option<f64>,
     /// The largest of them.
     pub most: Option<f64>,
-}
-
-impl JobStatus {
-    /// The mark at the `count`-th value, if the workload has reached it.
-    pub fn mark(&self, count: u64) -> Option<&Mark> {
-        self.marks.iter().find(|mark| mark.count == count)
-    }
 }

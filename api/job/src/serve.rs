@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::loopback;
 use crate::units::{ByteSize, Span};
 
 /// Servers of models: `cluster serve` and the replicas of endpoints.
@@ -36,7 +35,7 @@ pub struct ServeSection {
 impl Default for ServeSection {
     fn default() -> Self {
         Self {
-            listen: loopback(8080),
+            listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
             batch_max: 32,
             batch_wait: Span::millis(2),
             queue_max: 256,

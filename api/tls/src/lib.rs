@@ -3,6 +3,11 @@
 //! `cluster certs` makes them. Every host has a certificate of the cluster's authority. All of them
 //! have the same name, so a host can be reached by any address. New connections use the files as they are then.
 
+#![forbid(unsafe_code)]
+
+mod renewed;
+mod section;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,10 +25,11 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::config::TlsSection;
-use crate::protocol::connect::CERTIFICATE_NAME;
-use crate::protocol::renewed::Renewed;
+pub use crate::renewed::Renewed;
+pub use crate::section::TlsSection;
 
+/// The DNS name in every certificate of a cluster.
+pub const CERTIFICATE_NAME: &str = "cohort";
 /// Larger files are not PEM files.
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
@@ -249,7 +255,7 @@ fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// Reads a small file; `what` is its key in cluster.toml.
-pub(crate) fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
+pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     let failed = |source| TlsError::File { what, path: path.to_owned(), source };
     if std::fs::metadata(path).map_err(failed)?.len() > PEM_BYTES_MAX {
         return Err(failed(io::Error::other("too large to be a PEM file")));

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::config::TlsSection;
-use crate::protocol::tls::read_file;
+use crate::read_file;
+use crate::section::TlsSection;
 
 /// The files are read at most this often.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -13,7 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 type Make<T> = Box<dyn Fn(&TlsSection) -> Result<T, String> + Send + Sync>;
 
 /// Something that is made from the files, and made again when they have changed.
-pub(super) struct Renewed<T> {
+pub struct Renewed<T> {
     tls: TlsSection,
     make: Make<T>,
     state: Mutex<State<T>>,
@@ -30,7 +30,8 @@ fn contents(tls: &TlsSection) -> [Vec<u8>; 3] {
 }
 
 impl<T: Clone> Renewed<T> {
-    pub(super) fn new<E: fmt::Display>(
+    /// Makes it for the first time.
+    pub fn new<E: fmt::Display>(
         tls: &TlsSection,
         make: impl Fn(&TlsSection) -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
@@ -42,7 +43,7 @@ impl<T: Clone> Renewed<T> {
     }
 
     /// Files that do not fit together, such as a new key without its certificate, change nothing.
-    pub(super) fn get(&self) -> T {
+    pub fn get(&self) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if self.tls.is_enabled() && state.read.elapsed() >= INTERVAL {
             let files = contents(&self.tls);

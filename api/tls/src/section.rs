@@ -23,7 +23,7 @@ impl TlsSection {
     }
 
     /// A key that is set and one that is not, if only some of them are set.
-    pub(super) fn half(&self) -> Option<(&'static str, &'static str)> {
+    pub fn half(&self) -> Option<(&'static str, &'static str)> {
         let keys =
             [("tls.ca", &self.ca), ("tls.certificate", &self.certificate), ("tls.key", &self.key)];
         let find = |empty| keys.iter().find(|(_, path)| path.as_os_str().is_empty() == empty);

@@ -4,9 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Rules;
-use crate::records::JobStatus;
-
 /// How far a rule has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -60,33 +57,5 @@ impl fmt::Display for Verdict {
             RuleState::Found => "found a problem",
         };
         write!(f, "rule `{}` {state}: {}", self.rule, self.text)
-    }
-}
-
-impl JobStatus {
-    /// The rules that have found their problem.
-    pub fn findings(&self) -> impl Iterator<Item = &Verdict> {
-        self.rules.iter().filter(|verdict| verdict.state == RuleState::Found)
-    }
-
-    /// Gives each rule a verdict, and makes them final if the workload has ended.
-    pub fn settle_rules(&mut self, rules: &Rules, time_ms: u64) {
-        if self.rules.is_empty() {
-            let text = "it has seen no values";
-            let first = |rule: &String| Verdict {
-                rule: rule.clone(),
-                state: RuleState::Waiting,
-                text: text.into(),
-                time_ms,
-            };
-            self.rules = rules.keys().map(first).collect();
-        }
-        for verdict in self.rules.iter_mut().filter(|_| self.phase.is_terminal()) {
-            verdict.state = match verdict.state {
-                RuleState::Waiting => RuleState::Unjudged,
-                RuleState::Watching => RuleState::Passed,
-                state => state,
-            };
-        }
     }
 }

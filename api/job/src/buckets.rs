@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Name;
-use crate::spec::command::SourceId;
 
 /// The folder with the checkpoints, among what a command saves.
 pub const SAVED_CHECKPOINTS: &str = "checkpoints";
@@ -109,6 +108,16 @@ pub enum When {
     AtEnd,
     /// At its end, unless it has failed. An empty folder becomes an empty archive.
     UnlessFailed,
+}
+
+/// A copy of a folder in the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SourceId {
+    /// The week in which it was made, counted from the Unix epoch.
+    pub week: u64,
+    /// The hash of the list of its files.
+    pub digest: String,
 }
 
 /// The input of the task that publishes the results of a job or command.

@@ -1,0 +1,34 @@
+//! The part of the API that the numeric crates need: ids, the job file, and the schemas and reports of algorithms.
+//!
+//! It knows neither records nor messages, so that a change of those leaves the optimised crates built. `api` re-exports it.
+
+#![forbid(unsafe_code)]
+
+pub mod buckets;
+mod channel;
+pub mod data_report;
+pub mod document;
+pub mod flight;
+pub mod ids;
+pub mod job;
+pub mod limit;
+pub mod origin;
+pub mod picture;
+pub mod queue;
+pub mod request;
+pub mod resources;
+pub mod retired;
+pub mod rules;
+pub mod schema;
+pub mod serve;
+pub mod shown;
+pub mod space;
+pub mod units;
+
+pub use ids::{Generation, Name, Rank, Secret};
+pub use job::JobSpec;
+
+/// Largest number of data connections to one rank. More do not make it faster.
+pub const STREAMS_MAX: u32 = 8;
+/// Longest line on a rank's control socket and largest session frame, in bytes.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;

@@ -1,0 +1,52 @@
+//! The phases of a workload.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The state of a workload.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Phase {
+    /// Waiting for enough free slots.
+    #[default]
+    Queued,
+    /// The processes are being started and connect to each other.
+    Starting,
+    /// All processes run.
+    Running,
+    /// The processes write a checkpoint and end.
+    Stopping,
+    /// Stopped by a user or by a stop condition; a job can be resumed.
+    Stopped,
+    /// Completed.
+    Succeeded,
+    /// Failed; `reason` and `first_cause` say why.
+    Failed,
+}
+
+impl Phase {
+    /// Whether the workload has ended.
+    pub fn is_terminal(self) -> bool {
+        matches!(self, Self::Stopped | Self::Succeeded | Self::Failed)
+    }
+
+    /// Whether the workload should have processes.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Starting | Self::Running | Self::Stopping)
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Queued => "queued",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+        })
+    }
+}
