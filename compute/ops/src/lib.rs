@@ -38,9 +38,6 @@ mod tensor_group;
 pub mod testing;
 mod vector;
 
-#[cfg(test)]
-mod tests;
-
 /// The version of the arithmetic, a part of a job's numeric fingerprint. Raise it whenever a change gives any job other
 /// bits. `tests/cluster/losses.rs` has the digests of this version.
 pub const ARITHMETIC: u32 = 1;

@@ -178,3 +178,35 @@ fn add_chunks<S: Simd, const N: usize, const R: usize>(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::few_rows_product;
+    use crate::matmul::{self, Matrix};
+    use crate::testing::noise;
+
+    #[test]
+    fn few_rows_give_the_same_alone_and_together() {
+        // Large enough for several threads, and no multiple of anything.
+        for (inputs, outputs) in [(13, 21), (501, 703)] {
+            let (x, weight) = (noise("x", 7 * inputs), noise("weight", inputs * outputs));
+            let rows = Matrix::dense(&x, inputs);
+            for transposed in [false, true] {
+                let together = few_rows_product(&x, inputs, &weight, transposed);
+                let rows_alone = x.chunks(inputs);
+                let alone =
+                    rows_alone.flat_map(|x| few_rows_product(x, inputs, &weight, transposed));
+                assert_eq!(together, alone.collect::<Vec<_>>());
+                let tiled = match transposed {
+                    true => {
+                        matmul::product(&rows, &Matrix::dense(&weight, inputs).transposed(), None)
+                    }
+                    false => matmul::product(&rows, &Matrix::dense(&weight, outputs), None),
+                };
+                let is_close =
+                    |(a, b): (&f32, &f32)| if transposed { (a - b).abs() < 1e-4 } else { a == b };
+                assert!(together.iter().zip(&tiled).all(is_close));
+            }
+        }
+    }
+}

@@ -27,8 +27,6 @@ mod plane;
 mod random;
 mod state;
 mod supervised;
-#[cfg(test)]
-mod testing;
 
 pub use error::LearnError;
 pub use job::Job;

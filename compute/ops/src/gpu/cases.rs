@@ -151,28 +151,3 @@ fn difference(found: &[f32], expected: &[f32]) -> f32 {
     let size = expected.iter().fold(1e-3f32, |size, value| size.max(value.abs()));
     found.iter().zip(expected).fold(0f32, |largest, (a, b)| largest.max((a - b).abs())) / size
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// `COHORT_TEST_CASE` selects cases by a part of their name.
-    #[test]
-    fn every_kernel_agrees_with_the_processor() {
-        let (gpu, part) =
-            (cuda::testing::gpu(), std::env::var("COHORT_TEST_CASE").unwrap_or_default());
-        let mut wrong = Vec::new();
-        for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
-            gpu.set_precision(precision);
-            for case in cases().iter().filter(|case| {
-                case.name.contains(&part) && (case.multiplies || precision == Precision::F32)
-            }) {
-                let difference = case.compare(gpu);
-                if !difference.is_small() {
-                    wrong.push(format!("{} in {precision:?}: {difference:?}", case.name));
-                }
-            }
-        }
-        assert!(wrong.is_empty(), "{wrong:#?}");
-    }
-}

@@ -164,13 +164,6 @@ pub(crate) fn orthonormalize(rows: &mut [f32], width: usize, which: Range<usize>
     }
 }
 
-/// Rows for tests, as CSV.
-#[cfg(test)]
-pub(crate) fn csv(rows: &[f32], width: usize) -> String {
-    let line = |row: &[f32]| row.iter().map(f32::to_string).collect::<Vec<_>>().join(",") + "\n";
-    rows.chunks(width).map(line).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

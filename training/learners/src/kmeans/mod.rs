@@ -4,8 +4,6 @@ mod centres;
 mod model;
 mod plan;
 mod seeding;
-#[cfg(test)]
-mod tests;
 mod training;
 
 use api_job::schema::{

@@ -3,8 +3,6 @@
 mod index;
 mod model;
 mod sketch;
-#[cfg(test)]
-mod tests;
 mod training;
 
 use api_job::schema::{AlgorithmSchema, Direction, Engine, choice, ignored, integer, metric};

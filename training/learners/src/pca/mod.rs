@@ -4,8 +4,6 @@ mod eigen;
 mod model;
 mod randomized;
 mod regular;
-#[cfg(test)]
-mod tests;
 
 use api_job::data_report::ChannelReport;
 use api_job::schema::{

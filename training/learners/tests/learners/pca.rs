@@ -1,7 +1,10 @@
-use super::Pca;
-use crate::geometry::csv;
-use crate::testing::{ask, load, train};
-use crate::{Random, Trained};
+//! Principal components.
+
+use learners::{Random, Trained};
+
+use crate::{ask, csv, load, train};
+
+const PCA: &str = "pca";
 
 fn tensor<'a>(trained: &'a Trained, name: &str) -> &'a [f32] {
     &trained.tensors.iter().find(|tensor| tensor.name == name).unwrap().values
@@ -24,13 +27,13 @@ fn both_modes_find_known_components_far_from_zero() {
     for mode in ["regular", "randomized"] {
         let settings = format!("num_components = 2\nalgorithm_mode = '{mode}'");
         let channels = [("train.csv", rows.as_bytes()), ("test.csv", rows.as_bytes())];
-        let trained = train(&Pca, &settings, &channels).unwrap();
+        let trained = train(PCA, &settings, &channels).unwrap();
         assert_near(tensor(&trained, "components"), &[0.6, 0.8, 0.0, 0.8, -0.6, 0.0], 1e-5);
         assert_near(tensor(&trained, "variances"), &[25.0, 225.0], 1e-3);
         assert_near(tensor(&trained, "mean"), &[1e6, 2e6, 0.0], 1e-6);
         let shares: Vec<f32> = trained.metrics.values().map(|&share| share as f32).collect();
         assert_near(&shares, &[250.0 / 251.0; 2], 1e-5);
-        let answer = ask(&mut *load(&Pca, &trained), "text/csv", "1000015,1999995,7").unwrap();
+        let answer = ask(&mut *load(PCA, &trained), "text/csv", "1000015,1999995,7").unwrap();
         let along: Vec<f32> =
             serde_json::from_value(answer["projections"][0]["projection"].clone()).unwrap();
         assert_near(&along, &[5.0, 15.0], 1e-4);
@@ -52,7 +55,7 @@ fn the_modes_agree_on_sparse_rows_with_and_without_the_mean() {
                 "num_components = 3\nsubtract_mean = {subtracts}\nalgorithm_mode = '{mode}'"
             );
             let channels = [("train.libsvm", rows.as_bytes()), ("test.libsvm", rows.as_bytes())];
-            train(&Pca, &settings, &channels).unwrap()
+            train(PCA, &settings, &channels).unwrap()
         });
         assert_eq!(regular.parameters["is_sparse"], true);
         assert_near(tensor(&regular, "components"), tensor(&randomized, "components"), 2e-3);
@@ -68,7 +71,7 @@ fn equal_rows_give_a_model_and_impossible_jobs_are_refused() {
     for mode in ["regular", "randomized"] {
         let run = |count: u8, rows: &str| {
             let settings = format!("num_components = {count}\nalgorithm_mode = '{mode}'");
-            train(&Pca, &settings, &[("train.csv", rows.as_bytes())])
+            train(PCA, &settings, &[("train.csv", rows.as_bytes())])
         };
         assert_eq!(tensor(&run(2, "1,2\n1,2\n").unwrap(), "variances"), [0.0; 2]);
         assert!(run(3, "1,2\n3,5\n").unwrap_err().contains("only 2 features"));

@@ -1,15 +1,17 @@
+//! Nearest neighbours.
+
+use learners::{Random, Request};
 use serde_json::{Value, json};
 
-use super::Knn;
-use crate::geometry::csv;
-use crate::testing::{load, train};
-use crate::{Random, Request};
+use crate::{csv, load, train};
+
+const KNN: &str = "knn";
 
 fn verbose(settings: &str, rows: &str, query: &str) -> Value {
-    let trained = train(&Knn, settings, &[("train.csv", rows.as_bytes())]).unwrap();
+    let trained = train(KNN, settings, &[("train.csv", rows.as_bytes())]).unwrap();
     let accept = "application/json; verbose=true";
     let request = Request { content_type: "text/csv", accept, body: query.as_bytes() };
-    let answer = load(&Knn, &trained).answer(&request).unwrap();
+    let answer = load(KNN, &trained).answer(&request).unwrap();
     serde_json::from_slice::<Value>(&answer.body).unwrap()["predictions"][0].clone()
 }
 
@@ -54,7 +56,7 @@ fn a_sample_of_shortened_rows_still_tells_classes_apart() {
              dimension_reduction_type = '{kind}'\ndimension_reduction_target = 40"
         );
         let channels = [("train.csv", rows.as_bytes()), ("test.csv", test.as_bytes())];
-        let trained = train(&Knn, &settings, &channels).unwrap();
+        let trained = train(KNN, &settings, &channels).unwrap();
         assert_eq!(trained.tensors[0].shape, [90, 40]);
         assert!(trained.metrics["test:accuracy"] > 0.97, "{kind}: {:?}", trained.metrics);
         let row = test.lines().last().unwrap().split_once(',').unwrap().1;
@@ -66,7 +68,7 @@ fn a_sample_of_shortened_rows_still_tells_classes_apart() {
 fn a_row_is_not_its_own_neighbour_and_impossible_jobs_are_refused() {
     let run = |settings: &str| {
         let settings = format!("predictor_type = 'regressor'\n{settings}");
-        train(&Knn, &settings, &[("train.csv", b"1,0\n3,1\n6,5\n")])
+        train(KNN, &settings, &[("train.csv", b"1,0\n3,1\n6,5\n")])
     };
     assert_eq!(run("k = 1").unwrap().metrics["train:mse"], 17.0 / 3.0);
     assert_eq!(run("k = 4").unwrap_err(), "k is 4, but train has only 3 rows; set k to at most 3");

@@ -1,21 +1,16 @@
 //! Every fused operation against the same operation composed of burn's: outputs and all gradients.
 
 mod composed;
+mod gpu;
 
 use burn::tensor::{Device, Int, Tensor};
 use half::bf16;
-
-use crate::convolution::Convolution;
-use crate::group_norm::GroupNorm;
-use crate::linear::Activation;
-use crate::matmul::{self, Factor, Matrix, Plus};
-use crate::row::few_rows_product;
-use crate::tensor::{tensor_from_slice, tensor_into_vec};
-use crate::tensor_group::TensorGroup;
-use crate::testing::{check_threads, noise};
-use crate::{
-    Heads, Sequences, causal_attention, convolution, cross_entropy, embedding, group_norm,
-    head_norms, layer_norm, linear, linear_transposed, rms_norm, rotary,
+use ops::testing::{check_threads, noise};
+use ops::{
+    Activation, Convolution, Factor, GroupNorm, Heads, Matrix, Plus, Sequences, TensorGroup, Turns,
+    causal_attention, convolution, cross_entropy, embedding, group_norm, head_norms, layer_norm,
+    linear, linear_transposed, product, rms_norm, rotary, round_factors, tensor_from_slice,
+    tensor_into_vec,
 };
 
 /// Runs both forms on leaves of the given lengths and compares. `shape` turns the leaves and a
@@ -121,14 +116,14 @@ fn products_are_exact_for_any_size_and_place_in_memory() {
         let (a, b) = (noise("a", rows * depth), noise("b", depth * columns));
         if rounds {
             // nextest gives each test a process of its own.
-            matmul::round_factors();
+            round_factors();
         }
         let rounded = |x| if rounds { bf16::from_f32(x).to_f64() } else { f64::from(x) };
         let by_rows = [Matrix::dense(&a, depth), Matrix::dense(&b, columns)];
         let by_columns =
             [Matrix::dense(&a, rows), Matrix::dense(&b, depth)].map(Matrix::transposed);
         for (in_columns, [a_matrix, b_matrix]) in [(false, by_rows), (true, by_columns)] {
-            let found = matmul::product(&a_matrix, &b_matrix, None);
+            let found = product(&a_matrix, &b_matrix, None);
             for (i, &found) in found.iter().enumerate() {
                 let (row, column) = (i / columns, i % columns);
                 let term = |k: usize| {
@@ -154,41 +149,16 @@ fn the_division_of_a_product_changes_no_bit() {
     let (a, b) = (Matrix::dense(&a, depth), Matrix::dense(&b, columns));
     for rounds in [false, true] {
         if rounds {
-            matmul::round_factors();
+            round_factors();
         }
-        check_threads(|| (0.0, matmul::product(&a, &b, Some(&bias))));
+        check_threads(|| (0.0, product(&a, &b, Some(&bias))));
         let kept = Factor::kept(b.clone());
         for [depth, columns] in [[depth, columns], [402, 195], [6, 3]] {
             let (a, b) = (a.part(0..rows, 0..depth), b.part(0..depth, 0..columns));
             let mut found = vec![f32::NAN; rows * columns];
             kept.multiply(&a, Plus::Nothing, &mut found.chunks_mut(columns).collect::<Vec<_>>());
             found.iter_mut().zip(bias[..columns].iter().cycle()).for_each(|(x, bias)| *x += bias);
-            assert!(
-                found == matmul::product(&a, &b, Some(&bias[..columns])),
-                "{depth} × {columns}"
-            );
-        }
-    }
-}
-
-#[test]
-fn few_rows_give_the_same_alone_and_together() {
-    // Large enough for several threads, and no multiple of anything.
-    for (inputs, outputs) in [(13, 21), (501, 703)] {
-        let (x, weight) = (noise("x", 7 * inputs), noise("weight", inputs * outputs));
-        let rows = Matrix::dense(&x, inputs);
-        for transposed in [false, true] {
-            let together = few_rows_product(&x, inputs, &weight, transposed);
-            let rows_alone = x.chunks(inputs);
-            let alone = rows_alone.flat_map(|x| few_rows_product(x, inputs, &weight, transposed));
-            assert_eq!(together, alone.collect::<Vec<_>>());
-            let tiled = match transposed {
-                true => matmul::product(&rows, &Matrix::dense(&weight, inputs).transposed(), None),
-                false => matmul::product(&rows, &Matrix::dense(&weight, outputs), None),
-            };
-            let is_close =
-                |(a, b): (&f32, &f32)| if transposed { (a - b).abs() < 1e-4 } else { a == b };
-            assert!(together.iter().zip(&tiled).all(is_close));
+            assert!(found == product(&a, &b, Some(&bias[..columns])), "{depth} × {columns}");
         }
     }
 }
@@ -196,7 +166,7 @@ fn few_rows_give_the_same_alone_and_together() {
 #[test]
 fn rotary_is_exact_and_keeps_the_distance() {
     let heads = Heads { queries: 4, keys: 2, size: 6 };
-    let turns = |positions: std::ops::Range<usize>| -> rotary::Turns {
+    let turns = |positions: std::ops::Range<usize>| -> Turns {
         let angles = positions.flat_map(|t| [1.0, 0.3, 0.05].map(|speed| speed * t as f32));
         angles.map(|angle| [angle.cos(), angle.sin()]).collect()
     };

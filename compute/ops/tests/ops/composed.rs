@@ -3,8 +3,7 @@
 use burn::tensor::module::conv2d;
 use burn::tensor::ops::ConvOptions;
 use burn::tensor::{Bool, Int, Tensor, TensorData, activation};
-
-use crate::{
+use ops::{
     Activation, Convolution, GROUP_NORM_EPSILON, GroupNorm, Heads, LAYER_NORM_EPSILON, Turns,
 };
 

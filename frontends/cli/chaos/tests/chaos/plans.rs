@@ -1,4 +1,4 @@
-//! Plans are the same for the same seed, on every machine: golden files beside this one. Run with
+//! Plans are the same for the same seed, on every machine: golden files in `../plans`. Run with
 //! UPDATE_GOLDEN=1 to write them again, and read the diff.
 
 use std::path::Path;

@@ -1,18 +1,33 @@
 //! Trains and loads models in this process, as a job and a replica do.
 
+#![allow(clippy::unwrap_used, reason = "a test panics where it fails")]
+
+mod blazingtext;
+mod deepar;
+mod factorization;
+mod forest;
+mod kmeans;
+mod knn;
+mod linear;
+mod pca;
+
 use std::path::Path;
 
 use api_job::JobSpec;
+use learners::{Job, Lanes, LearnError, METHODS, Method, Model, Request, Saved, Trained};
 
-use crate::{Job, Lanes, Method, Model, Request, Saved, Trained};
+fn method(name: &str) -> &'static dyn Method {
+    *METHODS.iter().find(|method| method.schema().name == name).expect("an algorithm")
+}
 
 /// Trains on `channels`, each a file name such as `train.csv` with its content. `hyperparameters` are lines of TOML.
 /// It trains twice, with different numbers of threads, and requires the same bits.
-pub(crate) fn train(
-    method: &dyn Method,
+fn train(
+    algorithm: &str,
     hyperparameters: &str,
     channels: &[(&str, &[u8])],
 ) -> Result<Trained, String> {
+    let method = method(algorithm);
     let (folder, schema) = (tempfile::tempdir().expect("a folder"), method.schema());
     let mut text = format!("name = 'a'\nalgorithm = '{}'\n[channels]\n", schema.name);
     for (file, content) in channels {
@@ -35,7 +50,7 @@ pub(crate) fn train(
     Ok(one)
 }
 
-fn run(method: &dyn Method, spec: &JobSpec) -> Result<Trained, crate::LearnError> {
+fn run(method: &dyn Method, spec: &JobSpec) -> Result<Trained, LearnError> {
     let path = |uri: &str| Path::new(uri.trim_start_matches("file://")).to_owned();
     let local = spec.channel_uris().into_iter().map(|(name, uri)| (name, path(&uri))).collect();
     let learner = method.open(&Job::new(spec, &local))?;
@@ -52,19 +67,24 @@ fn run(method: &dyn Method, spec: &JobSpec) -> Result<Trained, crate::LearnError
 }
 
 /// The model, after it was written and read.
-pub(crate) fn load(method: &dyn Method, trained: &Trained) -> Box<dyn Model> {
+fn load(algorithm: &str, trained: &Trained) -> Box<dyn Model> {
+    try_load(algorithm, trained).expect("a model")
+}
+
+fn try_load(algorithm: &str, trained: &Trained) -> Result<Box<dyn Model>, LearnError> {
     let weights = trained.weights();
-    let saved = Saved::new(&trained.parameters, &weights).expect("read");
-    method.load(&saved).expect("a model")
+    method(algorithm).load(&Saved::new(&trained.parameters, &weights).expect("read"))
 }
 
 /// The answer as JSON, or the refusal.
-pub(crate) fn ask(
-    model: &mut dyn Model,
-    content_type: &str,
-    body: &str,
-) -> Result<serde_json::Value, String> {
+fn ask(model: &mut dyn Model, content_type: &str, body: &str) -> Result<serde_json::Value, String> {
     let request = Request { content_type, accept: "application/json", body: body.as_bytes() };
     let answer = model.answer(&request).map_err(|error| error.to_string())?;
     Ok(serde_json::from_slice(&answer.body).expect("JSON"))
+}
+
+/// Rows as CSV.
+fn csv(rows: &[f32], width: usize) -> String {
+    let line = |row: &[f32]| row.iter().map(f32::to_string).collect::<Vec<_>>().join(",") + "\n";
+    rows.chunks(width).map(line).collect()
 }
