@@ -68,6 +68,7 @@ mod recovery;
 mod registry;
 mod releases;
 mod replay;
+mod request_ids;
 mod retention;
 mod rules;
 mod runs;

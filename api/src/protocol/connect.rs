@@ -25,6 +25,8 @@ pub const LEADER_KEY: &str = "cohort-leader";
 /// The gRPC metadata key that is set if no majority of the coordinators answers. Trying again does not
 /// help until more coordinators run.
 pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
+/// The header with the id of a request, in every answer over HTTP or gRPC.
+pub const REQUEST_ID_KEY: &str = "x-cohort-request-id";
 
 /// Longest time to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

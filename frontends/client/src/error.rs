@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use api::protocol::connect::{ConnectError, NO_MAJORITY_KEY};
+use api::protocol::connect::{ConnectError, NO_MAJORITY_KEY, REQUEST_ID_KEY};
 use api::random::RandomError;
 use api::{Address, ExitClass};
 use tonic::{Code, Status};
@@ -86,7 +86,11 @@ impl ClientError {
             Code::InvalidArgument | Code::OutOfRange | Code::ResourceExhausted => {
                 Self::Invalid(text)
             }
-            _ => Self::Protocol(format!("{}: {text}", status.code())),
+            code => {
+                let id = status.metadata().get(REQUEST_ID_KEY).and_then(|id| id.to_str().ok());
+                let id = id.map(|id| format!(" (request {id})")).unwrap_or_default();
+                Self::Protocol(format!("{code}: {text}{id}"))
+            }
         }
     }
 }

@@ -221,7 +221,11 @@ impl IntoResponse for Problem {
             status if status.is_client_error() => "That is not possible",
             _ => "The cluster cannot answer",
         };
-        let body = html! { (crate::parts::mistake(&self.message)) p { a href="/" { "Back to the overview" } } };
+        let body = html! {
+            (crate::parts::mistake(&self.message))
+            @if let Some(id) = gateway::RequestId::current() { p.muted { "Request " (id.to_string()) } }
+            p { a href="/" { "Back to the overview" } }
+        };
         Page { status: self.status, ..Page::new(title, body) }.into_response()
     }
 }

@@ -1,11 +1,11 @@
 //! Finds out for which service a request is, checks its signature and answers it.
 
-use api::random::random_hex;
 use axum::Router;
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::{IntoResponse, Response};
+use gateway::RequestId;
 use serde_json::Value;
 
 use crate::buckets::{Buckets, S3Front};
@@ -120,8 +120,7 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
     };
     let mut response: Response = answered.await.unwrap_or_else(ApiError::into_response);
     // Clients show it.
-    let id = random_hex::<16>().ok().and_then(|id| HeaderValue::from_str(&id).ok());
-    response.headers_mut().extend(id.map(|id| (REQUEST_HEADER, id)));
+    response.headers_mut().extend(RequestId::current().map(|id| (REQUEST_HEADER, id.header())));
     response
 }
 

@@ -55,8 +55,9 @@ pub(crate) fn answer(caller: &Caller, body: &[u8]) -> Result<Response, ApiError>
             return Err(ApiError::new("InvalidAction", text));
         }
     };
+    let id = gateway::RequestId::current().map(|id| id.to_string()).unwrap_or_default();
     let xml = format!(
-        "<{action}Response><{action}Result>{result}</{action}Result><ResponseMetadata><RequestId>-</RequestId>\
+        "<{action}Response><{action}Result>{result}</{action}Result><ResponseMetadata><RequestId>{id}</RequestId>\
          </ResponseMetadata></{action}Response>"
     );
     Ok(([(header::CONTENT_TYPE, "text/xml")], xml).into_response())

@@ -30,9 +30,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use tower::ServiceExt;
 
 use crate::places::{Place, Places, Running};
+use crate::request_id;
 
 /// Time limit for the handshake of a new connection, which with TLS or HTTP/2 must send something at once.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
@@ -209,9 +209,9 @@ impl Connection {
             if is_certified {
                 request.extensions_mut().insert(Certified);
             }
-            let (mut running, answer) = (place.request(), router.clone().oneshot(request));
+            let (mut running, router) = (place.request(), router.clone());
             async move {
-                let answer = answer.await?;
+                let answer = request_id::answer(router, request.map(Body::new)).await?;
                 running.answers(true);
                 Ok::<_, Infallible>(answer.map(|body| Answer { body, running }))
             }

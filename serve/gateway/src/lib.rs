@@ -22,6 +22,7 @@ mod pool;
 mod prometheus;
 mod refusal;
 mod relay;
+mod request_id;
 mod scrape;
 mod shadow;
 mod tls;
@@ -43,6 +44,7 @@ pub use prometheus::{
 };
 pub use refusal::{FAULT_HEADER, Fault, openai_error, openai_errors, refuse, retry_later};
 pub use relay::Relay;
+pub use request_id::RequestId;
 pub use scrape::serve_metrics;
 pub use shadow::Shadow;
 pub use tls::{coordinator_tls, replica_tls};

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 /// The message of an answer that [`refuse`] has made.
 #[derive(Clone)]
-struct Message(String);
+pub(crate) struct Message(pub(crate) String);
 
 /// An answer with this status and message.
 pub fn refuse(status: StatusCode, message: &str) -> Response {

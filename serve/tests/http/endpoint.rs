@@ -356,3 +356,16 @@ async fn replicas_on_other_hosts_answer_only_those_with_a_certificate() {
     }
     remote.stop().await;
 }
+
+#[tokio::test]
+async fn the_gateway_and_its_replica_use_one_request_id() {
+    let (front, replica) =
+        (open_front(Span::millis(1_000), TlsSection::default()).await, replica().await);
+    front.listed.set(&[&replica]);
+    // The gateway passes on the header of the replica's answer.
+    let request = front.client.post(format!("{}/digits/invocations", front.url));
+    let answer =
+        request.header("x-cohort-request-id", "00000000000000ab").send().await.expect("an answer");
+    assert!(answer.headers().contains_key("x-cohort-replica"), "{answer:?}");
+    assert_eq!(answer.headers()["x-cohort-request-id"], "00000000000000ab");
+}

@@ -3,16 +3,17 @@
 use std::io;
 use std::sync::Arc;
 
-use api::random::random_hex;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use gateway::RequestId;
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
 use store::{Buckets, Credential, STORE_BUCKET};
+use tracing::Instrument;
 
 use super::access::{Access, Visit, WRONG_KEY};
 use super::forward::Forward;
@@ -62,15 +63,15 @@ impl S3Front {
     pub(crate) async fn serve(self, request: Request) -> Response {
         // A deleted bucket must lose its owner even if the caller does not wait.
         let answered = match request.method() == Method::DELETE {
-            true => tokio::spawn(self.answer(request))
+            true => tokio::spawn(self.answer(request).in_current_span())
                 .await
                 .unwrap_or_else(|it| Err(ApiError::unavailable(&it))),
             false => self.answer(request).await,
         };
-        answered.unwrap_or_else(ApiError::into_response)
+        answered.map_or_else(ApiError::into_response, finish)
     }
 
-    async fn answer(self, mut request: Request) -> Result<Response, ApiError> {
+    async fn answer(self, mut request: Request) -> Result<Response<s3s::Body>, ApiError> {
         let visit = Arc::new(Visit::new(self.api.clone(), request.extensions())?);
         let service = match &self.folders {
             _ if is_for_store(request.uri().path()) => &self.others,
@@ -90,7 +91,7 @@ impl S3Front {
             status if status.is_success() => visit.succeeded().await?,
             _ => {}
         }
-        Ok(finish(answer))
+        Ok(answer)
     }
 }
 
@@ -107,7 +108,7 @@ fn has_old_key(request: &Request) -> bool {
 /// Gives an answer the id that clients show with errors.
 fn finish(answer: Response<s3s::Body>) -> Response {
     let (mut head, mut body) = answer.into_parts();
-    let id = random_hex::<8>().unwrap_or_default();
+    let id = RequestId::current().map(|id| id.to_string()).unwrap_or_default();
     let change = match head.extensions.get::<Unquoted>() {
         Some(_) => {
             Some(vec![("<ETag>\"", "<ETag>".to_owned()), ("\"</ETag>", "</ETag>".to_owned())])
