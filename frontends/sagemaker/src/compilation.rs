@@ -1,25 +1,22 @@
 //! Compilation jobs (Neo). Each one is an optimisation of the cluster whose model comes from an archive and goes to one.
 
-use api::protocol::command::Command;
 use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
 use api::spec::limit::Limit;
 use api::units::Span;
-use client::ClientError;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::Source;
 use coordinator_core::kinds::optimization::{
     Compilation, Demands, KIND_OPTIMIZATION, Optimization, OptimizationSpec,
 };
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use crate::channels::Channels;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::resources::{self, without_tags};
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::{IN_USE, NOT_FOUND, Resource, without_tags};
+use crate::values::{self, Listing, present, seconds, text};
 use crate::{hosting, jobs};
 
 /// The operations that [`answer`] knows.
@@ -30,10 +27,14 @@ pub(crate) const OPERATIONS: [&str; 5] = [
     "ListCompilationJobs",
     "StopCompilationJob",
 ];
-/// What a compilation job is called in names of resources.
-pub(crate) const ARN: &str = "compilation-job";
+pub(crate) const JOB: Resource<Optimization> = Resource {
+    statuses: STATUSES,
+    missing: (NOT_FOUND, "Compilation job {name} does not exist"),
+    taken: Some((IN_USE, "A job with this name already exists ({arn})")),
+    is_shown: |job| job.spec.compilation.is_some(),
+    ..Resource::new("CompilationJob", "compilation-job", "CompilationJobSummaries")
+};
 
-const NAME: &str = "CompilationJobName";
 const STATUSES: &[(&str, &[Phase])] = &[
     ("COMPLETED", &[Phase::Succeeded]),
     ("FAILED", &[Phase::Failed]),
@@ -75,64 +76,25 @@ pub(crate) async fn answer(
     operation: &str,
     request: &Value,
 ) -> Result<Value, ApiError> {
-    let name = text(request, NAME);
     match operation {
         "CreateCompilationJob" => {
-            let (spec, arn) = (spec(api, request).await?, caller.arn(ARN, name));
-            let apply = resources::new::<Optimization>(name, &spec, values::tags(request))?;
-            match api.client.applied::<Optimization>(apply).await {
-                Ok(_) => Ok(json!({ "CompilationJobArn": arn })),
-                Err(ClientError::Exists(_)) => {
-                    let text = format!("A job with this name already exists ({arn})");
-                    Err(ApiError::new("ResourceInUse", text))
-                }
-                Err(error) => Err(error.into()),
-            }
+            JOB.create(api, caller, request, &spec(api, request).await?).await
         }
         "ListCompilationJobs" => {
-            let listing = Listing {
-                statuses: STATUSES,
-                filter: vec![Condition::new("request", Operator::Equal, "compilation")],
-                ..Listing::plain("CompilationJob", &[KIND_OPTIMIZATION], "CompilationJobSummaries")
-            };
+            let filter = vec![Condition::new("request", Operator::Equal, "compilation")];
+            let listing = Listing { filter, ..JOB.listing() };
             values::list(api, request, &listing, |job| listed(caller, &job)).await
         }
-        "DescribeCompilationJob" => {
-            let mut job = find(api, name).await?;
-            let (hold, has_ended) =
-                (jobs::hold(caller, job.created_ms), |job: &Job| job.status.ended_ms.is_some());
-            if !has_ended(&job) && !hold.is_zero() {
-                let ended = api.client.wait_until(KIND_OPTIMIZATION, &job.id, has_ended);
-                let _ = tokio::time::timeout(hold, ended).await;
-                job = find(api, name).await?;
+        "DeleteCompilationJob" => {
+            let name = JOB.name(request);
+            let job = JOB.find(api, caller, name).await?;
+            if job.status.ended_ms.is_none() {
+                let text = format!("Compilation job {name} has not ended: stop it first");
+                return Err(ApiError::validation(text));
             }
-            Ok(description(caller, &job))
+            Ok(api.client.delete(KIND_OPTIMIZATION, &job.id).await.map(|_| json!({}))?)
         }
-        _ => {
-            let Job { id, status, .. } = find(api, name).await?;
-            let kind = KIND_OPTIMIZATION.into();
-            let command = match (operation, status.ended_ms) {
-                ("StopCompilationJob", Some(_)) => return Ok(json!({})),
-                ("StopCompilationJob", None) => Command::Stop { kind, name: id },
-                (_, Some(_)) => Command::Delete { kind, name: id, when_unused: false },
-                (_, None) => {
-                    let text = format!("Compilation job {name} has not ended: stop it first");
-                    return Err(ApiError::validation(text));
-                }
-            };
-            api.client.execute::<IgnoredAny>(&command).await?;
-            Ok(json!({}))
-        }
-    }
-}
-
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Job, ApiError> {
-    match api.client.record::<Optimization>(name_of(name)?.as_str()).await {
-        Ok(job) if job.spec.compilation.is_some() => Ok(job),
-        Ok(_) | Err(ClientError::NotFound(_)) => {
-            Err(ApiError::new("ResourceNotFound", format!("Compilation job {name} does not exist")))
-        }
-        Err(error) => Err(error.into()),
+        _ => JOB.answer(api, caller, (operation, request), listed, description).await,
     }
 }
 
@@ -157,7 +119,7 @@ async fn spec(api: &Api, request: &Value) -> Result<OptimizationSpec, ApiError> 
     };
     let archive = text(input, "S3Uri");
     let container = json!({ "Image": image(input)?, "ModelDataUrl": archive });
-    let model = json!({ "ModelName": request[NAME], "PrimaryContainer": container });
+    let model = json!({ "ModelName": JOB.name(request), "PrimaryContainer": container });
     let fingerprint = Some(hosting::present_fingerprint(&api.options.buckets, &model).await?);
     let stem = archive.rsplit('/').next().unwrap_or_default().trim_end_matches(".tar.gz");
     let folder = text(output, "S3OutputLocation").trim_end_matches('/');
@@ -244,46 +206,36 @@ fn compilation(job: &Job) -> Compilation {
     job.spec.compilation.clone().unwrap_or_default()
 }
 
-fn members<const N: usize>(all: [(&str, Value); N]) -> impl Iterator<Item = (String, Value)> {
-    all.into_iter().filter(|(_, it)| !it.is_null()).map(|(name, it)| (name.to_owned(), it))
-}
-
 /// What lists and descriptions have.
 fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
     let (status, request) = (&job.status, compilation(job).request);
-    let state = STATUSES.iter().find(|(_, phases)| phases.contains(&status.phase));
-    let modified = status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms);
-    members([
-        (NAME, request[NAME].clone()),
-        ("CompilationJobArn", caller.arn(ARN, text(&request, NAME)).into()),
-        ("CompilationJobStatus", json!(state.map(|(state, _)| state))),
-        ("CreationTime", seconds(job.created_ms)),
-        ("CompilationStartTime", json!(status.started_ms.map(seconds))),
-        ("CompilationEndTime", json!(status.ended_ms.map(seconds))),
-        ("LastModifiedTime", seconds(modified)),
-    ])
-    .collect()
+    let more = json!({
+        "CompilationJobStatus": JOB.status(status.phase),
+        "CompilationStartTime": status.started_ms.map(seconds),
+        "CompilationEndTime": status.ended_ms.map(seconds),
+        "LastModifiedTime": seconds(status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms)),
+    });
+    JOB.summary(caller, JOB.name(&request), job.created_ms, more)
 }
 
 fn listed(caller: &Caller, job: &Job) -> Map<String, Value> {
     let output = &compilation(job).request["OutputConfig"];
-    let targets = members([
-        ("CompilationTargetDevice", output["TargetDevice"].clone()),
-        ("CompilationTargetPlatformOs", output["TargetPlatform"]["Os"].clone()),
-        ("CompilationTargetPlatformArch", output["TargetPlatform"]["Arch"].clone()),
-    ]);
+    let targets = present(json!({
+        "CompilationTargetDevice": output["TargetDevice"],
+        "CompilationTargetPlatformOs": output["TargetPlatform"]["Os"],
+        "CompilationTargetPlatformArch": output["TargetPlatform"]["Arch"],
+    }));
     summary(caller, job).into_iter().chain(targets).collect()
 }
 
 fn description(caller: &Caller, job: &Job) -> Value {
     let (Compilation { request, source, output, .. }, status) = (compilation(job), &job.status);
-    let failure = format!("ClientError: {}", status.reason);
-    let failure: String = failure.chars().take(jobs::REASON_CHARS_MAX).collect();
-    let results = members([
-        ("FailureReason", json!(if status.phase == Phase::Failed { &failure } else { "" })),
-        ("InferenceImage", source.request["PrimaryContainer"]["Image"].clone()),
-        ("ModelArtifacts", json!({ "S3ModelArtifacts": output })),
-    ]);
+    let failure = jobs::failure(&format!("ClientError: {}", status.reason));
+    let results = present(json!({
+        "FailureReason": if status.phase == Phase::Failed { &failure } else { "" },
+        "InferenceImage": source.request["PrimaryContainer"]["Image"],
+        "ModelArtifacts": { "S3ModelArtifacts": output },
+    }));
     let asked = request.as_object().cloned().unwrap_or_default();
     Value::Object(asked.into_iter().chain(summary(caller, job)).chain(results).collect())
 }

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::resources::{self, ENDPOINT_CONFIG, without_tags};
-use crate::values::{self, Listing, name_of, text};
+use crate::resources::{self, INVALID, Resource, Tagged, without_tags};
+use crate::values::{self, name_of, text};
 use crate::{endpoints, hosting, models};
 
 /// The operations that [`answer`] knows.
@@ -22,6 +22,11 @@ pub(crate) const OPERATIONS: [&str; 4] = [
     "DescribeEndpointConfig",
     "ListEndpointConfigs",
 ];
+const CONFIG: Resource<EndpointConfig> = Resource {
+    missing: (INVALID, "Could not find endpoint configuration \"{arn}\"."),
+    taken: Some((INVALID, "Cannot create already existing endpoint configuration \"{arn}\".")),
+    ..Resource::new("EndpointConfig", "endpoint-config", "EndpointConfigs")
+};
 
 type Config = RecordOf<EndpointConfig>;
 
@@ -34,11 +39,11 @@ pub(crate) async fn answer(
     let name = text(request, "EndpointConfigName");
     let summary = |config: &Config| {
         let name = config.spec.request["EndpointConfigName"].as_str();
-        ENDPOINT_CONFIG.summary(caller, name.unwrap_or(config.name.as_str()), config.created_ms)
+        CONFIG.summary(caller, name.unwrap_or(config.name.as_str()), config.created_ms, Value::Null)
     };
     match operation {
         "CreateEndpointConfig" => {
-            ENDPOINT_CONFIG.send(api, caller, name, config(api, caller, request).await?).await
+            CONFIG.send(api, caller, name, config(api, caller, request).await?).await
         }
         "DeleteEndpointConfig" => {
             let id = find(api, caller, name).await?.id;
@@ -53,11 +58,7 @@ pub(crate) async fn answer(
             reply.extend(summary(&config));
             Ok(reply.into())
         }
-        _ => {
-            let listing =
-                Listing::plain("EndpointConfig", &[EndpointConfig::NAME], "EndpointConfigs");
-            values::list(api, request, &listing, |config| summary(&config)).await
-        }
+        _ => values::list(api, request, &CONFIG.listing(), |config| summary(&config)).await,
     }
 }
 
@@ -76,6 +77,13 @@ pub(crate) async fn config(api: &Api, caller: &Caller, request: &Value) -> Resul
     )
 }
 
+pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
+    if arn != CONFIG.arn {
+        return Ok(None);
+    }
+    find(api, caller, name).await.map(|it| Some((EndpointConfig::NAME, it.id, it.tags)))
+}
+
 /// An endpoint of `cluster deploy` stands for a configuration of its name, because the SDK reads and deletes one.
 pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Config, ApiError> {
     let id = name_of(name)?;
@@ -85,7 +93,7 @@ pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Confi
     }
     let endpoint = match api.client.record::<Endpoint>(id.as_str()).await {
         Ok(found) if endpoints::config(&found).is_none() => found,
-        Ok(_) | Err(ClientError::NotFound(_)) => return Err(ENDPOINT_CONFIG.missing(caller, name)),
+        Ok(_) | Err(ClientError::NotFound(_)) => return Err(CONFIG.missing(caller, name)),
         Err(error) => return Err(error.into()),
     };
     let variants = endpoint.status.routes().iter().map(|Variant { spec, .. }| {

@@ -24,6 +24,8 @@ pub(crate) const ACCOUNT: &str = "000000000000";
 /// How long an answer waits for a change, if the caller would only ask again much later. Clients wait a minute for an
 /// answer.
 pub(crate) const HOLD: Duration = Duration::from_secs(45);
+/// The SDK shows no logs while it waits for an answer. So it only waits while the job is young, in milliseconds.
+const YOUNG_MS: u64 = 15_000;
 
 /// What the API needs.
 #[derive(Clone, Debug)]
@@ -122,10 +124,24 @@ impl Caller {
         Sender { user, region, url, project: String::new() }
     }
 
+    /// How long an answer waits for the end of a job that was created at this time.
+    pub(crate) fn hold(&self, created_ms: u64) -> Duration {
+        match self.asks {
+            Asks::Waiter => HOLD,
+            Asks::Sdk => left(created_ms, YOUNG_MS),
+            Asks::Once => Duration::ZERO,
+        }
+    }
+
     /// The name of a resource.
     pub(crate) fn arn(&self, kind: &str, name: &str) -> String {
         format!("arn:aws:sagemaker:{}:{ACCOUNT}:{kind}/{name}", self.region)
     }
+}
+
+/// What is left of a wait that has begun at this time.
+pub(crate) fn left(since_ms: u64, hold_ms: u64) -> Duration {
+    Duration::from_millis((since_ms + hold_ms).saturating_sub(api::now_ms()).min(hold_ms))
 }
 
 /// How a client asks for the state of something.

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 use crate::context::{Api, Asks, Caller, HOLD};
 use crate::error::ApiError;
 use crate::jobs::REASON_CHARS_MAX;
-use crate::resources::ENDPOINT;
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::{INVALID, Resource};
+use crate::values::{self, name_of, seconds, text};
 use crate::{configs, instances, models};
 
 /// Longest time for a change, in seconds, besides the times that its configuration allows.
@@ -46,6 +46,12 @@ pub(crate) const OPERATIONS: [&str; 6] = [
     "UpdateEndpoint",
     "UpdateEndpointWeightsAndCapacities",
 ];
+pub(crate) const ENDPOINT: Resource<Endpoint> = Resource {
+    statuses: STATUSES,
+    missing: (INVALID, "Could not find endpoint \"{arn}\"."),
+    taken: Some((INVALID, "Cannot create already existing endpoint \"{arn}\".")),
+    ..Resource::new("Endpoint", "endpoint", "Endpoints")
+};
 
 pub(crate) async fn answer(
     api: &Api,
@@ -59,10 +65,10 @@ pub(crate) async fn answer(
             let (title, deployment) =
                 (Some(name.to_owned()), deployment(api, caller, request).await?);
             let spec = EndpointSpec { title, deployment, ..EndpointSpec::default() };
-            ENDPOINT.create::<Endpoint>(api, caller, name, &spec, values::tags(request)).await
+            ENDPOINT.create(api, caller, request, &spec).await
         }
         "UpdateEndpoint" => {
-            check_settled(&find(api, caller, name).await?)?;
+            check_settled(&ENDPOINT.find(api, caller, name).await?)?;
             let wanted = deployment(api, caller, request).await?;
             change(api, caller, name, |endpoint| {
                 let next = endpoint.spec.replace(&endpoint.status, wanted.clone());
@@ -86,7 +92,7 @@ pub(crate) async fn answer(
             change(api, caller, name, |endpoint| reweigh(endpoint, request)).await
         }
         "DeleteEndpoint" => {
-            let id = find(api, caller, name).await?.id;
+            let id = ENDPOINT.find(api, caller, name).await?.id;
             let stop = Command::Stop { kind: KIND_ENDPOINT.into(), name: id.clone() };
             match api.client.execute::<IgnoredAny>(&stop).await {
                 Ok(_) | Err(ClientError::NotFound(_)) => {}
@@ -96,9 +102,8 @@ pub(crate) async fn answer(
             wait(api, &id, |newer| newer.desired == Desired::Running).await.map(|()| json!({}))
         }
         "ListEndpoints" => {
-            let all = Listing::plain("Endpoint", &[KIND_ENDPOINT], "Endpoints");
-            let listing = Listing { statuses: STATUSES, ..all };
-            values::list(api, request, &listing, |endpoint| summary(caller, &endpoint)).await
+            values::list(api, request, &ENDPOINT.listing(), |endpoint| summary(caller, &endpoint))
+                .await
         }
         _ => describe(api, caller, name).await,
     }
@@ -113,13 +118,6 @@ pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<
         tags: values::tags(request),
         ..Apply::new(KIND_ENDPOINT, name_of(name)?, json!(spec))
     })
-}
-
-async fn find(api: &Api, caller: &Caller, name: &str) -> Result<EndpointRecord, ApiError> {
-    match api.client.record::<Endpoint>(name_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => Err(ENDPOINT.missing(caller, name)),
-        found => Ok(found?),
-    }
 }
 
 /// Waits for some time until an endpoint is in a state, or gone.
@@ -222,7 +220,7 @@ async fn change(
     name: &str,
     edit: impl Fn(&mut EndpointRecord) -> Result<(), ApiError>,
 ) -> Result<Value, ApiError> {
-    let id = find(api, caller, name).await?.id;
+    let id = ENDPOINT.find(api, caller, name).await?.id;
     let edit =
         |endpoint: &mut EndpointRecord| check_settled(endpoint).and_then(|()| edit(endpoint));
     let changed = api.client.update::<Endpoint, ApiError>(&id, edit).await?;
@@ -258,17 +256,17 @@ fn status(endpoint: &EndpointRecord) -> &'static str {
 }
 
 fn summary(caller: &Caller, endpoint: &EndpointRecord) -> Map<String, Value> {
-    let mut members = ENDPOINT.summary(caller, title(endpoint), endpoint.created_ms);
+    let mut members = ENDPOINT.summary(caller, title(endpoint), endpoint.created_ms, Value::Null);
     members.insert("EndpointStatus".into(), status(endpoint).into());
     members.insert("LastModifiedTime".into(), seconds(endpoint.status.modified_ms));
     members
 }
 
 async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value, ApiError> {
-    let mut endpoint = find(api, caller, name).await?;
+    let mut endpoint = ENDPOINT.find(api, caller, name).await?;
     if caller.asks != Asks::Once && !is_settled(&endpoint) {
         wait(api, &endpoint.id, is_settled).await?;
-        endpoint = find(api, caller, name).await?;
+        endpoint = ENDPOINT.find(api, caller, name).await?;
     }
     let (mut reply, status) = (summary(caller, &endpoint), &endpoint.status);
     reply.insert("EndpointConfigName".into(), config(&endpoint).unwrap_or(title(&endpoint)).into());

@@ -7,8 +7,6 @@ mod components;
 pub(crate) mod points;
 pub(crate) mod trials;
 
-use std::collections::BTreeMap;
-
 use api::tracking::{ExperimentEdit, KIND_EXPERIMENT};
 use client::{ClientError, Experiment};
 use coordinator_core::kinds::Kind;
@@ -19,6 +17,7 @@ use serde_json::{Map, Value, json};
 use self::catalog::{Catalog, usable};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
+use crate::resources::Tagged;
 use crate::search::{self, Resource};
 use crate::values::{self, seconds, text};
 
@@ -164,31 +163,26 @@ pub(crate) fn is_member(tag: &str) -> bool {
     tag == DESCRIPTION || prefixes.iter().any(|prefix| tag.starts_with(prefix))
 }
 
-/// The kind, the id and the tags of the record that the parts of a resource name mean.
-pub(crate) async fn tagged(
-    api: &Api,
-    kind: &str,
-    name: &str,
-) -> Result<(&'static str, String, BTreeMap<String, String>), ApiError> {
+pub(crate) async fn tagged(api: &Api, _: &Caller, kind: &str, name: &str) -> Tagged {
     match kind {
         EXPERIMENT => {
             let found = Catalog::read(api).await?.named(name)?.1.clone();
-            Ok((KIND_EXPERIMENT, found.id, found.tags))
+            Ok(Some((KIND_EXPERIMENT, found.id, found.tags)))
         }
         TRIAL => {
             let found = trials::find(api, &Catalog::read(api).await?, name).await?;
-            Ok((Trial::NAME, found.id, found.tags))
+            Ok(Some((Trial::NAME, found.id, found.tags)))
         }
         COMPONENT => {
             let run = component::find(api, name).await?;
             let id = if run.workload.is_some() { format!("@{}", run.id) } else { run.id };
-            Ok((run.kind, id, run.tags))
+            Ok(Some((run.kind, id, run.tags)))
         }
         Artifact::NAME => {
             let found = api.client.record::<Artifact>(name).await?;
-            Ok((Artifact::NAME, found.id, found.tags))
+            Ok(Some((Artifact::NAME, found.id, found.tags)))
         }
-        _ => Err(missing(kind, name)),
+        _ => Ok(None),
     }
 }
 

@@ -17,8 +17,9 @@ use serde_json::{Value, json};
 
 use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
+use crate::resources::Tagged;
 use crate::tags;
-use crate::values::{self, cut, seconds, text, time};
+use crate::values::{self, cut, items, seconds, text, time};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 7] = [
@@ -77,6 +78,13 @@ pub(crate) async fn answer(
     }
 }
 
+pub(crate) async fn tagged(api: &Api, _: &Caller, arn: &str, name: &str) -> Tagged {
+    if arn != ARN {
+        return Ok(None);
+    }
+    find(api, name).await.map(|it| Some((FeatureGroup::NAME, it.id, it.tags)))
+}
+
 /// The name of a group, which may be given as that of a resource.
 fn name_in(name: &str) -> &str {
     name.rsplit_once(":feature-group/").map_or(name, |(_, name)| name)
@@ -98,10 +106,6 @@ fn position(group: &FeatureGroupRecord, name: &str) -> Result<usize, ApiError> {
         let text = format!("The feature group '{}' has no feature '{name}'.", title(group));
         ApiError::new("ResourceNotFound", text)
     })
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 fn feature(definition: &Value) -> Result<Feature, ApiError> {

@@ -3,28 +3,26 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
-use api::{JobSpec, Name, Secret, now_ms};
+use api::{JobSpec, Name, Secret};
 use client::ClientError;
 use coordinator_core::kinds::publish;
 use serde_json::{Map, Value};
 use store::{Tree, save_source, seal_secret};
 
-use crate::context::{Api, Asks, Caller, HOLD};
+use crate::context::{Api, Asks, Caller, left};
 use crate::error::ApiError;
 use crate::experiments::trials::Assignment;
 use crate::images::Environment;
 use crate::keys::{place, variables};
 use crate::packages;
+use crate::resources::Tagged;
 use crate::values::{name_of, seconds, text};
 
-/// The SDK shows no logs while it waits for an answer. So it only waits while the job is young, in milliseconds.
-const YOUNG_MS: u64 = 15_000;
 /// So long after the end of its processes, in milliseconds, every answer waits for the results of a job.
 const PUBLISH_HOLD_MS: u64 = 10_000;
 /// The kinds of their records.
@@ -59,6 +57,15 @@ pub(crate) async fn find(api: &Api, member: &str, name: &str) -> Result<Workload
         }
     }
     Err(missing())
+}
+
+pub(crate) async fn tagged(api: &Api, _: &Caller, arn: &str, name: &str) -> Tagged {
+    let job = match arn {
+        "training-job" => find(api, "TrainingJobName", name).await?,
+        "processing-job" => find(api, "ProcessingJobName", name).await?,
+        _ => return Ok(None),
+    };
+    Ok(Some((job.spec.kind(), format!("@{}", job.id), job.tags)))
 }
 
 /// Selects the training jobs among jobs and commands.
@@ -119,6 +126,11 @@ pub(crate) fn status_of(phase: Phase) -> &'static str {
     found.map_or("InProgress", |(status, _)| status)
 }
 
+/// As much of a reason as `FailureReason` takes.
+pub(crate) fn failure(reason: &str) -> String {
+    reason.chars().take(REASON_CHARS_MAX).collect()
+}
+
 /// What lists contain about a job. `noun`: such as "Training".
 pub(crate) fn summary(caller: &Caller, job: &Workload<Spec>, noun: &str) -> Map<String, Value> {
     let state = &job.status;
@@ -147,8 +159,7 @@ pub(crate) fn description(job: &Workload<Spec>) -> Map<String, Value> {
     if phase(job) == Phase::Failed {
         let reason = &job.status.reason;
         let class = if publish::has_failed(&job.status) { "ClientError" } else { "AlgorithmError" };
-        let reason: String = format!("{class}: {reason}").chars().take(REASON_CHARS_MAX).collect();
-        reply.insert("FailureReason".into(), reason.into());
+        reply.insert("FailureReason".into(), failure(&format!("{class}: {reason}")).into());
     }
     reply
 }
@@ -183,19 +194,6 @@ pub(crate) async fn stop(api: &Api, job: &Workload<Spec>) -> Result<(), ApiError
     Ok(api.client.stop::<Spec>(job.spec.kind(), &format!("@{}", job.id)).await.map(drop)?)
 }
 
-/// How long an answer waits for the end of a job that was created at this time.
-pub(crate) fn hold(caller: &Caller, created_ms: u64) -> Duration {
-    match caller.asks {
-        Asks::Waiter => HOLD,
-        Asks::Sdk => left(created_ms, YOUNG_MS),
-        Asks::Once => Duration::ZERO,
-    }
-}
-
-fn left(since_ms: u64, hold_ms: u64) -> Duration {
-    Duration::from_millis((since_ms + hold_ms).saturating_sub(now_ms()).min(hold_ms))
-}
-
 /// Finds a job, and waits for its end if the caller would only ask again much later.
 pub(crate) async fn wait_for_end(
     api: &Api,
@@ -206,7 +204,7 @@ pub(crate) async fn wait_for_end(
     let job = find(api, member, name).await?;
     let hold = match job.status.ended_ms.filter(|_| caller.asks != Asks::Waiter) {
         Some(end) => left(end, PUBLISH_HOLD_MS),
-        None => hold(caller, job.status.submitted_ms),
+        None => caller.hold(job.status.submitted_ms),
     };
     let has_ended = |job: &Workload<Spec>| phase(job).is_terminal();
     if has_ended(&job) || hold.is_zero() {

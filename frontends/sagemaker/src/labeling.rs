@@ -1,29 +1,29 @@
 //! Labeling jobs of Ground Truth. Each one is a labeling job of the cluster that keeps the request. The name of its Lambda
 //! function says what people do; no function is called.
 
-use api::protocol::command::{Command, Expected};
 use api::records::Phase;
-use client::ClientError;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::labeling::{
-    ACCURACY, KIND_LABELING, Labeling, LabelingSpec, LabelingStatus, TaskType,
+    ACCURACY, Labeling, LabelingSpec, LabelingStatus, TaskType,
 };
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
-use crate::resources::without_tags;
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::{NOT_FOUND, Resource, without_tags};
+use crate::values::{seconds, text};
 use crate::{hosting, jobs};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateLabelingJob", "DescribeLabelingJob", "ListLabelingJobs", "StopLabelingJob"];
-/// What a labeling job is called in names of resources.
-pub(crate) const ARN: &str = "labeling-job";
+pub(crate) const JOB: Resource<Labeling> = Resource {
+    statuses: STATUSES,
+    missing: (NOT_FOUND, "Labeling job '{name}' not found"),
+    holds: false,
+    ..Resource::new("LabelingJob", "labeling-job", "LabelingJobSummaryList")
+};
 
-const NAME: &str = "LabelingJobName";
 /// Largest file with the classes.
 const CATEGORIES_BYTES_MAX: u64 = 1 << 20;
 /// The names of AWS's functions, after `PRE-` and `ACS-`.
@@ -51,43 +51,10 @@ pub(crate) async fn answer(
     operation: &str,
     request: &Value,
 ) -> Result<Value, ApiError> {
-    let name = text(request, NAME);
-    match operation {
-        "CreateLabelingJob" => {
-            let (spec, tags) = (spec(api, request).await?, values::tags(request));
-            api.client.apply::<Labeling>(name_of(name)?, &spec, tags, Expected::Absent).await?;
-            Ok(json!({ "LabelingJobArn": caller.arn(ARN, name) }))
-        }
-        "StopLabelingJob" => {
-            let job = find(api, name).await?;
-            if job.status.ended_ms.is_none() {
-                let stop = Command::Stop { kind: KIND_LABELING.into(), name: job.id };
-                api.client.execute::<IgnoredAny>(&stop).await?;
-            }
-            Ok(json!({}))
-        }
-        "ListLabelingJobs" => {
-            let plain = Listing::plain("LabelingJob", &[KIND_LABELING], "LabelingJobSummaryList");
-            let listing = Listing { statuses: STATUSES, ..plain };
-            values::list(api, request, &listing, |job| summary(caller, &job)).await
-        }
-        _ => {
-            let job = find(api, name).await?;
-            let mut reply = request_of(caller, &job).as_object().cloned().unwrap_or_default();
-            reply.extend(state(caller, &job));
-            reply.insert("JobReferenceCode".into(), job.created_ms.to_string().into());
-            Ok(reply.into())
-        }
+    if operation == "CreateLabelingJob" {
+        return JOB.create(api, caller, request, &spec(api, request).await?).await;
     }
-}
-
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Job, ApiError> {
-    match api.client.record::<Labeling>(name_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => {
-            Err(ApiError::new("ResourceNotFound", format!("Labeling job '{name}' not found")))
-        }
-        found => Ok(found?),
-    }
+    JOB.answer(api, caller, (operation, request), summary, description).await
 }
 
 async fn spec(api: &Api, request: &Value) -> Result<LabelingSpec, ApiError> {
@@ -192,21 +159,16 @@ fn state(caller: &Caller, job: &Job) -> Map<String, Value> {
         "TotalLabeled": labelled, "HumanLabeled": human, "MachineLabeled": machine,
         "FailedNonRetryableError": skipped, "Unlabeled": items.saturating_sub(labelled).saturating_sub(skipped),
     });
-    let status = STATUSES.iter().find(|(_, phases)| phases.contains(&phase));
-    let failure: String = job.status.reason.chars().take(jobs::REASON_CHARS_MAX).collect();
     let has_output = phase == Phase::Succeeded || (phase == Phase::Stopped && labelled > 0);
     let output = json!({ "OutputDatasetS3Uri": job.spec.manifest(&job.name) });
-    let members = [
-        (NAME, Some(name.into())),
-        ("LabelingJobArn", Some(caller.arn(ARN, name).into())),
-        ("LabelingJobStatus", status.map(|(status, _)| (*status).into())),
-        ("LabelCounters", Some(counters)),
-        ("CreationTime", Some(seconds(job.created_ms))),
-        ("LastModifiedTime", Some(seconds(ended_ms.unwrap_or(job.created_ms)))),
-        ("FailureReason", (phase == Phase::Failed).then(|| failure.into())),
-        ("LabelingJobOutput", has_output.then_some(output)),
-    ];
-    members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+    let more = json!({
+        "LabelingJobStatus": JOB.status(phase),
+        "LabelCounters": counters,
+        "LastModifiedTime": seconds(ended_ms.unwrap_or(job.created_ms)),
+        "FailureReason": (phase == Phase::Failed).then(|| jobs::failure(&job.status.reason)),
+        "LabelingJobOutput": has_output.then_some(output),
+    });
+    JOB.summary(caller, name, job.created_ms, more)
 }
 
 fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
@@ -216,4 +178,11 @@ fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
     }
     summary.insert("InputConfig".into(), request["InputConfig"].clone());
     summary
+}
+
+fn description(caller: &Caller, job: &Job) -> Value {
+    let mut reply = request_of(caller, job).as_object().cloned().unwrap_or_default();
+    reply.extend(state(caller, job));
+    reply.insert("JobReferenceCode".into(), job.created_ms.to_string().into());
+    reply.into()
 }

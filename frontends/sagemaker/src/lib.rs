@@ -9,13 +9,8 @@
 mod buckets;
 mod built_in;
 mod channels;
-mod compilation;
-mod configs;
 mod context;
-mod endpoints;
 mod error;
-mod experiments;
-mod features;
 mod fingerprint;
 mod front;
 mod hosting;
@@ -25,37 +20,23 @@ mod instances;
 mod jobs;
 pub mod jumpstart;
 mod keys;
-mod labeling;
-mod lineage;
 mod logs;
 mod metrics;
 mod model;
-mod models;
-mod monitors;
-mod notebooks;
 mod operations;
 mod packages;
-mod pipelines;
 mod prepare;
-mod processing;
-mod recommendations;
-mod registry;
 mod rerun;
 mod resources;
 mod rights;
 mod runtime;
 mod scaling;
 mod scheduler;
-mod search;
 mod signature;
 mod sizes;
-mod tags;
 #[cfg(test)]
 mod tests;
 mod topics;
-mod training;
-mod transform;
-mod tuning;
 mod urls;
 mod values;
 
@@ -69,3 +50,55 @@ pub use packages::SDK_MODULE;
 pub use pipelines::describe_step;
 pub use prepare::prepare;
 pub use rerun::{is_reserved, renamed, repeated, set_hyperparameter};
+use serde_json::Value;
+
+use self::context::{Api, Caller};
+use self::error::ApiError;
+
+/// Declares the modules with operations. Each has `OPERATIONS` and `answer`. After a colon follows what finds the
+/// records of its resource names, for their tags.
+macro_rules! kinds {
+    ($(mod $module:ident $(: $($of:ident::$($tagged:ident).+),+)?;)*) => {
+        $(mod $module;)*
+
+        fn is_available(operation: &str) -> bool {
+            $($module::OPERATIONS.contains(&operation))||*
+        }
+
+        async fn dispatch(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Option<Result<Value, ApiError>> {
+            $(if $module::OPERATIONS.contains(&operation) {
+                return Some($module::answer(api, caller, operation, request).await);
+            })*
+            None
+        }
+
+        async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> resources::Tagged {
+            $($($(if let Some(found) = $of::$($tagged).+(api, caller, arn, name).await? {
+                return Ok(Some(found));
+            })+)?)*
+            Ok(None)
+        }
+    };
+}
+
+kinds! {
+    mod compilation: compilation::JOB.tagged;
+    mod configs: configs::tagged;
+    mod endpoints: endpoints::ENDPOINT.tagged;
+    mod experiments: experiments::tagged;
+    mod features: features::tagged;
+    mod labeling: labeling::JOB.tagged;
+    mod lineage;
+    mod models: models::tagged;
+    mod monitors: monitors::tagged;
+    mod notebooks: notebooks::INSTANCE.tagged, notebooks::CONFIG.tagged;
+    mod pipelines: pipelines::tagged;
+    mod processing;
+    mod recommendations: recommendations::JOB.tagged;
+    mod registry: registry::tagged;
+    mod search;
+    mod tags;
+    mod training: jobs::tagged;
+    mod transform: transform::JOB.tagged;
+    mod tuning: tuning::JOB.tagged;
+}

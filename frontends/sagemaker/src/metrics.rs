@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 pub(crate) use self::put::unpacked;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::values::text;
+use crate::values::{items, text};
 
 /// Most queries in one `GetMetricData`, as at AWS.
 const QUERIES_MAX: usize = 500;
@@ -46,10 +46,6 @@ pub(crate) async fn answer(
         "PutMetricData" => put::answer(api, request).await,
         other => alarms::answer(api, caller, other, request).await,
     }
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// The value of a dimension of a metric, or of a filter.

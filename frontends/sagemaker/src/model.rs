@@ -423,7 +423,7 @@ mod tests {
         let (intro, found) = text.split_once(MARK).expect("a mark");
         let list = |feature: Option<&str>, is_available: bool| {
             let names = MODEL.operations.keys().filter(|name| {
-                crate::operations::is_available(name) == is_available
+                crate::is_available(name) == is_available
                     && feature.is_none_or(|feature| feature == feature_of(name))
             });
             names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")

@@ -16,13 +16,18 @@ use tokio::time::timeout;
 use crate::buckets::Buckets;
 use crate::context::{Api, Caller, HOLD};
 use crate::error::ApiError;
-use crate::resources::{self, MODEL, without_tags};
+use crate::resources::{self, INVALID, Resource, Tagged, without_tags};
 use crate::values::{self, Listing, name_of, text};
 use crate::{hosting, images, registry};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateModel", "DeleteModel", "DescribeModel", "ListModels"];
+const MODEL: Resource<Model> = Resource {
+    missing: (INVALID, "Could not find model \"{arn}\"."),
+    taken: Some((INVALID, "Cannot create already existing model \"{arn}\".")),
+    ..Resource::new("Model", "model", "Models")
+};
 
 type Version = RecordOf<Model>;
 
@@ -39,6 +44,13 @@ pub(crate) async fn answer(
         "DescribeModel" => Ok(describe(api, caller, &find(api, caller, name).await?)),
         _ => list(api, caller, request).await,
     }
+}
+
+pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
+    if arn != MODEL.arn {
+        return Ok(None);
+    }
+    find(api, caller, name).await.map(|it| Some((KIND_MODEL, it.id, it.tags)))
 }
 
 /// The version that a name means.
@@ -236,10 +248,13 @@ async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<(), ApiError> 
 
 fn summary(caller: &Caller, model: &Version) -> Map<String, Value> {
     match &model.spec.source {
-        Some(source) => {
-            MODEL.summary(caller, text(&source.request, "ModelName"), source.created_ms)
-        }
-        None => MODEL.summary(caller, model.name.as_str(), model.created_ms),
+        Some(source) => MODEL.summary(
+            caller,
+            text(&source.request, "ModelName"),
+            source.created_ms,
+            Value::Null,
+        ),
+        None => MODEL.summary(caller, model.name.as_str(), model.created_ms, Value::Null),
     }
 }
 

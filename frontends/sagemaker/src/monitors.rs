@@ -19,8 +19,8 @@ use serde_json::{Map, Value, json};
 
 use crate::context::{Api, Caller, HOLD};
 use crate::error::ApiError;
-use crate::pipelines::present;
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::Tagged;
+use crate::values::{self, Listing, name_of, present, seconds, text};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 27] = [
@@ -175,12 +175,7 @@ async fn change(api: &Api, name: &str, edit: impl Fn(&mut MonitorSpec)) -> Resul
     api.client.update::<Monitor, _>(&find(api, name).await?.id, edit).await.map(drop)
 }
 
-/// The kind, the id and the tags of a schedule or a job definition. `None`: the `kind` in the name of the resource is neither.
-pub(crate) async fn tagged(
-    api: &Api,
-    kind: &str,
-    name: &str,
-) -> Result<Option<(&'static str, String, std::collections::BTreeMap<String, String>)>, ApiError> {
+pub(crate) async fn tagged(api: &Api, _: &Caller, kind: &str, name: &str) -> Tagged {
     if kind == ARN {
         return find(api, name).await.map(|it| Some((Monitor::NAME, it.id, it.tags)));
     }

@@ -3,20 +3,17 @@
 mod lifecycle;
 
 use api::caller::Role;
-use api::protocol::command::{Command, Expected};
 use api::protocol::query::{Condition, Operator};
 use api::records::{Desired, Phase};
-use client::ClientError;
 use coordinator_core::kinds::notebook::{Notebook, NotebookSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::rights::Action;
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-pub(crate) use self::lifecycle::{ARN as LIFECYCLE_ARN, find as find_lifecycle};
+pub(crate) use self::lifecycle::CONFIG;
 use crate::context::{Api, Asks, Caller, HOLD};
 use crate::error::ApiError;
-use crate::resources::without_tags;
+use crate::resources::{INVALID, Resource, stop, without_tags};
 use crate::values::{self, Listing, name_of, seconds, text};
 use crate::{hosting, instances, jobs};
 
@@ -36,8 +33,12 @@ pub(crate) const OPERATIONS: [&str; 13] = [
     "UpdateNotebookInstance",
     "UpdateNotebookInstanceLifecycleConfig",
 ];
-/// What a notebook is called in names of resources.
-pub(crate) const ARN: &str = "notebook-instance";
+pub(crate) const INSTANCE: Resource<Notebook> = Resource {
+    statuses: STATUSES,
+    missing: (INVALID, "RecordNotFound"),
+    taken: Some((INVALID, "Cannot create a duplicate Notebook Instance ({arn})")),
+    ..Resource::new("NotebookInstance", "notebook-instance", "NotebookInstances")
+};
 
 const NAME: &str = "NotebookInstanceName";
 const LIFECYCLE: &str = "LifecycleConfigName";
@@ -67,21 +68,25 @@ pub(crate) async fn answer(
         _ if operation.contains("LifecycleConfig") => {
             lifecycle::answer(api, caller, operation, request).await
         }
-        "CreateNotebookInstance" => create(api, caller, request).await,
+        "CreateNotebookInstance" => {
+            let mut spec = NotebookSpec::default();
+            configure(api, &mut spec, without_tags(request))?;
+            INSTANCE.create(api, caller, request, &spec).await
+        }
         "ListNotebookInstances" => list(api, caller, request).await,
         "DescribeNotebookInstance" => {
-            let mut found = find(api, name).await?;
+            let mut found = INSTANCE.find(api, caller, name).await?;
             let is_settled =
                 |found: &Instance| ![DELETING, "Pending", "Stopping"].contains(&status(found));
             if caller.asks == Asks::Waiter && !is_settled(&found) {
                 let settled = api.client.wait_until(Notebook::NAME, &found.id, is_settled);
                 let _ = tokio::time::timeout(HOLD, settled).await;
-                found = find(api, name).await?;
+                found = INSTANCE.find(api, caller, name).await?;
             }
             Ok(description(caller, &found))
         }
         "CreatePresignedNotebookInstanceUrl" => {
-            let found = find(api, name).await?;
+            let found = INSTANCE.find(api, caller, name).await?;
             api.allow(Action::In(Role::Member, found.project())).await?;
             if found.status.phase.is_terminal() {
                 let text =
@@ -94,26 +99,6 @@ pub(crate) async fn answer(
             Ok(json!({ "AuthorizedUrl": format!("{}{link}", caller.url) }))
         }
         _ => change(api, caller, operation, request).await.map(|()| json!({})),
-    }
-}
-
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Instance, ApiError> {
-    match api.client.record::<Notebook>(name_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => Err(ApiError::validation("RecordNotFound")),
-        found => Ok(found?),
-    }
-}
-
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
-    let (name, mut spec) = (text(request, NAME), NotebookSpec::default());
-    configure(api, &mut spec, without_tags(request))?;
-    let (id, tags, arn) = (name_of(name)?, values::tags(request), caller.arn(ARN, name));
-    match api.client.apply::<Notebook>(id, &spec, tags, Expected::Absent).await {
-        Ok(_) => Ok(json!({ "NotebookInstanceArn": arn })),
-        Err(ClientError::Exists(_)) => Err(ApiError::validation(format!(
-            "Cannot create a duplicate Notebook Instance ({arn})"
-        ))),
-        Err(error) => Err(error.into()),
     }
 }
 
@@ -145,7 +130,7 @@ async fn change(
 ) -> Result<(), ApiError> {
     let (name, client) = (text(request, NAME), &api.client);
     let expect = |found: &Instance, allowed: [&str; 2], next: &str| {
-        let (now, arn) = (status(found), caller.arn(ARN, name));
+        let (now, arn) = (status(found), caller.arn(INSTANCE.arn, name));
         allowed.contains(&now).then_some(()).ok_or_else(|| {
             ApiError::validation(format!(
                 "Status ({now}) not in ([{}]). Unable to transition to ({next}) for Notebook Instance ({arn})",
@@ -153,13 +138,12 @@ async fn change(
             ))
         })
     };
-    let found = find(api, name).await?;
+    let found = INSTANCE.find(api, caller, name).await?;
     match operation {
         "StopNotebookInstance" => {
             // It may wait for a GPU that never comes.
             expect(&found, ["InService", "Pending"], "Stopping")?;
-            let stop = Command::Stop { kind: Notebook::NAME.into(), name: found.id };
-            client.execute::<IgnoredAny>(&stop).await?;
+            stop(api, Notebook::NAME, &found.id).await?;
         }
         "DeleteNotebookInstance" => {
             expect(&found, ENDED, DELETING)?;
@@ -197,18 +181,13 @@ fn updated(former: Option<&Value>, update: &Value) -> Value {
 }
 
 async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
-    const MEMBER: &str = "NotebookInstances";
     let repositories = ["DefaultCodeRepositoryContains", "AdditionalCodeRepositoryEquals"];
     if repositories.iter().any(|member| request[member].is_string()) {
-        return Ok(json!({ MEMBER: [] }));
+        return Ok(json!({ INSTANCE.list: [] }));
     }
     let part = request["NotebookInstanceLifecycleConfigNameContains"].as_str();
     let filter = part.map(|it| Condition::new("lifecycle", Operator::Contains, it.to_lowercase()));
-    let listing = Listing {
-        statuses: STATUSES,
-        filter: filter.into_iter().collect(),
-        ..Listing::plain("NotebookInstance", &[Notebook::NAME], MEMBER)
-    };
+    let listing = Listing { filter: filter.into_iter().collect(), ..INSTANCE.listing() };
     values::list(api, request, &listing, |found| summary(caller, &found)).await
 }
 
@@ -222,18 +201,14 @@ fn summary(caller: &Caller, found: &Instance) -> Map<String, Value> {
     let name = request[NAME].as_str().unwrap_or(&found.id);
     // As on AWS, it has no scheme.
     let host = caller.url.rsplit("://").next().unwrap_or_default();
-    let members: [(&str, Value); 8] = [
-        (NAME, name.into()),
-        ("NotebookInstanceArn", caller.arn(ARN, name).into()),
-        ("NotebookInstanceStatus", status(found).into()),
-        ("Url", format!("{host}/apps/{}", found.id).into()),
-        ("InstanceType", request["InstanceType"].as_str().unwrap_or(instances::COMMON).into()),
-        ("CreationTime", seconds(found.created_ms)),
-        ("LastModifiedTime", seconds(found.status.changed_ms)),
-        ("NotebookInstanceLifecycleConfigName", request[LIFECYCLE].clone()),
-    ];
-    let members = members.into_iter().filter(|(_, value)| !value.is_null());
-    members.map(|(member, value)| (member.to_owned(), value)).collect()
+    let more = json!({
+        "NotebookInstanceStatus": status(found),
+        "Url": format!("{host}/apps/{}", found.id),
+        "InstanceType": request["InstanceType"].as_str().unwrap_or(instances::COMMON),
+        "LastModifiedTime": seconds(found.status.changed_ms),
+        "NotebookInstanceLifecycleConfigName": request[LIFECYCLE],
+    });
+    INSTANCE.summary(caller, name, found.created_ms, more)
 }
 
 fn description(caller: &Caller, found: &Instance) -> Value {
@@ -246,8 +221,7 @@ fn description(caller: &Caller, found: &Instance) -> Value {
     reply.entry("DirectInternetAccess").or_insert_with(|| "Enabled".into());
     reply.entry("VolumeSizeInGB").or_insert_with(|| 5.into());
     if found.status.phase == Phase::Failed {
-        let reason: String = found.status.reason.chars().take(jobs::REASON_CHARS_MAX).collect();
-        reply.insert("FailureReason".into(), reason.into());
+        reply.insert("FailureReason".into(), jobs::failure(&found.status.reason).into());
     }
     reply.extend(summary(caller, found));
     reply.into()

@@ -27,7 +27,8 @@ pub use self::properties::describe_step;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::experiments::history;
-use crate::values::{self, Listing, id_of, seconds, text};
+use crate::resources::Tagged;
+use crate::values::{self, Listing, id_of, present, seconds, text};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 16] = [
@@ -92,18 +93,16 @@ pub(crate) async fn answer(
     }
 }
 
-/// The kind, the id and the tags of the record that the end of a resource name means: `NAME` or `NAME/execution/ID`.
-pub(crate) async fn tagged(
-    api: &Api,
-    caller: &Caller,
-    name: &str,
-) -> Result<(&'static str, String, BTreeMap<String, String>), ApiError> {
-    if name.contains('/') {
-        let run = executions::find(api, &caller.arn("pipeline", name)).await?;
-        return Ok((KIND_PIPELINE_RUN, run.id, run.tags));
+/// `name`: `NAME` or `NAME/execution/ID`.
+pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
+    match arn {
+        "pipeline" if name.contains('/') => {
+            let run = executions::find(api, &caller.arn(arn, name)).await?;
+            Ok(Some((KIND_PIPELINE_RUN, run.id, run.tags)))
+        }
+        "pipeline" => find(api, caller, name).await.map(|it| Some((KIND_PIPELINE, it.id, it.tags))),
+        _ => Ok(None),
     }
-    let saved = find(api, caller, name).await?;
-    Ok((KIND_PIPELINE, saved.id, saved.tags))
 }
 
 /// A pipeline by its name or resource name.
@@ -144,13 +143,6 @@ fn keep(kept: &mut Option<Value>, request: &Value, members: &[&str]) {
 fn parallel(request: &Value) -> Option<u32> {
     let steps = request["ParallelismConfiguration"]["MaxParallelExecutionSteps"].as_u64()?;
     Some(u32::try_from(steps).unwrap_or(u32::MAX))
-}
-
-/// The members that have a value.
-pub(crate) fn present(members: Value) -> Map<String, Value> {
-    let Value::Object(mut members) = members else { return Map::new() };
-    members.retain(|_, value| !value.is_null());
-    members
 }
 
 async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {

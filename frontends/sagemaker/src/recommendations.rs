@@ -2,23 +2,20 @@
 
 use std::path::Path;
 
-use api::protocol::command::Command;
 use api::records::Phase;
 use api::units::Span;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use client::ClientError;
+use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::recommendation::{
     Recommendation, RecommendationSpec, SAMPLE_BYTES_MAX, Samples, Setting, Test, workload,
 };
-use coordinator_core::kinds::{Kind, RecordOf};
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
-use crate::resources::{self, without_tags};
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::{Resource, without_tags};
+use crate::values::{self, Listing, items, seconds, text};
 use crate::{hosting, instances, jobs, models, registry};
 
 /// The operations that [`answer`] knows.
@@ -29,8 +26,10 @@ pub(crate) const OPERATIONS: [&str; 5] = [
     "ListInferenceRecommendationsJobs",
     "StopInferenceRecommendationsJob",
 ];
-/// What such a job is called in names of resources.
-pub(crate) const ARN: &str = "inference-recommendations-job";
+pub(crate) const JOB: Resource<Recommendation> = Resource {
+    statuses: STATUSES,
+    ..Resource::new("Job", "inference-recommendations-job", "InferenceRecommendationsJobs")
+};
 const STATUSES: &[(&str, &[Phase])] = &[
     ("COMPLETED", &[Phase::Succeeded]),
     ("FAILED", &[Phase::Failed]),
@@ -51,25 +50,13 @@ pub(crate) async fn answer(
     operation: &str,
     request: &Value,
 ) -> Result<Value, ApiError> {
-    let name = text(request, "JobName");
     match operation {
         "CreateInferenceRecommendationsJob" => {
-            let spec = spec(api, caller, request).await?;
-            let apply = resources::new::<Recommendation>(name, &spec, values::tags(request))?;
-            api.client.applied::<Recommendation>(apply).await?;
-            Ok(json!({ "JobArn": caller.arn(ARN, name) }))
-        }
-        "StopInferenceRecommendationsJob" => {
-            let job = find(api, name).await?;
-            if job.status.ended_ms.is_none() {
-                let stop = Command::Stop { kind: Recommendation::NAME.into(), name: job.id };
-                api.client.execute::<IgnoredAny>(&stop).await?;
-            }
-            Ok(json!({}))
+            JOB.create(api, caller, request, &spec(api, caller, request).await?).await
         }
         "ListInferenceRecommendationsJobs" => {
-            let all = Listing::plain("", &[Recommendation::NAME], "InferenceRecommendationsJobs");
-            let listing = Listing { statuses: STATUSES, ..all };
+            // Its member is `Status`, and the newest is the first.
+            let listing = Listing { noun: "", ..JOB.listing() };
             let mut reply =
                 values::list(api, request, &listing, |job| summary(caller, &job)).await?;
             let is_wanted = |job: &Value| {
@@ -85,7 +72,8 @@ pub(crate) async fn answer(
             Ok(reply)
         }
         "ListInferenceRecommendationsJobSteps" => {
-            let job = find(api, name).await?;
+            let name = JOB.name(request);
+            let job = JOB.find(api, caller, name).await?;
             let steps = job.status.tests.iter().enumerate().map(|(at, test)| {
                 let status = if test.measured.is_some() { "COMPLETED" } else { "FAILED" };
                 json!({ "StepType": "BENCHMARK", "JobName": name, "Status": status, "InferenceBenchmark": benchmark(&job, at, test) })
@@ -95,35 +83,8 @@ pub(crate) async fn answer(
                 json!({ "Steps": Value::from_iter(steps.filter(|it| wanted.is_null() || it["Status"] == *wanted)) }),
             )
         }
-        _ => {
-            let mut job = find(api, name).await?;
-            let (hold, has_ended) =
-                (jobs::hold(caller, job.created_ms), |job: &Job| job.status.ended_ms.is_some());
-            if !has_ended(&job) && !hold.is_zero() {
-                let _ = tokio::time::timeout(
-                    hold,
-                    api.client.wait_until(Recommendation::NAME, &job.id, has_ended),
-                )
-                .await;
-                job = find(api, name).await?;
-            }
-            Ok(description(caller, &job))
-        }
+        _ => JOB.answer(api, caller, (operation, request), summary, description).await,
     }
-}
-
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Job, ApiError> {
-    match api.client.record::<Recommendation>(name_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => Err(ApiError::new(
-            "ResourceNotFound",
-            format!("Could not find requested job with name {name}"),
-        )),
-        found => Ok(found?),
-    }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<RecommendationSpec, ApiError> {
@@ -150,13 +111,13 @@ async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<Recommendat
     let most = input["ResourceLimit"]["MaxNumberOfTests"].as_u64();
     settings.truncate(most.map_or(usize::MAX, |most| most as usize));
     let limit = |percentile: &str| {
-        let mut all = items(&limits["ModelLatencyThresholds"]);
+        let mut all = items(&limits["ModelLatencyThresholds"]).iter();
         all.find(|it| it["Percentile"] == percentile)?["ValueInMilliseconds"]
             .as_u64()
             .map(Span::millis)
     };
     let is_known = |it: &Value| matches!(text(it, "Percentile"), "P95" | "P99");
-    if !items(&limits["ModelLatencyThresholds"]).all(is_known) {
+    if !items(&limits["ModelLatencyThresholds"]).iter().all(is_known) {
         return Err(ApiError::validation(
             "ModelLatencyThresholds: expected the Percentile P95 or P99",
         ));
@@ -176,9 +137,9 @@ async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<Recommendat
 
 /// One replica on each type, with each number of threads.
 fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>, ApiError> {
-    let mut asked = Vec::from_iter(items(&input["EndpointConfigurations"]).cloned());
+    let mut asked = Vec::from_iter(items(&input["EndpointConfigurations"]).iter().cloned());
     if asked.is_empty() {
-        let named = items(&container["SupportedInstanceTypes"]).cloned();
+        let named = items(&container["SupportedInstanceTypes"]).iter().cloned();
         asked.extend(named.map(|name| json!({ "InstanceType": name })));
     }
     if asked.is_empty() {
@@ -186,7 +147,8 @@ fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>,
     }
     let mut settings = Vec::new();
     for one in &asked {
-        let ranges = || items(&one["EnvironmentParameterRanges"]["CategoricalParameterRanges"]);
+        let ranges =
+            || items(&one["EnvironmentParameterRanges"]["CategoricalParameterRanges"]).iter();
         hosting::refuse(&[
             ("a load test of existing Endpoints", !input["Endpoints"].is_null()),
             (
@@ -207,7 +169,7 @@ fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>,
             ))
         };
         let instance = instances::of(api, one).ok_or_else(unknown)?;
-        let numbers = ranges().flat_map(|range| items(&range["Value"]));
+        let numbers = ranges().flat_map(|range| items(&range["Value"]).iter());
         let mut threads = Vec::from_iter(
             numbers.map(|it| it.as_str().and_then(|it| it.parse().ok()).unwrap_or(0)),
         );
@@ -261,28 +223,20 @@ fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
         "JobName": job.id, "JobType": "Advanced", "RoleArn": format!("arn:aws:iam::{ACCOUNT}:role/cohort"), "InputConfig": { "ModelName": job.spec.model.split(':').next() },
     });
     let (request, status) = (job.spec.request.as_ref().unwrap_or(&own), &job.status);
-    let state = STATUSES.iter().find(|(_, phases)| phases.contains(&status.phase));
     let has_failed = status.phase == Phase::Failed
         || (status.phase == Phase::Succeeded && status.best.is_none());
-    let members = [
-        ("JobName", request["JobName"].clone()),
-        ("JobDescription", text(request, "JobDescription").into()),
-        ("JobType", request["JobType"].clone()),
-        ("JobArn", caller.arn(ARN, text(request, "JobName")).into()),
-        ("RoleArn", request["RoleArn"].clone()),
-        ("Status", json!(state.map(|(state, _)| state))),
-        ("CreationTime", seconds(job.created_ms)),
-        ("CompletionTime", json!(status.ended_ms.map(seconds))),
-        ("LastModifiedTime", seconds(status.ended_ms.unwrap_or(job.created_ms))),
-        ("FailureReason", json!(has_failed.then_some(&status.reason))),
-        ("ModelName", request["InputConfig"]["ModelName"].clone()),
-        ("ModelPackageVersionArn", request["InputConfig"]["ModelPackageVersionArn"].clone()),
-    ];
-    members
-        .into_iter()
-        .filter(|(_, it)| !it.is_null())
-        .map(|(name, it)| (name.to_owned(), it))
-        .collect()
+    let more = json!({
+        "JobDescription": text(request, "JobDescription"),
+        "JobType": request["JobType"],
+        "RoleArn": request["RoleArn"],
+        "Status": JOB.status(status.phase),
+        "CompletionTime": status.ended_ms.map(seconds),
+        "LastModifiedTime": seconds(status.ended_ms.unwrap_or(job.created_ms)),
+        "FailureReason": has_failed.then_some(&status.reason),
+        "ModelName": request["InputConfig"]["ModelName"],
+        "ModelPackageVersionArn": request["InputConfig"]["ModelPackageVersionArn"],
+    });
+    JOB.summary(caller, JOB.name(request), job.created_ms, more)
 }
 
 fn description(caller: &Caller, job: &Job) -> Value {

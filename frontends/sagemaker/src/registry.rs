@@ -14,12 +14,12 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Approval, Model, is_in_registry};
 use serde_json::{Map, Value, json};
 
-pub(crate) use self::groups::find as find_group;
 use self::request::{DETAIL, TOKEN};
 pub(crate) use self::request::{package, servable};
 use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
 use crate::models;
+use crate::resources::Tagged;
 use crate::values::{self, Listing, name_of, seconds, text};
 
 /// The operations that [`answer`] knows.
@@ -92,6 +92,18 @@ pub(crate) async fn answer(
             Ok(api.client.execute::<String>(&delete).await.map(|_| json!({}))?)
         }
         _ => groups::answer(api, caller, operation, request).await,
+    }
+}
+
+pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
+    match arn {
+        "model-package" => {
+            find(api, caller, name).await.map(|it| Some((KIND_MODEL, it.id, it.tags)))
+        }
+        "model-package-group" => {
+            groups::find(api, caller, name).await.map(|it| Some(("model-group", it.id, it.tags)))
+        }
+        _ => Ok(None),
     }
 }
 

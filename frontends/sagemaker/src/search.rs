@@ -82,7 +82,12 @@ impl Resource {
     }
 }
 
-pub(crate) async fn answer(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+pub(crate) async fn answer(
+    api: &Api,
+    caller: &Caller,
+    _operation: &str,
+    request: &Value,
+) -> Result<Value, ApiError> {
     let Some((_, resource)) = RESOURCES.into_iter().find(|(name, _)| request["Resource"] == *name)
     else {
         return Err(ApiError::validation(format!(

@@ -4,30 +4,33 @@ use std::num::NonZeroU32;
 
 use api::job::Ranks;
 use api::json_path::JsonPath;
-use api::protocol::command::{Apply, Command, Expected};
+use api::protocol::command::Apply;
 use api::records::Phase;
-use api::spec::transform::{Assemble, Batch, KIND_TRANSFORM, Split};
+use api::spec::transform::{Assemble, Batch, Split};
 use api::units::{ByteSize, Span};
-use client::ClientError;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::transform::{Transform, TransformSpec};
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use crate::channels::Channels;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::resources::without_tags;
-use crate::values::{self, Listing, name_of, seconds, text};
+use crate::resources::{self, IN_USE, INVALID, Resource, without_tags};
+use crate::values::{self, seconds, text};
 use crate::{hosting, instances, jobs, models};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateTransformJob", "DescribeTransformJob", "ListTransformJobs", "StopTransformJob"];
-/// What a transform job is called in names of resources.
-pub(crate) const ARN: &str = "transform-job";
-
-const NAME: &str = "TransformJobName";
+pub(crate) const JOB: Resource<Transform> = Resource {
+    statuses: jobs::STATUSES,
+    missing: (INVALID, "Could not find requested job with name {name}"),
+    taken: Some((
+        IN_USE,
+        "Job name must be unique within an AWS account and region, and a job with this name already exists ({arn})",
+    )),
+    ..Resource::new("TransformJob", "transform-job", "TransformJobSummaries")
+};
 
 type Job = RecordOf<Transform>;
 
@@ -37,57 +40,10 @@ pub(crate) async fn answer(
     operation: &str,
     request: &Value,
 ) -> Result<Value, ApiError> {
-    let name = text(request, NAME);
-    match operation {
-        "CreateTransformJob" => {
-            match api.client.applied::<Transform>(apply(api, caller, request).await?).await {
-                Ok(_) => Ok(json!({ "TransformJobArn": caller.arn(ARN, name) })),
-                Err(ClientError::Exists(_)) => {
-                    let text = format!(
-                        "Job name must be unique within an AWS account and region, and a job with this name already exists ({})",
-                        caller.arn(ARN, name)
-                    );
-                    Err(ApiError::new("ResourceInUse", text))
-                }
-                Err(error) => Err(error.into()),
-            }
-        }
-        "StopTransformJob" => {
-            let job = find(api, name).await?;
-            if job.status.ended_ms.is_none() {
-                let stop = Command::Stop { kind: KIND_TRANSFORM.into(), name: job.id };
-                api.client.execute::<IgnoredAny>(&stop).await?;
-            }
-            Ok(json!({}))
-        }
-        "ListTransformJobs" => {
-            let listing = Listing {
-                statuses: jobs::STATUSES,
-                ..Listing::plain("TransformJob", &[KIND_TRANSFORM], "TransformJobSummaries")
-            };
-            values::list(api, request, &listing, |job| summary(caller, &job)).await
-        }
-        _ => {
-            let mut job = find(api, name).await?;
-            let (hold, has_ended) =
-                (jobs::hold(caller, job.created_ms), |job: &Job| job.status.ended_ms.is_some());
-            if !has_ended(&job) && !hold.is_zero() {
-                let ended = api.client.wait_until(KIND_TRANSFORM, &job.id, has_ended);
-                let _ = tokio::time::timeout(hold, ended).await;
-                job = find(api, name).await?;
-            }
-            Ok(description(caller, &job))
-        }
+    if operation == "CreateTransformJob" {
+        return JOB.send(api, caller, JOB.name(request), apply(api, caller, request).await?).await;
     }
-}
-
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Job, ApiError> {
-    match api.client.record::<Transform>(name_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => {
-            Err(ApiError::validation(format!("Could not find requested job with name {name}")))
-        }
-        found => Ok(found?),
-    }
+    JOB.answer(api, caller, (operation, request), summary, description).await
 }
 
 /// The record that does what a request asks for.
@@ -149,27 +105,20 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
         ..TransformSpec::default()
     };
     spec.check().map_err(ApiError::validation)?;
-    let apply = Apply::new(KIND_TRANSFORM, name_of(text(request, NAME))?, json!(spec));
-    Ok(Apply { tags: values::tags(request), expected: Expected::Absent, ..apply })
+    resources::new::<Transform>(JOB.name(request), &spec, values::tags(request))
 }
 
 fn summary(caller: &Caller, job: &Job) -> Map<String, Value> {
     let status = &job.status;
-    let name = job.spec.request.as_ref().map_or(job.id.as_str(), |request| text(request, NAME));
-    let state = jobs::STATUSES.iter().find(|(_, phases)| phases.contains(&status.phase));
-    let failure = format!("AlgorithmError: {}", status.reason);
-    let failure: String = failure.chars().take(jobs::REASON_CHARS_MAX).collect();
-    let modified = status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms);
-    let members = [
-        (NAME, Some(name.into())),
-        ("TransformJobArn", Some(caller.arn(ARN, name).into())),
-        ("TransformJobStatus", state.map(|(state, _)| (*state).into())),
-        ("CreationTime", Some(seconds(job.created_ms))),
-        ("TransformEndTime", status.ended_ms.map(seconds)),
-        ("LastModifiedTime", Some(seconds(modified))),
-        ("FailureReason", (status.phase == Phase::Failed).then(|| failure.into())),
-    ];
-    members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+    let name = job.spec.request.as_ref().map_or(job.id.as_str(), |request| JOB.name(request));
+    let failure = jobs::failure(&format!("AlgorithmError: {}", status.reason));
+    let more = json!({
+        "TransformJobStatus": JOB.status(status.phase),
+        "TransformEndTime": status.ended_ms.map(seconds),
+        "LastModifiedTime": seconds(status.ended_ms.or(status.started_ms).unwrap_or(job.created_ms)),
+        "FailureReason": (status.phase == Phase::Failed).then_some(failure),
+    });
+    JOB.summary(caller, name, job.created_ms, more)
 }
 
 fn description(caller: &Caller, job: &Job) -> Value {

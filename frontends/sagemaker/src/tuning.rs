@@ -4,24 +4,22 @@ mod description;
 mod ranges;
 mod request;
 
-use api::protocol::command::Command;
 use api::protocol::query::{Condition, Operator};
-use client::ClientError;
 use coordinator_core::kinds::tuning::{Trial, Tuning};
 use coordinator_core::kinds::{Kind, RecordOf};
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 pub(crate) use self::request::{OBJECTIVE_PARAMETER, apply, of_trial};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::jobs;
-use crate::values::{self, Listing, name_of, text};
+use crate::resources::{IN_USE, NOT_FOUND, Resource, stop};
+use crate::values::{self, Listing, text};
 
 /// What requests and answers call it.
 pub(crate) const NOUN: &str = "HyperParameterTuningJob";
 /// What names of resources call it.
-pub(crate) const ARN: &str = "hyper-parameter-tuning-job";
+const ARN: &str = "hyper-parameter-tuning-job";
 const NAME: &str = "HyperParameterTuningJobName";
 /// The tag that hides a search. Deleting its record would delete its training jobs, which AWS keeps.
 const DELETED: &str = "sagemaker:deleted";
@@ -34,6 +32,16 @@ pub(crate) const OPERATIONS: [&str; 6] = [
     "ListTrainingJobsForHyperParameterTuningJob",
     "StopHyperParameterTuningJob",
 ];
+pub(crate) const JOB: Resource<Tuning> = Resource {
+    statuses: jobs::STATUSES,
+    missing: (NOT_FOUND, "There is no tuning job {name}."),
+    taken: Some((
+        IN_USE,
+        "A tuning job with the name {name} already exists, or has existed: choose another name.",
+    )),
+    is_shown: |search| !search.tags.contains_key(DELETED),
+    ..Resource::new(NOUN, ARN, "HyperParameterTuningJobSummaries")
+};
 
 type Search = RecordOf<Tuning>;
 
@@ -46,24 +54,13 @@ pub(crate) async fn answer(
     let name = text(request, NAME);
     match operation {
         "CreateHyperParameterTuningJob" => {
-            let create = Command::Apply(apply(api, caller, request).await?);
-            match api.client.execute::<IgnoredAny>(&create).await {
-                Err(ClientError::Exists(_)) => {
-                    let text = format!(
-                        "A tuning job with the name {name} already exists, or has existed: choose another name."
-                    );
-                    Err(ApiError::new("ResourceInUse", text))
-                }
-                created => {
-                    Ok(created.map(|_| json!({ format!("{NOUN}Arn"): caller.arn(ARN, name) }))?)
-                }
-            }
+            JOB.send(api, caller, name, apply(api, caller, request).await?).await
         }
         "DescribeHyperParameterTuningJob" => {
-            description::document(api, caller, &find(api, name).await?).await
+            description::document(api, caller, &JOB.find(api, caller, name).await?).await
         }
         "StopHyperParameterTuningJob" => {
-            let search = find(api, name).await?;
+            let search = JOB.find(api, caller, name).await?;
             if search.status.phase.is_terminal() {
                 let status = jobs::status_of(search.status.phase);
                 let text = format!(
@@ -71,52 +68,29 @@ pub(crate) async fn answer(
                 );
                 return Err(ApiError::validation(text));
             }
-            stop(api, &search).await
+            stop(api, Tuning::NAME, &search.id).await
         }
         "DeleteHyperParameterTuningJob" => {
-            let search = find(api, name).await?;
+            let search = JOB.find(api, caller, name).await?;
             if !search.status.phase.is_terminal() {
-                stop(api, &search).await?;
+                stop(api, Tuning::NAME, &search.id).await?;
             }
             let tag = [(DELETED.to_owned(), "true".to_owned())];
             api.client.tag(Tuning::NAME, &search.id, tag.into(), Vec::new()).await?;
             Ok(json!({}))
         }
         "ListTrainingJobsForHyperParameterTuningJob" => {
-            list_trials(api, caller, &find(api, name).await?, request).await
+            list_trials(api, caller, &JOB.find(api, caller, name).await?, request).await
         }
         // The caller has checked the name.
         _ => {
-            let listing = Listing {
-                filter: vec![Condition::new(
-                    &format!("tags.{DELETED}"),
-                    Operator::Equal,
-                    Value::Null,
-                )],
-                statuses: jobs::STATUSES,
-                ..Listing::plain(NOUN, &[Tuning::NAME], "HyperParameterTuningJobSummaries")
-            };
+            let shown = Condition::new(&format!("tags.{DELETED}"), Operator::Equal, Value::Null);
+            let listing = Listing { filter: vec![shown], ..JOB.listing() };
             let mut request = request.clone();
             request["SortBy"] = request["SortBy"].as_str().unwrap_or("Name").into();
             values::list(api, &request, &listing, |it| description::summary(caller, &it)).await
         }
     }
-}
-
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Search, ApiError> {
-    match api.client.record::<Tuning>(name_of(name)?.as_str()).await {
-        Ok(search) if !search.tags.contains_key(DELETED) => Ok(search),
-        Ok(_) | Err(ClientError::NotFound(_)) => {
-            Err(ApiError::new("ResourceNotFound", format!("There is no tuning job {name}.")))
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-async fn stop(api: &Api, search: &Search) -> Result<Value, ApiError> {
-    let stop = Command::Stop { kind: Tuning::NAME.to_owned(), name: search.id.clone() };
-    api.client.execute::<IgnoredAny>(&stop).await?;
-    Ok(json!({}))
 }
 
 async fn list_trials(

@@ -25,6 +25,18 @@ pub(crate) fn text<'a>(request: &'a Value, name: &str) -> &'a str {
     request[name].as_str().unwrap_or_default()
 }
 
+/// A member that is a list; empty if it is absent.
+pub(crate) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The members of an object that are not null.
+pub(crate) fn present(object: Value) -> Map<String, Value> {
+    let Value::Object(mut members) = object else { return Map::new() };
+    members.retain(|_, value| !value.is_null());
+    members
+}
+
 /// A time in milliseconds as the API writes it.
 pub(crate) fn seconds(time_ms: u64) -> Value {
     (time_ms as f64 / 1e3).into()

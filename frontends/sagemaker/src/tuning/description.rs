@@ -13,7 +13,7 @@ use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::images;
 use crate::jobs::{REASON_CHARS_MAX, status_of};
-use crate::values::{seconds, text};
+use crate::values::{present, seconds, text};
 
 pub(super) fn summary(caller: &Caller, search: &Search) -> Map<String, Value> {
     let (spec, status, counts) = (&search.spec, &search.status, &search.status.counts);
@@ -178,10 +178,4 @@ fn name(search: &Search) -> &str {
 
 fn direction(spec: &TuningSpec) -> &'static str {
     if spec.direction == Direction::Maximize { "Maximize" } else { "Minimize" }
-}
-
-/// The members that have a value.
-fn present(object: Value) -> Map<String, Value> {
-    let Value::Object(members) = object else { return Map::new() };
-    members.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }

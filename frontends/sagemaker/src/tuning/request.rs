@@ -11,7 +11,7 @@ use coordinator_core::kinds::tuning::{
 };
 use serde_json::{Value, json};
 
-use super::{ARN, NAME, find, ranges};
+use super::{ARN, JOB, NAME, ranges};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::training::OWN;
@@ -48,7 +48,7 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
     let is_maximum = direction.is_some_and(|it| it == "Maximize");
     let direction = if is_maximum { Direction::Maximize } else { Direction::Minimize };
     let mut spec = settings(request, TuningSpec::new(definitions, direction, TRIALS_MAX))?;
-    spec.warm_start = warm_start(api, &request["WarmStartConfig"]).await?;
+    spec.warm_start = warm_start(api, caller, &request["WarmStartConfig"]).await?;
     tuning::check(&spec).map_err(ApiError::validation)?;
     for definition in &spec.definitions {
         check_trial(api, caller, definition).await?;
@@ -202,11 +202,15 @@ fn settings(request: &Value, spec: TuningSpec) -> Result<TuningSpec, ApiError> {
     })
 }
 
-async fn warm_start(api: &Api, config: &Value) -> Result<Option<WarmStart>, ApiError> {
+async fn warm_start(
+    api: &Api,
+    caller: &Caller,
+    config: &Value,
+) -> Result<Option<WarmStart>, ApiError> {
     let Some(given) = config["ParentHyperParameterTuningJobs"].as_array() else { return Ok(None) };
     let mut parents = Vec::new();
     for parent in given {
-        parents.push(match find(api, text(parent, NAME)).await {
+        parents.push(match JOB.find(api, caller, text(parent, NAME)).await {
             Err(error) if !error.is_temporary() => {
                 return Err(ApiError::validation(format!("WarmStartConfig: {}", error.message)));
             }
