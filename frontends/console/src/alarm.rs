@@ -24,7 +24,7 @@ pub(crate) fn badge(state: &str) -> Markup {
     html! { span class={ "state " (tone.unwrap_or("stopped")) } { (state) } }
 }
 
-pub(crate) fn pictures(entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn pictures(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let alarm: AlarmRecord = entry.record()?;
     let (spec, status) = (&alarm.spec, &alarm.status);
     let changes = html! {

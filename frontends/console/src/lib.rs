@@ -9,46 +9,28 @@
 #![forbid(unsafe_code)]
 
 mod actions;
-mod alarm;
 mod ansi;
 mod apps;
-mod artifacts;
 mod assets;
 mod audit;
 mod charts;
 mod compare;
 mod cost;
-mod endpoint;
-mod features;
-mod flow;
 mod graph;
 mod guard;
-mod labeling;
 mod lineage;
 mod list;
-mod logs;
-mod model;
-mod monitor;
-mod notebook;
 mod notebook_run;
 mod openid;
-mod optimization;
 mod overview;
 mod page;
 mod parts;
 mod pictures;
-mod pipeline;
 mod queue;
-mod recommendation;
 mod records;
 mod run;
-mod runs;
 mod scatter;
 mod session;
-mod starters;
-mod team;
-mod transform;
-mod tuning;
 mod visit;
 
 use std::sync::Arc;
@@ -60,6 +42,64 @@ use axum::routing::{get, post};
 pub use self::apps::{Apps, apps_router};
 pub use self::session::{LINK_MINUTES, forwarding_page, sign_in_path};
 pub use self::visit::ConsoleOptions;
+
+/// Declares the modules of the kinds that have more than the plain list and page. Each kind has the function that draws
+/// its pictures, and the fields of its [`records::Look`].
+macro_rules! kinds {
+    ($(mod $module:ident: $($kind:literal $(=> $draw:ident)? $({ $($field:ident: $value:expr),* })?),+;)*) => {
+        $(mod $module;)*
+
+        fn look(kind: &str) -> records::Look {
+            match kind {
+                $($($kind => records::Look { $($($field: $value,)*)? ..records::PLAIN },)+)*
+                _ => records::PLAIN,
+            }
+        }
+
+        /// Adds what only this kind has to the beginning of its page.
+        async fn pictures_of(visit: &visit::Visit, entry: &client::Entry, page: &mut page::Page) -> page::Result<()> {
+            match entry.kind.as_str() {
+                $($($($kind => $module::$draw(visit, entry, page).await,)?)+)*
+                _ => Ok(()),
+            }
+        }
+
+        // A misspelt kind would silently get the plain page.
+        #[test]
+        fn the_table_has_only_kinds() {
+            $($(assert!(coordinator_core::kinds::named($kind).is_some(), $kind);)+)*
+        }
+    };
+}
+
+kinds! {
+    mod alarm: "alarm" => pictures;
+    mod artifacts: "logged-model" => pictures;
+    mod endpoint: "endpoint" => pictures { has_lineage: true };
+    mod features: "feature-group" => pictures { links: &[["/feature-search", "Search features"]] };
+    mod flow: "flow" { form: Some(["/flows", "New flow"]) };
+    mod labeling: "labeling" => pictures { children: Some(&[]) };
+    mod logs: "replicas" => pictures;
+    mod model: "model-group" => group_pictures, "model" => pictures {
+        hidden: &coordinator_core::kinds::model::UNLISTED,
+        links: &[["/records/model-group", "Groups"], ["/records/optimization", "Optimizations"]],
+        has_lineage: true
+    };
+    mod monitor: "monitor" => monitor { children: Some(&[]) }, "analysis" => analysis { children: Some(&[]) };
+    mod notebook: "notebook" => pictures { children: Some(&[]), form: Some(["/notebooks", "New notebook"]) };
+    mod optimization: "optimization" => pictures { children: Some(&[]), hidden: &["command", "request"] };
+    mod pipeline: "pipeline" => pictures, "pipeline-run" => pictures { children: Some(&[]) };
+    mod recommendation: "recommendation" => pictures;
+    mod runs: "experiment" => pictures;
+    mod starters: "schedule" => schedule { children: Some(&[]) }, "trigger" => trigger { children: Some(&["event"]) };
+    mod team: "project" => project, "user" => user;
+    mod transform: "transform" => pictures {
+        children: Some(&[]),
+        hidden: &["done", "total", "command", "data", "output"],
+        has_lineage: true
+    };
+    mod tuning: "tuning" => pictures { children: Some(&[]) };
+}
 
 /// All pages. There is no fallback.
 pub fn router(options: ConsoleOptions) -> Router {

@@ -20,8 +20,7 @@ fn path(kind: &str, id: &str) -> String {
 
 /// Leads from the page of a record to its lineage.
 pub(crate) fn button(kind: &str, id: &str) -> Markup {
-    let has_links =
-        RUN_KINDS.contains(&kind) || [KIND_MODEL, KIND_ENDPOINT, "transform"].contains(&kind);
+    let has_links = RUN_KINDS.contains(&kind) || crate::look(kind).has_lineage;
     html! { @if has_links { a.button href=(path(kind, id)) { "Lineage" } } }
 }
 

@@ -168,7 +168,7 @@ pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Pag
 }
 
 /// The log of the replicas of a model.
-pub(crate) fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let replicas: ReplicasRecord = entry.record()?;
     viewer(visit, replicas.id.as_str(), &replicas.status, page)
 }

@@ -229,7 +229,7 @@ fn chart(name: &str, points: &[(usize, f64, bool)], runs: usize) -> Markup {
     }
 }
 
-pub(crate) fn analysis(entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn analysis(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let run: Run = entry.record()?;
     let (spec, status) = (&run.spec, &run.status);
     let mut places =

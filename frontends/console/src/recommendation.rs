@@ -11,8 +11,9 @@ use maud::{Markup, html};
 use crate::page::{Page, Result};
 use crate::parts::{self, card};
 use crate::scatter::Scatter;
+use crate::visit::Visit;
 
-pub(crate) fn pictures(entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn pictures(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let RecordOf::<Recommendation> { spec, status, id, .. } = entry.record()?;
     let rows = html! {
         @for (at, test) in status.tests.iter().enumerate() {

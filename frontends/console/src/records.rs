@@ -1,15 +1,14 @@
-//! A list and a page for every kind of record. A kind adds its pictures in [`pictures`], and nothing else.
+//! A list and a page for every kind of record. The table in `lib.rs` says what a kind adds.
 
 use api::Spec;
 use api::caller::Role;
 use api::protocol::query::{Condition, Operator, Query};
-use api::records::{KIND_ENDPOINT, KIND_MODEL, KIND_REPLICAS, Record};
+use api::records::{KIND_REPLICAS, Record};
 use api::shown::clip;
-use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, KIND_LOGGED_MODEL, KIND_RUN, RUN_KINDS};
+use api::tracking::{DEFAULT_EXPERIMENT, KIND_RUN, RUN_KINDS};
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use client::Entry;
-use coordinator_core::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_RUN};
 use coordinator_core::kinds::{self, KINDS, team};
 use maud::{Markup, html};
 
@@ -17,35 +16,23 @@ use crate::list::List;
 use crate::page::{Page, Problem, Result};
 use crate::parts::{self, card, path_of};
 use crate::visit::{Fields, Visit};
-use crate::{actions, endpoint, model};
+use crate::{actions, look, pictures_of};
 
-/// Adds what only this kind has to the beginning of its page.
-async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
-    match entry.kind.as_str() {
-        KIND_ENDPOINT => endpoint::pictures(visit, entry, page).await,
-        KIND_EXPERIMENT => crate::runs::pictures(visit, entry, page).await,
-        KIND_MODEL => model::pictures(visit, entry, page).await,
-        "model-group" => model::group_pictures(visit, entry, page).await,
-        KIND_PIPELINE | KIND_PIPELINE_RUN => crate::pipeline::pictures(visit, entry, page).await,
-        KIND_REPLICAS => crate::logs::pictures(visit, entry, page),
-        "schedule" => crate::starters::schedule(visit, entry, page).await,
-        "alarm" => crate::alarm::pictures(entry, page),
-        "trigger" => crate::starters::trigger(visit, entry, page).await,
-        KIND_LOGGED_MODEL => crate::artifacts::pictures(visit, entry, page).await,
-        "tuning" => crate::tuning::pictures(visit, entry, page).await,
-        "recommendation" => crate::recommendation::pictures(entry, page),
-        "monitor" => crate::monitor::monitor(visit, entry, page).await,
-        "analysis" => crate::monitor::analysis(entry, page),
-        "feature-group" => crate::features::pictures(visit, entry, page).await,
-        "notebook" => crate::notebook::pictures(visit, entry, page).await,
-        "transform" => crate::transform::pictures(visit, entry, page).await,
-        "labeling" => crate::labeling::pictures(visit, entry, page).await,
-        "optimization" => crate::optimization::pictures(visit, entry, page).await,
-        "project" => crate::team::project(visit, entry, page).await,
-        "user" => crate::team::user(entry, page),
-        _ => Ok(()),
-    }
+/// How the list and the page of a kind differ from those of others.
+pub(crate) struct Look {
+    /// The columns that are left out, because its pictures show them or they are only for filters.
+    pub(crate) hidden: &'static [&'static str],
+    /// The kinds of the children that its page lists. `None`: all.
+    pub(crate) children: Option<&'static [&'static str]>,
+    /// The addresses and texts of the buttons above its list.
+    pub(crate) links: &'static [[&'static str; 2]],
+    /// The same for the form that creates one.
+    pub(crate) form: Option<[&'static str; 2]>,
+    pub(crate) has_lineage: bool,
 }
+
+pub(crate) const PLAIN: Look =
+    Look { hidden: &[], children: None, links: &[], form: None, has_lineage: false };
 
 /// "Endpoint configs".
 fn plural(kind: &str) -> String {
@@ -101,14 +88,10 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
         Page { is_live: found.is_ok(), ..Page::new(plural(&kind), body) }.placed(&path, command);
     let rights = visit.pass.rights();
     let may_create = rights.is_administrator || rights.roles.values().any(|it| *it >= Role::Member);
+    let Look { links, form, .. } = look(&kind);
     let actions = html! {
-        @match kind.as_str() {
-            KIND_MODEL => { a.button href="/records/model-group" { "Groups" } a.button href="/records/optimization" { "Optimizations" } },
-            "flow" if may_create => a.button.primary href="/flows" { "New flow" },
-            "notebook" if may_create => a.button.primary href="/notebooks" { "New notebook" },
-            "feature-group" => a.button href="/feature-search" { "Search features" },
-            _ => {},
-        }
+        @for [href, text] in links { a.button href=(href) { (text) } }
+        @if let Some([href, text]) = form.filter(|_| may_create) { a.button.primary href=(href) { (text) } }
     };
     Ok(Page { actions, status: found.err().map_or(page.status, |problem| problem.status), ..page })
 }
@@ -116,11 +99,7 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
 /// The columns of a kind that people want to see.
 fn columns(kind: &str) -> Vec<&'static str> {
     let all = kinds::named(kind).map_or(&[][..], |kind| kind.columns()).iter().copied();
-    let all = all.filter(|column| kind != KIND_MODEL || !kinds::model::UNLISTED.contains(column));
-    // The page of a transform shows these in its own way.
-    let pictured = ["done", "total", "command", "data", "output"];
-    let all = all.filter(|column| kind != "transform" || !pictured.contains(column));
-    let all = all.filter(|it| kind != "optimization" || !["command", "request"].contains(it));
+    let all = all.filter(|column| !look(kind).hidden.contains(column));
     all.filter(|column| !column.ends_with('.') && !["title", "key"].contains(column)).collect()
 }
 
@@ -213,7 +192,7 @@ pub(crate) async fn show(
     page.beside = html! { @if has_state(&kind) { (parts::state(row.phase)) } };
     page.actions = actions::buttons(&visit, &kind, id, row.phase);
     page.is_live = row.ended_ms.is_none();
-    pictures(&visit, &entry, &mut page).await?;
+    pictures_of(&visit, &entry, &mut page).await?;
     let mut facts = vec![
         ("Created".to_owned(), parts::ago(row.created_ms)),
         ("User".to_owned(), html! { (entry.cell("user")) }),
@@ -243,19 +222,14 @@ pub(crate) async fn show(
 
 /// The newest records that it has started, by kind.
 async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
-    // Its own table has them.
-    if ["monitor", "analysis", "tuning", "transform", "optimization", "schedule", KIND_PIPELINE_RUN]
-        .contains(&entry.kind.as_str())
-        || ["notebook", "labeling"].contains(&entry.kind.as_str())
-    {
-        return Ok(html! {});
-    }
+    let kinds = match look(&entry.kind).children {
+        Some([]) => return Ok(html! {}),
+        Some(kinds) => kinds.iter().map(|kind| (*kind).to_owned()).collect(),
+        None => KINDS.iter().map(|kind| kind.name().to_owned()).collect(),
+    };
     let parent = format!("{}/{}", entry.kind, entry.envelope.id);
     let query = Query {
-        kinds: match entry.kind.as_str() {
-            "trigger" => vec!["event".to_owned()],
-            _ => KINDS.iter().map(|kind| kind.name().to_owned()).collect(),
-        },
+        kinds,
         filter: vec![Condition::new("parent", Operator::Equal, parent.as_str())],
         descending: true,
         limit: Some(20),

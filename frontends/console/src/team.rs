@@ -142,7 +142,7 @@ pub(crate) async fn project(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
 }
 
 /// What the page of a user adds.
-pub(crate) fn user(entry: &Entry, page: &mut Page) -> Result<()> {
+pub(crate) async fn user(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let RecordOf::<User> { spec, .. } = entry.record()?;
     page.body =
         html! { p.lead { @if !spec.title.is_empty() { (spec.title) ": " } (spec.summary()) } };

@@ -183,8 +183,8 @@ pub(crate) async fn stop(api: &Api, kind: &str, id: &str) -> Result<Value, ApiEr
 /// Waits until a record has ended or is gone.
 async fn ended(api: &Api, kind: &str, id: &str) -> Result<(), ClientError> {
     let row = |json: &RawValue| kinds::named(kind)?.row(json.get().as_bytes()).ok();
-    let has_ended = |json: &Box<RawValue>| row(json).is_none_or(|row| row.ended_ms.is_some());
-    api.client.wait_until(kind, id, has_ended).await.map(drop)
+    let has_ended = |json: &RawValue| row(json).is_none_or(|row| row.ended_ms.is_some());
+    api.client.wait_until::<Box<RawValue>>(kind, id, |json| has_ended(json)).await.map(drop)
 }
 
 /// What creates a record whose name is free.

@@ -7,7 +7,7 @@
 //! | file | what it has | its table |
 //! |---|---|---|
 //! | here | a [`Kind`]: specification, status, and how one follows the other | below |
-//! | `frontends/cli/src/commands/` | the command that creates one | `kinds.rs` there |
+//! | `frontends/cli/src/commands/` | the command that creates one | `mod.rs` there |
 //! | `frontends/console/src/` | the pictures on its page | `lib.rs` there |
 //! | `frontends/sagemaker/src/` | a `Resource`, and what its operations answer | `lib.rs` there |
 //!

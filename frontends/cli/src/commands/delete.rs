@@ -6,7 +6,6 @@ use std::time::Duration;
 use api::ExitClass;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, noun};
 use api::spec::command::KIND_COMMAND;
-use api::spec::transform::KIND_TRANSFORM;
 use api::tracking::KIND_RUN;
 use clap::Args;
 use client::ClusterClient;
@@ -14,22 +13,12 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::listing::Entry;
-use super::{models, named};
+use super::{BY_NAME, ByName, models, named};
 use crate::args::Global;
 use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
 
-/// What a name can mean without `--kind`. Deleting a job twice must not delete its model or its schedule.
-const DEFAULT: [&str; 7] = [
-    KIND_JOB,
-    KIND_TRANSFORM,
-    "labeling",
-    "optimization",
-    KIND_COMMAND,
-    KIND_ENDPOINT,
-    KIND_REPLICAS,
-];
 /// How long to wait until the children of a record have stopped.
 const CHILDREN_WAIT: Duration = Duration::from_secs(60);
 
@@ -74,7 +63,11 @@ async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<
     if kind.map_or(name.contains(':') || name.find('@') > Some(0), |kind| kind == KIND_MODEL) {
         return Ok((KIND_MODEL.into(), models::version_to_delete(client, name).await?));
     }
-    let kinds = named::selected(kind, &named::or_run(&DEFAULT, name));
+    let default = BY_NAME.iter().filter(|(_, by_name)| *by_name == ByName::StopAndDelete);
+    let mut default: Vec<&str> = default.map(|(kind, _)| *kind).collect();
+    // An endpoint has the name of its model, and so of the command that has trained it.
+    default.sort_by_key(|kind| [KIND_ENDPOINT, KIND_REPLICAS].contains(kind));
+    let kinds = named::selected(kind, &named::or_run(&default, name));
     match named::find(client, &kinds, name, |_| true).await {
         Ok(Entry { kind, row, .. }) if kind == KIND_ENDPOINT && !row.phase.is_terminal() => {
             let text = format!("endpoint `{name}` is {}: stop it first", row.phase);
@@ -82,7 +75,7 @@ async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<
         }
         Ok(found) => Ok((found.kind, found.envelope.id)),
         Err(error) if kind.is_none() && error.class() == ExitClass::NotFound => Err(error
-            .with_hint(match named::other(client, &DEFAULT, name).await {
+            .with_hint(match named::other(client, &default, name).await {
                 Some(Entry { kind, envelope, .. }) if kind == KIND_MODEL => {
                     format!("`cluster delete {}` deletes the model", envelope.id)
                 }

@@ -29,7 +29,6 @@ mod get;
 mod import;
 mod jobs;
 mod join;
-mod label;
 mod launch;
 mod library;
 mod lineage;
@@ -45,11 +44,9 @@ mod named;
 mod notebook;
 #[cfg(test)]
 mod offered;
-mod optimize;
 mod pipeline;
 mod plan;
 mod queue;
-mod recommend;
 mod registry;
 mod rerun;
 mod roles;
@@ -65,7 +62,6 @@ mod submit;
 mod table;
 mod tag;
 mod team;
-pub mod transform;
 mod trigger;
 pub mod tune;
 mod up;
@@ -80,6 +76,59 @@ pub use self::models::queued::Queued;
 pub use self::run::{exec, start_on_host};
 use crate::args::{self, DataCommand, Global};
 use crate::error::Result;
+
+/// When a name means a record of a kind, without `--kind`.
+#[derive(Clone, Copy, PartialEq)]
+enum ByName {
+    Stop,
+    StopAndDelete,
+}
+
+/// Lists kinds in the order in which a name is looked for. A kind can bring a command: its module, and there its
+/// arguments and its function. Without a comment here, that of the arguments is its help.
+macro_rules! kinds {
+    ($($kind:literal: $by_name:ident $(, $(#[$help:meta])* mod $module:ident: $args:ident => $run:ident)?;)*) => {
+        $($(pub mod $module;)?)*
+
+        const BY_NAME: &[(&str, ByName)] = &[$(($kind, ByName::$by_name),)*];
+
+        #[derive(Debug, Subcommand)]
+        pub enum KindCommand {
+            $($($(#[$help])* $args(Box<$module::$args>),)?)*
+        }
+
+        impl KindCommand {
+            async fn execute(self, global: &Global) -> Result<()> {
+                match self {
+                    $($(Self::$args(args) => $module::$run(global, &args).await,)?)*
+                }
+            }
+        }
+    };
+}
+
+// Deleting a job twice must not delete its model or its schedule, so these are not here.
+kinds! {
+    "job": StopAndDelete;
+    "notebook": Stop;
+    "transform": StopAndDelete,
+        /// Let a model answer all records of some files, and write its answers.
+        mod transform: Transform => transform;
+    "labeling": StopAndDelete,
+        /// Let people label texts, images or videos in Label Studio, with the help of a model if you like.
+        mod label: Label => label;
+    "optimization": StopAndDelete,
+        /// Make a faster version of a model with ONNX Runtime, if its answers to your data stay the same.
+        mod optimize: Optimize => optimize;
+    "endpoint": StopAndDelete;
+    "replicas": StopAndDelete;
+    "command": StopAndDelete;
+    "tuning": Stop;
+    "pipeline-run": Stop;
+    "recommendation": Stop,
+        /// Find the cheapest way to deploy a model for a load, with load tests.
+        mod recommend: Recommend => recommend;
+}
 
 /// Train models on many processes and machines, recover from failures, and serve the results.
 #[derive(Debug, Parser)]
@@ -218,14 +267,9 @@ pub enum Command {
     Predict(args::Predict),
     /// Talk to a language model. Each line of standard input is a message.
     Chat(models::chat::Chat),
-    /// Let a model answer all records of some files, and write its answers.
-    Transform(Box<transform::Transform>),
-    /// Let people label texts, images or videos in Label Studio, with the help of a model if you like.
-    Label(Box<label::Label>),
-    /// Make a faster version of a model with ONNX Runtime, if its answers to your data stay the same.
-    Optimize(Box<optimize::Optimize>),
-    /// Find the cheapest way to deploy a model for a load, with load tests.
-    Recommend(Box<recommend::Recommend>),
+    /// The commands of the table `kinds!`.
+    #[command(flatten)]
+    Kind(KindCommand),
     /// Watch an endpoint for drift, and for changes of its quality, its bias and its attributions.
     #[command(subcommand)]
     Monitor(monitor::MonitorCommand),
@@ -388,10 +432,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Serve(args) => models::serve(global, &args).await,
         Command::Predict(args) => models::predict(global, &args).await,
         Command::Chat(args) => models::chat::chat(global, &args).await,
-        Command::Recommend(args) => recommend::recommend(global, &args).await,
-        Command::Transform(args) => transform::transform(global, &args).await,
-        Command::Label(args) => label::label(global, &args).await,
-        Command::Optimize(args) => optimize::optimize(global, &args).await,
+        Command::Kind(command) => command.execute(global).await,
         Command::Monitor(command) => monitor::execute(global, command).await,
         Command::Clarify(args) => monitor::analysis::clarify(global, &args).await,
         Command::Features(command) => features::execute(global, command).await,

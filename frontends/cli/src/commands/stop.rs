@@ -1,14 +1,9 @@
 //! `cluster stop`: stops a record of any kind.
 
 use api::protocol::command::{Command, Recorded};
-use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, Phase, Reference, noun};
-use api::spec::command::KIND_COMMAND;
-use api::spec::transform::KIND_TRANSFORM;
+use api::records::{KIND_ENDPOINT, KIND_MODEL, Phase, Reference, noun};
 use clap::Args;
 use client::ClientError;
-use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::pipeline::KIND_PIPELINE_RUN;
-use coordinator_core::kinds::tuning::Tuning;
 use serde_json::json;
 
 use super::listing::Entry;
@@ -17,21 +12,6 @@ use crate::args::Global;
 use crate::context::connect;
 use crate::error::Result;
 use crate::output;
-
-/// What a name can mean without `--kind`.
-const DEFAULT: [&str; 11] = [
-    KIND_JOB,
-    "notebook",
-    KIND_TRANSFORM,
-    "labeling",
-    "optimization",
-    KIND_ENDPOINT,
-    KIND_REPLICAS,
-    KIND_COMMAND,
-    Tuning::NAME,
-    KIND_PIPELINE_RUN,
-    "recommendation",
-];
 
 /// Arguments of `cluster stop`.
 #[derive(Debug, Args)]
@@ -51,11 +31,12 @@ pub async fn stop(global: &Global, args: &Stop) -> Result<()> {
     let (client, name) = (connect(global).await?, &args.name);
     let asked = if args.endpoint { Some(KIND_ENDPOINT) } else { args.kind.as_deref() };
     let is_going = |entry: &Entry| !entry.row.phase.is_terminal();
-    let kinds = named::selected(asked, &named::or_run(&DEFAULT, name));
+    let default: Vec<&str> = super::BY_NAME.iter().map(|(kind, _)| *kind).collect();
+    let kinds = named::selected(asked, &named::or_run(&default, name));
     let found = named::find(&client, &kinds, name, is_going).await;
     let mut hint = None;
     if asked.is_none() && !found.as_ref().is_ok_and(is_going) {
-        let other = named::other(&client, &[&DEFAULT[..], &[KIND_MODEL]].concat(), name)
+        let other = named::other(&client, &[&default[..], &[KIND_MODEL]].concat(), name)
             .await
             .filter(is_going);
         hint = other.map(|Entry { kind, .. }| {
