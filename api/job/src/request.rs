@@ -1,5 +1,5 @@
 //! What a request of SageMaker's API says about the tags, time limits and outputs of its job or command. This is not in
-//! `sagemaker/`, because the commands of earlier releases have only the request, and are upgraded with it.
+//! `frontends/sagemaker`, because the commands of earlier releases have only the request, and are upgraded with it.
 
 use std::collections::BTreeMap;
 
