@@ -64,7 +64,7 @@ def order(samples: int) -> list[int]:
 
 def prepare(args: argparse.Namespace) -> torch.Tensor:
     """Writes the text, the job and the first adapter. Returns the batches."""
-    text = (ROOT / "ARCHITECTURE.md").read_text()
+    text = (ROOT / "CHANGELOG.md").read_text()
     Path("text.txt").write_text(text)
     Path("job.toml").write_text(f"""name = "lora"
 algorithm = "transformer"
