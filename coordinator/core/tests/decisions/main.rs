@@ -2,6 +2,7 @@
 
 mod cascade;
 mod flight;
+mod generic;
 mod golden;
 mod histories;
 mod load;
