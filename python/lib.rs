@@ -1,7 +1,13 @@
 //! The files of the Python package in `cohort/`. The program brings them to wherever they run.
+//!
+//! Only `frontends/cli` embeds them, and calls [`provide`]. So an edit of Python code rebuilds no other crate.
 
 pub mod flow;
 mod library;
+mod sources;
+
+use std::path::Path;
+use std::sync::OnceLock;
 
 pub use library::{Library, SEED_VARIABLE, libraries};
 
@@ -10,8 +16,41 @@ pub const SDK_ADMIN_VARIABLE: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";
 /// Where they are without it.
 pub const SDK_ADMIN_FILE: &str = "/etc/xdg/sagemaker/config.yaml";
 
-/// All files by their paths in the package, with their texts.
-pub static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+/// The names that `sources.rs` lists, with their texts.
+pub type Files = &'static [(&'static str, &'static str)];
+
+static FILES: OnceLock<Files> = OnceLock::new();
+
+/// Hands the files over.
+///
+/// # Panics
+/// If they were used or handed over before.
+pub fn provide(files: Files) {
+    assert!(FILES.set(files).is_ok(), "`python::provide` must come first, and only once");
+}
+
+/// Tests, whose programs cargo names `NAME-HASH`, read them from the repository. Any other program panics without them.
+fn files() -> Files {
+    FILES.get_or_init(|| {
+        let program = std::env::current_exe().unwrap_or_default().to_string_lossy().into_owned();
+        let hash = program.rsplit('-').next().unwrap_or_default();
+        let is_test = hash.len() == 16 && hash.bytes().all(|it| it.is_ascii_hexdigit());
+        assert!(is_test, "`{program}` has no Python files: call `python::provide` in `main`");
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let listed = sources::list(&root).expect("tests run in the repository").into_iter();
+        let read = |path| std::fs::read_to_string(path).expect("a source is a text");
+        Vec::from_iter(listed.map(|(name, path)| (&*name.leak(), &*read(path).leak()))).leak()
+    })
+}
+
+/// The text of a script outside of the package, such as `handler.py`.
+///
+/// # Panics
+/// If `sources.rs` does not list it.
+pub fn script(name: &str) -> &'static str {
+    let found = files().iter().find(|(own, _)| *own == name);
+    found.unwrap_or_else(|| panic!("python/sources.rs does not list `{name}`")).1
+}
 
 /// The settings of SageMaker's SDK: its default bucket, and no telemetry. `files`: the `s3://` address at which it puts what the
 /// user names no place for, if that is not the bucket `cohort`.
@@ -27,21 +66,23 @@ pub fn sdk_settings(files: Option<&str>) -> String {
     settings.replace("DefaultS3Bucket: cohort", &place)
 }
 
-/// The text of a file.
+/// The text of a file of the package.
 pub fn file(path: &str) -> Option<&'static str> {
-    FILES.iter().find(|(own, _)| *own == path).map(|(_, text)| *text)
+    below("").find(|(own, _)| *own == path).map(|(_, text)| text)
 }
 
 /// The files in a folder such as `libraries/`, by their paths in it.
 pub fn below(folder: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    FILES.iter().filter_map(move |(path, text)| Some((path.strip_prefix(folder)?, *text)))
+    files().iter().filter_map(move |(path, text)| {
+        Some((path.strip_prefix("cohort/")?.strip_prefix(folder)?, *text))
+    })
 }
 
 /// The path of the file with the packages that a module such as `a.b` needs: `a/b.txt`, or else the nearest
 /// `requirements.txt`.
 pub fn requirements(module: &str) -> Option<String> {
     let path = module.replace('.', "/");
-    let folders = std::path::Path::new(&path).ancestors().map(|it| it.join("requirements.txt"));
+    let folders = Path::new(&path).ancestors().map(|it| it.join("requirements.txt"));
     let nearest = folders.map(|path| path.to_string_lossy().into_owned());
     [format!("{path}.txt")].into_iter().chain(nearest).find(|path| file(path).is_some())
 }

@@ -8,7 +8,7 @@ pub use api_job::origin::{Git, Origin, Repeated};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::spec::command::SourceId;
+use crate::spec::buckets::SourceId;
 use crate::tracking::Dataset;
 
 /// Python packages by their names. A value is a version. ` # ` and a remark follow if no index has that version.

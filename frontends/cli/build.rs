@@ -1,10 +1,13 @@
-//! Finds the commit that `cluster --version` names, and passes the text as `COHORT_VERSION`.
+//! Lists the Python files for `main.rs`. Finds the commit that `cluster --version` names, and passes the text as `COHORT_VERSION`.
+
+#[path = "../../python/sources.rs"]
+mod sources;
 
 use std::path::Path;
 use std::process::Command;
-use std::{env, fs};
+use std::{env, fs, io};
 
-fn main() {
+fn main() -> io::Result<()> {
     println!("cargo:rerun-if-env-changed=COHORT_COMMIT");
     let given = env::var("COHORT_COMMIT").ok().filter(|commit| !commit.is_empty());
     let origin = match given.or_else(packaged_commit) {
@@ -14,6 +17,15 @@ fn main() {
         None => checked_out_commit().unwrap_or_else(|| "unknown commit".to_owned()),
     };
     println!("cargo:rustc-env=COHORT_VERSION={} ({origin})", env!("CARGO_PKG_VERSION"));
+    println!("cargo:rerun-if-changed=../../python/cohort");
+    let entry = |(name, path)| {
+        format!(
+            "({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/\", {path:?}))),\n"
+        )
+    };
+    let entries: String = sources::list(Path::new("../.."))?.into_iter().map(entry).collect();
+    let out = env::var_os("OUT_DIR").unwrap_or_default();
+    fs::write(Path::new(&out).join("python.rs"), format!("&[\n{entries}]"))
 }
 
 /// The commit that `cargo package` has recorded.

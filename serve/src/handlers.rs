@@ -28,8 +28,6 @@ use crate::program;
 use crate::queue::Refusal;
 use crate::server::{header_text, refuse_queue};
 
-/// The script that they run.
-const SCRIPT: &str = include_str!("handler.py");
 /// What a caller and a model tell each other besides the bodies.
 pub(crate) const ATTRIBUTES: HeaderName =
     HeaderName::from_static("x-amzn-sagemaker-custom-attributes");
@@ -196,7 +194,7 @@ pub(crate) fn spawn(
     // The process inherits it.
     fcntl(&theirs, FcntlArg::F_SETFD(FdFlag::empty()))?;
     let mut exec = exec.clone();
-    exec["argv"] = json!(["python3", "-u", "-c", SCRIPT]);
+    exec["argv"] = json!(["python3", "-u", "-c", python::script("handler.py")]);
     // They must not share these folders.
     for name in ["folder", "changes"] {
         if let Some(folder) = exec["opt_ml"][name].as_str() {

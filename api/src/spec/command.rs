@@ -6,12 +6,12 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use api_job::origin::Origin;
 use api_job::request;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank};
 use crate::job::Ranks;
-use crate::provenance::Origin;
 use crate::queue::Queueing;
 use crate::resources::{Instance, TaskResources};
 use crate::rules::{Marks, Rules, Watch};

@@ -43,6 +43,7 @@ use crate::error::Context;
 const FILES_MAX: u64 = 1 << 16;
 
 fn main() -> ExitCode {
+    python::provide(include!(concat!(env!("OUT_DIR"), "/python.rs")));
     // Must come before any use of TLS.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_file_limit();

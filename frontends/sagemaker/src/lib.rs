@@ -46,7 +46,6 @@ pub use front::router;
 pub use hosting::{TextModel, TextSource, import_model};
 pub use keys::{variables, variables_of};
 pub use models::current_model;
-pub use packages::SDK_MODULE;
 pub use pipelines::describe_step;
 pub use prepare::prepare;
 pub use rerun::{is_reserved, renamed, repeated, set_hyperparameter};

@@ -18,8 +18,6 @@ pub(crate) const REQUIREMENTS: &str = ".cluster/requirements.txt";
 /// The file that makes the user's folder a package.
 pub(crate) const SETUP: &str = "setup.py";
 const LIST: &str = "requirements.txt";
-/// The Python module that keeps the SageMaker SDK from asking AWS.
-pub const SDK_MODULE: &str = include_str!("sdk.py");
 
 /// Writes what takes the place of an image to the folder `to`. `own`: the folder in it with the user's
 /// `requirements.txt` and `setup.py`. They are not read here, because they may be links.
@@ -41,10 +39,10 @@ pub(crate) fn write_environment(own: &Path, image: &Environment, to: &Path) -> i
         for (path, text) in python::below("libraries/").filter(|(path, _)| *path != "__init__.py") {
             write(&format!("site/{path}"), text)?;
         }
-        write("site/cohort_sdk.py", SDK_MODULE)?;
+        write("site/cohort_sdk.py", python::script("sdk.py"))?;
         write("site/sagemaker.yaml", &python::sdk_settings(None))?;
     }
-    write("bin/conda", include_str!("conda.py"))?;
+    write("bin/conda", python::script("conda.py"))?;
     fs::set_permissions(to.join(FOLDER).join("bin/conda"), Permissions::from_mode(0o755))?;
     Ok(())
 }

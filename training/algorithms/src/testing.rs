@@ -341,7 +341,8 @@ pub(crate) fn compare_elsewhere(
         std::fs::write(folder.path().join(name), bytes).expect("written");
     };
     write("model.onnx", &export().into_onnx().expect("encodes"));
-    let folders = [("safetensors", export().into_weights()), ("pytorch", export().into_pytorch())];
+    let pytorch = export().into_pytorch(|_| include_str!("image/model.py"));
+    let folders = [("safetensors", export().into_weights()), ("pytorch", pytorch)];
     for (name, files) in folders {
         std::fs::create_dir(folder.path().join(name)).expect("made");
         for file in files.expect("encodes") {

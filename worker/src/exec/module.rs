@@ -49,11 +49,11 @@ pub(super) fn search_first(folder: &Path, variables: &mut BTreeMap<String, OsStr
 impl Module {
     pub(super) fn unpack(&self) -> Result<Unpacked, ExecError> {
         let mut hash = Sha256::new();
-        for (path, text) in python::FILES {
+        for (path, text) in python::below("") {
             [path, "\0", text, "\0"].iter().for_each(|part| hash.update(part));
         }
         let write = |folder: &Path| {
-            python::FILES.iter().try_for_each(|(path, text)| {
+            python::below("").try_for_each(|(path, text)| {
                 let path = folder.join(OWN_PACKAGE).join(path);
                 let made = fs::create_dir_all(path.with_file_name(""));
                 made.and_then(|()| fs::write(&path, text)).map_err(file_error(&path))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use api::ExitClass;
 use api::records::{DEFAULT_PROJECT, place, project_name};
 use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE, sdk_settings};
-use sagemaker::{SDK_MODULE, jumpstart, variables, variables_of};
+use sagemaker::{jumpstart, variables, variables_of};
 use store::buckets::default_uri;
 use store::{Credential, Identity};
 
@@ -107,7 +107,7 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     // Python loads a file of this name at its start.
     let python = settings.with_file_name("python");
     make_private_folder(&python)?;
-    write_private(&python.join("sitecustomize.py"), SDK_MODULE.as_bytes())?;
+    write_private(&python.join("sitecustomize.py"), python::script("sdk.py").as_bytes())?;
     let former = std::env::var("PYTHONPATH").ok();
     let former = former.iter().flat_map(|paths| paths.split(':')).map(Path::new);
     let paths = former.filter(|path| *path != python && !path.as_os_str().is_empty());

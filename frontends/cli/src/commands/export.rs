@@ -47,7 +47,7 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
     let written = match args.format {
         ExportFormat::Onnx => Written::File(model()?.into_onnx()?),
         ExportFormat::Safetensors => Written::Folder(model()?.into_weights()?),
-        ExportFormat::Pytorch => Written::Folder(model()?.into_pytorch()?),
+        ExportFormat::Pytorch => Written::Folder(model()?.into_pytorch(python::script)?),
         ExportFormat::Peft => Written::Folder(Adapting::new(&descriptor, &weights)?.to_peft()?),
         ExportFormat::Files => return Err(CliError::usage("--adapter needs another --format")),
     };

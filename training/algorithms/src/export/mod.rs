@@ -34,7 +34,7 @@ pub struct ExportedModel {
     /// The files that a reader needs besides the weights: `config.json`, and a tokenizer where
     /// there is one.
     pub(crate) documents: Vec<ExportedFile>,
-    /// The forward pass in Python; absent if `transformers` has it.
+    /// The name of the script with the forward pass; absent if `transformers` has it.
     pub(crate) module: Option<&'static str>,
 }
 
@@ -51,12 +51,15 @@ impl ExportedModel {
     }
 
     /// The files of [`ExportedModel::into_weights`], and a `model.py` that runs them unless
-    /// `transformers` does.
+    /// `transformers` does. `script` gives the text of a script by its name.
     ///
     /// # Errors
     /// If the weights cannot be written as safetensors.
-    pub fn into_pytorch(self) -> Result<Vec<ExportedFile>, AlgorithmError> {
-        let module = self.module.map(|text| ExportedFile::text("model.py", text));
+    pub fn into_pytorch(
+        self,
+        script: fn(&str) -> &'static str,
+    ) -> Result<Vec<ExportedFile>, AlgorithmError> {
+        let module = self.module.map(|name| ExportedFile::text(name, script(name)));
         let mut files = self.into_weights()?;
         files.extend(module);
         Ok(files)

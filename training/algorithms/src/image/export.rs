@@ -144,7 +144,7 @@ pub(super) fn export(
         weights,
         graph: config.graph(),
         documents: vec![ExportedFile::json("config.json", &config)],
-        module: Some(include_str!("model.py")),
+        module: Some("model.py"),
     })
 }
 
