@@ -1,4 +1,4 @@
-"""The errors of a model, as `api/src/picture.rs` describes them for the console."""
+"""The errors of a model, as `api/job/src/picture.rs` describes them for the console."""
 
 from __future__ import annotations
 
