@@ -4,22 +4,19 @@ use std::collections::BTreeMap;
 
 use api_job::JobSpec;
 use api_job::data_report::ChannelReport;
-use api_job::picture::Picture;
 use api_job::schema::{AlgorithmSchema, Value};
-use learners::{Answer, Learner, Refusal};
+use learners::Learner;
 use ops::Device;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use crate::base::BaseModel;
 use crate::block::Model;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
-use crate::generation::{GenerateInput, Written};
-use crate::import::Source;
 use crate::parameters::Entry;
+use crate::request::{Request, RequestError, Response};
 use crate::sizes::TransformerSizes;
-use crate::transformer::Writer;
+use crate::transformer::writer::Writer;
 use crate::weights::{ADAPTERS, WeightFile};
 use data::{Dataset, LocalChannels};
 
@@ -148,112 +145,6 @@ impl Problem {
         }
     }
 }
-
-/// `model.json`: what serving needs besides the weights. Holds no job name, time, generation or
-/// number of ranks, so that the same training gives the same bytes.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ModelDescriptor {
-    /// The algorithm's name.
-    pub algorithm: String,
-    /// Version of this file's format.
-    pub version: u32,
-    /// Everything the algorithm needs to rebuild the model: sizes, labels, tokenizer.
-    pub parameters: serde_json::Value,
-    /// An answer is only the list of the probabilities, as from SageMaker's image classification.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub answers_with_list: bool,
-    /// What the console draws of the model.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub pictures: Vec<Picture>,
-    /// Where an imported model was published.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub source: Option<Source>,
-}
-
-impl ModelDescriptor {
-    /// The present format of `model.json`.
-    const VERSION: u32 = 1;
-
-    /// The descriptor of a model with these parameters.
-    pub fn new(algorithm: &str, parameters: &impl Serialize) -> Self {
-        let parameters = serde_json::to_value(parameters).expect("plain numbers and text");
-        let (algorithm, version) = (algorithm.into(), Self::VERSION);
-        let (answers_with_list, pictures, source) = Default::default();
-        Self { algorithm, version, parameters, answers_with_list, pictures, source }
-    }
-
-    /// The parameters of a model of this algorithm.
-    pub(crate) fn read<T: DeserializeOwned>(&self, algorithm: &str) -> Result<T, AlgorithmError> {
-        if (self.algorithm.as_str(), self.version) != (algorithm, Self::VERSION) {
-            return Err(AlgorithmError::descriptor(format!(
-                "describes `{}` version {}, expected `{algorithm}` version {}",
-                self.algorithm,
-                self.version,
-                Self::VERSION
-            )));
-        }
-        serde_json::from_value(self.parameters.clone())
-            .map_err(|error| AlgorithmError::descriptor(error.to_string()))
-    }
-}
-
-/// One request to a model.
-#[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "an image is larger than either")]
-pub enum Request {
-    /// An image to classify.
-    Image(ImageInput),
-    /// A text to continue.
-    Generate(GenerateInput),
-    /// A whole body, for a model that reads it by itself; see [`Predictor::learned`].
-    Body {
-        /// The header `content-type`.
-        content_type: String,
-        /// The header `accept`.
-        accept: String,
-        /// The content.
-        bytes: Vec<u8>,
-    },
-}
-
-/// An image to classify.
-#[derive(Clone, Debug, PartialEq)]
-pub enum ImageInput {
-    /// Pixel values in the scale of the training data, as one list or nested lists.
-    Pixels {
-        /// All values, row by row, channel last.
-        values: Vec<f32>,
-        /// Length of the lists at every depth, outermost first.
-        shape: Vec<usize>,
-    },
-    /// The bytes of a PNG or JPEG file.
-    Encoded(Vec<u8>),
-}
-
-/// A model's answer.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum Response {
-    /// The class of an image.
-    Class {
-        /// The most likely label.
-        label: String,
-        /// Its probability.
-        probability: f32,
-        /// Probability of every label, in the model's order.
-        probabilities: Vec<(String, f32)>,
-    },
-    /// A generated text.
-    Text(Written),
-    /// What comes back for a whole body.
-    #[serde(skip)]
-    Body(Result<Answer, Refusal>),
-}
-
-/// A request that this model cannot answer: the caller's mistake.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct RequestError(pub String);
 
 /// A trained model that answers requests.
 pub trait Predictor: Send {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::algorithm::ModelDescriptor;
 use crate::block::ParamSpec;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::weights::WeightFile;
 

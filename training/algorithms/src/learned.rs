@@ -6,11 +6,11 @@ use data::LocalChannels;
 use learners::{Job, Method, Model, Saved};
 use ops::Device;
 
-use crate::algorithm::{
-    Algorithm, ModelDescriptor, Predictor, Request, RequestError, Response, Training,
-};
+use crate::algorithm::{Algorithm, Predictor, Training};
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
+use crate::request::{Request, RequestError, Response};
 use crate::weights::WeightFile;
 
 /// An algorithm that brings its own loss and update.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use learners::{METHODS, Method, Saved};
 
-use crate::algorithm::ModelDescriptor;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 
 fn method(algorithm: &str) -> Option<&'static dyn Method> {

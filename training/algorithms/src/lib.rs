@@ -10,6 +10,7 @@ mod algorithm;
 mod base;
 mod block;
 mod cut;
+mod descriptor;
 mod engine;
 mod error;
 mod export;
@@ -22,6 +23,7 @@ mod learned;
 mod learned_files;
 mod parameters;
 mod registry;
+mod request;
 mod schema;
 mod shaping;
 mod sizes;
@@ -31,15 +33,13 @@ mod testing;
 mod transformer;
 mod weights;
 
-pub use algorithm::{
-    Algorithm, ImageInput, ModelDescriptor, OtherNetwork, Predictor, Problem, Request,
-    RequestError, Response, Training, last_step,
-};
+pub use algorithm::{Algorithm, OtherNetwork, Predictor, Problem, Training, last_step};
 pub use base::{BASE_CHANNEL, BaseModel};
 pub use block::{Block, Context, Cut, Init, Loss, Model, ParamSpec};
 pub use data::{
     Conversation, Message, Tool, ToolCall, is_blank, json_mistake, read_messages, read_tools,
 };
+pub use descriptor::ModelDescriptor;
 pub use engine::{
     Abandoned, Activations, BlockHost, Keep, Later, TARGETS_AT_ONCE, Upstream,
     free_abandoned_passes, targets_at_once_on_gpu,
@@ -51,6 +51,7 @@ pub use generation::{Adapter, GenerateInput, Part, Prompt, Scored, Written};
 pub use learned_files::{import_learned, write_exports, write_model};
 pub use parameters::{Entry, Table};
 pub use registry::{algorithm, algorithms, convert};
+pub use request::{ImageInput, Request, RequestError, Response};
 pub use shaping::Shaping;
 pub use sizes::TransformerSizes;
 pub use sums::{PendingSums, SUMS, Sums};

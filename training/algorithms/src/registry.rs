@@ -6,7 +6,8 @@ use std::sync::Arc;
 use api_job::document::unknown;
 use api_job::schema::AlgorithmSchema;
 
-use crate::algorithm::{Algorithm, ModelDescriptor};
+use crate::algorithm::Algorithm;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::image::ImageClassification;
 use crate::import::ForeignModel;

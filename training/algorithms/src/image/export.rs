@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::architecture::Network;
 use super::blocks::groups;
 use super::settings::{NAME, Parameters};
-use crate::algorithm::ModelDescriptor;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::{
     ExportedFile, ExportedModel, FLOAT, Graph, Operand, Size, Weight, float, integer, integers,
@@ -163,7 +163,8 @@ mod tests {
 
     use super::super::ImageClassification;
     use super::*;
-    use crate::algorithm::{Algorithm, ImageInput, Request, Response};
+    use crate::algorithm::Algorithm;
+    use crate::request::{ImageInput, Request, Response};
     use crate::testing::{compare_elsewhere, geometry, noise, perturbed, safetensors};
 
     /// Has everything that can differ: colour, a stem that halves, groups of several sizes,

@@ -14,7 +14,8 @@ use api_job::JobSpec;
 use api_job::schema::AlgorithmSchema;
 use ops::Device;
 
-use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem, Training};
+use crate::algorithm::{Algorithm, Predictor, Problem, Training};
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::weights::WeightFile;

@@ -2,13 +2,13 @@
 
 use burn::tensor::{Device, Tensor};
 
-use crate::algorithm::{
-    ImageInput, ModelDescriptor, OtherNetwork, Predictor, Request, RequestError, Response,
-};
+use crate::algorithm::{OtherNetwork, Predictor};
 use crate::block::Model;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::image::settings::{self, Parameters};
 use crate::parameters::Table;
+use crate::request::{ImageInput, Request, RequestError, Response};
 use crate::weights::{WeightFile, load_weights};
 use data::{BlockInput, ImageGeometry};
 use ops::{Mode, tensor_from_vec, tensor_into_vec};

@@ -4,7 +4,7 @@ use api_job::JobSpec;
 use api_job::schema::AlgorithmSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::algorithm::ModelDescriptor;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::image::architecture::Network;
 use crate::schema::{

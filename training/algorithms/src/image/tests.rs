@@ -5,8 +5,10 @@ use burn::tensor::{Device, Int, Tensor};
 use super::ImageClassification;
 use super::architecture::Network;
 use super::settings::{NAME, Parameters};
-use crate::algorithm::{Algorithm, ImageInput, ModelDescriptor, Predictor, Request, Response};
+use crate::algorithm::{Algorithm, Predictor};
+use crate::descriptor::ModelDescriptor;
 use crate::parameters::Table;
+use crate::request::{ImageInput, Request, Response};
 use crate::testing::{
     Descent, check_gradients, check_on_gpu, check_rounded, check_threads, descend, geometry,
     gradients, loss, noise, perturbed, safetensors,

@@ -7,12 +7,14 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::{ForeignModel, Format, open_folder};
-use crate::algorithm::{Algorithm, ModelDescriptor, Request, Response};
+use crate::algorithm::Algorithm;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedFile;
 use crate::generation::{GenerateInput, Written};
 use crate::parameters::Table;
 use crate::registry::convert;
+use crate::request::{Request, Response};
 use crate::testing::{perturbed, safetensors};
 use crate::transformer::Transformer;
 use crate::transformer::tests::{TINY, TINY_LLAMA, logits};

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::architecture::Architecture;
 use super::family::Family;
 use super::layout::place;
-use super::settings::Parameters;
+use super::parameters::Parameters;
 use crate::block::{Cut, Init, ParamSpec};
 use crate::weights::ADAPTERS;
 use ops::{LowRank, Mode, TensorGroup};

@@ -5,10 +5,10 @@ use std::io::Write;
 use std::path::Path;
 
 use super::adapter::{Adapter, BASE, Pair};
+use super::parameters::{NAME, Parameters};
 use super::peft;
-use super::settings::{NAME, Parameters};
-use crate::algorithm::ModelDescriptor;
 use crate::block::ParamSpec;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedFile;
 use crate::parameters::Table;

@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::block::{Cut, Init, Model, ParamSpec};
+use crate::block::{Cut, Init, ParamSpec};
 use crate::sizes::TransformerSizes;
-use crate::transformer::blocks::{embedding, head, layer};
 use crate::transformer::family::Family;
 use ops::Heads;
 
@@ -111,14 +110,6 @@ impl Architecture {
             (0, Family::Llama(_)) => (8 * self.width).div_ceil(3).next_multiple_of(8),
             (given, _) => given,
         }
-    }
-
-    /// The model: `embedding`, `layers.0` …, `head`.
-    pub(crate) fn model(&self, dropout: f32) -> Model {
-        let mut blocks = vec![embedding(*self, dropout)];
-        blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout, None)));
-        blocks.push(head(*self));
-        Model { blocks }
     }
 
     pub(super) fn embedding_params(&self) -> Vec<ParamSpec> {

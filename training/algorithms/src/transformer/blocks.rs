@@ -5,7 +5,7 @@
 
 use burn::tensor::Tensor;
 
-use crate::block::{Block, Context};
+use crate::block::{Block, Context, Model};
 use crate::transformer::adapter::{Dense, LayerAdapter};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::Family;
@@ -247,4 +247,14 @@ pub(super) fn head(architecture: Architecture) -> Block {
         let [_, tokens] = logits.dims();
         logits.reshape([batch, sequence * tokens])
     })
+}
+
+impl Architecture {
+    /// The model: `embedding`, `layers.0` …, `head`.
+    pub(crate) fn model(&self, dropout: f32) -> Model {
+        let mut blocks = vec![embedding(*self, dropout)];
+        blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout, None)));
+        blocks.push(head(*self));
+        Model { blocks }
+    }
 }

@@ -12,7 +12,7 @@ use crate::parameters::Table;
 use crate::transformer::adapter::{Adapter, LayerAdapter};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::blocks::{LayerParams, logits};
-use crate::transformer::settings::Parameters;
+use crate::transformer::parameters::Parameters;
 use crate::weights::{WeightFile, load_weights};
 use ops::{Device, Flat, KeyValueCache, Mode, Sequences, TensorGroup, tensor_into_vec};
 

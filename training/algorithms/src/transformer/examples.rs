@@ -54,12 +54,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::algorithm::{Algorithm, ModelDescriptor, Problem, Training};
+    use crate::algorithm::{Algorithm, Problem, Training};
     use crate::base::BASE_CHANNEL;
+    use crate::descriptor::ModelDescriptor;
     use crate::testing::{check_on_gpu, gradients, job, output, perturbed, safetensors};
     use crate::transformer::Transformer;
     use crate::transformer::architecture::Architecture;
-    use crate::transformer::settings::{NAME, Parameters};
+    use crate::transformer::parameters::{NAME, Parameters};
     use crate::transformer::tests::{TINY, TINY_LLAMA, TINY_QWEN3};
 
     /// Examples as their length, and the positions that count.

@@ -7,10 +7,10 @@ use super::architecture::Architecture;
 use super::family::{Family, Llama};
 use super::graph::graph;
 use super::layout::place;
-use super::settings::Parameters;
-use crate::algorithm::ModelDescriptor;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::{ExportedFile, ExportedModel, Weight, read};
+use crate::transformer::parameters::Parameters;
 use crate::weights::WeightFile;
 use ops::{Flat, tensor_into_vec};
 
@@ -140,10 +140,10 @@ fn llama(architecture: &Architecture, llama: Llama) -> Value {
 mod tests {
     use burn::tensor::{Device, Int, Tensor};
 
-    use super::super::settings::NAME;
     use super::super::tests::{TINY, TINY_LLAMA, TINY_QWEN3};
     use super::*;
     use crate::testing::{compare_elsewhere, output, perturbed, safetensors};
+    use crate::transformer::parameters::NAME;
     use data::BlockInput;
     use data::byte_level_json;
     use ops::Mode;

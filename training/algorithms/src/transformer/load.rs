@@ -9,7 +9,7 @@ use crate::parameters::Table;
 use crate::transformer::adapter::Dense as Role;
 use crate::transformer::decoder::Decoder;
 use crate::transformer::family::Family;
-use crate::transformer::settings::Parameters;
+use crate::transformer::parameters::Parameters;
 use crate::weights::WeightFile;
 
 /// The model on `device`. Its adapters are numbered in the order of their names.

@@ -8,7 +8,7 @@ use inference::Piece;
 use super::adapter::{Adapter, Target};
 use super::architecture::Architecture;
 use super::load::load;
-use super::settings::Parameters;
+use super::parameters::Parameters;
 use super::tests::{TINY, TINY_LLAMA, TINY_QWEN3};
 use crate::parameters::Table;
 use crate::testing::{noise, output, perturbed};

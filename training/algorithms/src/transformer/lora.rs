@@ -7,7 +7,7 @@ use api_job::schema::{Hyperparameter, Value};
 use super::adapter::{Adapter, RANK_MAX, Target};
 use super::architecture::Architecture;
 use super::blocks::{embedding, head, layer};
-use super::settings::Parameters;
+use super::parameters::Parameters;
 use crate::base::BaseModel;
 use crate::block::Model;
 use crate::error::AlgorithmError;

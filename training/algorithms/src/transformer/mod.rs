@@ -15,11 +15,12 @@ mod import;
 mod layout;
 mod load;
 mod lora;
+mod parameters;
 mod peft;
 mod settings;
 mod special;
 mod tuning;
-mod writer;
+pub(crate) mod writer;
 
 #[cfg(test)]
 mod division_tests;
@@ -36,8 +37,9 @@ use api_job::JobSpec;
 use api_job::schema::{AlgorithmSchema, Value};
 use ops::Device;
 
-use crate::algorithm::{Algorithm, ModelDescriptor, Predictor, Problem, Training};
+use crate::algorithm::{Algorithm, Predictor, Problem, Training};
 use crate::base::{BASE_CHANNEL, BaseModel};
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
 use crate::schema::setting;
@@ -53,8 +55,9 @@ use data::{
 pub use import::check_config;
 pub(crate) use import::convert;
 use lora::Lora;
+use parameters::NAME;
 pub use peft::is_peft_folder;
-use settings::{NAME, Setup};
+use settings::Setup;
 pub use writer::{Draft, Event, Reader, Writer};
 
 /// The algorithm `transformer`.

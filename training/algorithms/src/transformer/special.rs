@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::architecture::Architecture;
-use super::settings::Parameters;
+use super::parameters::Parameters;
 use crate::error::AlgorithmError;
 use crate::import::ForeignModel;
 use data::TextTokenizer;

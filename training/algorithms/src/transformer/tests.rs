@@ -5,14 +5,16 @@ use burn::tensor::{Device, Int, Tensor};
 use super::Transformer;
 use super::architecture::Architecture;
 use super::family::{Family, Llama, RopeScaling};
-use super::settings::{NAME, Parameters};
-use crate::algorithm::{Algorithm, ImageInput, ModelDescriptor, Predictor, Request, Response};
+use crate::algorithm::{Algorithm, Predictor};
+use crate::descriptor::ModelDescriptor;
 use crate::generation::{GenerateInput, Part, Prompt, Written};
 use crate::parameters::Table;
+use crate::request::{ImageInput, Request, Response};
 use crate::testing::{
     Descent, TRAIN, check_gradients, check_rounded, check_threads, descend, gradients,
     keeps_weights, logits_in, loss, perturbed, safetensors,
 };
+use crate::transformer::parameters::{NAME, Parameters};
 use crate::weights::load_weights;
 use data::{BlockInput, Microbatch};
 use ops::{Mode, StepKey, tensor_into_vec, with_slice};
@@ -449,10 +451,12 @@ mod opening {
 
     use std::path::Path;
 
-    use crate::algorithm::{Algorithm, ModelDescriptor, Problem};
+    use crate::algorithm::{Algorithm, Problem};
+    use crate::descriptor::ModelDescriptor;
     use crate::testing::job;
     use crate::transformer::Transformer;
-    use crate::transformer::settings::{NAME, Parameters, Setup};
+    use crate::transformer::parameters::{NAME, Parameters};
+    use crate::transformer::settings::Setup;
     use data::BlockInput;
     use data::LocalChannels;
     use data::byte_level_json;

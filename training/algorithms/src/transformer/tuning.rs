@@ -8,10 +8,11 @@ use api_job::schema::Value;
 use super::architecture::Architecture;
 use super::family::Family;
 use super::lora::Lora;
-use super::settings::Parameters;
-use crate::algorithm::{ModelDescriptor, last_step};
+use crate::algorithm::last_step;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::schema::setting;
+use crate::transformer::parameters::Parameters;
 
 /// Tokens of a training sample, unless the job says otherwise. The memory of a step grows with them, and
 /// models with a long context learn from short samples, too.
@@ -106,7 +107,7 @@ mod tests {
     use crate::parameters::Table;
     use crate::testing::{job, perturbed, safetensors};
     use crate::transformer::Transformer;
-    use crate::transformer::settings::NAME;
+    use crate::transformer::parameters::NAME;
     use crate::transformer::tests::TINY_LLAMA;
     use data::{LocalChannels, TextTokenizer, byte_level_json};
 

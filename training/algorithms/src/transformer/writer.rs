@@ -14,10 +14,13 @@ use api_job::units::ByteSize;
 use inference::{Backend, Id, Limits, Load, PAGE_TOKENS, Scheduler};
 use ops::Device;
 
-use crate::algorithm::{ModelDescriptor, Predictor, Request, RequestError, Response};
+use crate::algorithm::Predictor;
+use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
-use crate::generation::{GenerateInput, Part, Written};
-use crate::transformer::settings::{self, Parameters};
+use crate::generation::{Part, Written};
+use crate::request::{Request, RequestError, Response};
+use crate::transformer::parameters::Parameters;
+use crate::transformer::settings;
 use crate::weights::WeightFile;
 pub use draft::Draft;
 pub use reader::Reader;
@@ -223,20 +226,5 @@ impl Predictor for Writer {
 
     fn check(&self, request: &Request) -> Result<(), RequestError> {
         self.reader.check(&request.clone().into_text()?).map_err(RequestError)
-    }
-}
-
-impl Request {
-    /// What a language model is asked.
-    ///
-    /// # Errors
-    /// If it is no prompt.
-    pub fn into_text(self) -> Result<GenerateInput, RequestError> {
-        match self {
-            Self::Generate(input) => Ok(input),
-            Self::Image(_) | Self::Body { .. } => Err(RequestError(
-                "this model continues text, found an image: send a `prompt`".into(),
-            )),
-        }
     }
 }

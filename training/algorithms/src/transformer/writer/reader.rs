@@ -8,11 +8,11 @@ use data::TextTokenizer;
 use grammar::Vocabulary;
 
 use super::draft::Draft;
-use crate::algorithm::RequestError;
 use crate::generation::{Adapter, GenerateInput, Prompt, Scored};
+use crate::request::RequestError;
 use crate::transformer::adapter::BASE;
 use crate::transformer::chat::{CallForm, ChatTemplate, Purpose};
-use crate::transformer::settings::Parameters;
+use crate::transformer::parameters::Parameters;
 
 /// Longest prompt: encoding it must take no more than milliseconds.
 const PROMPT_BYTES_MAX: usize = 256 << 10;
