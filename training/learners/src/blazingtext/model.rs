@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::dictionary::{BUCKETS_MAX, Dictionary, GRAM_MAX, Grams, Rows};
 use super::similarity::Evaluation;
-use super::{Mode, Settings, fasttext, requests};
-use crate::{Answer, LearnError, Model, Refusal, Request, Saved, Tensor, Trained};
+use super::{Mode, Settings};
+use crate::{LearnError, Saved, Tensor, Trained};
 
 pub(super) const DIMENSIONS_MAX: usize = 2048;
 
@@ -246,34 +246,5 @@ impl TextModel {
             writeln!(output)?;
         }
         Ok(())
-    }
-}
-
-impl Model for TextModel {
-    fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
-        requests::answer(self, request)
-    }
-
-    fn exports(&self) -> Vec<&'static str> {
-        match self.parameters.mode {
-            Mode::Supervised => vec!["model.bin"],
-            Mode::Skipgram | Mode::Cbow => vec!["vectors.bin", "vectors.txt", "eval.json"],
-        }
-    }
-
-    fn export(&self, name: &str, output: &mut dyn Write) -> io::Result<()> {
-        match name {
-            "vectors.txt" => self.write_vectors(output),
-            "eval.json" => {
-                let found = self.parameters.evaluation;
-                let rho = found.map(|it| it.spearmans_rho);
-                writeln!(
-                    output,
-                    "{:#}",
-                    serde_json::json!({ "validation": found, "mean_rho": rho })
-                )
-            }
-            _ => fasttext::write(self, output),
-        }
     }
 }

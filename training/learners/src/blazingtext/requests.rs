@@ -1,11 +1,13 @@
 //! Requests and answers in SageMaker's formats. An answer has the format of its request, whatever `accept` says.
 
+use std::io::{self, Write};
+
 use serde::{Deserialize, Serialize};
 use tables::Format;
 
-use super::Mode;
 use super::model::TextModel;
-use crate::{Answer, Refusal, Request};
+use super::{Mode, fasttext};
+use crate::{Answer, Model, Refusal, Request};
 
 pub(super) const TYPES: [&str; 3] = ["application/json", "application/jsonlines", "text/plain"];
 /// Most numbers of an answer.
@@ -130,4 +132,33 @@ fn read(request: &Request<'_>) -> Result<(Format, Vec<Instance>), Refusal> {
 /// An error can quote a text of any length.
 fn brief(error: &serde_json::Error) -> String {
     error.to_string().chars().take(200).collect()
+}
+
+impl Model for TextModel {
+    fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
+        answer(self, request)
+    }
+
+    fn exports(&self) -> Vec<&'static str> {
+        match self.parameters.mode {
+            Mode::Supervised => vec!["model.bin"],
+            Mode::Skipgram | Mode::Cbow => vec!["vectors.bin", "vectors.txt", "eval.json"],
+        }
+    }
+
+    fn export(&self, name: &str, output: &mut dyn Write) -> io::Result<()> {
+        match name {
+            "vectors.txt" => self.write_vectors(output),
+            "eval.json" => {
+                let found = self.parameters.evaluation;
+                let rho = found.map(|it| it.spearmans_rho);
+                writeln!(
+                    output,
+                    "{:#}",
+                    serde_json::json!({ "validation": found, "mean_rho": rho })
+                )
+            }
+            _ => fasttext::write(self, output),
+        }
+    }
 }
