@@ -21,7 +21,7 @@ use crate::backlog::{Backlog, Cause, DEATHS_MAX, End, Step};
 use crate::cluster::{Figures, Known, Leader, owner};
 use crate::intake::TIMEOUT_SECONDS;
 use crate::notices;
-use crate::stored::{Open, Queue};
+use crate::stored::{Open, Queue, pause};
 use crate::ticket::{Id, Outcome};
 
 /// Where a replica takes an [`Order`].
@@ -172,12 +172,6 @@ async fn dispatch(
         figures
             .send_if_modified(|before| is_empty(std::mem::replace(before, now)) != is_empty(now));
     }
-}
-
-/// The time between two listings. Each costs money on S3, and a long one takes much processor time.
-pub(crate) fn pause(queue: &Queue, took: Duration) -> Duration {
-    let least = if queue.store().folder().is_some() { 250 } else { 1_000 };
-    (took * 10).clamp(Duration::from_millis(least), Duration::from_secs(30))
 }
 
 async fn list(queue: Queue, pause: Duration) -> Event {

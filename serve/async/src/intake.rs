@@ -14,10 +14,9 @@ use store::buckets::split;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Endpoint};
-use crate::dispatch::pause;
+use crate::header;
 use crate::payload::PAYLOAD_BYTES_MAX;
-use crate::routes::header;
-use crate::stored::{Queue, Storage};
+use crate::stored::{Queue, Storage, pause};
 use crate::ticket::{FORMAT, Id, Input, Ticket};
 
 /// The headers that the model gets.

@@ -13,10 +13,9 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::cluster::Leader;
-use crate::payload::Payload;
-use crate::routes::header::{ATTRIBUTES, INFERENCE_ID};
+use crate::header::{ATTRIBUTES, INFERENCE_ID};
 use crate::stored::Queue;
-use crate::ticket::{Id, Input, Outcome, Ticket};
+use crate::ticket::{Id, Input, Outcome, Payload, Ticket};
 
 /// Notices that are sent at the same time, and in one round.
 const AT_ONCE: usize = 8;

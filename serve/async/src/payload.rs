@@ -6,34 +6,16 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::{StreamExt, stream};
-use serde::{Deserialize, Serialize};
 use store::objects::Content;
 use store::{StoreError, with_retries};
 use tokio::time::timeout;
 
 use crate::stored::Queue;
-use crate::ticket::Id;
+use crate::ticket::{INLINE_BYTES_MAX, Id, Payload};
 
 /// Largest input, and largest output.
 pub const PAYLOAD_BYTES_MAX: u64 = 1 << 30;
-/// Also the largest answer in a notification of SageMaker.
-const INLINE_BYTES_MAX: usize = 128 << 10;
 const PIECE_BYTES: usize = 2 << 20;
-
-/// A body.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Payload {
-    /// In Base64.
-    Inline(String),
-    /// In objects of the same size, except the last one.
-    Pieces {
-        /// The beginning of their names. Each writer has another one.
-        writer: String,
-        /// Their total size.
-        bytes: u64,
-    },
-}
 
 /// Why a body was not saved.
 #[derive(Debug)]
@@ -44,13 +26,6 @@ pub enum Unsaved {
     Broken(String),
     /// The store has failed.
     Store(StoreError),
-}
-
-impl Payload {
-    /// A small body.
-    pub fn inline(bytes: &[u8]) -> Self {
-        Self::Inline(BASE64_STANDARD.encode(bytes))
-    }
 }
 
 impl Queue {

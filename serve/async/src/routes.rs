@@ -15,27 +15,12 @@ use tokio::time::timeout;
 
 use crate::cluster::Cluster;
 use crate::dispatch::ACCEPTED;
+use crate::header;
 use crate::intake::{Intake, Refused, invalid, results, too_large, untrusted};
 use crate::notices::Notice;
 use crate::payload::Unsaved;
 use crate::stored::Storage;
 use crate::ticket::{Id, Input, Ticket};
-
-/// The headers of `InvokeEndpointAsync`.
-#[allow(missing_docs, reason = "SageMaker's names")]
-pub mod header {
-    pub const ACCEPT: &str = "x-amzn-sagemaker-accept";
-    pub const ATTRIBUTES: &str = "x-amzn-sagemaker-custom-attributes";
-    pub const CONTENT_TYPE: &str = "x-amzn-sagemaker-content-type";
-    pub const EXTENSION: &str = "x-amzn-sagemaker-s3outputpathextension";
-    pub const FAILURE: &str = "x-amzn-sagemaker-failurelocation";
-    pub const FILENAME: &str = "x-amzn-sagemaker-filename";
-    pub const INFERENCE_ID: &str = "x-amzn-sagemaker-inference-id";
-    pub const INPUT: &str = "x-amzn-sagemaker-inputlocation";
-    pub const OUTPUT: &str = "x-amzn-sagemaker-outputlocation";
-    pub const TIMEOUT: &str = "x-amzn-sagemaker-invocationtimeoutseconds";
-    pub const TTL: &str = "x-amzn-sagemaker-requestttlseconds";
-}
 
 /// The time for a body, and the longest pause in it.
 pub(crate) const UPLOAD_MAX: Duration = Duration::from_secs(3_600);

@@ -13,6 +13,8 @@
 //! - the ticket is deleted after the result and the notice are written. Until then anybody can write them again, with the
 //!   same content.
 
+use std::time::Duration;
+
 use api::config::StoreSection;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,8 +24,7 @@ use store::{Store, StoreError, with_retries};
 use tracing::error;
 
 use crate::notices::Notice;
-use crate::payload::Payload;
-use crate::ticket::{FORMAT, Id, Input, Outcome, Ticket};
+use crate::ticket::{FORMAT, Id, Input, Outcome, Payload, Ticket};
 
 /// The folders of a queue.
 pub(crate) const OPEN: &str = "open";
@@ -197,6 +198,12 @@ impl Queue {
     pub(crate) async fn discard(&self, id: Id) {
         let _ = self.store().delete_below(&self.data(id), |_| false).await;
     }
+}
+
+/// The time between two listings. Each costs money on S3, and a long one takes much processor time.
+pub(crate) fn pause(queue: &Queue, took: Duration) -> Duration {
+    let least = if queue.store().folder().is_some() { 250 } else { 1_000 };
+    (took * 10).clamp(Duration::from_millis(least), Duration::from_secs(30))
 }
 
 #[cfg(test)]

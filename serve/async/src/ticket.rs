@@ -5,9 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use api::spec::serving::Topics;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
-
-use crate::payload::Payload;
 
 /// The format of tickets. Outcomes and notices have that of their ticket.
 pub(crate) const FORMAT: u32 = 1;
@@ -136,6 +135,31 @@ impl Outcome {
     /// Why the request has failed, if it has.
     pub fn reason(&self) -> Option<&str> {
         self.reason.as_deref()
+    }
+}
+
+/// Also the largest answer in a notification of SageMaker.
+pub(crate) const INLINE_BYTES_MAX: usize = 128 << 10;
+
+/// A body.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Payload {
+    /// In Base64.
+    Inline(String),
+    /// In objects of the same size, except the last one.
+    Pieces {
+        /// The beginning of their names. Each writer has another one.
+        writer: String,
+        /// Their total size.
+        bytes: u64,
+    },
+}
+
+impl Payload {
+    /// A small body.
+    pub fn inline(bytes: &[u8]) -> Self {
+        Self::Inline(BASE64_STANDARD.encode(bytes))
     }
 }
 
