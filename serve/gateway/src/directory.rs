@@ -10,7 +10,6 @@ use futures::future::BoxFuture;
 
 use crate::access::{Shown, unauthorized};
 use crate::demand::Demands;
-use crate::shadow::Shadow;
 
 /// Knows the replicas of each endpoint. It is asked for each attempt of each request, and after each
 /// change while a request waits, so it must answer fast.
@@ -139,6 +138,17 @@ pub struct Replica {
     pub workload: String,
     /// The name of its variant.
     pub variant: String,
+}
+
+/// The shadow variant of an endpoint.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Shadow {
+    /// The id of its workload.
+    pub workload: String,
+    /// Its share of the requests, from 0 to 1.
+    pub share: f64,
+    /// Those of its replicas that are ready.
+    pub replicas: Vec<Replica>,
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub use body::{HeldBody, Intake, Unread};
 pub use breaks::explain_breaks;
 pub use connection::{Certified, ConnectionLimits, serve};
 pub use demand::Demands;
-pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled};
+pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled, Shadow};
 pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_hop_headers};
 pub use front::{AppsPort, Fronts, Gateway, GatewayError, GatewayOptions};
 pub use meter::{Report, TOOK_HEADER};
@@ -46,5 +46,4 @@ pub use refusal::{FAULT_HEADER, Fault, openai_error, openai_errors, refuse, retr
 pub use relay::Relay;
 pub use request_id::RequestId;
 pub use scrape::serve_metrics;
-pub use shadow::Shadow;
 pub use tls::{coordinator_tls, replica_tls};

@@ -18,7 +18,7 @@ use hyper::body::{Frame, SizeHint};
 use tokio::sync::{Semaphore, oneshot};
 
 use self::compare::{Answer, Outcome};
-use crate::directory::Replica;
+use crate::directory::Shadow;
 use crate::forward::{Caller, Failure, Question};
 use crate::load::Loads;
 use crate::meter::Meter;
@@ -28,17 +28,6 @@ use crate::turns::Turns;
 const COPIES_MAX: usize = 128;
 /// A shadow that takes longer has failed.
 const ANSWER_WAIT: Duration = Duration::from_secs(60);
-
-/// The shadow variant of an endpoint.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Shadow {
-    /// The id of its workload.
-    pub workload: String,
-    /// Its share of the requests, from 0 to 1.
-    pub share: f64,
-    /// Those of its replicas that are ready.
-    pub replicas: Vec<Replica>,
-}
 
 /// What the copies of all endpoints share.
 pub(crate) struct Shadows {
