@@ -11,10 +11,8 @@ use gateway::{CONTAINER_HEADER, Fault, HeldBody, Intake, refuse};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::container::{self, Around, Container, Payload, length_of};
+use crate::container::{ATTRIBUTES, Around, Container, Payload, Preferences, length_of};
 use crate::error::ServeError;
-use crate::handlers::ATTRIBUTES;
-use crate::transform::Preferences;
 
 /// An answer of this size goes to the next container piece by piece, if its length is known.
 const STREAMED_BYTES_MIN: u64 = 8 << 20;
@@ -136,7 +134,7 @@ impl Named {
         let own = Around { failed, ..around.clone() };
         let container = tokio::select! {
             biased;
-            started = container::start(&member.fact, exec, &own) => started.map_err(&blame)?,
+            started = crate::start::start(&member.fact, exec, &own) => started.map_err(&blame)?,
             Some(error) = ended.recv() => return Err(blame(error)),
         };
         tokio::spawn(async move {

@@ -1,41 +1,23 @@
-//! What answers the requests of a replica, and the HTTP server around it.
+//! What answers the requests of a replica.
 //!
 //! If a program ends, this server ends at once, without an answer to the requests that it has. So the gateway sends them to
 //! other replicas, and the leader starts a new one.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use api::config::{ServeSection, StoreSection};
-use api::protocol::events::ModelFact;
-use api::spec::command::NETWORK_MODULE;
 use api::spec::serving::Serving;
-use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::http::{HeaderMap, HeaderName, header};
+use axum::response::Response;
 use cuda::Gpu;
 use futures::future::BoxFuture;
-use gateway::{HeldBody, Intake, refuse};
-use serde_json::Value;
+use gateway::HeldBody;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-use crate::chain::Containers;
 use crate::error::ServeError;
-use crate::example::Examples;
-use crate::front::Front;
-use crate::many::Many;
-use crate::metrics::{Attended, Metrics, Waiting};
-use crate::model;
-use crate::program::Program;
-use crate::queue::Refusal;
-use crate::server::{BuiltIn, refuse_queue};
-use crate::transform::Preferences;
+use crate::metrics::Metrics;
 
 /// A model that is ready for requests.
 pub(crate) trait Container: Send + Sync {
@@ -76,137 +58,35 @@ pub(crate) struct Around {
     pub(crate) failed: mpsc::Sender<ServeError>,
 }
 
-/// Starts a model, and waits until it is ready. `exec`: what `cluster exec` reads, or a list of that for several containers.
-pub(crate) fn start<'a>(
-    fact: &'a ModelFact,
-    exec: Option<Value>,
-    around: &'a Around,
-) -> BoxFuture<'a, Result<Box<dyn Container>, ServeError>> {
-    Box::pin(async move {
-        let container: Box<dyn Container> = match (exec, &fact.chain) {
-            (Some(exec), Some(chain)) => Box::new(Containers::start(chain, exec, around).await?),
-            (Some(exec), None) if exec["module"]["name"] == NETWORK_MODULE => {
-                Box::new(crate::network::start(fact, exec, around).await?)
-            }
-            (Some(exec), None) => match &fact.many {
-                Some(prefix) => Box::new(Many::start((prefix, fact), exec, around).await?),
-                None => Box::new(Program::start(exec, around).await?),
-            },
-            (None, _) => {
-                let model = model::load(&around.store, fact, around.gpu).await?;
-                let model = BuiltIn::start(model, &around.section, Arc::clone(&around.metrics))?;
-                model.report_failure(around.failed.clone());
-                Box::new(model)
-            }
-        };
-        Ok(container)
-    })
-}
-
-/// The server of a container.
-pub(crate) struct ContainerServer {
-    front: Front,
-    state: Arc<ContainerState>,
-    failed: mpsc::Receiver<ServeError>,
-}
-
-struct ContainerState {
-    container: Box<dyn Container>,
-    intake: Intake,
-    metrics: Arc<Metrics>,
-    examples: Arc<Examples>,
-    stopping: CancellationToken,
-}
-
-impl ContainerServer {
-    /// Starts a model, and returns when it is ready. `failed` receives from `around`.
-    pub(crate) async fn start(
-        front: Front,
-        (fact, exec): (&ModelFact, Value),
-        around: Around,
-        mut failed: mpsc::Receiver<ServeError>,
-    ) -> Result<Self, ServeError> {
-        let container = tokio::select! {
-            // It knows more about a failure.
-            biased;
-            started = start(fact, Some(exec), &around) => started?,
-            Some(error) = failed.recv() => return Err(error),
-        };
-        let Around { section, metrics, .. } = around;
-        let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
-        let (stopping, examples) = (front.stopping().clone(), Arc::clone(front.examples()));
-        let state = Arc::new(ContainerState { container, intake, metrics, examples, stopping });
-        Ok(Self { front, state, failed })
-    }
-
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.front.address()
-    }
-
-    /// How a transform should ask it.
-    pub(crate) async fn preferences(&self) -> Preferences {
-        self.state.container.preferences().await
-    }
-
-    /// Answers until `shutdown`, or until a program ends, which is an error.
-    pub(crate) async fn run(mut self, shutdown: CancellationToken) -> Result<(), ServeError> {
-        let router = Router::new()
-            .route("/ping", get(ping))
-            .route("/invocations", post(invoke))
-            .route("/metrics", get(render_metrics))
-            .with_state(self.state);
-        tokio::select! {
-            () = self.front.run(router, shutdown.cancelled()) => Ok(()),
-            Some(error) = self.failed.recv() => Err(error),
-        }
-    }
-}
-
-async fn ping(State(state): State<Arc<ContainerState>>) -> Response {
-    if state.stopping.is_cancelled() {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
-    }
-    axum::Json(serde_json::json!({ "status": "ok" })).into_response()
-}
-
-async fn render_metrics(State(state): State<Arc<ContainerState>>) -> Response {
-    let waiting = Waiting { depth: state.container.depth(), bytes: state.intake.held_bytes() };
-    state.metrics.response(waiting)
-}
-
-async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> Response {
-    let attended = Attended::new(&state.metrics);
-    // Requests that came before the server began to stop are still answered.
-    let is_late = state.stopping.is_cancelled();
-    let (head, body) = request.into_parts();
-    let read = match unbuffered_length(&head) {
-        Some(bytes) => Ok(Payload::Streamed(body, bytes)),
-        None => state.intake.read(&head.headers, body).await.map(Payload::Held),
-    };
-    let begin = Instant::now();
-    let response = match read {
-        Ok(_) if is_late => refuse_queue(Refusal::Closed),
-        Ok(body) => {
-            let example = match &body {
-                Payload::Held(body) => state.examples.copy(&head.headers, &body.bytes),
-                Payload::Streamed(..) => None,
-            };
-            let response = state.container.answer(head, body).await;
-            state.examples.answered(example, response.status());
-            response
-        }
-        Err(unread) => unread.into_response(),
-    };
-    attended.answered(response.status(), begin.elapsed());
-    response
-}
-
-fn unbuffered_length(head: &Parts) -> Option<u64> {
-    head.extensions.get::<Unbuffered>()?;
-    length_of(&head.headers)
-}
-
 /// The value of `Content-Length`.
 pub(crate) fn length_of(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+/// What suits a model, unless the user says otherwise.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Preferences {
+    /// Requests at once.
+    pub(crate) concurrency: Option<u32>,
+    /// Most records in a request.
+    pub(crate) records: Option<u32>,
+    /// The same, whatever the user says.
+    pub(crate) records_max: Option<u32>,
+    /// Largest request.
+    pub(crate) payload: Option<u64>,
+    /// Whether each request begins with the header of its file, if that has one.
+    pub(crate) reads_header: bool,
+    /// Whether it is a built-in algorithm for tables, which can answer in CSV.
+    pub(crate) reads_tables: bool,
+}
+
+/// What a caller and a model tell each other besides the bodies.
+pub(crate) const ATTRIBUTES: HeaderName =
+    HeaderName::from_static("x-amzn-sagemaker-custom-attributes");
+
+/// A header's values, which may come in several lines; empty if there is none.
+pub(crate) fn header_text(headers: &HeaderMap, name: HeaderName) -> String {
+    let values =
+        headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    values.collect::<Vec<_>>().join(",")
 }

@@ -15,6 +15,7 @@ use axum::routing::get;
 use gateway::ask_replica;
 use tokio::time::timeout;
 
+use crate::container::ATTRIBUTES;
 use crate::error::ServeError;
 
 /// Larger requests are not kept.
@@ -31,7 +32,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(600);
 const HEADERS: [HeaderName; 5] = [
     header::CONTENT_TYPE,
     header::ACCEPT,
-    crate::handlers::ATTRIBUTES,
+    ATTRIBUTES,
     HeaderName::from_static(api::spec::serving::TARGET_MODEL),
     HeaderName::from_static(api::spec::model::TARGET_CONTAINER),
 ];

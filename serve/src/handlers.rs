@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream as StdStream;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::StreamExt;
 use futures::future::try_join_all;
@@ -21,16 +21,13 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::container::{Around, Payload};
+use crate::container::{ATTRIBUTES, Around, Payload, header_text};
 use crate::error::ServeError;
 use crate::metrics::Metrics;
 use crate::program;
 use crate::queue::Refusal;
-use crate::server::{header_text, refuse_queue};
+use crate::server::refuse_queue;
 
-/// What a caller and a model tell each other besides the bodies.
-pub(crate) const ATTRIBUTES: HeaderName =
-    HeaderName::from_static("x-amzn-sagemaker-custom-attributes");
 /// Names the descriptor of the socket to this process.
 pub(crate) const SOCKET: &str = "COHORT_SOCKET";
 /// Longest head of a message.

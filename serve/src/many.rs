@@ -30,12 +30,11 @@ use self::failure::Failure;
 use self::models::{Claim, Lease, Models};
 use self::runner::{Loaded, Runner};
 use self::source::Source;
-use crate::container::{Around, Container, Payload};
+use crate::container::{Around, Container, Payload, Preferences};
 use crate::error::ServeError;
 use crate::program;
 use crate::queue::Refusal;
 use crate::server::refuse_queue;
-use crate::transform::Preferences;
 
 /// The seconds that a request waits for its model.
 const WAIT_VARIABLE: &str = "COHORT_MODEL_WAIT_SECONDS";

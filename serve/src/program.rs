@@ -19,11 +19,10 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::container::{Around, Container, Payload};
+use crate::container::{Around, Container, Payload, Preferences};
 use crate::error::ServeError;
 use crate::handlers::Handlers;
 use crate::proxy::Proxy;
-use crate::transform::Preferences;
 
 /// The number of processes that answer requests, as for SageMaker's containers.
 const WORKERS_VARIABLE: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";

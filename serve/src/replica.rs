@@ -15,7 +15,8 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::capture::{Capture, Writer};
-use crate::container::{Around, ContainerServer};
+use crate::container::Around;
+use crate::container_server::ContainerServer;
 use crate::edge::Targets;
 use crate::error::ServeError;
 use crate::front::Front;

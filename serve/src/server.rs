@@ -16,7 +16,7 @@ use api::config::{ServeSection, TlsSection};
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::answer::{AnswerForm, write_answers};
-use crate::container::{Container, Payload};
+use crate::container::{Container, Payload, Preferences, header_text};
 use crate::content::text;
 use crate::dialect::Dialect;
 use crate::error::ServeError;
@@ -40,7 +40,6 @@ use crate::openai::{chat, completions};
 use crate::queue::{Queue, QueueOptions, Refusal};
 use crate::request::{BodyError, REQUESTS_MAX, check_tokens, parse_body, prompt_json};
 use crate::settings::Settings;
-use crate::transform::Preferences;
 use crate::writing::{Failure, Framing, Order, Plain, write};
 
 /// Where conversations in the form of OpenAI's API are continued.
@@ -401,13 +400,6 @@ async fn answer_openai(
     let response = write(&state.model.queue, order, share).await.into_response();
     state.examples.answered(example, response.status());
     response
-}
-
-/// A header's values, which may come in several lines; empty if there is none.
-pub(crate) fn header_text(headers: &HeaderMap, name: HeaderName) -> String {
-    let values =
-        headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    values.collect::<Vec<_>>().join(",")
 }
 
 pub(crate) fn refuse_queue(refusal: Refusal) -> Response {

@@ -33,6 +33,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use self::ask::Asker;
 use self::cut::Step;
 use self::saved::{Cuts, File, Plan, Saved};
+use crate::container::Preferences;
 use crate::error::ServeError;
 use crate::proxy::Proxy;
 
@@ -49,23 +50,6 @@ const PIECE_BYTES: (u64, u64) = (1 << 10, 4 << 20);
 const SAVES_AT_ONCE: usize = 8;
 /// How often a process reports its progress, if there are few.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-
-/// What suits a model, unless the user says otherwise.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Preferences {
-    /// Requests at once.
-    pub(crate) concurrency: Option<u32>,
-    /// Most records in a request.
-    pub(crate) records: Option<u32>,
-    /// The same, whatever the user says.
-    pub(crate) records_max: Option<u32>,
-    /// Largest request.
-    pub(crate) payload: Option<u64>,
-    /// Whether each request begins with the header of its file, if that has one.
-    pub(crate) reads_header: bool,
-    /// Whether it is a built-in algorithm for tables, which can answer in CSV.
-    pub(crate) reads_tables: bool,
-}
 
 impl Preferences {
     /// What a container answers to `GET /execution-parameters`.

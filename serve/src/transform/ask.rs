@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::input::Syntax;
 use super::shape::{Answer, Group, has_lines, is_counted};
+use crate::container::header_text;
 use crate::proxy::Proxy;
-use crate::server::header_text;
 
 /// SageMaker's defaults.
 const TIMEOUT: Span = Span::seconds(600);

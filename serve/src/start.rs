@@ -1,0 +1,43 @@
+//! Chooses and starts the container that serves a replica's model.
+
+use std::sync::Arc;
+
+use api::protocol::events::ModelFact;
+use api::spec::command::NETWORK_MODULE;
+use futures::future::BoxFuture;
+use serde_json::Value;
+
+use crate::chain::Containers;
+use crate::container::{Around, Container};
+use crate::error::ServeError;
+use crate::many::Many;
+use crate::model;
+use crate::program::Program;
+use crate::server::BuiltIn;
+
+/// Starts a model, and waits until it is ready. `exec`: what `cluster exec` reads, or a list of that for several containers.
+pub(crate) fn start<'a>(
+    fact: &'a ModelFact,
+    exec: Option<Value>,
+    around: &'a Around,
+) -> BoxFuture<'a, Result<Box<dyn Container>, ServeError>> {
+    Box::pin(async move {
+        let container: Box<dyn Container> = match (exec, &fact.chain) {
+            (Some(exec), Some(chain)) => Box::new(Containers::start(chain, exec, around).await?),
+            (Some(exec), None) if exec["module"]["name"] == NETWORK_MODULE => {
+                Box::new(crate::network::start(fact, exec, around).await?)
+            }
+            (Some(exec), None) => match &fact.many {
+                Some(prefix) => Box::new(Many::start((prefix, fact), exec, around).await?),
+                None => Box::new(Program::start(exec, around).await?),
+            },
+            (None, _) => {
+                let model = model::load(&around.store, fact, around.gpu).await?;
+                let model = BuiltIn::start(model, &around.section, Arc::clone(&around.metrics))?;
+                model.report_failure(around.failed.clone());
+                Box::new(model)
+            }
+        };
+        Ok(container)
+    })
+}
