@@ -19,6 +19,7 @@ mod optimizer;
 pub(crate) mod pooling;
 mod product;
 pub(crate) mod rotary;
+mod sources;
 pub(crate) mod sums;
 
 pub use cases::{Case, Difference, cases};
@@ -28,20 +29,4 @@ pub use memory::fallbacks;
 pub(crate) use memory::{buffer, find, tensor};
 pub use optimizer::block_norms;
 pub(crate) use optimizer::update;
-
-/// All files of kernels.
-pub const SOURCES: &[&cuda::Source] = &[
-    &flat::SOURCE,
-    &cross_entropy::SOURCE,
-    &optimizer::SOURCE,
-    &convolution::SOURCE,
-    &group_norm::SOURCE,
-    &pooling::SOURCE,
-    &linear::SOURCE,
-    &sums::SOURCE,
-    &norm::SOURCE,
-    &attention::SOURCE,
-    &rotary::SOURCE,
-    &embedding::SOURCE,
-    &dropout::SOURCE,
-];
+pub use sources::SOURCES;
