@@ -9,24 +9,12 @@ use cudarc::cublas::sys::{self as blas, cublasComputeType_t as Compute, cudaData
 use crate::buffer::{Buffer, Element};
 use crate::error::{Error, must};
 use crate::functions::Handle;
-use crate::gpu::Gpu;
+use crate::gpu::{Blas, Gpu, Precision};
 
 /// What NVIDIA recommends for its newest GPUs. With memory of its own, cuBLAS repeats its bits.
 const WORKSPACE: usize = 32 << 20;
 /// cuBLAS chooses a slower kernel, with another order of the sums, for a matrix that begins at no multiple of this.
 const ALIGNMENT: u64 = 16;
-
-/// To what the factors of matrix products are rounded. Sums keep 32 bits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Precision {
-    /// Not at all.
-    #[default]
-    F32,
-    /// To 11 significant bits, by cuBLAS.
-    Tf32,
-    /// To 8 significant bits, by the caller.
-    Bf16,
-}
 
 /// A factor: a matrix in row-major order, or its transpose.
 #[derive(Clone, Debug)]
@@ -67,11 +55,6 @@ impl<T: Element> Matrix<T> {
             false => blas::cublasOperation_t::CUBLAS_OP_N,
         }
     }
-}
-
-pub(crate) struct Blas {
-    handle: Handle<blas::cublasContext>,
-    _workspace: Buffer<u8>,
 }
 
 impl Blas {

@@ -10,9 +10,9 @@ use cudarc::nvrtc::sys::{nvrtcProgram, nvrtcResult};
 use crate::cache::Cache;
 use crate::error::Error;
 use crate::functions::Nvrtc;
-use crate::kernel::Source;
 use crate::library::{CUDA_13, Found, find_for, open_beside};
 use crate::search::Folders;
+use crate::source::Source;
 
 const PRELUDE: &str = include_str!("prelude.cuh");
 /// Products and sums are fused only where a kernel says `fmaf`.

@@ -1,5 +1,6 @@
 //! One GPU: its context and its two streams.
 
+use std::collections::HashMap;
 use std::ffi::{CStr, c_int};
 use std::fmt;
 use std::ptr::null_mut;
@@ -7,13 +8,11 @@ use std::sync::Mutex;
 
 use cudarc::driver::sys::{self as cu, CUdevice_attribute as Attribute};
 
-use crate::blas::{Blas, Precision};
+use crate::buffer::Buffer;
 use crate::error::{Error, must};
 use crate::functions::Handle;
-use crate::kernel::Modules;
 use crate::library::{Libraries, no_gpu};
-use crate::staging::Staging;
-use crate::stream::Stream;
+use crate::stream::{Event, Stream};
 
 /// Calls a function of the driver in the context of a GPU, and gives a `Result`. It needs an `unsafe` block.
 macro_rules! driver {
@@ -22,6 +21,7 @@ macro_rules! driver {
         $gpu.enter().and_then(|()| libraries.check(stringify!($name), (libraries.driver.$name)($($argument),*)))
     }};
 }
+use cudarc::cublas::sys as blas;
 pub(crate) use driver;
 
 /// The same before a GPU is open.
@@ -239,4 +239,43 @@ impl fmt::Debug for Gpu {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.properties.name)
     }
+}
+
+/// To what the factors of matrix products are rounded. Sums keep 32 bits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Precision {
+    /// Not at all.
+    #[default]
+    F32,
+    /// To 11 significant bits, by cuBLAS.
+    Tf32,
+    /// To 8 significant bits, by the caller.
+    Bf16,
+}
+
+pub(crate) struct Blas {
+    pub(crate) handle: Handle<blas::cublasContext>,
+    pub(crate) _workspace: Buffer<u8>,
+}
+
+/// The kernels of the files that a GPU has loaded, by file and name.
+#[derive(Default)]
+pub(crate) struct Modules(pub HashMap<&'static str, HashMap<&'static str, Kernel>>);
+
+pub(crate) struct Kernel {
+    pub(crate) function: Handle<cu::CUfunc_st>,
+    pub(crate) parameters: Vec<String>,
+}
+
+/// Pages of pinned memory. Uploads fill the last one; the first is used again once the GPU has read it.
+#[derive(Default)]
+pub(crate) struct Staging {
+    pub(crate) pages: Vec<Page>,
+}
+
+pub(crate) struct Page {
+    pub(crate) start: Handle<c_void>,
+    pub(crate) used: usize,
+    /// After the last upload from it.
+    pub(crate) read: Option<Event>,
 }

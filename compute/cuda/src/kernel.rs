@@ -5,23 +5,12 @@ use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 use std::sync::PoisonError;
 
-use cudarc::driver::sys as cu;
-
 use crate::buffer::{Buffer, Element};
 use crate::error::{Error, must};
 use crate::functions::Handle;
-use crate::gpu::{Gpu, driver};
+use crate::gpu::{Gpu, Kernel, Modules, driver};
+use crate::source::Source;
 use crate::stream::Stream;
-
-/// A file of kernels in CUDA C++, which can use `prelude.cuh`. Each is written out as `KERNEL name(parameters)` at the
-/// start of a line. A parameter is a pointer to an [`Element`] or to `void`, or a number of such a type.
-#[derive(Debug)]
-pub struct Source {
-    /// The name of the file, unique in the program.
-    pub name: &'static str,
-    /// Its text.
-    pub text: &'static str,
-}
 
 /// The [`Source`] in a file beside the calling one.
 #[macro_export]
@@ -100,42 +89,6 @@ macro_rules! integers {
 }
 
 integers!(usize, u64, u32, i64, i32, bool);
-
-/// The kernels of the files that a GPU has loaded, by file and name.
-#[derive(Default)]
-pub(crate) struct Modules(HashMap<&'static str, HashMap<&'static str, Kernel>>);
-
-struct Kernel {
-    function: Handle<cu::CUfunc_st>,
-    parameters: Vec<String>,
-}
-
-impl Source {
-    /// The names of its kernels, and the types of their parameters.
-    pub fn kernels(&self) -> impl Iterator<Item = (&'static str, Vec<String>)> + use<> {
-        let text = self.text;
-        let starts = text.match_indices("KERNEL ");
-        starts.filter(move |(at, _)| *at == 0 || text[..*at].ends_with('\n')).filter_map(
-            move |(at, word)| {
-                let (name, rest) = text[at + word.len()..].split_once('(')?;
-                let code = rest
-                    .lines()
-                    .flat_map(|line| line.split("//").take(1).flat_map(str::chars).chain([' ']));
-                let all: String = code.take_while(|letter| *letter != ')').collect();
-                Some((name.trim(), all.split(',').filter_map(type_of).collect()))
-            },
-        )
-    }
-}
-
-/// `float*` for `const float* __restrict__ x`.
-fn type_of(parameter: &str) -> Option<String> {
-    let words = parameter.split(|letter: char| letter.is_whitespace() || letter == '*');
-    let words: Vec<&str> =
-        words.filter(|word| !["", "const", "__restrict__"].contains(word)).collect();
-    let (_name, words) = words.split_last()?;
-    Some(words.join(" ") + &"*".repeat(parameter.matches('*').count()))
-}
 
 impl Modules {
     fn of(&mut self, gpu: Gpu, source: &Source) -> Result<&HashMap<&'static str, Kernel>, Error> {

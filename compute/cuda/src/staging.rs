@@ -7,26 +7,13 @@ use std::sync::PoisonError;
 use crate::buffer::{Buffer, Element};
 use crate::error::must;
 use crate::functions::Handle;
-use crate::gpu::{Gpu, driver};
+use crate::gpu::{Gpu, Page, Staging, driver};
 use crate::stream::Event;
 
 /// Bytes of one page.
 const PAGE: usize = 4 << 20;
 /// With so many pages on their way, the host waits for the GPU.
 const PAGES: usize = 256;
-
-/// Pages of pinned memory. Uploads fill the last one; the first is used again once the GPU has read it.
-#[derive(Default)]
-pub(crate) struct Staging {
-    pages: Vec<Page>,
-}
-
-struct Page {
-    start: Handle<c_void>,
-    used: usize,
-    /// After the last upload from it.
-    read: Option<Event>,
-}
 
 impl Staging {
     /// A page with room for so many bytes.
