@@ -79,6 +79,15 @@ fn everything_works_with_certificates() {
 }
 
 #[test]
+fn streams_and_certificates_work_in_more_rounds() {
+    for (streams, tls) in [(3, None), (1, Some(material()))] {
+        set(streams, tls);
+        results::every_operation_has_the_bits_of_the_reference_in_more_rounds();
+        scripts::random_scripts_in_more_rounds();
+    }
+}
+
+#[test]
 fn failures_are_as_precise_over_three_encrypted_streams() {
     set(3, Some(material()));
     large();

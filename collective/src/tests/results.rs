@@ -159,11 +159,20 @@ where
 
 #[test]
 pub(super) fn every_operation_on_every_world_has_the_bits_of_the_reference() {
+    check_every_world(3);
+}
+
+#[test]
+pub(super) fn every_operation_has_the_bits_of_the_reference_in_more_rounds() {
+    check_every_world(8);
+}
+
+fn check_every_world(all_types_up_to: u32) {
     for world in 1..=8 {
         group(world, move |_, communicator| {
             // The order of a sum does not depend on the type, so large worlds take one type each.
             let large = [ElementType::ALL[(world as usize) % 4]];
-            for element in if world <= 3 { &ElementType::ALL[..] } else { &large } {
+            for element in if world <= all_types_up_to { &ElementType::ALL[..] } else { &large } {
                 with_element!(*element, T => check_every_operation::<T>(communicator));
             }
         });
@@ -193,13 +202,22 @@ where
 
 #[test]
 fn lanes_have_the_same_bits_on_any_number_of_ranks() {
+    check_lanes(false);
+}
+
+#[test]
+fn lanes_have_the_same_bits_in_more_rounds() {
+    check_lanes(true);
+}
+
+fn check_lanes(is_always_long: bool) {
     const LANES: [u32; 6] = [1, 2, 3, 6, 8, 11];
     const LENGTHS: [usize; 5] = [0, 1, 7, 4099, 70_001];
     for lane_count in LANES {
         for world in 1..=lane_count {
             group(world, move |rank, communicator| {
                 let tree = LaneTree::new(lane_count);
-                let takes_long = [2, 3, 5].contains(&world);
+                let takes_long = is_always_long || [2, 3, 5].contains(&world);
                 for len in LENGTHS.into_iter().filter(|len| takes_long || *len < 5000) {
                     let lanes: Vec<Vec<f32>> = (0..lane_count).map(|l| data(l, len)).collect();
                     let own = partials(&tree, &lanes, rank, world);
@@ -307,7 +325,9 @@ pub(super) fn a_rank_that_is_blocked_in_a_send_takes_what_others_send_to_it() {
 
 super::also_over_memory_and_hosts!(
     every_operation_on_every_world_has_the_bits_of_the_reference,
+    every_operation_has_the_bits_of_the_reference_in_more_rounds,
     lanes_have_the_same_bits_on_any_number_of_ranks,
+    lanes_have_the_same_bits_in_more_rounds,
     a_negative_zero_and_nan_survive,
     bytes_of_different_lengths_reach_every_rank_and_too_many_are_refused,
     two_ranks_may_send_much_to_each_other_at_the_same_time,

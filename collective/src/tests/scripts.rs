@@ -57,4 +57,12 @@ pub(super) fn random_scripts_have_the_results_of_the_reference() {
     }
 }
 
-super::also_over_memory_and_hosts!(random_scripts_have_the_results_of_the_reference);
+#[test]
+pub(super) fn random_scripts_in_more_rounds() {
+    (SCRIPTS..3 * SCRIPTS).for_each(|index| script(SEED + index));
+}
+
+super::also_over_memory_and_hosts!(
+    random_scripts_have_the_results_of_the_reference,
+    random_scripts_in_more_rounds,
+);

@@ -202,6 +202,15 @@ impl Node {
 
 #[test]
 fn pages_agree_with_a_plain_filter_and_sort_on_whichever_coordinator() {
+    check_pages(60);
+}
+
+#[test]
+fn pages_agree_with_a_plain_filter_and_sort_in_more_rounds() {
+    check_pages(120);
+}
+
+fn check_pages(queries: u32) {
     let (mut dice, mut nodes, mut all) = (Dice(1), [Node::new(), Node::new()], BTreeMap::new());
     let mut listed = 0;
     for _ in 0..5 {
@@ -219,7 +228,7 @@ fn pages_agree_with_a_plain_filter_and_sort_on_whichever_coordinator() {
             all.remove(&key);
             all.extend(plain.map(|plain| (key, plain)));
         }
-        for _ in 0..60 {
+        for _ in 0..queries {
             let mut query = Query {
                 kinds: dice
                     .pick(&[&["command"][..], &["replicas", "command"]])

@@ -158,7 +158,16 @@ impl World {
 
 #[test]
 fn every_request_gets_its_model_and_no_limit_stays_exceeded() {
-    for seed in 0..120 {
+    check_histories(0..120);
+}
+
+#[test]
+fn every_request_gets_its_model_in_more_rounds() {
+    check_histories(120..300);
+}
+
+fn check_histories(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let limit = Size { memory: (40 + seed % 7 * 30) * MIB, disk: (7 + seed % 5 * 12) * MIB };
         let mut world = World::new(seed, limit);
         for _ in 0..300 {

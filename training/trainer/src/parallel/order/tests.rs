@@ -212,7 +212,16 @@ fn receiving_only_when_a_pass_needs_it_would_deadlock() {
 
 #[test]
 fn a_message_is_sent_after_its_pass_and_received_before_it_is_needed() {
-    for case in (0..100).map(Case::random) {
+    check_messages(0..100);
+}
+
+#[test]
+fn messages_are_sent_and_received_in_time_in_more_rounds() {
+    check_messages(100..300);
+}
+
+fn check_messages(seeds: std::ops::Range<u64>) {
+    for case in seeds.map(Case::random) {
         let (stages, loans) = (case.mesh.stages as usize, case.mesh.loans(&case.table));
         let pipeline = Pipeline::new(case.schedule, stages, case.microbatches(0).len());
         for stage in 0..stages {
