@@ -5,7 +5,7 @@
 mod arguments;
 mod cache;
 mod confinement;
-mod container;
+pub(crate) mod container;
 mod driver;
 mod image;
 mod model;
@@ -19,12 +19,14 @@ mod python;
 mod replica;
 mod seccomp;
 mod start;
+pub(crate) mod subprocess;
 mod user;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -40,7 +42,7 @@ use store::{Identity, Store, StoreError, read_packages};
 
 pub(crate) use cache::HostCache;
 pub(crate) use confinement::{Client, Confinement};
-pub(crate) use container::{Container, delete_changes};
+pub(crate) use container::Container;
 pub(crate) use image::Image;
 pub(crate) use model::StoredModel;
 pub(crate) use module::Module;
@@ -55,9 +57,7 @@ pub(crate) use python::{Added, PythonEnvironment, keep_requirements};
 use replica::Replica;
 pub(crate) use start::Start;
 
-use crate::provenance::Prepared;
 use crate::tasks::run_folder::view::offer_view;
-use crate::tracking::no_proxy;
 
 /// Exit code if there is no such program, as in a shell.
 pub const EXIT_NOT_FOUND: u8 = 127;
@@ -439,29 +439,23 @@ fn variable(name: &str) -> String {
     name.chars().map(legal).collect()
 }
 
-/// Runs a command and passes its output on to standard error. Returns the last line if it fails.
-pub(crate) fn run(mut command: Command) -> Result<(), String> {
-    let name = command.get_program().to_owned();
-    let failed = |error: io::Error| format!("{}: {error}", name.display());
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(failed)?;
-    let mut last = String::new();
-    for line in child.stderr.take().into_iter().flat_map(|stderr| BufReader::new(stderr).lines()) {
-        let line = line.map_err(failed)?;
-        eprintln!("{line}");
-        // uv ends with the wrong text and a line of marks below it.
-        if line.contains(char::is_alphanumeric) {
-            last = line.trim().to_owned();
-        } else if line.contains('^') {
-            last = format!("`{last}` is not valid; the log has the reason");
-        }
+/// What `cluster exec` has prepared for a program. It writes this to a file just before the program starts.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Prepared {
+    pub(crate) image: Option<String>,
+    pub(crate) packages: Packages,
+}
+
+/// The value of `no_proxy` with which a program reaches the port, if it has a proxy. `variable` reads its environment.
+pub(crate) fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Option<OsString> {
+    let either = |name: &str| {
+        [name, &name.to_uppercase()].into_iter().filter_map(&variable).find(|it| !it.is_empty())
+    };
+    either("http_proxy").or_else(|| either("all_proxy"))?;
+    let Some(mut hosts) = either("no_proxy") else { return Some("127.0.0.1".into()) };
+    // `*` only counts if it stands alone.
+    if hosts != "*" {
+        hosts.push(",127.0.0.1");
     }
-    match child.wait().map_err(failed)?.success() {
-        true => Ok(()),
-        false => Err(last),
-    }
+    Some(hosts)
 }

@@ -13,22 +13,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::protocol::session::RankReport;
-use api::provenance::{Packages, Provenance};
+use api::provenance::Provenance;
 use api::spec::buckets::Selection;
 use api::spec::command::{CommandSpec, SourceId};
 use api::tracking::Dataset;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use serde::{Deserialize, Serialize};
 use store::{Store, StoreError, Tree, digest_channel, off_runtime, save_packages, save_source};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
+use crate::exec::Prepared;
 use crate::output::metrics::open_regular;
 use crate::tasks::surroundings::Surroundings;
-use crate::tenant::Acting;
+use crate::tenant::acting::Acting;
 
 /// What is found within this time is one report, and so one write of the record.
 const GATHERING: Duration = Duration::from_millis(500);
@@ -38,13 +38,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Largest such file.
 const PREPARED_BYTES_MAX: u64 = 1 << 20;
-
-/// What `cluster exec` has prepared for a program. It writes this to a file just before the program starts.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Prepared {
-    pub(crate) image: Option<String>,
-    pub(crate) packages: Packages,
-}
 
 /// Where to look.
 #[derive(Debug, Default)]

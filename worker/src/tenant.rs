@@ -5,9 +5,9 @@
 //! - If the worker is root, a program runs as the user of its project (`jail.rs`), and so do the threads with which the
 //!   worker reads and writes its files (`acting.rs`).
 
-mod acting;
-mod jail;
-mod paths;
+pub(crate) mod acting;
+pub(crate) mod jail;
+pub(crate) mod paths;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,9 +25,8 @@ use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE};
 use store::buckets::default_uri;
 use store::{Credential, Identity, open_secret};
 
-pub(crate) use self::acting::Acting;
-pub(crate) use self::jail::{Jail, give};
-pub(crate) use self::paths::is_stored_data;
+use self::acting::Acting;
+use self::jail::Jail;
 use crate::exec::{Client, Confinement, HostCache};
 use crate::tasks::surroundings::Surroundings;
 

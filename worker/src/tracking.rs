@@ -6,7 +6,6 @@
 
 mod logged;
 
-use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io;
 use std::net::Ipv4Addr;
@@ -61,20 +60,6 @@ impl Relay {
         let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
         Ok(Self { url, secret, leader, watched, _serving })
     }
-}
-
-/// The value of `no_proxy` with which a program reaches the port, if it has a proxy. `variable` reads its environment.
-pub(crate) fn no_proxy(variable: impl Fn(&str) -> Option<OsString>) -> Option<OsString> {
-    let either = |name: &str| {
-        [name, &name.to_uppercase()].into_iter().filter_map(&variable).find(|it| !it.is_empty())
-    };
-    either("http_proxy").or_else(|| either("all_proxy"))?;
-    let Some(mut hosts) = either("no_proxy") else { return Some("127.0.0.1".into()) };
-    // `*` only counts if it stands alone.
-    if hosts != "*" {
-        hosts.push(",127.0.0.1");
-    }
-    Some(hosts)
 }
 
 #[derive(Clone)]

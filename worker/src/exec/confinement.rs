@@ -23,7 +23,8 @@ use store::StoreError;
 use super::driver::DEVICE_VARIABLES;
 use super::{ExecPlan, Fetched};
 use crate::tasks::process::input_of;
-use crate::tenant::{Jail, is_stored_data};
+use crate::tenant::jail::Jail;
+use crate::tenant::paths::is_stored_data;
 
 const KEY_FILE: &str = "key";
 const CA_FILE: &str = "ca.pem";

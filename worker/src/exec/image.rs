@@ -19,7 +19,8 @@ use sha2::{Digest, Sha256};
 use tar::{Archive, EntryType};
 
 use super::cache::HostCache;
-use super::{ExecError, file_error, run};
+use super::subprocess::run;
+use super::{ExecError, file_error};
 
 /// Programs with the same commands for images.
 const TOOLS: [&str; 2] = ["podman", "docker"];

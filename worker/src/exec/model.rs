@@ -9,7 +9,7 @@ use store::{Store, Tree, keys};
 
 use super::cache::HostCache;
 use super::{ExecError, file_error};
-use crate::tenant::{Jail, give};
+use crate::tenant::jail::{Jail, give};
 
 /// The files of the model, in its folder in the cache.
 const FILES: &str = "files";

@@ -38,7 +38,7 @@ pub(crate) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
 }
 
 /// Shows a folder at `to`, where this process can change it without changing the folder itself. `changes`: for what it
-/// writes; [`super::delete_changes`] deletes it.
+/// writes; [`crate::exec::container::delete_changes`] deletes it.
 pub(super) fn overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
     let [upper, work] = [upper(changes), changes.join("work")];
     for folder in [&upper, &work] {

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::cache::HostCache;
-use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error, run};
+use super::subprocess::run;
+use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error};
 pub(crate) use added::Added;
 use aws::{AwsImage, OWN_FOLDER};
 pub(super) use installed::of_program;

@@ -27,7 +27,7 @@ use self::tensorboard::TensorBoard;
 use crate::host::procfs::descendants;
 use crate::host::usage::{GpuMeter, USAGE_INTERVAL, Usage};
 use crate::tasks::run_folder::View;
-use crate::tenant::Acting;
+use crate::tenant::acting::Acting;
 
 /// How often files are read, and points are written to the disk.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::WorkerOptions;
 use crate::output::metrics::open_regular;
 use crate::tasks::surroundings::Surroundings;
-use crate::tenant::Acting;
+use crate::tenant::acting::Acting;
 
 /// Requests of coordinators at the same time.
 const CONNECTIONS_MAX: usize = 256;

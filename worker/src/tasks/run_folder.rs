@@ -44,10 +44,11 @@ pub(crate) use self::layout::{Layout, Owner};
 pub(crate) use self::listing::{Listing, Places};
 pub(crate) use self::notes::Notes;
 pub(crate) use self::view::{METRICS_FILE, View};
-use crate::exec::{HostCache, OPT_ML, delete_changes, keep_requirements};
+use crate::exec::container::delete_changes;
+use crate::exec::{HostCache, OPT_ML, keep_requirements};
 use crate::host::procfs::{OpenFiles, Stat, processes, variable};
 use crate::tasks::saved_files::{Ends, SavedFiles};
-use crate::tenant::Acting;
+use crate::tenant::acting::Acting;
 
 /// How often new files are looked for.
 const INTERVAL: Duration = Duration::from_secs(2);

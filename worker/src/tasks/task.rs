@@ -51,7 +51,7 @@ use crate::tasks::stacks::{self};
 use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
-use crate::tenant::Acting;
+use crate::tenant::acting::Acting;
 
 /// Longest report. It must fit into one frame of the session.
 const REPORT_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);

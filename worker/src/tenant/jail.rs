@@ -30,8 +30,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::reach::without_links;
 
-use crate::exec::delete_changes;
+use crate::exec::container::delete_changes;
 use crate::exec::namespace::{bind, protect};
+use crate::exec::subprocess;
 use crate::host::folder::write_durably;
 
 /// Users without an account get one of 2^28 numbers from here. Those of containers end below, and those that systemd
@@ -331,5 +332,5 @@ fn named(step: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
 pub(crate) fn give(folder: &Path, user: &User) -> io::Result<()> {
     let mut chown = Command::new("chown");
     chown.args(["-hR", &format!("{}:{}", user.id, user.group)]).arg(folder);
-    crate::exec::run(chown).map_err(io::Error::other)
+    subprocess::run(chown).map_err(io::Error::other)
 }

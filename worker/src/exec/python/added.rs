@@ -13,7 +13,8 @@ use sha2::{Digest, Sha256};
 use super::installed::of_program;
 use super::uv::Uv;
 use crate::exec::start::find_program;
-use crate::exec::{ExecError, HostCache, module, run};
+use crate::exec::subprocess::run;
+use crate::exec::{ExecError, HostCache, module};
 
 const PYTHON: &str = "python3";
 /// The folder with the packages, in that of the cache.

@@ -19,7 +19,7 @@ use std::{fs, io};
 
 use super::list::{Line, List, Places};
 use super::uv::{Uv, arguments};
-use crate::exec::run;
+use crate::exec::subprocess::run;
 
 /// The name of the folder.
 pub(super) const OWN_FOLDER: &str = ".cluster";

@@ -10,7 +10,8 @@ use tracing::warn;
 use super::list::{Line, List, Places};
 use super::uv::Uv;
 use super::{Wanted, is_list};
-use crate::exec::{HostCache, run};
+use crate::exec::HostCache;
+use crate::exec::subprocess::run;
 
 /// Takes the place of a project that needs files of its folder.
 pub(super) const EXPORTED: &str = "cohort-exported.txt";

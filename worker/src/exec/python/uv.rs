@@ -9,7 +9,8 @@ use std::{fs, io};
 use api::spec::command::GIT_SECRET;
 
 use super::list::{Line, List};
-use crate::exec::{ExecError, HostCache, run};
+use crate::exec::subprocess::run;
+use crate::exec::{ExecError, HostCache};
 
 const UV: &str = "uv";
 const INDEX_STRATEGY: &str = "UV_INDEX_STRATEGY";

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use api::spec::command::CommandSpec;
 use store::{EXIT_MESSAGE, SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
 
-use crate::exec::delete_changes;
+use crate::exec::container::delete_changes;
 
 /// The folder with what the processes of a host save together.
 const SAVED: &str = "saved";
