@@ -9,9 +9,10 @@ mod writer;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
+use api::lock;
 use api::spec::serving::Capture as Settings;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
@@ -85,10 +86,6 @@ impl Content {
             false => self.bytes.extend_from_slice(bytes),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Capture {

@@ -9,12 +9,13 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::diagnosis::flight::FlightLog;
 use crate::diagnosis::stacks::{StackFrame, TELLING_THREAD};
 use crate::ids::Generation;
+use crate::lock;
 use crate::protocol::session::{MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport};
 
 /// The control socket cannot be used, or broke.
@@ -183,10 +184,6 @@ impl Control {
             tracing::warn!(%error, "cannot send the answer to the worker");
         }
     }
-}
-
-fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Orders {

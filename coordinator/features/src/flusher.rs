@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::lock;
 use futures::{StreamExt, TryStreamExt, stream};
 use store::objects::Objects;
 use tokio::sync::{oneshot, watch};
@@ -17,7 +18,7 @@ use crate::error::{Error, Result, compute};
 use crate::journal::{CHECKPOINTS, Checkpoint, Edit, Journal, PARTS, STEPS, edits, encode, pack};
 use crate::offline;
 use crate::schema::Schema;
-use crate::session::{Session, lock, now_ms};
+use crate::session::{Session, now_ms};
 use crate::tail::Batch;
 use crate::writer::Job;
 

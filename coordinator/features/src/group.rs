@@ -54,7 +54,7 @@ impl Group {
     /// Why a request takes too long.
     pub(crate) fn delay(&self) -> String {
         match &*self.state.borrow() {
-            Some(Ok(session)) => match &*crate::session::lock(&session.problem) {
+            Some(Ok(session)) => match &*api::lock(&session.problem) {
                 Some(problem) => problem.to_string(),
                 None => "it is busy: try again".to_owned(),
             },

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use api::records::Desired;
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
@@ -23,7 +24,6 @@ use crate::error::{Error, Result, compute};
 use crate::group::Group;
 use crate::online::{Online, ValkeyAddress};
 use crate::schema::Schema;
-use crate::session::lock;
 use crate::values::shown;
 use crate::writer::SHORT_RECORDS;
 

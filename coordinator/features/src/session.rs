@@ -1,9 +1,10 @@
 //! A group from this leader's fence until something fails: it answers requests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use coordinator_core::kinds::feature_group::{Backlog, Flushed, Ids, READ_IDS_MAX, Written};
 use serde_json::value::RawValue;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -37,10 +38,6 @@ pub(crate) struct Session {
     pub(crate) wants_lease: Notify,
     pub(crate) wants_flush: Notify,
     pub(crate) has_written: Notify,
-}
-
-pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn now_ms() -> i64 {

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::lock;
 use store::StoreError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -14,7 +15,7 @@ use crate::error::{Error, Result, compute};
 use crate::journal::{Change, Effect, Journal, Receipt, STEPS, Step, edits, encode};
 use crate::rules::Draft;
 use crate::schema::{Checked, Schema};
-use crate::session::{Session, lock, now_ms};
+use crate::session::{Session, now_ms};
 
 /// A leader answers reads for so long after it has seen that there is no later fence. The next leader waits as long
 /// before it acknowledges a write.

@@ -3,12 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::Secret;
 use api::audit::{Sink, Who};
 use api::caller::{Caller, Proof};
+use api::lock;
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
 use coordinator_core::kinds::team::{self, Key};
@@ -71,10 +72,6 @@ pub struct Gate(Arc<Shared>);
 /// Where a request comes from.
 pub fn address(extensions: &Extensions) -> Option<IpAddr> {
     extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip().to_canonical())
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Gate {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use api::caller::{Caller, Role};
+use api::lock;
 use api::records::{KIND_ENDPOINT, KIND_REPLICAS};
 use coordinator_core::rights::{Action, Rights};
 use coordinator_core::{Records, Refusal, find};
 
-use crate::gate::{Gate, Granted, lock};
+use crate::gate::{Gate, Granted};
 use crate::refused::Refused;
 
 /// An admitted request.

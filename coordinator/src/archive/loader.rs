@@ -1,9 +1,10 @@
 //! Loads the segments that the head names into this coordinator's index, and reads the index for the core.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use api::lock;
 use coordinator_core::records::{Archive, Head, KIND_ARCHIVE, Segment};
 use coordinator_core::{RecordKey, Versioned};
 use history::records::Entry;
@@ -175,10 +176,6 @@ impl Loader {
     pub(super) fn has_failed(&self) -> bool {
         !lock(&self.failure).is_empty()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for Loader {

@@ -2,10 +2,11 @@
 //! damaged or has another layout.
 
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use api::lock;
 use coordinator_core::filter::Key;
 use coordinator_core::kinds::KINDS;
 use coordinator_core::{RecordKey, Versioned};
@@ -253,11 +254,6 @@ impl Archived {
             progress.stall.as_deref().unwrap_or("try again later")
         )))
     }
-}
-
-fn lock(db: &Mutex<Connection>) -> MutexGuard<'_, Connection> {
-    // A panic has rolled its transaction back.
-    db.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn sql_limit(limit: usize) -> i64 {

@@ -16,6 +16,7 @@ use tokio_stream::StreamExt;
 
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// Shortest time between two printed steps, so that log files stay short.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -96,6 +97,24 @@ pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) ->
     bar.finish_and_clear();
     let deleted = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
     Ok(Entry::new(kind.to_owned(), ended.ok_or_else(deleted)?)?)
+}
+
+/// The same until Ctrl-C, which ends this program but not the record. `hint`: what `cluster follow` then does.
+pub async fn or_leave(
+    client: &ClusterClient,
+    kind: &str,
+    id: &str,
+    json: bool,
+    hint: &str,
+) -> Result<Entry> {
+    let mut signals = Signals::new()?;
+    tokio::select! {
+        ended = record(client, kind, id, json) => ended,
+        () = signals.wait() => {
+            eprintln!("\n`{id}` continues: `cluster follow {id}` {hint}, `cluster stop {id}` stops it");
+            std::process::exit(EXIT_INTERRUPTED)
+        }
+    }
 }
 
 /// Returns an error if a record that has ended has failed or was stopped.

@@ -4,9 +4,10 @@
 //! next write anyway.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::caller::Caller;
+use api::lock;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::tracking::{LoggedPoint, Measured, Number};
@@ -89,10 +90,6 @@ impl ClusterClient {
         };
         Ok(best.unwrap_or_default().points.into_iter().map(measured).collect())
     }
-}
-
-fn lock(outbox: &Mutex<Outbox>) -> MutexGuard<'_, Outbox> {
-    outbox.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Sends requests until no call waits.

@@ -72,10 +72,7 @@ fn scan(body: &[u8]) -> Result<(), ApiError> {
 
 /// As much of a user's text as a message can show.
 pub(crate) fn shown(text: &str) -> String {
-    match text.char_indices().nth(SHOWN_MAX) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
+    api::shown::clip(text, SHOWN_MAX)
 }
 
 #[cfg(test)]

@@ -11,9 +11,10 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::config::EncryptionSection;
+use api::lock;
 use bytes::Bytes;
 use futures::{Stream, stream};
 
@@ -37,10 +38,6 @@ struct Folder {
 }
 
 static FOLDERS: Mutex<Vec<Arc<Folder>>> = Mutex::new(Vec::new());
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Notes the folder with the buckets of a store, if that is encrypted. Without a key, its files then cannot be used.
 pub(crate) fn note(path: &Path, section: &EncryptionSection) {

@@ -7,9 +7,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io::ErrorKind;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::{ready, try_join_all};
@@ -262,10 +263,6 @@ async fn content(found: GetResult) -> Result<Vec<u8>> {
         return Err(Error::Generic { store: "encryption", source });
     }
     Ok(content.into())
-}
-
-fn lock(keys: &Mutex<HashMap<Path, ObjectKey>>) -> MutexGuard<'_, HashMap<Path, ObjectKey>> {
-    keys.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Decrypts consecutive segments of an object with `plain` bytes of plaintext. `first` is the number of

@@ -13,9 +13,10 @@ mod self_test;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use api::protocol::health::CHECK_TIMEOUT;
 use api::protocol::session::WorkerMessage;
 use tokio::sync::oneshot;
@@ -114,11 +115,6 @@ impl Checks {
             }
         })));
     }
-}
-
-fn lock(asked: &Mutex<Option<u64>>) -> MutexGuard<'_, Option<u64>> {
-    // Nothing can panic while it is held.
-    asked.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Need {

@@ -21,10 +21,11 @@ pub(crate) mod view;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use api::lock;
 use api::protocol::events::ModelFact;
 use api::protocol::session::ExitCause;
 use api::spec::command::{CommandSpec, SourceId};
@@ -123,10 +124,6 @@ pub(crate) struct FolderUse {
     pub(crate) is_kept: bool,
     /// Waits for the view of the process.
     _viewing: Option<Arc<AbortOnDropHandle<()>>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RunFolders {

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use api::lock;
 use rusqlite::{Connection, OptionalExtension, Row};
 use tokio::sync::RwLock;
 
 use super::Page;
 use crate::error::{Error, Result, compute};
 use crate::journal::Edit;
-use crate::session::lock;
 use crate::writer::SHORT_RECORDS;
 
 const SETUP: &str = "

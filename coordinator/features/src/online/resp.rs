@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use api::Secret;
+use api::lock;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -13,7 +14,6 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::error::{Error, Result};
-use crate::session::lock;
 
 /// Of one group.
 const CONNECTIONS_MAX: usize = 4;

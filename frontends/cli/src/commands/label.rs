@@ -19,7 +19,6 @@ use super::transform::address;
 use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Result};
-use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, http, output};
 
 type Job = RecordOf<Labeling>;
@@ -173,14 +172,8 @@ pub async fn label(global: &Global, args: &Label) -> Result<()> {
 
 /// Shows the progress of a job and its result. It continues after Ctrl-C.
 pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let mut signals = Signals::new()?;
-    let ended = tokio::select! {
-        ended = follow::record(client, KIND_LABELING, name, global.json) => ended?,
-        () = signals.wait() => {
-            eprintln!("\n`{name}` continues: `cluster follow {name}` shows its progress, `cluster stop {name}` stops it");
-            std::process::exit(EXIT_INTERRUPTED)
-        }
-    };
+    let ended =
+        follow::or_leave(client, KIND_LABELING, name, global.json, "shows its progress").await?;
     let job: Job = ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     let hint = format!("`cluster resume {name}` continues with the answers so far");
     follow::outcome_of(&ended).map_err(|error| error.with_hint(hint))?;

@@ -19,7 +19,6 @@ use super::{models, table, transform};
 use crate::args::Global;
 use crate::context::connect;
 use crate::error::{CliError, Result};
-use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, output};
 
 /// Arguments of `cluster optimize`, and the keys of `[optimize]`.
@@ -137,14 +136,8 @@ pub async fn is_meant(client: &ClusterClient, name: &str) -> bool {
 
 /// Waits for an optimisation and shows its result. It continues after Ctrl-C.
 pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let mut signals = Signals::new()?;
-    let ended = tokio::select! {
-        ended = follow::record(client, KIND_OPTIMIZATION, name, global.json) => ended?,
-        () = signals.wait() => {
-            eprintln!("\n`{name}` continues: `cluster follow {name}` waits for it, `cluster stop {name}` stops it");
-            std::process::exit(EXIT_INTERRUPTED)
-        }
-    };
+    let ended =
+        follow::or_leave(client, KIND_OPTIMIZATION, name, global.json, "waits for it").await?;
     let record: RecordOf<Optimization> =
         ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     let status = &record.status;

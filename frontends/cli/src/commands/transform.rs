@@ -24,7 +24,6 @@ use super::{models, table};
 use crate::args::{Global, Resources, Submit};
 use crate::context::connect;
 use crate::error::{CliError, Result};
-use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, output};
 
 const GPUS_HELP: &str = "GPUs of each instance [default: as for a replica of the model, unless --cpus or --memory is given]";
@@ -190,14 +189,8 @@ pub async fn transform(global: &Global, args: &Transform) -> Result<()> {
 
 /// Shows the progress of a transform and its result. It continues after Ctrl-C.
 pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
-    let mut signals = Signals::new()?;
-    let ended = tokio::select! {
-        ended = follow::record(client, KIND_TRANSFORM, name, global.json) => ended?,
-        () = signals.wait() => {
-            eprintln!("\n`{name}` continues: `cluster follow {name}` shows its progress, `cluster stop {name}` stops it");
-            std::process::exit(EXIT_INTERRUPTED)
-        }
-    };
+    let ended =
+        follow::or_leave(client, KIND_TRANSFORM, name, global.json, "shows its progress").await?;
     let record: RecordOf<Kind> =
         ended.record().map_err(|error| CliError::internal(error.to_string()))?;
     follow::outcome_of(&ended).map_err(|error| match record.status.command {
