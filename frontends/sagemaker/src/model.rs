@@ -3,6 +3,9 @@
 //!
 //! `api-model.json` comes from botocore (see NOTICE).
 
+#[cfg(test)]
+mod spelling_tests;
+
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, OnceLock};
 
