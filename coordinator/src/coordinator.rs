@@ -20,15 +20,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::archive::{Archiver, Loader, Segments, fill_archive};
-use crate::audit::{AuditLog, Witness};
+use crate::audit::{AuditLog, AuditRecorder};
 use crate::coordinator_error::CoordinatorError;
-use crate::flight::FlightDesk;
+use crate::flight::FlightLogCollector;
 use crate::http::{HttpFront, HttpUrl};
 use crate::index::Index;
 use crate::leader::commands::Validate;
+use crate::leader::gc::GarbageCollector;
 use crate::leader::leader_loop::LeaderLoop;
 use crate::leader::leadership::Leaderships;
-use crate::leader::sweep::Sweeper;
 use crate::leader::tasks::Works;
 use crate::leader::term::TermOptions;
 use crate::logs::log_stream::LogSources;
@@ -45,7 +45,7 @@ const HEARTBEATS_PER_LEASE: u32 = 3;
 /// Time that open connections have to end when the coordinator stops.
 const DRAIN_WAIT: Duration = Duration::from_secs(2);
 /// Time that deletions of old checkpoints have to finish when the coordinator stops.
-const SWEEP_WAIT: Duration = Duration::from_secs(10);
+const GC_WAIT: Duration = Duration::from_secs(10);
 
 /// What a coordinator needs to start.
 pub struct CoordinatorOptions {
@@ -58,7 +58,7 @@ pub struct CoordinatorOptions {
     /// A listener that is already bound; absent: listen on the address in the configuration.
     pub listener: Option<TcpListener>,
     /// Whether it may delete what no record needs, and start what records ask for. False: it is only there to be read.
-    pub sweeps: bool,
+    pub is_active: bool,
     /// What answers at the HTTP port besides the endpoints.
     pub fronts: gateway::Fronts,
     /// The slow work that records can ask for.
@@ -107,7 +107,7 @@ impl Coordinator {
         options: CoordinatorOptions,
         shutdown: CancellationToken,
     ) -> Result<(), CoordinatorError> {
-        let CoordinatorOptions { config, token, validate, listener, sweeps, fronts, works } =
+        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, works } =
             options;
         config.validate()?;
         // Both ports stay open while the disk is full.
@@ -121,7 +121,7 @@ impl Coordinator {
             let (config, token, validate) = (config.clone(), token.clone(), validate.clone());
             let (fronts, works) = (fronts.clone(), works.clone());
             let options =
-                CoordinatorOptions { config, token, validate, listener, sweeps, fronts, works };
+                CoordinatorOptions { config, token, validate, listener, is_active, fronts, works };
             Self::start_with(options, http)
         };
         let (dir, node) = (&config.cluster.dir, config.coordinator.node);
@@ -217,7 +217,7 @@ impl Coordinator {
         options: CoordinatorOptions,
         http: &mut Option<HttpFront>,
     ) -> Result<CoordinatorHandle, CoordinatorError> {
-        let CoordinatorOptions { config, token, validate, listener, sweeps, fronts, works } =
+        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, works } =
             options;
         config.validate()?;
         if token.reveal().is_empty() || api::protocol::connect::token_metadata(&token).is_none() {
@@ -241,26 +241,27 @@ impl Coordinator {
         let node = config.coordinator.node;
         let loader = Loader::new(index.clone(), Segments(store.clone()));
         raft.attach(loader.clone());
-        let loading = Arc::clone(&loader).run(raft.clone(), sweeps, shutdown.clone());
+        let loading = Arc::clone(&loader).run(raft.clone(), is_active, shutdown.clone());
         let after = config.coordinator.archive_after.0;
         let archiver = Archiver { raft: raft.clone(), loader, after };
-        let sweeper = {
+        let gc = {
             let raft = raft.clone();
-            Sweeper::new(store.clone(), move || raft.records())
+            GarbageCollector::new(store.clone(), move || raft.records())
         };
-        let desk = Arc::new(FlightDesk { store: store.clone(), questions: Arc::default() });
+        let flight_logs =
+            Arc::new(FlightLogCollector { store: store.clone(), questions: Arc::default() });
         let (audit, audit_log) =
-            (fronts.audit.clone(), AuditLog::new(store.clone(), raft.clone(), sweeps));
+            (fronts.audit.clone(), AuditLog::new(store.clone(), raft.clone(), is_active));
         let options = TermOptions {
             audit: audit.clone(),
             audit_log: audit_log.clone(),
-            leader: leader_options(&config, sweeps),
+            leader: leader_options(&config, is_active),
             node,
             raft: raft.clone(),
-            sweeper: sweeper.clone(),
+            gc: gc.clone(),
             archiver,
-            sweeps,
-            desk: Arc::clone(&desk),
+            is_active,
+            flight_logs: Arc::clone(&flight_logs),
             works,
             http: HttpUrl::default(),
         };
@@ -302,14 +303,14 @@ impl Coordinator {
             peers: Arc::clone(&peers),
             raft: raft.clone(),
         };
-        let witness = Witness::new(audit.clone(), forwarder.clone());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(witness.clone().run()));
+        let audit_recorder = AuditRecorder::new(audit.clone(), forwarder.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(audit_recorder.clone().run()));
         http.features.follow(forwarder.clone());
         http.report_demands(forwarder, shutdown.clone());
         let services = Services {
             audit,
             audit_log,
-            witness: witness.clone(),
+            audit_recorder: audit_recorder.clone(),
             http: Arc::clone(&http.address),
             fronts: routed.layer(axum::Extension(http.gate.clone())),
             cluster_id: config.cluster.id.clone(),
@@ -319,7 +320,7 @@ impl Coordinator {
             leaderships: leaderships.clone(),
             peers,
             logs: LogSources { store, window: Arc::default(), raft: raft.clone() },
-            desk,
+            flight_logs,
             raft: raft_service,
         };
         let server = services.serve(&config, listener, shutdown.clone())?;
@@ -327,7 +328,7 @@ impl Coordinator {
         tokio::spawn(loading);
         let parts = Parts {
             leading: tokio::spawn(leader_loop.run(shutdown.clone())),
-            sweeper,
+            gc,
             server,
             raft: raft.clone(),
             shutdown: shutdown.clone(),
@@ -338,7 +339,7 @@ impl Coordinator {
             raft,
             leaderships,
             shutdown,
-            witness,
+            audit_recorder,
             http: Some(http),
             main,
         })
@@ -351,7 +352,7 @@ pub struct CoordinatorHandle {
     raft: RaftHandle,
     leaderships: Leaderships,
     shutdown: CancellationToken,
-    witness: Witness,
+    audit_recorder: AuditRecorder,
     /// Absent when it has stopped.
     http: Option<HttpFront>,
     /// Absent after its end.
@@ -422,7 +423,7 @@ impl CoordinatorHandle {
     /// If it had already ended with an error.
     pub async fn stop(&mut self) -> Result<(), CoordinatorError> {
         if !self.shutdown.is_cancelled() {
-            self.witness.hurry().await;
+            self.audit_recorder.hurry().await;
         }
         self.shutdown.cancel();
         self.http = None;
@@ -453,7 +454,7 @@ async fn joined(main: &mut Option<Main>) -> Result<(), CoordinatorError> {
 /// The running tasks of a coordinator.
 struct Parts {
     leading: JoinHandle<()>,
-    sweeper: Sweeper,
+    gc: GarbageCollector,
     server: JoinHandle<()>,
     raft: RaftHandle,
     shutdown: CancellationToken,
@@ -488,7 +489,7 @@ impl Parts {
             warn!("the leader loop ended with a panic");
         }
         // Then Raft, so that the other coordinators soon elect a leader.
-        tokio::join!(self.raft.stop(), self.sweeper.finish(SWEEP_WAIT));
+        tokio::join!(self.raft.stop(), self.gc.finish(GC_WAIT));
         if !server_ended && tokio::time::timeout(DRAIN_WAIT, &mut self.server).await.is_err() {
             self.server.abort();
         }

@@ -137,12 +137,12 @@ impl Drop for Question {
 }
 
 /// Collects flight logs and stacks.
-pub(crate) struct FlightDesk {
+pub(crate) struct FlightLogCollector {
     pub(crate) store: Store,
     pub(crate) questions: Arc<Questions>,
 }
 
-impl FlightDesk {
+impl FlightLogCollector {
     /// The flight logs of a job; without `wanted` those of the present generation, or else the newest kept ones.
     pub(crate) async fn report(
         &self,

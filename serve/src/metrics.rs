@@ -37,7 +37,7 @@ struct Counters {
 /// Sums over the language models of a server.
 #[derive(Debug, Default)]
 struct Texts {
-    /// Pages that are used, kept and free; texts that run and wait; texts that were put back.
+    /// Pages that are used, kept and free; texts that run and wait; texts that were preempted.
     load: [u64; 6],
     /// Of prompts, those of them from the cache, and generated ones.
     tokens: [u64; 3],
@@ -46,7 +46,7 @@ struct Texts {
 
 impl Texts {
     fn expose(&self, page: &mut Exposition) {
-        let [used, kept, free, running, waiting, put_back] = self.load;
+        let [used, kept, free, running, waiting, preemptions] = self.load;
         let mut pages = page.gauge("cohort_serve_cache_pages", "Pages of 16 tokens.");
         for (state, count) in [("used", used), ("kept", kept), ("free", free)] {
             pages.add(&[("state", state)], count);
@@ -55,7 +55,7 @@ impl Texts {
         texts.add(&[("state", "running")], running);
         texts.add(&[("state", "waiting")], waiting);
         let help = "Texts that had to give up their pages.";
-        page.counter("cohort_serve_preemptions_total", help).add(&[], put_back);
+        page.counter("cohort_serve_preemptions_total", help).add(&[], preemptions);
         let mut tokens = page.counter("cohort_serve_tokens_total", "Tokens of complete texts.");
         for (kind, count) in ["prompt", "cached", "generated"].into_iter().zip(self.tokens) {
             tokens.add(&[("kind", kind)], count);
@@ -203,8 +203,8 @@ impl Metrics {
     /// The pages and texts of one language model have changed.
     pub(crate) fn load(&self, before: Load, now: Load) {
         let [before, now] = [before, now].map(|it| {
-            let Load { pages_used, pages_kept, pages_free, running, waiting, put_back, .. } = it;
-            [pages_used, pages_kept, pages_free, running, waiting, put_back as usize]
+            let Load { pages_used, pages_kept, pages_free, running, waiting, preemptions, .. } = it;
+            [pages_used, pages_kept, pages_free, running, waiting, preemptions as usize]
         });
         self.with_texts(|texts| {
             for (sum, (before, now)) in texts.load.iter_mut().zip(before.into_iter().zip(now)) {

@@ -127,6 +127,6 @@ impl Texts {
 
 impl Drop for Texts {
     fn drop(&mut self) {
-        self.report(Load { put_back: self.reported.put_back, ..Load::default() });
+        self.report(Load { preemptions: self.reported.preemptions, ..Load::default() });
     }
 }

@@ -70,7 +70,7 @@ fn an_archived_job_is_resumed_and_deployed_after_its_index_was_lost() {
     let ended = || Some(status(dir, "small")).filter(|status| status["ended_ms"].is_u64());
     let after = eventually("the end of the job", ended);
     assert_eq!((&after["furthest"], &after["model_version"]), (&10.into(), &2.into()), "{after}");
-    // The sweep after the second run has kept the first model.
+    // The garbage collection after the second run has kept the first model.
     assert!(store.join("jobs/small/model/g1/model.json").exists());
     let predict = || Some(ask(dir, &["predict", "talk", "--text", "a"])).filter(|it| it.code == 0);
     eventually("an answer", predict);

@@ -55,7 +55,7 @@ fn the_best_stay_and_all_of_it_can_be_encrypted_and_incremental() {
 }
 
 #[test]
-fn what_is_referred_to_outlives_sweeps_and_is_restored_from() {
+fn what_is_referred_to_outlives_collections_and_is_restored_from() {
     let folder = &*scratch();
     let dir = folder.join("run");
     let (config, section) = encryption(folder);

@@ -145,7 +145,8 @@ pub enum Command {
         request: crate::audit::Request,
     },
     /// Adds what a coordinator has seen to the audit log. The answer is `null`.
-    Witness {
+    #[serde(rename = "witness")]
+    RecordAudit {
         /// Changes that were no commands, and refusals.
         events: Vec<crate::audit::Event>,
     },
@@ -200,7 +201,7 @@ impl Command {
             Self::Whoami => "whoami",
             Self::Seal { .. } => "seal",
             Self::Audit { .. } => "audit",
-            Self::Witness { .. } => "witness",
+            Self::RecordAudit { .. } => "witness",
             Self::Cost { .. } => "cost",
             Self::Cleanup { .. } => "cleanup",
             Self::Workers => "workers",

@@ -183,7 +183,7 @@ fn shards_that_a_kept_checkpoint_refers_to_are_not_deleted() {
             referred += references(&store, &fact).len();
             kept.push((fact, now));
             kept.drain(..kept.len().saturating_sub(keep));
-            sweep(&runtime, &store, &kept);
+            collect_garbage(&runtime, &store, &kept);
             for (fact, now) in &kept {
                 let found = restore(&store, fact, now);
                 assert_eq!(found.as_ref(), Ok(now), "changes {changes:o}, step {step}");
@@ -191,7 +191,7 @@ fn shards_that_a_kept_checkpoint_refers_to_are_not_deleted() {
             let whole = runtime.block_on(find_complete(&store, &job(), None)).expect("lists");
             assert_eq!(whole.len(), kept.len(), "changes {changes:o}, step {step}");
         }
-        sweep(&runtime, &store, &[]);
+        collect_garbage(&runtime, &store, &[]);
         let left = runtime.block_on(store.list("")).expect("lists");
         assert_eq!(left, [], "changes {changes:o}");
     }
@@ -203,7 +203,11 @@ fn stays(fact: &CheckpointFact) -> Stays<'_> {
 }
 
 /// Deletes all checkpoints except `kept`, as the leader does.
-fn sweep(runtime: &tokio::runtime::Runtime, store: &Store, kept: &[(CheckpointFact, State)]) {
+fn collect_garbage(
+    runtime: &tokio::runtime::Runtime,
+    store: &Store,
+    kept: &[(CheckpointFact, State)],
+) {
     runtime.block_on(async {
         let kept: Vec<Stays<'_>> = kept.iter().map(|(fact, _)| stays(fact)).collect();
         let mut references = References::default();

@@ -39,7 +39,7 @@ pub(crate) struct Network<T = f32> {
     attention: Attention,
     batch: Batch,
     /// The cosines and sines of every row's position.
-    turns: Vec<f32>,
+    angles: Vec<f32>,
     /// What the layers add to.
     state: Vec<f32>,
     /// The inputs and outputs of the dense layer at hand.
@@ -73,7 +73,7 @@ impl<T: Number> Network<T> {
                 change: Vec::new(),
             },
             model,
-            turns: Vec::new(),
+            angles: Vec::new(),
             state: Vec::new(),
             inputs: Vec::new(),
             outputs: Vec::new(),
@@ -103,7 +103,7 @@ impl<T: Number> Network<T> {
         let width = self.model.tokens.inputs();
         let state = room(&mut self.state, self.batch.rows * width);
         let tokens = pieces.iter().flat_map(|piece| (piece.position..).zip(piece.tokens));
-        self.turns.clear();
+        self.angles.clear();
         for (row, (position, &token)) in state.chunks_exact_mut(width).zip(tokens) {
             self.model.tokens.row(token as usize, row);
             match &self.model.positions {
@@ -111,8 +111,8 @@ impl<T: Number> Network<T> {
                 Positions::Rotary(speeds) => {
                     // In 32 bits as in `transformers`, so that far positions have the same angles.
                     let angles = speeds.iter().map(|speed| f64::from(speed * position as f32));
-                    self.turns.extend(angles.clone().map(|angle| libm::cos(angle) as f32));
-                    self.turns.extend(angles.map(|angle| libm::sin(angle) as f32));
+                    self.angles.extend(angles.clone().map(|angle| libm::cos(angle) as f32));
+                    self.angles.extend(angles.map(|angle| libm::sin(angle) as f32));
                 }
             }
         }
@@ -120,7 +120,7 @@ impl<T: Number> Network<T> {
 
     /// Leaves the queries in `outputs`, and the keys and values in the cache.
     fn remember(&mut self, index: usize) {
-        let Self { model, batch, turns, .. } = self;
+        let Self { model, batch, angles, .. } = self;
         let (heads, Layer { attention_norm, qkv, head_norms, .. }) =
             (model.heads, &model.layers[index]);
         let normed = batch.norm(attention_norm, &self.state, &mut self.inputs);
@@ -136,8 +136,8 @@ impl<T: Number> Network<T> {
                     if let Some(norms) = head_norms {
                         norms[usize::from(number >= heads.queries)].apply(head);
                     }
-                    if !turns.is_empty() {
-                        rotate(head, &turns[row * heads.size..][..heads.size]);
+                    if !angles.is_empty() {
+                        rotate(head, &angles[row * heads.size..][..heads.size]);
                     }
                 }
             },

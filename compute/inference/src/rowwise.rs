@@ -86,11 +86,11 @@ pub(crate) fn add(row: &mut [f32], factor: f32, other: &[f32]) {
     }
 }
 
-/// Turns each feature of a head with the one half a head after it. `turns` has the cosines, then the sines.
+/// Turns each feature of a head with the one half a head after it. `angles` has the cosines, then the sines.
 #[inline(always)]
-pub(crate) fn rotate(head: &mut [f32], turns: &[f32]) {
+pub(crate) fn rotate(head: &mut [f32], angles: &[f32]) {
     let (first, second) = head.split_at_mut(head.len() / 2);
-    let (cosines, sines) = turns.split_at(turns.len() / 2);
+    let (cosines, sines) = angles.split_at(angles.len() / 2);
     for ((a, b), (cosine, sine)) in first.iter_mut().zip(second).zip(cosines.iter().zip(sines)) {
         (*a, *b) = (*a * cosine - *b * sine, *b * cosine + *a * sine);
     }

@@ -3,7 +3,7 @@
 //!
 //! Sequences join one running batch and leave it between any two steps. Every answer gets one token
 //! in every step, and prompts share a fixed number of further rows. If the pages run out, the
-//! sequence that joined last is put back, and later computed again from its tokens. So the oldest
+//! sequence that joined last is preempted, and later computed again from its tokens. So the oldest
 //! one always advances, and every sequence becomes the oldest.
 
 mod sequence;
@@ -83,12 +83,12 @@ pub struct Load {
     pub pages_free: usize,
     /// Sequences in the running batch.
     pub running: usize,
-    /// Sequences that wait, also those that were put back.
+    /// Sequences that wait, also those that were preempted.
     pub waiting: usize,
     /// Jobs of which no sequence has begun.
     pub waiting_jobs: usize,
-    /// How often a sequence has been put back, ever.
-    pub put_back: u64,
+    /// How often a sequence has been preempted, ever.
+    pub preemptions: u64,
 }
 
 /// The sequences of a job that have not begun; at least one.
@@ -108,11 +108,11 @@ pub struct Scheduler {
     /// The oldest first.
     running: Vec<Sequence>,
     /// Younger than all running ones, the oldest first. They go before all jobs.
-    put_back: VecDeque<Sequence>,
+    preempted: VecDeque<Sequence>,
     /// They begin one sequence each in turn, so that a large job does not block small ones.
     jobs: VecDeque<Job>,
     sequences_ever: u64,
-    put_back_ever: u64,
+    preemptions: u64,
 }
 
 impl Scheduler {
@@ -123,10 +123,10 @@ impl Scheduler {
             running_max: limits.sequences,
             pages: Pages::default(),
             running: Vec::new(),
-            put_back: VecDeque::new(),
+            preempted: VecDeque::new(),
             jobs: VecDeque::new(),
             sequences_ever: 0,
-            put_back_ever: 0,
+            preemptions: 0,
         }
     }
 
@@ -148,7 +148,7 @@ impl Scheduler {
     /// Ends all sequences of a job.
     pub fn cancel(&mut self, job: u64, backend: &mut dyn Backend) {
         self.jobs.retain(|waiting| waiting.name != job);
-        self.put_back.retain(|sequence| sequence.id.job != job);
+        self.preempted.retain(|sequence| sequence.id.job != job);
         for mut sequence in self.running.extract_if(.., |sequence| sequence.id.job == job) {
             sequence.unload(&mut self.pages, backend);
         }
@@ -174,7 +174,7 @@ impl Scheduler {
             None => (self.running.len() / 2).max(1),
         };
         while !self.running.is_empty() {
-            self.put_back_newest(backend);
+            self.preempt_newest(backend);
         }
         // Some are known, but were never written.
         self.pages = Pages::default();
@@ -183,7 +183,7 @@ impl Scheduler {
 
     /// Whether there is no sequence.
     pub fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.put_back.is_empty() && self.jobs.is_empty()
+        self.running.is_empty() && self.preempted.is_empty() && self.jobs.is_empty()
     }
 
     /// What it holds now.
@@ -195,9 +195,9 @@ impl Scheduler {
             pages_kept,
             pages_free: self.limits.pages.saturating_sub(pages_used + pages_kept),
             running: self.running.len(),
-            waiting: self.put_back.len() + not_begun,
+            waiting: self.preempted.len() + not_begun,
             waiting_jobs: self.jobs.iter().filter(|job| job.since.is_some()).count(),
-            put_back: self.put_back_ever,
+            preemptions: self.preemptions,
         }
     }
 
@@ -243,7 +243,7 @@ impl Scheduler {
         let mut rows = if is_writing { PROMPT_ROWS / 2 } else { PROMPT_ROWS };
         let mut scored = SCORED_ROWS;
         let mut counts = Vec::new();
-        // Only a sequence that is not planned yet is put back, so every published page is written.
+        // Only a sequence that is not planned yet is preempted, so every published page is written.
         while counts.len() < self.running.len() || (rows > 0 && self.admit()) {
             let (at, last) = (counts.len(), self.running.len() - 1);
             let is_awaited = self.running[at + 1..].iter().any(|other| other.unread() > 1)
@@ -261,7 +261,7 @@ impl Scheduler {
             };
             let needed = self.pages.used() + sequence.lacks(sequence.read() + count);
             if needed > self.limits.pages && last > 0 {
-                self.put_back_newest(backend);
+                self.preempt_newest(backend);
                 if at == last {
                     break;
                 }
@@ -283,15 +283,15 @@ impl Scheduler {
     /// Lets the next sequence join, if there are pages for all of its tokens. Nobody overtakes it.
     fn admit(&mut self) -> bool {
         let first = || self.jobs.front()?.sequences.front();
-        let Some(next) = self.put_back.front().or_else(first) else { return false };
-        // One more token each, so that it is not put back at once.
+        let Some(next) = self.preempted.front().or_else(first) else { return false };
+        // One more token each, so that it is not preempted at once.
         let promised = self.running.iter().map(|other| other.lacks(other.length() + 1));
         let needed = || self.pages.used() + promised.sum::<usize>() + next.needs(&self.pages);
         let has_room = self.running.len() < self.running_max && needed() <= self.limits.pages;
         if !has_room && !self.running.is_empty() {
             return false;
         }
-        let next = self.put_back.pop_front().or_else(|| {
+        let next = self.preempted.pop_front().or_else(|| {
             let mut job = self.jobs.pop_front()?;
             let next = job.sequences.pop_front();
             if !job.sequences.is_empty() {
@@ -303,11 +303,11 @@ impl Scheduler {
         true
     }
 
-    fn put_back_newest(&mut self, backend: &mut dyn Backend) {
+    fn preempt_newest(&mut self, backend: &mut dyn Backend) {
         if let Some(mut sequence) = self.running.pop() {
             sequence.unload(&mut self.pages, backend);
-            self.put_back.push_front(sequence);
-            self.put_back_ever += 1;
+            self.preempted.push_front(sequence);
+            self.preemptions += 1;
         }
     }
 }

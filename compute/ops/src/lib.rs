@@ -62,7 +62,7 @@ pub use norm::{EPSILON as LAYER_NORM_EPSILON, layer_norm, rms_norm};
 pub use optimizer::Formula;
 pub use pooling::mean_over_pixels;
 pub use processor::instruction_set;
-pub use rotary::{Turns, rotary};
+pub use rotary::{RotaryAngles, rotary};
 pub use sequences::Sequences;
 pub use sum::{add, add_bias};
 pub use tensor::{tensor_from_slice, tensor_from_vec, tensor_into_vec, with_slice};

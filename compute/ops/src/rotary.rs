@@ -20,7 +20,7 @@ use crate::{gpu, vectorized};
 /// Cosine and sine of the angles of some positions, half as many per position as a head has
 /// elements. Clones and views share one table, which is uploaded to a GPU only once.
 #[derive(Clone, Debug)]
-pub struct Turns {
+pub struct RotaryAngles {
     table: Arc<Table>,
     range: Range<usize>,
     /// The rows that are turned; none: each sequence has all positions.
@@ -29,17 +29,17 @@ pub struct Turns {
 
 #[derive(Debug)]
 struct Table {
-    turns: Vec<[f32; 2]>,
+    angles: Vec<[f32; 2]>,
     uploaded: Mutex<Option<Buffer>>,
 }
 
-impl Turns {
+impl RotaryAngles {
     /// Some of them.
     ///
     /// # Panics
     /// If the range is not inside.
     pub fn view(&self, range: Range<usize>) -> Self {
-        assert!(range.end <= self.len(), "{range:?} is inside of {} turns", self.len());
+        assert!(range.end <= self.len(), "{range:?} is inside of {} angles", self.len());
         let start = self.range.start;
         Self { range: start + range.start..start + range.end, ..self.clone() }
     }
@@ -56,41 +56,41 @@ impl Turns {
     pub(crate) fn on(&self, gpu: Gpu) -> Buffer {
         let mut uploaded = self.table.uploaded.lock().unwrap_or_else(PoisonError::into_inner);
         uploaded.take_if(|all| all.gpu() != gpu);
-        let all = uploaded.get_or_insert_with(|| gpu.upload(self.table.turns.as_flattened()));
+        let all = uploaded.get_or_insert_with(|| gpu.upload(self.table.angles.as_flattened()));
         all.view(2 * self.range.start..2 * self.range.end)
     }
 }
 
-impl FromIterator<[f32; 2]> for Turns {
-    fn from_iter<I: IntoIterator<Item = [f32; 2]>>(turns: I) -> Self {
-        let table = Table { turns: turns.into_iter().collect(), uploaded: Mutex::default() };
-        Self { range: 0..table.turns.len(), table: Arc::new(table), sequences: None }
+impl FromIterator<[f32; 2]> for RotaryAngles {
+    fn from_iter<I: IntoIterator<Item = [f32; 2]>>(angles: I) -> Self {
+        let table = Table { angles: angles.into_iter().collect(), uploaded: Mutex::default() };
+        Self { range: 0..table.angles.len(), table: Arc::new(table), sequences: None }
     }
 }
 
-impl Deref for Turns {
+impl Deref for RotaryAngles {
     type Target = [[f32; 2]];
 
     fn deref(&self) -> &Self::Target {
-        &self.table.turns[self.range.clone()]
+        &self.table.angles[self.range.clone()]
     }
 }
 
 /// Turns the queries and keys of `packed`, which is laid out as for
-/// [`causal_attention`](crate::causal_attention). Each sequence has as many rows as `turns` has
-/// positions, unless they are [`Turns::restarting`].
-pub fn rotary(packed: Tensor<2>, heads: Heads, turns: Turns) -> Tensor<2> {
+/// [`causal_attention`](crate::causal_attention). Each sequence has as many rows as `angles` has
+/// positions, unless they are [`RotaryAngles::restarting`].
+pub fn rotary(packed: Tensor<2>, heads: Heads, angles: RotaryAngles) -> Tensor<2> {
     let packed = input(packed);
     match packed.gpu() {
-        Some(gpu) => apply(gpu::rotary::Rotary { gpu, heads, turns }, [packed]),
-        None => apply(Rotary { heads, turns }, [packed]),
+        Some(gpu) => apply(gpu::rotary::Rotary { gpu, heads, angles }, [packed]),
+        None => apply(Rotary { heads, angles }, [packed]),
     }
 }
 
 #[derive(Clone, Debug)]
 struct Rotary {
     heads: Heads,
-    turns: Turns,
+    angles: RotaryAngles,
 }
 
 impl Rotary {
@@ -100,18 +100,18 @@ impl Rotary {
         let turned = (queries + keys) * size;
         let (half, width) = (size / 2, turned + keys * size);
         let positions: Option<Vec<usize>> =
-            self.turns.sequences().map(|sequences| sequences.positions().collect());
+            self.angles.sequences().map(|sequences| sequences.positions().collect());
         by_rows(values_mut(packed), width, |first, rows| {
             vectorized!({
                 for (row, values) in rows.chunks_exact_mut(width).enumerate() {
                     let start = match &positions {
                         Some(positions) => positions[first + row] * half,
-                        None => (first + row) * half % self.turns.len(),
+                        None => (first + row) * half % self.angles.len(),
                     };
-                    let turns = &self.turns[start..][..half];
+                    let angles = &self.angles[start..][..half];
                     for head in values[..turned].chunks_exact_mut(size) {
                         let (first, second) = head.split_at_mut(half);
-                        for ((a, b), &[cosine, sine]) in first.iter_mut().zip(second).zip(turns) {
+                        for ((a, b), &[cosine, sine]) in first.iter_mut().zip(second).zip(angles) {
                             let sine = direction * sine;
                             (*a, *b) = (*a * cosine - *b * sine, *b * cosine + *a * sine);
                         }

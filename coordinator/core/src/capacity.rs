@@ -167,7 +167,7 @@ impl Scaler {
         }
     }
 
-    /// The next steps. `listed`: the machines that the hook knows. `waiting`: the line of the queue.
+    /// The next steps. `listed`: the machines that the hook knows. `waiting`: the queue, in its order.
     pub fn decide(
         &mut self,
         listed: &BTreeSet<Name>,

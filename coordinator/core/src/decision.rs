@@ -237,7 +237,7 @@ pub enum Effect {
     },
     /// List the job's checkpoints in the store and delete those that may go by
     /// [`crate::Retention`], read after the commit. May be done late, twice, or in part.
-    Sweep {
+    CollectGarbage {
         /// The job.
         job: Name,
         /// A generation of which no rank runs any more: its incomplete checkpoints may be deleted.

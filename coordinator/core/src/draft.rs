@@ -56,9 +56,9 @@ impl Draft {
         })
     }
 
-    /// Asks for a sweep while ranks may still write.
-    pub(crate) fn sweep_store(&mut self, job: &Name) {
-        self.effect(Effect::Sweep { job: job.clone(), ended: None });
+    /// Asks for a garbage collection while ranks may still write.
+    pub(crate) fn collect_garbage(&mut self, job: &Name) {
+        self.effect(Effect::CollectGarbage { job: job.clone(), ended: None });
     }
 
     pub(crate) fn effect(&mut self, effect: Effect) {

@@ -18,6 +18,7 @@
 mod archive;
 mod backfill;
 mod client;
+mod cycle;
 mod deploy;
 mod engine;
 mod events;
@@ -31,12 +32,11 @@ mod idle;
 mod index;
 mod leave;
 mod ledger;
-mod line;
 mod owners;
-mod pass;
 mod policy;
 mod preempt;
 mod presence;
+mod queue;
 mod reconcile;
 mod regroup;
 mod replicas;
@@ -96,7 +96,7 @@ pub struct Leader {
     /// What is known of the current generation of every workload that has not ended.
     gangs: BTreeMap<Name, Gang>,
     /// Jobs that have ended while some of their ranks may still run.
-    unswept: VecDeque<Workload>,
+    uncollected: VecDeque<Workload>,
     /// Workloads that were written since the last decision.
     changed: BTreeSet<Name>,
     /// Workloads that are to be looked at.
@@ -117,7 +117,7 @@ pub struct Leader {
     numbers: u64,
     /// How many ranks elastic jobs give up because others wait for their slots.
     gives: BTreeMap<Name, u32>,
-    turns: line::Turns,
+    queue_state: queue::QueueState,
     /// The quotas and budgets of projects.
     terms: BTreeMap<String, shares::Terms>,
     /// A project was written since they were read.
@@ -151,7 +151,7 @@ impl Leader {
             moments: BTreeMap::new(),
             sessions: BTreeMap::new(),
             gangs,
-            unswept: VecDeque::new(),
+            uncollected: VecDeque::new(),
             changed: BTreeSet::new(),
             due: BTreeSet::new(),
             starting,
@@ -162,7 +162,7 @@ impl Leader {
             misled: None,
             numbers: 0,
             gives: BTreeMap::new(),
-            turns: line::Turns::default(),
+            queue_state: queue::QueueState::default(),
             terms: shares::terms(records),
             has_old_terms: false,
             lacking: BTreeSet::new(),
@@ -342,7 +342,7 @@ impl Leader {
         }
         if reach >= Reach::Slots || draft.has_writes() {
             self.kill_unneeded(draft, (reach != Reach::Cluster).then_some(&looked_at));
-            self.sweep_left(draft);
+            self.collect_left(draft);
         }
     }
 

@@ -120,7 +120,7 @@ impl Retention {
     }
 
     /// Whether a checkpoint in the store can be deleted. `is_complete`: it has a manifest. `ended`: a generation
-    /// whose ranks have all ended (see [`crate::Effect::Sweep`]).
+    /// whose ranks have all ended (see [`crate::Effect::CollectGarbage`]).
     pub fn may_go(
         &self,
         step: Step,

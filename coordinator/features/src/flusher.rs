@@ -67,7 +67,7 @@ impl Flusher {
                     self.checkpoint = checkpoint;
                     lock(&session.tail).batches.pop_front();
                     self.progress.send_if_modified(|it| it.problem.take().is_some());
-                    if let Err(error) = self.sweep().await {
+                    if let Err(error) = self.collect_garbage().await {
                         warn!(%error, "cannot delete old objects of a feature group");
                     }
                 }
@@ -164,7 +164,7 @@ impl Flusher {
     }
 
     /// Deletes what neither the checkpoint nor a later one needs.
-    async fn sweep(&self) -> Result<()> {
+    async fn collect_garbage(&self) -> Result<()> {
         let Checkpoint { position, parts, fences, .. } = &self.checkpoint;
         let mut needed: HashSet<String> = parts.iter().map(|(key, _)| key.clone()).collect();
         needed.extend(fences.iter().map(|fence| self.journal.key(STEPS, *fence)));

@@ -19,8 +19,8 @@ use coordinator_core::rights::{Action, Rights};
 use coordinator_core::{Records, Refusal};
 use tonic::Status;
 
-use crate::audit::{AuditLog, Witness};
-use crate::flight::{FlightDesk, WantedStacks};
+use crate::audit::{AuditLog, AuditRecorder};
+use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::index::Index;
 use crate::leader::cost;
 use crate::leader::leadership::Leadership;
@@ -39,10 +39,10 @@ pub type Validate = Arc<dyn Fn(&JobSpec) -> Result<(), String> + Send + Sync>;
 pub(crate) struct Commands {
     pub(crate) raft: RaftHandle,
     pub(crate) index: Index,
-    pub(crate) desk: Arc<FlightDesk>,
+    pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) validate: Validate,
     pub(crate) audit_log: AuditLog,
-    pub(crate) witness: Witness,
+    pub(crate) audit_recorder: AuditRecorder,
 }
 
 impl Commands {
@@ -90,7 +90,7 @@ impl Commands {
                 return reply(self.index.page(&self.raft, &query).await);
             }
             Command::Audit { request } => {
-                self.witness.hurry().await;
+                self.audit_recorder.hurry().await;
                 return reply(to_json(&self.audit_log.page(&leadership, request).await?));
             }
             Command::Demand { source, demands } => {
@@ -199,7 +199,7 @@ impl Commands {
     ) -> Result<pb::ExecuteReply, Status> {
         let job = find_job(&self.raft.records(), name)?;
         let stacks = if stacks { WantedStacks::Live } else { WantedStacks::Kept };
-        reply(to_json(&self.desk.report(leadership, &job, generation, stacks).await?))
+        reply(to_json(&self.flight_logs.report(leadership, &job, generation, stacks).await?))
     }
 }
 

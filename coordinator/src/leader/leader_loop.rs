@@ -64,11 +64,11 @@ impl LeaderLoop {
     }
 
     /// One term; `None` at shutdown.
-    async fn lead(&self, office: String, shutdown: &CancellationToken) -> Option<TermEnded> {
+    async fn lead(&self, epoch: String, shutdown: &CancellationToken) -> Option<TermEnded> {
         let (inputs, mut queue) = mpsc::channel(INPUTS_MAX);
         let over = CancellationToken::new();
-        let TermOptions { desk, raft, sweeps, .. } = &self.options;
-        let (journal, appends) = Journal::new(desk.store.clone(), raft.clone());
+        let TermOptions { flight_logs, raft, is_active, .. } = &self.options;
+        let (journal, appends) = Journal::new(flight_logs.store.clone(), raft.clone());
         let (mut options, reader) = (self.options.clone(), raft.clone());
         let records = move || reader.records();
         let (has_peers, mut members) = (raft.members().has_peers(), raft.watch_members());
@@ -80,14 +80,14 @@ impl LeaderLoop {
         let begun = tokio::select! {
             biased;
             () = shutdown.cancelled() => return None,
-            begun = Term::begin(options, leadership.clone(), office) => begun,
+            begun = Term::begin(options, leadership.clone(), epoch) => begun,
         };
         let mut term = match begun {
             Ok(term) => term,
             Err(ended) => return Some(ended),
         };
-        journal::start(&leadership, appends, *sweeps, has_peers);
-        if *sweeps {
+        journal::start(&leadership, appends, *is_active, has_peers);
+        if *is_active {
             leadership.features.open_all();
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());
             tokio::spawn(over.clone().run_until_cancelled_owned(cleanup));

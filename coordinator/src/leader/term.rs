@@ -38,12 +38,12 @@ use tracing::{debug, info, warn};
 
 use crate::archive::Archiver;
 use crate::audit::{Appender, Attempt, AuditLog};
-use crate::flight::{FlightDesk, WantedStacks};
+use crate::flight::{FlightLogCollector, WantedStacks};
 use crate::leader::adopt::find_unrecorded;
+use crate::leader::epoch::{begin_epoch, tie};
+use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
-use crate::leader::office::{take_office, tie};
 use crate::leader::secrets::GangSecrets;
-use crate::leader::sweep::Sweeper;
 use crate::leader::tasks::{Tasks, Works};
 use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
 use crate::rpc::reply::{get, listed, to_json};
@@ -60,7 +60,7 @@ const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE < PROPOSALS_MAX);
 /// A leader that has read no messages for this long was paused. It reads none while a commit is that slow.
 const AWAY: Duration = Duration::from_millis(500);
 
-/// Why a term of office ended.
+/// Why a leader epoch ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TermEnded {
     #[error("another coordinator leads now")]
@@ -115,11 +115,11 @@ pub(crate) struct TermOptions {
     pub(crate) leader: coordinator_core::LeaderOptions,
     pub(crate) node: api::NodeId,
     pub(crate) raft: RaftHandle,
-    pub(crate) sweeper: Sweeper,
+    pub(crate) gc: GarbageCollector,
     pub(crate) archiver: Archiver,
-    /// Whether a new leader repeats the sweeps of the former one.
-    pub(crate) sweeps: bool,
-    pub(crate) desk: Arc<FlightDesk>,
+    /// Whether a new leader repeats the garbage collection of the former one.
+    pub(crate) is_active: bool,
+    pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) works: Works,
     pub(crate) audit: api::audit::Sink,
     pub(crate) audit_log: AuditLog,
@@ -161,7 +161,7 @@ pub(crate) struct Term {
     /// The queue of this term, for the results of effects.
     leadership: Leadership,
     /// The unique name of this term, with which the request ids of its transactions begin.
-    office: String,
+    epoch: String,
 }
 
 impl Term {
@@ -169,11 +169,11 @@ impl Term {
     pub(crate) async fn begin(
         options: TermOptions,
         leadership: Leadership,
-        office: String,
+        epoch: String,
     ) -> Result<Self, TermEnded> {
         let status = options.raft.watch_status();
         let raft_term = status.borrow().term;
-        let mut records = take_office(&options.raft, &office).await?;
+        let mut records = begin_epoch(&options.raft, &epoch).await?;
         let checked = options.archiver.loader.check(records.head(), true).await;
         checked.map_err(|error| coordinator_core::Unavailable(error.to_string()))?;
         let migrated = migrate(&records).map_err(|error| TermEnded::Unreadable(error.to_string()));
@@ -196,8 +196,8 @@ impl Term {
         if let Some(cause) = leader.unreadable() {
             return Err(TermEnded::Unreadable(cause.to_owned()));
         }
-        if options.sweeps {
-            options.sweeper.take_over();
+        if options.is_active {
+            options.gc.take_over();
             options.audit_log.lead(leadership.clone());
             tokio::spawn(options.archiver.clone().run(leadership.clone()));
         }
@@ -218,7 +218,7 @@ impl Term {
             last_reason: String::new(),
             options,
             leadership,
-            office,
+            epoch,
         })
     }
 
@@ -423,7 +423,7 @@ impl Term {
         if is_new && let Err(status) = self.appender.check(&self.records, &command) {
             return self.reply(reply, Err(status)).map(|()| false);
         }
-        if let Command::Witness { events } = &command {
+        if let Command::RecordAudit { events } = &command {
             if is_new {
                 let writes = self.appender.append(&self.records, events);
                 self.commit(Transaction { writes, ..Transaction::default() }, Some(request_id))?;
@@ -525,7 +525,7 @@ impl Term {
         request_id: Option<String>,
     ) -> Result<(), TermEnded> {
         self.transactions += 1;
-        let own = || format!("{}-{}", self.office, self.transactions);
+        let own = || format!("{}-{}", self.epoch, self.transactions);
         transaction.request_id = request_id.unwrap_or_else(own);
         tie(&self.records, &mut transaction);
         let index = self.records.applied() + 1;
@@ -552,8 +552,8 @@ impl Term {
             }
             Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
             Effect::Diagnose { job, generation } => self.diagnose(job, generation),
-            Effect::Sweep { job, ended } => self.options.sweeper.ask(job, ended),
-            Effect::Delete { workload, model } => self.options.sweeper.delete(workload, model),
+            Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
+            Effect::Delete { workload, model } => self.options.gc.delete(workload, model),
             Effect::StartTask { ticket, owner, task } => {
                 self.tasks.start(self.leadership.clone(), ticket, owner, task);
             }
@@ -596,10 +596,11 @@ impl Term {
         let Ok(Some((_, record))) = records.read::<JobRecord>(KIND_JOB, job.as_str()) else {
             return;
         };
-        let (desk, leadership) = (Arc::clone(&self.options.desk), self.leadership.clone());
+        let (flight_logs, leadership) =
+            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
         tokio::spawn(async move {
             let (suspect, mut text) =
-                match desk.report(&leadership, &record, None, WantedStacks::None).await {
+                match flight_logs.report(&leadership, &record, None, WantedStacks::None).await {
                     Ok(report) => {
                         let suspect = suspect(&report.findings);
                         let text = evidence(&report.findings, suspect).map(ToString::to_string);
@@ -611,7 +612,7 @@ impl Term {
             // The rank is killed after this.
             let dumps = match suspect {
                 None => Ok(Vec::new()),
-                only => desk.ask_stacks(&leadership, &job, generation, only, true).await,
+                only => flight_logs.ask_stacks(&leadership, &job, generation, only, true).await,
             };
             let dumps = dumps.unwrap_or_default();
             if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
@@ -624,9 +625,10 @@ impl Term {
     }
 
     fn adopt(&self, job: Name, generation: Generation, after: Option<Step>) {
-        let (desk, leadership) = (Arc::clone(&self.options.desk), self.leadership.clone());
+        let (flight_logs, leadership) =
+            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
         tokio::spawn(async move {
-            let found = find_unrecorded(&desk.store, &job, generation, after).await;
+            let found = find_unrecorded(&flight_logs.store, &job, generation, after).await;
             let facts = found.unwrap_or_else(|error| {
                 let text = format!(
                     "the store cannot be searched for newer checkpoints ({error}): training continues \

@@ -25,9 +25,9 @@ use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-use crate::audit::{AuditLog, Witness};
+use crate::audit::{AuditLog, AuditRecorder};
 use crate::coordinator_error::CoordinatorError;
-use crate::flight::FlightDesk;
+use crate::flight::FlightLogCollector;
 use crate::http::HttpAddress;
 use crate::index::Index;
 use crate::leader::commands::{Commands, Validate};
@@ -59,12 +59,12 @@ pub(crate) struct Services {
     pub(crate) validate: Validate,
     pub(crate) audit: api::audit::Sink,
     pub(crate) audit_log: AuditLog,
-    pub(crate) witness: Witness,
+    pub(crate) audit_recorder: AuditRecorder,
     pub(crate) index: Index,
     pub(crate) leaderships: Leaderships,
     pub(crate) peers: Arc<Peers>,
     pub(crate) logs: LogSources,
-    pub(crate) desk: Arc<FlightDesk>,
+    pub(crate) flight_logs: Arc<FlightLogCollector>,
     pub(crate) raft: RaftService,
     pub(crate) http: HttpAddress,
     /// The routes of the HTTP port. Workers pass on to them what their programs send to MLflow's API.
@@ -79,7 +79,7 @@ impl Services {
         listener: TcpListener,
         shutdown: CancellationToken,
     ) -> Result<JoinHandle<()>, CoordinatorError> {
-        let questions = Arc::clone(&self.desk.questions);
+        let questions = Arc::clone(&self.flight_logs.questions);
         let sessions = SessionService {
             cluster_id: self.cluster_id,
             token: self.token.clone(),
@@ -110,10 +110,10 @@ impl Services {
             commands: Commands {
                 raft,
                 index: self.index,
-                desk: self.desk,
+                flight_logs: self.flight_logs,
                 validate: self.validate,
                 audit_log: self.audit_log,
-                witness: self.witness,
+                audit_recorder: self.audit_recorder,
             },
             logs: self.logs,
             http: self.http,

@@ -56,7 +56,7 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
         token: Secret::new(TOKEN),
         validate: std::sync::Arc::new(|_| Ok(())),
         listener: None,
-        sweeps: true,
+        is_active: true,
         fronts: Default::default(),
         works: Default::default(),
     };

@@ -18,7 +18,7 @@ async fn a_full_journal_refuses_points_and_a_damaged_one_warns_of_its_loss() {
     group.stop_all().await;
     // This one never flushes.
     let mut options = group.options(1, None);
-    options.sweeps = false;
+    options.is_active = false;
     let mut handle = Coordinator::start(options).expect("starts");
     guard("ready", handle.ready()).await.expect("ready");
     group.coordinators.insert(1, handle);

@@ -134,7 +134,7 @@ async fn the_source_of_an_archived_command_stays_for_its_rerun() {
         std::fs::write(file, "").expect("written");
     }
     group.restart(1).await;
-    until("the sweep", || !other.exists()).await;
+    until("the garbage collection", || !other.exists()).await;
     assert!(needed.exists());
     group.stop_all().await;
 }

@@ -269,7 +269,7 @@ impl Embedded {
                 token: token.clone(),
                 validate: Arc::new(validate_job),
                 listener: Some(listener),
-                sweeps: !is_reader,
+                is_active: !is_reader,
             };
             let shutdown = self.coordinators.shutdown.clone();
             let run = async move { Ok(Coordinator::run(options, shutdown).await?) };

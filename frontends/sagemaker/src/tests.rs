@@ -34,7 +34,7 @@ impl Cluster {
             token: Secret::new("token"),
             validate: Arc::new(|_| Ok(())),
             listener: Some(listener),
-            sweeps: false,
+            is_active: false,
             fronts: Default::default(),
             works: Default::default(),
         })

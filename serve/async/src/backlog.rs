@@ -108,7 +108,7 @@ impl Backlog {
     }
 
     /// Looks at the time. `is_stopped`: the endpoint is gone.
-    pub(crate) fn sweep(&mut self, now_ms: u64, is_stopped: bool) {
+    pub(crate) fn expire(&mut self, now_ms: u64, is_stopped: bool) {
         self.waiting
             .extend(self.postponed.extract_if(.., |_, until| *until <= now_ms).map(|it| it.0));
         self.loads.retain(|_, load| load.running > 0 || load.rests_until > now_ms);
@@ -214,7 +214,7 @@ mod tests {
                 if now % 1_000 == 0 {
                     backlog.listed(&listing);
                     listing = ids.iter().copied().filter(|id| !ends.contains_key(id)).collect();
-                    backlog.sweep(now, false);
+                    backlog.expire(now, false);
                 }
                 while let Some(step) = backlog.next(&variants, limit, now) {
                     match step {
@@ -261,7 +261,7 @@ mod tests {
         let (mut backlog, ids) = (Backlog::default(), [1, 2].map(|time| Id::new(time, 60, 0)));
         backlog.listed(&ids);
         assert!(matches!(backlog.next(&[variant(1.0, 1..2)], 1, 5), Some(Step::Send { .. })));
-        backlog.sweep(6, true);
+        backlog.expire(6, true);
         assert_eq!(backlog.next(&[], 1, 6), Some(Step::Fail(ids[1], Cause::Stopped)));
         assert_eq!((backlog.next(&[], 1, 6), backlog.oldest()), (None, Some(ids[0])));
     }

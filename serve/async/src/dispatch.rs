@@ -29,7 +29,7 @@ pub const ORDER_PATH: &str = "/queued";
 /// How often the records are read.
 const TICK: Duration = Duration::from_millis(100);
 /// How often requests expire, and the autoscaler is told.
-const SWEEP: Duration = Duration::from_secs(1);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the backlog becomes points.
 const MEASURE: Duration = Duration::from_secs(10);
 /// Coordinators may take requests for so long after a change of the endpoint. Later ones are found by the next scan.
@@ -90,7 +90,7 @@ async fn dispatch(
     let (mut backlog, mut events) = (Backlog::default(), JoinSet::new());
     let (mut accepted, mut ticks) = (ACCEPTED.subscribe(), interval(TICK));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut known, mut swept, mut takes) = (Known::default(), Instant::now(), Instant::now());
+    let (mut known, mut expired_at, mut takes) = (Known::default(), Instant::now(), Instant::now());
     let (mut expired, mut is_listed, mut reported) = (0, false, None::<Instant>);
     events.spawn(list(queue.clone(), Duration::ZERO));
     loop {
@@ -103,9 +103,9 @@ async fn dispatch(
                 if known.endpoint.as_ref().is_some_and(|it| it.settings.is_some()) {
                     takes = Instant::now();
                 }
-                if swept.elapsed() >= SWEEP {
-                    backlog.sweep(now_ms(), is_stopped);
-                    swept = Instant::now();
+                if expired_at.elapsed() >= EXPIRY_INTERVAL {
+                    backlog.expire(now_ms(), is_stopped);
+                    expired_at = Instant::now();
                 }
             }
             // A listing finds those that are missed here.
@@ -188,9 +188,9 @@ async fn send(shared: Arc<Shared>, replica: SocketAddr, order: Order) -> Event {
     };
     // A replica that is paused keeps its connections.
     let abandoned = async {
-        sleep(SWEEP).await;
+        sleep(EXPIRY_INTERVAL).await;
         while is_ready() {
-            sleep(SWEEP).await;
+            sleep(EXPIRY_INTERVAL).await;
         }
         sleep(shared.drain).await;
     };
@@ -264,7 +264,7 @@ async fn fail(queue: Queue, id: Id, cause: Cause, version: u64) -> Event {
 async fn demand(leader: &dyn Leader, queue: &Queue, mut figures: watch::Receiver<Option<Figures>>) {
     let mut told = 0;
     loop {
-        let _ = timeout(SWEEP, figures.changed()).await;
+        let _ = timeout(EXPIRY_INTERVAL, figures.changed()).await;
         let size = figures.borrow_and_update().unwrap_or_default().size;
         if size + told > 0
             && let Ok(Known { endpoint: Some(endpoint), .. }) = owner(leader, &queue.folder)

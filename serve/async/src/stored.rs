@@ -274,7 +274,7 @@ mod tests {
             let open = queue.list().await.expect("listed");
             assert_eq!((open.requests.len(), open.notices.contains(&ticket.id)), (0, place < 2));
 
-            queue.store().delete(&queue.done(ticket.id)).await.expect("swept");
+            queue.store().delete(&queue.done(ticket.id)).await.expect("deleted");
             let counts = queue.conclude(&ticket, &outcomes[(place + 2) % 3], true).await;
             assert!(counts == Ok(false) && results(&folder, number) == expected);
         }

@@ -25,7 +25,7 @@ use crate::load::Loads;
 use crate::meter::Meter;
 use crate::refusal::{refuse, retry_later};
 use crate::shadow::Shadows;
-use crate::turns::Turns;
+use crate::spread::Spread;
 
 /// How often a request tries again while all replicas are busy or pause.
 const POLL: Duration = Duration::from_millis(50);
@@ -45,7 +45,7 @@ pub(crate) struct Endpoints {
     pub(crate) loads: Loads,
     pub(crate) demands: Demands,
     /// Chooses the variant of the next request.
-    pub(crate) turns: Turns,
+    pub(crate) spread: Spread,
     pub(crate) caller: Caller,
     pub(crate) shadows: Arc<Shadows>,
     pub(crate) meter: Meter,
@@ -160,7 +160,7 @@ async fn invoke(
     Path(name): Path<String>,
     request: Request,
 ) -> Response {
-    let (begun, point) = (Instant::now(), endpoints.turns.next(&name));
+    let (begun, point) = (Instant::now(), endpoints.spread.next(&name));
     let noted = |mut answer: Response, choice: Choice<'_>| {
         let meant = || endpoints.directory.workload_id(&name, choice);
         endpoints.meter.answered(&mut answer, begun.elapsed(), meant);
@@ -213,7 +213,7 @@ async fn models(
 ) -> Response {
     let (head, name) = (request.into_parts().0, parts.first().map_or("", String::as_str));
     let question = Question::new(Method::GET, at_replica(&head.uri), head.headers, Bytes::new());
-    endpoints.ask(name, &question, endpoints.turns.next(""), endpoints.wait).await
+    endpoints.ask(name, &question, endpoints.spread.next(""), endpoints.wait).await
 }
 
 async fn ping(
@@ -224,7 +224,7 @@ async fn ping(
     let headers = request.into_parts().0.headers;
     let question = Question::new(Method::GET, "/ping".into(), headers, Bytes::new());
     // Pings must not take the turns of invocations.
-    let point = endpoints.turns.next("");
+    let point = endpoints.spread.next("");
     endpoints.ask(&name, &question, point, PING_WAIT.min(endpoints.wait)).await
 }
 

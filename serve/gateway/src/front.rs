@@ -28,8 +28,8 @@ use crate::meter::{Meter, Report};
 use crate::prometheus::{Collector, Responses};
 use crate::refusal::{openai_errors, refuse};
 use crate::shadow::Shadows;
+use crate::spread::Spread;
 use crate::tls::front_tls;
-use crate::turns::Turns;
 
 /// Connections of callers at the same time. See also `REQUESTS_MAX` in `load`.
 const CONNECTIONS_MAX: usize = 384;
@@ -151,7 +151,7 @@ impl Gateway {
             demands: directory.demands(),
             directory,
             loads: Loads::default(),
-            turns: Turns::default(),
+            spread: Spread::default(),
             caller: Caller::new(&tls)?,
             intake: Intake::new(serve.body_max.0, serve.queue_bytes.0),
             wait: section.wait.0,

@@ -25,8 +25,8 @@ mod relay;
 mod request_id;
 mod scrape;
 mod shadow;
+mod spread;
 mod tls;
-mod turns;
 
 pub use access::{Shown, Trusted, bearer, drop_sessions, unauthorized};
 pub use api::protocol::tls::TlsError;

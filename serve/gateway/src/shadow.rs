@@ -22,7 +22,7 @@ use crate::directory::Shadow;
 use crate::forward::{Caller, Failure, Question};
 use crate::load::Loads;
 use crate::meter::Meter;
-use crate::turns::Turns;
+use crate::spread::Spread;
 
 /// Copies that run at the same time. One with a larger body counts once for each MiB.
 const COPIES_MAX: usize = 128;
@@ -35,7 +35,7 @@ pub(crate) struct Shadows {
     loads: Loads,
     room: Arc<Semaphore>,
     /// Chooses the requests that are copied.
-    turns: Turns,
+    spread: Spread,
     meter: Meter,
 }
 
@@ -48,7 +48,13 @@ pub(crate) struct Copy {
 impl Shadows {
     pub(crate) fn new(tls: &TlsSection, meter: Meter) -> Result<Arc<Self>, TlsError> {
         let (caller, room) = (Caller::new(tls)?, Arc::new(Semaphore::new(COPIES_MAX)));
-        Ok(Arc::new(Self { caller, loads: Loads::default(), room, turns: Turns::default(), meter }))
+        Ok(Arc::new(Self {
+            caller,
+            loads: Loads::default(),
+            room,
+            spread: Spread::default(),
+            meter,
+        }))
     }
 
     /// Sends a copy of a request with so many bytes, if it is in the share of the shadow.
@@ -58,7 +64,7 @@ impl Shadows {
         question: &Question,
         bytes: usize,
     ) -> Option<Copy> {
-        if self.turns.next(&shadow.workload) >= shadow.share {
+        if self.spread.next(&shadow.workload) >= shadow.share {
             return None;
         }
         let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(1 + (bytes >> 20) as u32)

@@ -230,7 +230,7 @@ fn random_requests_get_what_they_get_alone_and_leak_no_page() {
         let touched = bench.backend.cache.len();
         assert!(touched <= if shares { pages.max(window.div_ceil(PAGE_TOKENS)) } else { 0 });
         let load = bench.scheduler.load();
-        assert!(load.put_back > 0 || pages > 14 || window < PAGE_TOKENS, "{seed}: {load:?}");
+        assert!(load.preemptions > 0 || pages > 14 || window < PAGE_TOKENS, "{seed}: {load:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use cuda::{Gpu, Grid, Source};
 use super::{Case, buffer, tensor};
 use crate::attention::Heads;
 use crate::fused::FusedOp;
-use crate::rotary::{Turns, rotary};
+use crate::rotary::{RotaryAngles, rotary};
 use crate::sequences::Sequences;
 
 pub(super) const SOURCE: Source = cuda::source!("rotary.cu");
@@ -15,22 +15,22 @@ pub(super) const SOURCE: Source = cuda::source!("rotary.cu");
 pub(crate) struct Rotary {
     pub gpu: Gpu,
     pub heads: Heads,
-    pub turns: Turns,
+    pub angles: RotaryAngles,
 }
 
 impl Rotary {
     /// `direction` is 1, or -1 to turn back.
     #[rustfmt::skip]
     fn turn(&self, packed: &FlexTensor, direction: f32) -> FlexTensor {
-        let Self { gpu, heads, turns } = self;
+        let Self { gpu, heads, angles } = self;
         let (packed, width, half) = (buffer(*gpu, packed), heads.packed(), heads.size / 2);
         let (out, rows, pairs) = (gpu.unwritten(packed.len()), packed.len() / width, width / 2);
         let turned = (heads.queries + heads.keys) * half;
-        let sequences = turns.sequences();
-        let positions = sequences.map_or(turns.len() / half, Sequences::longest);
+        let sequences = angles.sequences();
+        let positions = sequences.map_or(angles.len() / half, Sequences::longest);
         let of_rows = sequences.and_then(|sequences| sequences.on(*gpu)).map(|all| all.positions);
         gpu.launch(&SOURCE, "rotary", Grid::new(rows, pairs.next_multiple_of(32).min(256)), &[
-            &out, &packed, &turns.on(*gpu), &of_rows, &positions, &pairs, &turned, &half, &direction,
+            &out, &packed, &angles.on(*gpu), &of_rows, &positions, &pairs, &turned, &half, &direction,
         ]);
         tensor(&[rows, width], out)
     }
@@ -52,13 +52,14 @@ pub(super) fn cases() -> Vec<Case> {
     let case = |([queries, keys, size], lengths): ([usize; 3], &[usize])| {
         let (heads, half, positions) = (Heads { queries, keys, size }, size / 2, 5);
         let angles = (0..(3 + positions) * half).map(|index| 0.37 * index as f32);
-        let turns: Turns = angles.map(|angle| [angle.cos(), angle.sin()]).collect();
-        let (turns, shape) = (turns.view(3 * half..turns.len()), [2 * positions, heads.packed()]);
-        let turns = turns.restarting(&Sequences::of_lengths(lengths.iter().copied()));
+        let angles: RotaryAngles = angles.map(|angle| [angle.cos(), angle.sin()]).collect();
+        let (angles, shape) =
+            (angles.view(3 * half..angles.len()), [2 * positions, heads.packed()]);
+        let angles = angles.restarting(&Sequences::of_lengths(lengths.iter().copied()));
         let name =
             format!("rotary angles, {queries}:{keys} heads of {size}, {lengths:?} positions");
         Case::new(name, &[shape[0] * shape[1]], move |inputs| {
-            rotary(inputs[0].clone().reshape(shape), heads, turns.clone())
+            rotary(inputs[0].clone().reshape(shape), heads, angles.clone())
         })
     };
     [([3, 1, 6], &[5, 5][..]), ([4, 2, 80], &[5, 5]), ([3, 1, 6], &[3, 5, 2])].map(case).into()

@@ -4,7 +4,7 @@ use burn::tensor::module::conv2d;
 use burn::tensor::ops::ConvOptions;
 use burn::tensor::{Bool, Int, Tensor, TensorData, activation};
 use ops::{
-    Activation, Convolution, GROUP_NORM_EPSILON, GroupNorm, Heads, LAYER_NORM_EPSILON, Turns,
+    Activation, Convolution, GROUP_NORM_EPSILON, GroupNorm, Heads, LAYER_NORM_EPSILON, RotaryAngles,
 };
 
 pub(super) fn linear(
@@ -38,11 +38,11 @@ pub(super) fn rms_norm(x: Tensor<2>, weight: Tensor<1>, epsilon: f32) -> Tensor<
     x / (mean_square + epsilon).sqrt() * weight.unsqueeze()
 }
 
-pub(super) fn rotary(packed: Tensor<2>, heads: Heads, turns: &Turns) -> Tensor<2> {
+pub(super) fn rotary(packed: Tensor<2>, heads: Heads, angles: &RotaryAngles) -> Tensor<2> {
     let ([rows, width], half) = (packed.dims(), heads.size / 2);
-    let positions = turns.len() / half;
+    let positions = angles.len() / half;
     let part = |i: usize| {
-        let values: Vec<f32> = turns.iter().map(|turn| turn[i]).collect();
+        let values: Vec<f32> = angles.iter().map(|turn| turn[i]).collect();
         let data = TensorData::new(values, [1, positions, 1, half]);
         Tensor::<4>::from_data(data, &packed.device())
     };

@@ -7,10 +7,10 @@ use burn::tensor::{Device, Int, Tensor};
 use half::bf16;
 use ops::testing::{check_threads, noise};
 use ops::{
-    Activation, Convolution, Factor, GroupNorm, Heads, Matrix, Plus, Sequences, TensorGroup, Turns,
-    causal_attention, convolution, cross_entropy, embedding, group_norm, head_norms, layer_norm,
-    linear, linear_transposed, product, rms_norm, rotary, round_factors, tensor_from_slice,
-    tensor_into_vec,
+    Activation, Convolution, Factor, GroupNorm, Heads, Matrix, Plus, RotaryAngles, Sequences,
+    TensorGroup, causal_attention, convolution, cross_entropy, embedding, group_norm, head_norms,
+    layer_norm, linear, linear_transposed, product, rms_norm, rotary, round_factors,
+    tensor_from_slice, tensor_into_vec,
 };
 
 /// Runs both forms on leaves of the given lengths and compares. `shape` turns the leaves and a
@@ -166,21 +166,21 @@ fn the_division_of_a_product_changes_no_bit() {
 #[test]
 fn rotary_is_exact_and_keeps_the_distance() {
     let heads = Heads { queries: 4, keys: 2, size: 6 };
-    let turns = |positions: std::ops::Range<usize>| -> Turns {
+    let angles = |positions: std::ops::Range<usize>| -> RotaryAngles {
         let angles = positions.flat_map(|t| [1.0, 0.3, 0.05].map(|speed| speed * t as f32));
         angles.map(|angle| [angle.cos(), angle.sin()]).collect()
     };
     compare(&[2 * 5 * heads.packed()], |leaves, fused| {
         let packed = leaves[0].clone().reshape([2 * 5, heads.packed()]);
         if fused {
-            return rotary(packed, heads, turns(0..5));
+            return rotary(packed, heads, angles(0..5));
         }
-        composed::rotary(packed, heads, &turns(0..5))
+        composed::rotary(packed, heads, &angles(0..5))
     });
     let packed = tensor_from_slice(&noise("packed", 5 * heads.packed()), &Device::flex());
     let attended = |from| {
         let packed = packed.clone().reshape([5, heads.packed()]);
-        let turned = rotary(packed, heads, turns(from..from + 5));
+        let turned = rotary(packed, heads, angles(from..from + 5));
         tensor_into_vec(causal_attention(turned, &Sequences::even(1, 5), heads))
     };
     let (near, far) = (attended(0), attended(100));

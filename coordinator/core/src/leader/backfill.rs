@@ -1,4 +1,4 @@
-//! What a workload may use while one before it in the line waits for room. Without quotas, only other hosts than
+//! What a workload may use while one before it in the queue waits for room. Without quotas, only other hosts than
 //! those that the first has named. With quotas:
 //!
 //! - What the first cannot use, in whatever order the others end: other hosts, or the processors beside its GPUs.
@@ -20,7 +20,7 @@ use crate::decision::Millis;
 /// Time limits do not count the start of a workload, nor its last checkpoint.
 const MARGIN_MS: u64 = 120_000;
 
-/// A workload that is first in line for its hosts, and has no room.
+/// A workload that is first in the queue for its hosts, and has no room.
 pub(super) struct Head<'a> {
     pub(super) workload: &'a Workload,
     asks: Asks,

@@ -150,7 +150,7 @@ impl Leader {
             | Command::List { .. }
             | Command::Query(_)
             | Command::Audit { .. }
-            | Command::Witness { .. }
+            | Command::RecordAudit { .. }
             | Command::Whoami
             | Command::Seal { .. }
             | Command::Workers
@@ -496,7 +496,7 @@ impl Leader {
         let checkpoints = records.list(KIND_CHECKPOINT, &prefix);
         checkpoints.for_each(|(key, _)| draft.delete(key));
         draft.delete(workload.key());
-        self.unswept.retain(|other| other.id != workload.id);
+        self.uncollected.retain(|other| other.id != workload.id);
         draft.effect(Effect::Delete { workload: workload.id.clone(), model: None });
         draft.decided(format!("deleted `{}` with its checkpoints and logs", workload.id));
     }

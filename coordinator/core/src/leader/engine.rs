@@ -40,7 +40,7 @@ impl Leader {
         let status = &record.status;
         draft.decided(format!("`{}` {}: {}", record.id, status.phase, status.reason));
         let workload = self.put_quietly(draft, record);
-        self.sweep_if_over(draft, &workload);
+        self.collect_if_over(draft, &workload);
         workload
     }
 

@@ -8,10 +8,10 @@ use api::resources::TaskResources;
 use api::spec::limit::Limit;
 
 use super::Leader;
+use super::cycle::{Cycle, Step, what_it_needs};
 use super::index::Workload;
-use super::line::Entry;
-use super::pass::{Pass, Step, what_it_needs};
 use super::preempt::called;
+use super::queue::Entry;
 use super::room::{self, Asks};
 use super::shares::over_quota;
 use super::wait::used_ms;
@@ -19,10 +19,10 @@ use crate::decision::Millis;
 use crate::text::count;
 
 impl Leader {
-    /// The line, and what the projects use.
+    /// The queue, and what the projects use.
     pub fn queue(&self, now: Millis) -> QueueView {
-        let usage = self.usage_for_line();
-        let mut pass = Pass::new(self, usage.as_ref());
+        let usage = self.usage_for_queue();
+        let mut cycle = Cycle::new(self, usage.as_ref());
         let mut waiting = Vec::new();
         let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
             let Asks { cpus, memory, gpus, hosts } = workload.asks();
@@ -42,38 +42,38 @@ impl Leader {
                 reason,
             });
         };
-        for entry in self.line(usage.as_ref(), usize::MAX, now) {
-            let why = self.why(&mut pass, &entry, now);
+        for entry in self.ordered_queue(usage.as_ref(), usize::MAX, now) {
+            let why = self.why(&mut cycle, &entry, now);
             add(entry.workload, entry.workload.tasks().0, why);
         }
         let served = self.index.active().filter(|it| it.spec.kind() == KIND_REPLICAS);
         for endpoint in served.filter(|it| !it.is_ending()) {
             let missing = endpoint.tasks().1.saturating_sub(endpoint.gang().len() as u32);
             if missing > 0 {
-                add(endpoint, missing, self.why_no_replica(&pass, endpoint, missing));
+                add(endpoint, missing, self.why_no_replica(&cycle, endpoint, missing));
             }
         }
         QueueView { projects: self.shares(&waiting), waiting }
     }
 
-    fn why<'a>(&self, pass: &mut Pass<'a>, entry: &Entry<'a>, now: Millis) -> (Cause, String) {
+    fn why<'a>(&self, cycle: &mut Cycle<'a>, entry: &Entry<'a>, now: Millis) -> (Cause, String) {
         let workload = entry.workload;
         if entry.is_barred() {
             let (cause, text) = entry.bar(self);
             let first = entry.behind.map(|first| format!("; `{}` is before it", first.name));
             return (cause, text + &first.unwrap_or_default());
         }
-        let waits = match pass.step(entry, now) {
+        let waits = match cycle.step(entry, now) {
             Step::Start(..) => return (Cause::Soon, "it is about to start".into()),
             Step::Preempt(_) => return (Cause::Soon, "others are being preempted for it".into()),
             Step::Wait(waits) => Some(waits),
             Step::Behind => self.is_unready(workload, now).or_else(|| {
-                let is_large = pass.rooms.is_empty() || !pass.shapes.could_run(self, workload);
-                is_large.then(|| pass.is_out_of_reach(workload, now)).flatten()
+                let is_large = cycle.rooms.is_empty() || !cycle.shapes.could_run(self, workload);
+                is_large.then(|| cycle.is_out_of_reach(workload, now)).flatten()
             }),
         };
         let behind = || {
-            let first = pass.before(workload).map(|first| called(first, workload));
+            let first = cycle.before(workload).map(|first| called(first, workload));
             let first = first.unwrap_or_else(|| "another workload".into());
             (Cause::Capacity, format!("{}; {first} is first in line", what_it_needs(workload)))
         };
@@ -82,12 +82,12 @@ impl Leader {
 
     fn why_no_replica(
         &self,
-        pass: &Pass<'_>,
+        cycle: &Cycle<'_>,
         endpoint: &Workload,
         missing: u32,
     ) -> (Cause, String) {
         let asks = endpoint.asks();
-        let has_room = pass.rooms.values().any(|room| room.fits(&asks) > 0);
+        let has_room = cycle.rooms.values().any(|room| room.fits(&asks) > 0);
         // While some may start and have no room, more workers would help.
         if self.allowance(endpoint) < if has_room { missing } else { 1 } {
             (Cause::Quota, over_quota(endpoint, self.quota(endpoint.project())))

@@ -382,7 +382,7 @@ impl Leader {
         draft.publish(name, JobEvent::Checkpoint(fact));
         if !surplus.is_empty() {
             surplus.into_iter().for_each(|key| draft.delete(key));
-            draft.sweep_store(name);
+            draft.collect_garbage(name);
         }
     }
 
@@ -470,7 +470,7 @@ impl Leader {
             draft.publish(name, JobEvent::Checkpoint(fact));
         }
         surplus.into_iter().for_each(|key| draft.delete(key));
-        draft.sweep_store(name);
+        draft.collect_garbage(name);
         if let Some(text) = text {
             draft.note(name, generation, None, text);
         }

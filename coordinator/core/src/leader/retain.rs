@@ -2,7 +2,7 @@
 //! generation has ended, when the job ends, and once more when its last rank has ended.
 //!
 //! Which ones may be deleted is decided in `retention.rs`, at the time of the deletion. If a leader is lost
-//! before its deletions are done, the job's next sweep makes up for it.
+//! before its deletions are done, the job's next collection makes up for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,13 +21,13 @@ use crate::transaction::RecordKey;
 
 /// Ended jobs whose last ranks are waited for, the newest. Of one that is forgotten, an incomplete checkpoint
 /// stays in the store until the job is resumed.
-const UNSWEPT_MAX: usize = 256;
+const UNCOLLECTED_MAX: usize = 256;
 
 impl Leader {
-    /// The job is about to be recorded. If it has ended its store is swept, and again when its last ranks have
+    /// The job is about to be recorded. If it has ended its garbage is collected, and again when its last ranks have
     /// ended.
-    pub(super) fn sweep_if_over(&mut self, draft: &mut Draft, job: &Workload) {
-        self.unswept.retain(|other| other.id != job.id);
+    pub(super) fn collect_if_over(&mut self, draft: &mut Draft, job: &Workload) {
+        self.uncollected.retain(|other| other.id != job.id);
         // Nothing was ever written for a job that was never placed.
         let was_placed = job.generation() > Generation(0);
         if job.job().is_none() || !job.phase().is_terminal() || !was_placed {
@@ -35,22 +35,22 @@ impl Leader {
         }
         if has_left(&self.workers, job) {
             let ended = Some(job.generation());
-            return draft.effect(Effect::Sweep { job: job.id.clone(), ended });
+            return draft.effect(Effect::CollectGarbage { job: job.id.clone(), ended });
         }
-        draft.sweep_store(&job.id);
-        self.unswept.push_back(job.clone());
-        if self.unswept.len() > UNSWEPT_MAX {
-            self.unswept.pop_front();
+        draft.collect_garbage(&job.id);
+        self.uncollected.push_back(job.clone());
+        if self.uncollected.len() > UNCOLLECTED_MAX {
+            self.uncollected.pop_front();
         }
     }
 
-    /// Sweeps the stores of ended jobs whose last rank has ended meanwhile.
-    pub(super) fn sweep_left(&mut self, draft: &mut Draft) {
-        self.unswept.retain(|job| {
+    /// Collects the garbage of ended jobs whose last rank has ended meanwhile.
+    pub(super) fn collect_left(&mut self, draft: &mut Draft) {
+        self.uncollected.retain(|job| {
             let has_left = has_left(&self.workers, job);
             if has_left {
                 let ended = Some(job.generation());
-                draft.effect(Effect::Sweep { job: job.id.clone(), ended });
+                draft.effect(Effect::CollectGarbage { job: job.id.clone(), ended });
             }
             !has_left
         });

@@ -1,6 +1,6 @@
 //! Which workload runs next and where. A gang is placed whole or not at all.
 //!
-//! `line.rs` orders the queue, and `pass.rs` finds what each workload can do. While the first in line waits for room, the
+//! `queue.rs` orders the queue, and `cycle.rs` finds what each workload can do. While the first in the queue waits for room, the
 //! others get only what `backfill.rs` leaves them: otherwise many small ones could keep a large one waiting for ever. One
 //! that needs more than the cluster has, not counting the slots of endpoints, cannot run however long the others wait, so
 //! they go first.
@@ -12,10 +12,10 @@ use api::queue::Cause;
 use api::records::{Phase, Placement, Wait};
 
 use super::Leader;
+use super::cycle::{Cycle, Step};
 use super::index::Workload;
-use super::line::Entry;
-use super::pass::{Pass, Step};
 use super::preempt::Victim;
+use super::queue::Entry;
 use super::room;
 use crate::decision::Millis;
 use crate::draft::Draft;
@@ -75,11 +75,11 @@ enum Change {
     Wait(Wait),
 }
 
-/// What a look at the line has found.
+/// What a scheduling cycle has found.
 #[derive(Default)]
 struct Found {
     change: Option<(Workload, Change)>,
-    /// Those that are first in line for their hosts.
+    /// Those that are first in the queue for their hosts.
     heads: Vec<Workload>,
     /// Those that wait for the tasks of their former generation.
     clearing: Vec<Name>,
@@ -102,19 +102,21 @@ impl Leader {
         self.starting = self.unstarted().map(|(workload, _)| workload.id.clone()).collect();
         let is_queued =
             |id: &Name| self.index.get(id).is_some_and(|it| it.phase() == Phase::Queued);
-        self.turns.promised.retain(is_queued);
-        self.turns.first.retain(|_, id| is_queued(id));
+        self.queue_state.promised.retain(is_queued);
+        self.queue_state.first.retain(|_, id| is_queued(id));
         if self.index.queue().next().is_none() {
-            return self.turns.barred.clear();
+            return self.queue_state.barred.clear();
         }
         let found = self.look(draft, now, if whole { usize::MAX } else { FRONT });
         self.gives = found.gives;
-        let turns = &mut self.turns;
-        turns.promised.retain(|id| !found.disappointed.contains(id));
-        turns.first.extend(found.heads.iter().map(|it| (it.project().to_owned(), it.id.clone())));
+        let queue_state = &mut self.queue_state;
+        queue_state.promised.retain(|id| !found.disappointed.contains(id));
+        queue_state
+            .first
+            .extend(found.heads.iter().map(|it| (it.project().to_owned(), it.id.clone())));
         match whole {
-            true => turns.barred = found.barred,
-            false => turns.barred.retain(|project| found.barred.contains(project)),
+            true => queue_state.barred = found.barred,
+            false => queue_state.barred.retain(|project| found.barred.contains(project)),
         }
         for id in &found.clearing {
             if let Some(gang) = self.gangs.get_mut(id) {
@@ -131,7 +133,7 @@ impl Leader {
                 self.begin(draft, &workload, gang, overtook, now);
             }
             Change::Preempt(victim) => {
-                self.turns.promised.insert(workload.id.clone());
+                self.queue_state.promised.insert(workload.id.clone());
                 self.preempt(draft, victim);
             }
             Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar, now),
@@ -139,13 +141,13 @@ impl Leader {
         }
     }
 
-    /// Goes along the line until something is to be written.
+    /// Goes along the queue until something is to be written.
     fn look(&self, draft: &mut Draft, now: Millis, most: usize) -> Found {
-        let usage = self.usage_for_line();
-        let line = self.line(usage.as_ref(), most, now);
-        let (mut pass, mut found) = (Pass::new(self, usage.as_ref()), Found::default());
+        let usage = self.usage_for_queue();
+        let queue = self.ordered_queue(usage.as_ref(), most, now);
+        let (mut cycle, mut found) = (Cycle::new(self, usage.as_ref()), Found::default());
         let mut told = BTreeSet::new();
-        for entry in &line {
+        for entry in &queue {
             let workload = entry.workload;
             let (mut lacks_room, mut reason) = (workload.gang().is_empty(), None);
             // That workloads wait for those before them is not recorded: there may be thousands.
@@ -153,7 +155,7 @@ impl Leader {
                 reason = (lacks_room && told.insert(workload.project())).then(|| entry.bar(self));
                 None
             } else {
-                match pass.step(entry, now) {
+                match cycle.step(entry, now) {
                     Step::Start(gang, overtook) => Some(Change::Begin(gang, overtook)),
                     Step::Preempt(victim) => Some(Change::Preempt(victim)),
                     Step::Wait(waits) => {
@@ -170,13 +172,13 @@ impl Leader {
                     }
                 }
             };
-            if change.is_none() && lacks_room && self.turns.promised.contains(&workload.id) {
+            if change.is_none() && lacks_room && self.queue_state.promised.contains(&workload.id) {
                 found.disappointed.push(workload.id.clone());
             }
             let give_up = || {
                 (lacks_room && self.has_waited_enough(workload, now)).then(|| {
                     let bar = entry.is_barred().then(|| entry.bar(self).1);
-                    Change::GiveUp(room::fits(&pass.rooms, &workload.asks()), bar)
+                    Change::GiveUp(room::fits(&cycle.rooms, &workload.asks()), bar)
                 })
             };
             let wait = reason.map(|(cause, reason)| Wait { cause, reason });
@@ -189,14 +191,14 @@ impl Leader {
         }
         if !self.terms.is_empty() {
             let project = |entry: &Entry<'_>| entry.workload.project().to_owned();
-            let barred = line.iter().filter(|entry| entry.is_barred());
+            let barred = queue.iter().filter(|entry| entry.is_barred());
             found.barred = barred.map(project).collect();
-            for entry in line.iter().filter(|entry| !entry.is_barred()) {
+            for entry in queue.iter().filter(|entry| !entry.is_barred()) {
                 found.barred.remove(entry.workload.project());
             }
         }
-        found.heads = pass.heads.iter().map(|head| head.workload.clone()).collect();
-        Found { gives: pass.gives, ..found }
+        found.heads = cycle.heads.iter().map(|head| head.workload.clone()).collect();
+        Found { gives: cycle.gives, ..found }
     }
 
     /// Whether the time that a new leader gives workers to connect is over.

@@ -161,12 +161,12 @@ impl Workload {
             || self.is_group() && status.model.is_some()
     }
 
-    /// Whether it has started while the other one was before it in the line.
+    /// Whether it has started while the other one was before it in the queue.
     pub(super) fn has_overtaken(&self, other: &Self) -> bool {
         self.status.overtook.contains(&other.digest())
     }
 
-    /// Whether it makes room for the other one, as far as their places in the line matter.
+    /// Whether it makes room for the other one, as far as their places in the queue matter.
     pub(super) fn yields_to(&self, other: &Self) -> bool {
         let (own, theirs) = (self.priority(), other.priority());
         (own < theirs || own == theirs && self.has_overtaken(other)) && self.is_preemptible()

@@ -168,7 +168,8 @@ impl Leader {
     /// Whether workloads wait for slots: then running gangs take no more. A workload that could not run even if
     /// all slots except those of endpoints were free does not count, nor one that waits for a quota or a budget.
     pub(super) fn has_queue(&self) -> bool {
-        let open = self.index.queues().filter(|(project, _)| !self.turns.barred.contains(*project));
+        let open =
+            self.index.queues().filter(|(project, _)| !self.queue_state.barred.contains(*project));
         open.flat_map(|(_, queue)| queue)
             .any(|workload| workload.tasks().0 <= self.fit_beside_endpoints(&workload.asks()))
     }

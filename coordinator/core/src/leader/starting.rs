@@ -224,7 +224,7 @@ impl Leader {
         });
         if job.generation() > Generation(1) {
             // The ranks of the generation before have stopped writing. What they left incomplete needs room.
-            draft.sweep_store(&job.id);
+            draft.collect_garbage(&job.id);
         }
         if must_stop {
             self.repeat_stop(draft, &job);

@@ -184,7 +184,7 @@ impl Leader {
                 );
                 draft.note(&name, generation, None, text);
                 self.change(draft, &job, |status| status.gang.clear());
-                draft.sweep_store(&name);
+                draft.collect_garbage(&name);
             }
             Some(_) => {}
         }

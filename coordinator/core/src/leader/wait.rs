@@ -12,9 +12,9 @@ use api::spec::limit::{Limit, Resumed};
 use api::units::Span;
 
 use super::Leader;
+use super::cycle::what_it_needs;
 use super::engine::leave_gang;
 use super::index::Workload;
-use super::pass::what_it_needs;
 use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::text::count;

@@ -205,7 +205,7 @@ impl Leader {
         let wait = waits_for.map(|_| Wait { cause: Cause::Soon, reason: reason.clone() });
         if wait.is_some() {
             // What is no longer needed may fill the store.
-            draft.sweep_store(&job.id);
+            draft.collect_garbage(&job.id);
         }
         self.change(draft, &job, |status| (status.reason, status.wait) = (reason, wait));
         true

@@ -32,7 +32,7 @@ impl Rights {
             Ok::<_, Refusal>(self.project().to_owned())
         };
         match command {
-            Command::Measure { .. } | Command::Demand { .. } | Command::Witness { .. }
+            Command::Measure { .. } | Command::Demand { .. } | Command::RecordAudit { .. }
                 if self.are_roles_on && self.caller.proof != Proof::Token =>
             {
                 Err(Denied::because("only coordinators send this command").into())

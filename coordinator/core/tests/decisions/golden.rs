@@ -875,9 +875,9 @@ impl Stage {
             Effect::Diagnose { job, generation } => {
                 format!("lay the flight logs of {job} {generation} side by side")
             }
-            Effect::Sweep { job, ended } => {
+            Effect::CollectGarbage { job, ended } => {
                 let ended = ended.map(|ended| format!(", {ended} has ended")).unwrap_or_default();
-                format!("sweep the store of {job}{ended}")
+                format!("collect the garbage of {job}{ended}")
             }
             Effect::Delete { workload, model } => match model {
                 Some(key) => format!("delete {key} of {workload}"),

@@ -69,7 +69,7 @@ fn random_histories_keep_the_invariants_and_come_to_rest() {
             ("checkpoints", HISTORIES),
             ("leaders", HISTORIES / 2),
             ("endpoints", HISTORIES / 4),
-            ("swept", HISTORIES),
+            ("collected", HISTORIES),
             ("evicted", HISTORIES),
             ("tombstones", HISTORIES / 10),
             ("leaves", HISTORIES / 2),
@@ -246,8 +246,8 @@ struct History {
     searches: VecDeque<(Name, Generation, Option<TrainStep>)>,
     /// Gangs whose flight logs the leader wants to see.
     diagnoses: VecDeque<(Name, Generation)>,
-    /// Sweeps of the store that were asked for, with the records of that time.
-    sweeps: VecDeque<(Name, Option<Generation>, Records)>,
+    /// Collections of the store that were asked for, with the records of that time.
+    collections: VecDeque<(Name, Option<Generation>, Records)>,
     /// In the store: job, generation, step, and whether it is complete.
     stored: Vec<(Name, Generation, u64, bool)>,
     seen: Seen,
@@ -265,7 +265,7 @@ fn play(seed: u64) -> History {
         sessions: 0,
         searches: VecDeque::new(),
         diagnoses: VecDeque::new(),
-        sweeps: VecDeque::new(),
+        collections: VecDeque::new(),
         stored: Vec::new(),
         seen: Seen::default(),
     };
@@ -350,7 +350,7 @@ impl History {
             40..43 => self.accident(),
             43..45 => self.search_answers(),
             45..46 => self.diagnosis(),
-            46..50 => self.sweep(),
+            46..50 => self.collect_garbage(),
             50..70 => self.progress(),
             _ => {
                 let worker = self.pick();
@@ -736,21 +736,21 @@ impl History {
         self.feed(Input::Adopted { job, generation, facts });
     }
 
-    /// A sweep of the store, by the records of now or, of a leader that was cut off, by old ones.
-    /// What is recorded must be there whatever was swept.
-    fn sweep(&mut self) {
-        let Some((job, ended, old)) = self.sweeps.pop_front() else { return };
+    /// A collection of the store, by the records of now or, of a leader that was cut off, by old ones.
+    /// What is recorded must be there whatever was collected.
+    fn collect_garbage(&mut self) {
+        let Some((job, ended, old)) = self.collections.pop_front() else { return };
         let records = if self.below(2) == 0 { &old } else { &self.shell.records };
         let retention = Retention::of(records, &job).expect("readable").expect("a job");
         let before = self.stored.len();
         self.stored.retain(|(name, generation, step, is_complete)| {
             *name != job || !retention.may_go(TrainStep(*step), *generation, *is_complete, ended)
         });
-        self.seen.add("swept", (before - self.stored.len()) as u64);
+        self.seen.add("collected", (before - self.stored.len()) as u64);
         for (key, _) in self.shell.records.list(KIND_CHECKPOINT, "") {
             let record = self.shell.records.read::<CheckpointRecord>(KIND_CHECKPOINT, &key.id);
             let CheckpointRecord { job, fact, .. } = record.expect("readable").expect("a record").1;
-            assert!(self.is_stored(&job, &fact), "{key} was swept away");
+            assert!(self.is_stored(&job, &fact), "{key} was collected");
         }
     }
 
@@ -973,8 +973,8 @@ impl History {
                 Effect::Adopt { job, generation, after } => {
                     self.searches.push_back((job, generation, after));
                 }
-                Effect::Sweep { job, ended } => {
-                    self.sweeps.push_back((job, ended, self.shell.records.clone()));
+                Effect::CollectGarbage { job, ended } => {
+                    self.collections.push_back((job, ended, self.shell.records.clone()));
                 }
                 Effect::Diagnose { job, generation } => {
                     self.diagnoses.push_back((job, generation));
@@ -1159,7 +1159,7 @@ impl History {
             }
             self.search_answers();
             self.diagnosis();
-            self.sweep();
+            self.collect_garbage();
             for _ in 0..10 {
                 self.progress();
             }

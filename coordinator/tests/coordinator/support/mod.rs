@@ -116,7 +116,7 @@ impl Group {
                 "transformer" => Ok(()),
                 other => Err(format!("unknown algorithm `{other}`")),
             }),
-            sweeps: true,
+            is_active: true,
             works: Default::default(),
             listener,
             fronts: Default::default(),

@@ -145,5 +145,5 @@ pub async fn renew_key(global: &Global) -> Result<()> {
          you can remove the former key from the hosts"
     );
     output::result(global, &renewal, &text);
-    Ok(client.execute(&Command::Witness { events }).await?)
+    Ok(client.execute(&Command::RecordAudit { events }).await?)
 }

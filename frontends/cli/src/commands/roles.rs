@@ -68,8 +68,15 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
     let shutdown = stop_on_signal()?;
     let (fronts, works) = fronts::start(&config, &config.coordinator.addresses(), &token)?;
     let validate = Arc::new(validate_job);
-    let options =
-        CoordinatorOptions { config, token, validate, listener: None, sweeps: true, fronts, works };
+    let options = CoordinatorOptions {
+        config,
+        token,
+        validate,
+        listener: None,
+        is_active: true,
+        fronts,
+        works,
+    };
     Ok(Coordinator::run(options, shutdown).await?)
 }
 

@@ -36,7 +36,7 @@ fn is_secret(text: &str) -> bool {
 
 /// Whether the command line writes such a key. The folders of the leader's imports have names that can be guessed.
 fn is_writable(key: &str, this_week: u64) -> bool {
-    // The sweep would never come to a later week.
+    // The garbage collection would never come to a later week.
     let is_week = |week: &str| week.parse().is_ok_and(|week: u64| week <= this_week + 1);
     match Vec::from_iter(key.split('/'))[..] {
         ["source", week, "content", name] => is_week(week) && is_hash(name),

@@ -10,7 +10,7 @@ use crate::transformer::adapter::{Dense, LayerAdapter};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::Family;
 use data::BlockInput;
-use ops::{Activation, Heads, LowRank, Mode, TensorGroup, Turns};
+use ops::{Activation, Heads, LowRank, Mode, RotaryAngles, TensorGroup};
 
 /// Weight and bias of a dense layer or norm.
 type Part<'a> = (&'a Tensor<1>, Option<&'a Tensor<1>>);
@@ -91,11 +91,11 @@ impl<'a> LayerParams<'a> {
     pub(super) fn forward(
         &self,
         x: Tensor<2>,
-        turns: Option<&Turns>,
+        angles: Option<&RotaryAngles>,
         attend: impl FnOnce(Tensor<2>) -> Tensor<2>,
         dropped: impl Fn(Tensor<2>, &str) -> Tensor<2>,
     ) -> Tensor<2> {
-        let attended = attend(self.queries_keys_values(x.clone(), turns));
+        let attended = attend(self.queries_keys_values(x.clone(), angles));
         let updates = self.updates(Dense::Output, &self.attention_group);
         let attended = leave(attended, self.output, updates, &self.attention_group);
         let x = ops::add(x, dropped(attended, "attention"));
@@ -103,8 +103,8 @@ impl<'a> LayerParams<'a> {
         ops::add(x, dropped(mlp, "mlp"))
     }
 
-    /// Queries, keys and values of every row, turned by `turns` if there are any.
-    fn queries_keys_values(&self, x: Tensor<2>, turns: Option<&Turns>) -> Tensor<2> {
+    /// Queries, keys and values of every row, turned by `angles` if there are any.
+    fn queries_keys_values(&self, x: Tensor<2>, angles: Option<&RotaryAngles>) -> Tensor<2> {
         let normed = norm(self.architecture.family, x, self.attention_norm);
         let normed = ops::enter_group(normed, &self.attention_group);
         let updates = self.updates(Dense::Qkv, &self.attention_group);
@@ -116,9 +116,9 @@ impl<'a> LayerParams<'a> {
                 ops::head_norms(packed, self.heads(), weights, epsilon, &self.attention_group)
             }
         };
-        match turns {
+        match angles {
             None => packed,
-            Some(turns) => ops::rotary(packed, self.heads(), turns.clone()),
+            Some(angles) => ops::rotary(packed, self.heads(), angles.clone()),
         }
     }
 
@@ -225,13 +225,13 @@ pub(super) fn layer(
         }
         let heads = params.heads();
         let sequences = context.sequences(batch, sequence);
-        let turns = architecture.family.turns(heads.size, 0..sequences.longest());
-        let turns = turns.map(|turns| turns.restarting(&sequences));
+        let angles = architecture.family.angles(heads.size, 0..sequences.longest());
+        let angles = angles.map(|angles| angles.restarting(&sequences));
         let dropped =
             |x, branch: &str| ops::dropout(x, dropout, &format!("layers.{index}.{branch}"), *mode);
         let x = x.reshape([batch * sequence, width]);
         let attend = |packed| ops::causal_attention(packed, &sequences, heads);
-        params.forward(x, turns.as_ref(), attend, dropped).reshape([batch, features])
+        params.forward(x, angles.as_ref(), attend, dropped).reshape([batch, features])
     })
 }
 

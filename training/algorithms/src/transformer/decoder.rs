@@ -65,7 +65,7 @@ impl Decoder {
     fn read(&mut self, piece: &Piece<'_>) {
         let (architecture, rows) = (self.architecture, piece.tokens.len());
         let heads = architecture.attention();
-        let turns = architecture.family.turns(heads.size, piece.position..piece.position + rows);
+        let angles = architecture.family.angles(heads.size, piece.position..piece.position + rows);
         let (mut x, alone) = (self.embed(piece), TensorGroup::alone());
         let caches = self.caches.entry(piece.sequence).or_default();
         if piece.position == 0 {
@@ -79,7 +79,7 @@ impl Decoder {
                 params = params.with(layer, tensors, Mode::Evaluate);
             }
             let attended = |packed| cache.attend(packed, heads);
-            x = params.forward(x, turns.as_ref(), attended, |branch, _| branch);
+            x = params.forward(x, angles.as_ref(), attended, |branch, _| branch);
         }
         if piece.logits > 0 {
             let last = x.narrow(0, rows - piece.logits, piece.logits);

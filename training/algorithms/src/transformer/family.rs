@@ -6,10 +6,10 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use ops::Turns;
+use ops::RotaryAngles;
 
-/// The turns of the first positions, for the last model and size of a head. All layers and steps need the same.
-static TURNS: Mutex<Option<((Llama, usize), Turns)>> = Mutex::new(None);
+/// The angles of the first positions, for the last model and size of a head. All layers and steps need the same.
+static ANGLES: Mutex<Option<((Llama, usize), RotaryAngles)>> = Mutex::new(None);
 
 /// Two ways to build a layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -91,20 +91,20 @@ impl Family {
 
     /// How far the queries and keys at some positions are turned, if the positions are rotary. `size`
     /// is that of a head.
-    pub(super) fn turns(self, size: usize, positions: Range<usize>) -> Option<Turns> {
+    pub(super) fn angles(self, size: usize, positions: Range<usize>) -> Option<RotaryAngles> {
         let Self::Llama(llama) = self else { return None };
         let wanted = positions.start * (size / 2)..positions.end * (size / 2);
-        let mut kept = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.take_if(|(key, turns)| *key != (llama, size) || turns.len() < wanted.end);
+        let mut kept = ANGLES.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.take_if(|(key, angles)| *key != (llama, size) || angles.len() < wanted.end);
         // A text grows token by token, and its table by doubling.
-        let compute = || ((llama, size), llama.turns(size, positions.end.next_power_of_two()));
+        let compute = || ((llama, size), llama.angles(size, positions.end.next_power_of_two()));
         Some(kept.get_or_insert_with(compute).1.view(wanted))
     }
 }
 
 impl Llama {
-    /// The turns of the first positions.
-    fn turns(&self, size: usize, positions: usize) -> Turns {
+    /// The angles of the first positions.
+    fn angles(&self, size: usize, positions: usize) -> RotaryAngles {
         let speeds = self.speeds(size);
         let turn = |position: usize| {
             let angle = move |&speed: &f32| f64::from(speed * position as f32);

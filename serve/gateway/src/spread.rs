@@ -9,15 +9,15 @@ const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 /// Names come from callers, so they share a fixed number of counters.
 const COUNTERS: usize = 4_096;
 
-pub(crate) struct Turns(Vec<AtomicU64>);
+pub(crate) struct Spread(Vec<AtomicU64>);
 
-impl Default for Turns {
+impl Default for Spread {
     fn default() -> Self {
         Self((0..COUNTERS).map(|_| AtomicU64::new(0)).collect())
     }
 }
 
-impl Turns {
+impl Spread {
     /// The number of the next request for this name: at least 0, and below 1.
     pub(crate) fn next(&self, name: &str) -> f64 {
         let place = BuildHasherDefault::<DefaultHasher>::default().hash_one(name) as usize;
@@ -32,11 +32,11 @@ mod tests {
 
     #[test]
     fn a_share_is_met_in_any_stretch_whatever_other_endpoints_get() {
-        let turns = Turns::default();
+        let spread = Spread::default();
         for stretch in 0..200 {
             let is_in_share = |request: &u32| {
-                (0..request % 7 + stretch % 3).for_each(|_| _ = turns.next("other"));
-                turns.next("digits") >= 0.9
+                (0..request % 7 + stretch % 3).for_each(|_| _ = spread.next("other"));
+                spread.next("digits") >= 0.9
             };
             let count = (0..1_000).filter(is_in_share).count();
             assert!((97..=103).contains(&count), "{count}");

@@ -8,15 +8,15 @@ use coordinator_core::{Outcome, Precondition, RecordKey, Records, Transaction, W
 
 use crate::raft_node::{ProposeError, RaftHandle};
 
-/// Kind of the two records.
-const KIND_OFFICE: &str = "office";
+/// Kind of the two records, as releases have stored it.
+const KIND_EPOCH: &str = "office";
 /// Id of the record with the leader's name.
 const LEADER: &str = "leader";
 /// Id of the record that every transaction writes.
 const LAST: &str = "last";
 
 /// Starts a term with a unique name. Returns the records, which contain everything of earlier terms.
-pub(crate) async fn take_office(raft: &RaftHandle, name: &str) -> Result<Records, ProposeError> {
+pub(crate) async fn begin_epoch(raft: &RaftHandle, name: &str) -> Result<Records, ProposeError> {
     let json = format!("\"{name}\"").into_bytes();
     let transaction = Transaction {
         request_id: name.to_owned(),
@@ -25,7 +25,7 @@ pub(crate) async fn take_office(raft: &RaftHandle, name: &str) -> Result<Records
     };
     let outcome = raft.begin(&transaction)?.await.unwrap_or(Err(ProposeError::Stopped))?;
     let records = Records::clone(&raft.records());
-    let is_ours = records.get(KIND_OFFICE, LEADER).is_some_and(|found| *found.json == *json);
+    let is_ours = records.get(KIND_EPOCH, LEADER).is_some_and(|found| *found.json == *json);
     if outcome != Outcome::Committed || !is_ours {
         // Another leader has started a term since.
         return Err(ProposeError::NotLeader { leader: None });
@@ -35,16 +35,16 @@ pub(crate) async fn take_office(raft: &RaftHandle, name: &str) -> Result<Records
 
 /// Adds the preconditions to a transaction. `records` contain all earlier ones.
 pub(crate) fn tie(records: &Records, transaction: &mut Transaction) {
-    let as_it_is = |id| match records.get(KIND_OFFICE, id) {
-        Some(found) => Precondition::VersionIs(RecordKey::new(KIND_OFFICE, id), found.version),
-        None => Precondition::Absent(RecordKey::new(KIND_OFFICE, id)),
+    let as_it_is = |id| match records.get(KIND_EPOCH, id) {
+        Some(found) => Precondition::VersionIs(RecordKey::new(KIND_EPOCH, id), found.version),
+        None => Precondition::Absent(RecordKey::new(KIND_EPOCH, id)),
     };
     transaction.preconditions = vec![as_it_is(LEADER), as_it_is(LAST)];
     transaction.writes.push(put(LAST, b"null".to_vec()));
 }
 
 fn put(id: &str, json: Vec<u8>) -> Write {
-    Write::Put { key: RecordKey::new(KIND_OFFICE, id), json }
+    Write::Put { key: RecordKey::new(KIND_EPOCH, id), json }
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ mod tests {
             decided
         };
         let wait = Duration::from_secs(60);
-        let mut records = take_office(&raft, "first").await.expect("takes office");
+        let mut records = begin_epoch(&raft, "first").await.expect("a new epoch");
         for id in ["a", "b"] {
             let decided = decide(&mut records, id);
             assert_eq!(raft.propose(decided, wait).await, Ok(Outcome::Committed));
@@ -87,7 +87,7 @@ mod tests {
         let next = raft.propose(decide(&mut records, "c"), wait).await;
         assert!(matches!(next, Ok(Outcome::Conflict { .. })), "{next:?}");
 
-        let mut newer = take_office(&raft, "second").await.expect("takes office");
+        let mut newer = begin_epoch(&raft, "second").await.expect("a new epoch");
         assert!(newer.get("job", "b").is_some(), "the changes of the earlier term are there");
         let late = raft.propose(decide(&mut records, "d"), wait).await;
         assert!(matches!(late, Ok(Outcome::Conflict { .. })), "{late:?}");

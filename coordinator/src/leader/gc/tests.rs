@@ -1,4 +1,4 @@
-//! What a sweep leaves in a real folder, and when it runs.
+//! What a collection leaves in a real folder, and when it runs.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -126,11 +126,11 @@ fn as_written(root: &Path, mut records: Records) -> Records {
     records
 }
 
-async fn sweep(folder: &Path, records: Records, ended: Option<u64>) {
+async fn collect_garbage(folder: &Path, records: Records, ended: Option<u64>) {
     let records = Arc::new(as_written(folder, records));
-    let sweeper = Sweeper::new(store(folder), move || Arc::clone(&records));
-    sweeper.ask(job(), ended.map(Generation));
-    sweeper.finish(GUARD).await;
+    let gc = GarbageCollector::new(store(folder), move || Arc::clone(&records));
+    gc.ask(job(), ended.map(Generation));
+    gc.finish(GUARD).await;
 }
 
 /// Step, generation, whether it has a manifest. Recorded are 20 of g2 and 30 of g3, the current
@@ -175,7 +175,7 @@ async fn only_what_nobody_needs_is_deleted() {
             place(folder.path(), &job(), step, generation, is_complete);
         }
         let records = records(&job(), phase, 3, has_gang, &[(20, 2), (30, 3)]);
-        sweep(folder.path(), records, ended).await;
+        collect_garbage(folder.path(), records, ended).await;
         let stays = FOLDERS.into_iter().filter(|(_, _, _, stays)| stays.contains(letter));
         let expected: Vec<(u64, u64)> = stays.map(|(step, by, _, _)| (step, by)).collect();
         assert_eq!(left(folder.path(), &job()), expected, "situation {letter}");
@@ -212,13 +212,13 @@ async fn a_shard_stays_as_long_as_a_checkpoint_that_stays_refers_to_it() {
     }
     let running = |recorded: &[(u64, u64)]| records(&job(), Phase::Running, 3, true, recorded);
     // As if the steps between had been recorded and dropped; keep is 3.
-    sweep(root, running(&[(31, 3), (32, 3), (33, 3)]), None).await;
+    collect_garbage(root, running(&[(31, 3), (32, 3), (33, 3)]), None).await;
     assert_eq!(shards(root), [10, 20, 40]);
     // What is not there to be deleted again is no error, and 10 is waited for.
-    sweep(root, running(&[(32, 3), (33, 3), (40, 3)]), None).await;
+    collect_garbage(root, running(&[(32, 3), (33, 3), (40, 3)]), None).await;
     assert_eq!(shards(root), [10, 20, 40]);
     place_referring(root, 50, &[]);
-    sweep(root, running(&[(41, 3), (42, 3), (50, 3)]), None).await;
+    collect_garbage(root, running(&[(41, 3), (42, 3), (50, 3)]), None).await;
     assert_eq!(left(root, &job()), [(50, 3)]);
 }
 
@@ -231,7 +231,7 @@ async fn while_a_manifest_that_stays_cannot_be_read_nothing_is_deleted() {
     let newer = root.join(keys::manifest(&job(), Step(40), Generation(3)));
     std::fs::write(newer, r#"{"version": 4, "somewhere": "else"}"#).expect("written");
     let recorded = [(38, 3), (39, 3), (40, 3)];
-    sweep(root, records(&job(), Phase::Running, 3, true, &recorded), None).await;
+    collect_garbage(root, records(&job(), Phase::Running, 3, true, &recorded), None).await;
     assert_eq!(shards(root), [10, 40]);
 }
 
@@ -246,24 +246,24 @@ async fn while_a_recorded_manifest_reads_otherwise_nothing_is_deleted() {
     let records = Arc::new(records);
     let manifest = root.join(keys::manifest(&job(), Step(40), Generation(3)));
     let whole = std::fs::read(&manifest).expect("reads");
-    let sweeper = Sweeper::new(store(root), move || Arc::clone(&records));
+    let gc = GarbageCollector::new(store(root), move || Arc::clone(&records));
     // Neither garbage nor a manifest of something else tells what the one that is recorded needs.
     for other in ["garbage", r#"{ "version": 3, "shards": [] }"#] {
         std::fs::write(&manifest, other).expect("written");
-        let refused = sweeper.0.sweep(&job(), None).await.expect_err("it is another");
+        let refused = gc.0.collect_garbage(&job(), None).await.expect_err("it is another");
         assert!(refused.to_string().contains("not the manifest that was recorded"), "{refused}");
         assert_eq!(shards(root), [10, 40], "{other}");
     }
     // Nothing of what was read wrongly is remembered.
     std::fs::write(&manifest, whole).expect("written");
-    sweeper.0.sweep(&job(), None).await.expect("it reads right");
+    gc.0.collect_garbage(&job(), None).await.expect("it reads right");
     assert_eq!((left(root, &job()), shards(root)), (vec![(10, 3), (40, 3)], vec![10, 40]));
     let gone = root.join(keys::manifest(&job(), Step(10), Generation(3)));
     assert!(!gone.exists(), "what was refused before is made up for");
 }
 
 #[tokio::test]
-async fn what_a_sweep_that_failed_has_read_is_known_to_the_next() {
+async fn what_a_collection_that_failed_has_read_is_known_to_the_next() {
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path();
     place_referring(root, 10, &[]);
@@ -274,11 +274,11 @@ async fn what_a_sweep_that_failed_has_read_is_known_to_the_next() {
     let recorded = [(38, 3), (39, 3), (40, 3)];
     let records = as_written(root, records(&job(), Phase::Running, 3, true, &recorded));
     let records = Arc::new(records);
-    let sweeper = Sweeper::new(store(root), move || Arc::clone(&records));
-    sweeper.ask(job(), None);
-    sweeper.finish(GUARD).await;
+    let gc = GarbageCollector::new(store(root), move || Arc::clone(&records));
+    gc.ask(job(), None);
+    gc.finish(GUARD).await;
     assert_eq!(shards(root), [10, 39, 40]);
-    let known = sweeper.0.references();
+    let known = gc.0.references();
     let shard = keys::shard(&job(), Step(10), Generation(3), Rank(0), "ab");
     assert!(known.get(&job()).is_some_and(|references| references.contains(&shard)));
 }
@@ -305,7 +305,7 @@ async fn without_a_record_that_says_so_nothing_is_deleted() {
         let folder = tempfile::tempdir().expect("a folder");
         place(folder.path(), &job(), 10, 1, true);
         place(folder.path(), &job(), 20, 1, false);
-        sweep(folder.path(), records, None).await;
+        collect_garbage(folder.path(), records, None).await;
         assert_eq!(left(folder.path(), &job()), [(10, 1), (20, 1)], "{what}");
     }
 }
@@ -327,59 +327,64 @@ async fn what_is_damaged_says_nothing_about_what_came_after_the_job_went_back() 
     {
         place(folder.path(), &job(), step, generation, is_whole);
     }
-    sweep(folder.path(), records, Some(4)).await;
+    collect_garbage(folder.path(), records, Some(4)).await;
     assert_eq!(left(folder.path(), &job()), [(20, 2), (50, 4), (60, 3)]);
 }
 
 #[tokio::test]
-async fn what_is_asked_during_a_sweep_is_done_after_it() {
+async fn what_is_asked_during_a_collection_is_done_after_it() {
     let folder = tempfile::tempdir().expect("a folder");
     place(folder.path(), &job(), 35, 3, false);
     let records = Arc::new(records(&job(), Phase::Failed, 3, true, &[]));
-    let (asks, looks) = (Arc::new(OnceLock::<Sweeper>::new()), Arc::new(AtomicUsize::new(0)));
-    let sweeper = Sweeper::new(store(folder.path()), {
+    let (asks, looks) =
+        (Arc::new(OnceLock::<GarbageCollector>::new()), Arc::new(AtomicUsize::new(0)));
+    let gc = GarbageCollector::new(store(folder.path()), {
         let (asks, looks) = (Arc::clone(&asks), Arc::clone(&looks));
         move || {
-            // In the middle of the first sweep, which began without knowing it, the last rank ends.
+            // In the middle of the first collection, which began without knowing it, the last rank ends.
             if looks.fetch_add(1, Ordering::SeqCst) == 0 {
-                let sweeper: &Sweeper = asks.wait();
-                (0..3).for_each(|_| sweeper.ask(job(), Some(Generation(3))));
+                let gc: &GarbageCollector = asks.wait();
+                (0..3).for_each(|_| gc.ask(job(), Some(Generation(3))));
             }
             Arc::clone(&records)
         }
     });
-    assert!(asks.set(sweeper.clone()).is_ok());
-    sweeper.ask(job(), None);
-    sweeper.finish(GUARD).await;
+    assert!(asks.set(gc.clone()).is_ok());
+    gc.ask(job(), None);
+    gc.finish(GUARD).await;
     assert_eq!(left(folder.path(), &job()), []);
-    assert_eq!(looks.load(Ordering::SeqCst), 2, "one more sweep, however often it was asked for");
+    assert_eq!(
+        looks.load(Ordering::SeqCst),
+        2,
+        "one more collection, however often it was asked for"
+    );
 }
 
 #[tokio::test]
-async fn a_new_leader_repeats_the_last_sweeps_of_jobs_that_are_over() {
+async fn a_new_leader_repeats_the_last_collections_of_jobs_that_are_over() {
     let folder = tempfile::tempdir().expect("a folder");
     place(folder.path(), &job(), 10, 1, true);
     place(folder.path(), &job(), 20, 1, true);
     let records = records(&job(), Phase::Succeeded, 1, false, &[(20, 1)]);
     let records = Arc::new(as_written(folder.path(), records));
-    let sweeper = Sweeper::new(store(folder.path()), move || Arc::clone(&records));
-    sweeper.take_over();
-    sweeper.finish(GUARD).await;
+    let gc = GarbageCollector::new(store(folder.path()), move || Arc::clone(&records));
+    gc.take_over();
+    gc.finish(GUARD).await;
     assert_eq!(left(folder.path(), &job()), [(20, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sweep_that_hangs_holds_up_nobody_for_longer_than_allowed() {
+async fn a_collection_that_hangs_holds_up_nobody_for_longer_than_allowed() {
     let folder = tempfile::tempdir().expect("a folder");
     place(folder.path(), &job(), 10, 1, true);
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
-    let sweeper = Sweeper::new(store(folder.path()), move || {
+    let gc = GarbageCollector::new(store(folder.path()), move || {
         let _ = released.lock().expect("not poisoned").recv();
         Arc::default()
     });
-    sweeper.ask(job(), None);
-    sweeper.finish(Duration::from_millis(1)).await;
+    gc.ask(job(), None);
+    gc.finish(Duration::from_millis(1)).await;
     drop(release);
     assert_eq!(left(folder.path(), &job()), [(10, 1)]);
 }
@@ -395,7 +400,7 @@ async fn models_of_earlier_generations_are_deleted() {
         std::fs::create_dir_all(file(generation).parent().expect("a folder")).expect("made");
         std::fs::write(file(generation), "weights").expect("written");
     }
-    sweep(folder.path(), records(&job(), Phase::Running, 3, true, &[]), None).await;
+    collect_garbage(folder.path(), records(&job(), Phase::Running, 3, true, &[]), None).await;
     assert_eq!([1, 2, 3].map(|generation| file(generation).exists()), [false, false, true]);
 }
 
@@ -411,12 +416,12 @@ async fn imported_files_stay_while_another_model_has_them() {
     let mut records = Records::default();
     records.apply(1, &Transaction { writes, ..Transaction::default() });
     let (store, records) = (store(folder.path()), Arc::new(records));
-    let sweeper = Sweeper::new(store.clone(), move || Arc::clone(&records));
+    let gc = GarbageCollector::new(store.clone(), move || Arc::clone(&records));
     for key in ["imported/ab", "imported/cd"] {
         store.put(&format!("{key}/model.json"), "{}".into()).await.expect("written");
-        sweeper.delete(job(), Some(key.into()));
+        gc.delete(job(), Some(key.into()));
     }
-    sweeper.finish(Duration::from_secs(60)).await;
+    gc.finish(Duration::from_secs(60)).await;
     let left = store.list("imported").await.expect("listed").into_iter().map(|object| object.key);
     assert_eq!(left.collect::<Vec<_>>(), ["imported/ab/model.json"]);
 }

@@ -23,13 +23,13 @@ type Batch = (String, Vec<Event>);
 
 /// The sender.
 #[derive(Clone)]
-pub(crate) struct Witness {
+pub(crate) struct AuditRecorder {
     sink: Sink,
     forwarder: Forwarder,
     unsent: Arc<Mutex<Option<Batch>>>,
 }
 
-impl Witness {
+impl AuditRecorder {
     pub(crate) fn new(sink: Sink, forwarder: Forwarder) -> Self {
         Self { sink, forwarder, unsent: Arc::default() }
     }
@@ -65,7 +65,7 @@ impl Witness {
             // Events that arrive meanwhile wait, so that a flood takes few transactions.
             let is_last = events.len() < 16 && unsent.is_none();
             *unsent = Some((id.clone(), events.clone()));
-            self.send(id, Command::Witness { events }).await?;
+            self.send(id, Command::RecordAudit { events }).await?;
             *unsent = None;
             if is_last {
                 return Ok(());

@@ -3,7 +3,7 @@
 //! 1. Those for which others are being preempted.
 //! 2. Those that the quota of their project guarantees.
 //! 3. A higher priority before a lower one.
-//! 4. The project that has borrowed least for its weight. A workload that was first in line keeps the turn for its
+//! 4. The project that has borrowed least for its weight. A workload that was first in the queue keeps the turn for its
 //!    project, so that a large one is not displaced each time that a small one ends.
 //! 5. The time of submission.
 
@@ -23,12 +23,12 @@ use crate::decision::Millis;
 /// Shapes of tasks whose room in the whole cluster is remembered. A queue has few.
 const SHAPES_MAX: usize = 32;
 
-/// What the leader remembers about the line. A new leader finds it out again.
+/// What the leader remembers about the queue. A new leader finds it out again.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct QueueState {
     /// Workloads for which others were preempted. Otherwise those could take their room back.
     pub(super) promised: BTreeSet<Name>,
-    /// The workload of each project that was first in line and found no room.
+    /// The workload of each project that was first in the queue and found no room.
     pub(super) first: BTreeMap<String, Name>,
     /// Projects whose queued workloads all wait for their quota or budget.
     pub(super) barred: BTreeSet<String>,
@@ -45,7 +45,7 @@ pub(super) enum Standing<'a> {
     OverBudget(&'a str),
 }
 
-/// A workload in the line.
+/// A workload in the queue.
 #[derive(Debug)]
 pub(super) struct Entry<'a> {
     pub(super) workload: &'a Workload,
@@ -97,7 +97,7 @@ impl Shapes {
 impl Leader {
     /// What runs, if the order or the rights of queued workloads depend on it. They do not for one team that uses no
     /// priorities, and then the leader saves the time.
-    pub(super) fn usage_for_line(&self) -> Option<Usage<'_>> {
+    pub(super) fn usage_for_queue(&self) -> Option<Usage<'_>> {
         let mut firsts = self.index.queues().filter_map(|(_, mut queue)| queue.next());
         let is_plain = firsts.next().is_none_or(|first| self.is_equal_to_all(first.priority()))
             && firsts.next().is_none();
@@ -105,21 +105,21 @@ impl Leader {
     }
 
     /// The first `most` workloads of each project, in their order.
-    pub(super) fn line(
+    pub(super) fn ordered_queue(
         &self,
         usage: Option<&Usage<'_>>,
         most: usize,
         now: Millis,
     ) -> Vec<Entry<'_>> {
-        let (mut line, mut shapes) = (Vec::new(), Shapes::default());
+        let (mut entries, mut shapes) = (Vec::new(), Shapes::default());
         let size = self.workers.values().filter(|worker| !worker.is_lost);
         let size = size.fold(Amount::whole(1, 1), |sum, worker| {
             sum + Amount::whole(worker.slots, worker.resources.gpus.len() as u32)
         });
         for (project, queue) in self.index.queues() {
-            let start = line.len();
+            let start = entries.len();
             let held = self.terms.get(project).and_then(|terms| terms.held.as_deref());
-            line.extend(queue.take(most).map(|workload| {
+            entries.extend(queue.take(most).map(|workload| {
                 // It has not run since it was submitted or resumed.
                 let is_new = workload.status.elapsed_ms == workload.status.elapsed_at_resume_ms
                     && workload.spec.kind() != KIND_REPLICAS;
@@ -133,23 +133,25 @@ impl Leader {
                         && workload.back_off(now).is_none()
                         && shapes.could_run(self, workload)
                 };
-                self.weigh(project, &mut line[start..], usage, size, could_start);
+                self.weigh(project, &mut entries[start..], usage, size, could_start);
             }
         }
-        let is_promised = |entry: &Entry<'_>| self.turns.promised.contains(&entry.workload.id);
+        let is_promised =
+            |entry: &Entry<'_>| self.queue_state.promised.contains(&entry.workload.id);
         if most < usize::MAX
-            && line.iter().filter(|entry| is_promised(entry)).count() < self.turns.promised.len()
+            && entries.iter().filter(|entry| is_promised(entry)).count()
+                < self.queue_state.promised.len()
         {
-            return self.line(usage, usize::MAX, now);
+            return self.ordered_queue(usage, usize::MAX, now);
         }
-        if usage.is_some() || !self.turns.promised.is_empty() {
-            line.sort_by_cached_key(|entry| {
+        if usage.is_some() || !self.queue_state.promised.is_empty() {
+            entries.sort_by_cached_key(|entry| {
                 let Entry { workload, share, .. } = entry;
                 let class = (!is_promised(entry), !entry.is_guaranteed());
                 (class, Reverse(workload.priority()), *share, workload.status.submitted_ms)
             });
         }
-        line
+        entries
     }
 
     /// Finds the standing and the share of a project's entries. Those that could not start use up nothing.
@@ -191,7 +193,7 @@ impl Leader {
                 0 => (borrowed.cpus, size.cpus),
                 _ => (borrowed.gpus, size.gpus),
             };
-            if first.is_some() || !self.turns.first.contains_key(project) {
+            if first.is_some() || !self.queue_state.first.contains_key(project) {
                 // It only grows, so that the project's own order stays. 0 is for the project whose turn it is.
                 share = share.max((1.0 + part as f64 / all as f64 / weight as f64 * 1e12) as u64);
             }

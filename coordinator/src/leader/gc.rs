@@ -1,9 +1,9 @@
 //! Deletes objects that are no longer needed from the store: checkpoints that the job's policy does not keep,
 //! checkpoints and models that killed ranks have left, old flight logs, and old source folders of commands.
 //!
-//! Sweeps run beside the leader, one per job at a time, and go on after its term: [`Retention`] decides by the
+//! Collections run beside the leader, one per job at a time, and go on after its term: [`Retention`] decides by the
 //! newest records what may be deleted, and such a decision stays right. Shards that a remaining checkpoint
-//! refers to are not deleted. If a sweep fails, the job's next one makes up for it, because it looks at the
+//! refers to are not deleted. If a collection fails, the job's next one makes up for it, because it looks at the
 //! whole folder again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,14 +26,14 @@ use tracing::{info, warn};
 use crate::flight::drop_old_flights;
 use crate::leader::attempts::{AttemptError, in_time, retry};
 
-/// Jobs swept at once: deletions must not slow down those who write to the store.
-const SWEEPS_AT_ONCE: usize = 4;
+/// Jobs whose garbage is collected at once: deletions must not slow down those who write to the store.
+const COLLECTIONS_AT_ONCE: usize = 4;
 /// A listing that takes longer counts as failed.
 const LIST_WAIT: Duration = Duration::from_secs(30);
 /// The same for the deletion of one checkpoint, which is one request per shard.
 const DELETE_WAIT: Duration = Duration::from_secs(120);
-/// A new leader repeats the last sweeps of this many jobs, those that ended last: the former leader may not
-/// have done them. Jobs that go on are swept after one of their next checkpoints.
+/// A new leader repeats the last collections of this many jobs, those that ended last: the former leader may not
+/// have done them. The garbage of jobs that go on is collected after one of their next checkpoints.
 const REPEATED_MAX: usize = 16;
 /// How often old source folders are looked for.
 const SOURCES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -47,26 +47,26 @@ type ReadRecords = Box<dyn Fn() -> Arc<Records> + Send + Sync>;
 /// What is asked for a job.
 #[derive(Debug)]
 struct Asked {
-    /// Another sweep is needed.
+    /// Another collection is needed.
     is_waiting: bool,
     /// The newest generation that is known to have ended.
     ended: Option<Generation>,
 }
 
-/// Sweeps on behalf of whoever leads. Clones share their work.
+/// Collects garbage on behalf of whoever leads. Clones share their work.
 #[derive(Clone)]
-pub(crate) struct Sweeper(Arc<Shared>);
+pub(crate) struct GarbageCollector(Arc<Shared>);
 
 struct Shared {
     store: Store,
     records: ReadRecords,
     /// What the remaining checkpoints refer to, so that no manifest is read twice.
     references: Mutex<BTreeMap<Name, References>>,
-    /// Jobs with a sweep that runs or waits. Each has one task.
+    /// Jobs with a collection that runs or waits. Each has one task.
     jobs: Mutex<BTreeMap<Name, Asked>>,
     slots: Semaphore,
     /// Whether old source folders are looked for.
-    sweeps_sources: AtomicBool,
+    collects_sources: AtomicBool,
     tasks: TaskTracker,
     /// No more pauses.
     closing: CancellationToken,
@@ -74,7 +74,7 @@ struct Shared {
     over: CancellationToken,
 }
 
-impl Sweeper {
+impl GarbageCollector {
     pub(crate) fn new(
         store: Store,
         records: impl Fn() -> Arc<Records> + Send + Sync + 'static,
@@ -84,15 +84,15 @@ impl Sweeper {
             records: Box::new(records),
             references: Mutex::default(),
             jobs: Mutex::default(),
-            slots: Semaphore::new(SWEEPS_AT_ONCE),
-            sweeps_sources: AtomicBool::new(false),
+            slots: Semaphore::new(COLLECTIONS_AT_ONCE),
+            collects_sources: AtomicBool::new(false),
             tasks: TaskTracker::new(),
             closing: CancellationToken::new(),
             over: CancellationToken::new(),
         }))
     }
 
-    /// Begins a sweep, or repeats the one that is under way once it has ended. Call it inside a
+    /// Begins a collection, or repeats the one that is under way once it has ended. Call it inside a
     /// tokio runtime, after the commit that calls for it.
     pub(crate) fn ask(&self, job: Name, ended: Option<Generation>) {
         {
@@ -140,15 +140,15 @@ impl Sweeper {
         });
     }
 
-    /// A new leader begins: repeats sweeps that the former one may not have done.
+    /// A new leader begins: repeats collections that the former one may not have done.
     pub(crate) fn take_over(&self) {
-        if !self.0.sweeps_sources.swap(true, Ordering::Relaxed) {
-            self.0.tasks.spawn(Arc::clone(&self.0).sweep_sources());
+        if !self.0.collects_sources.swap(true, Ordering::Relaxed) {
+            self.0.tasks.spawn(Arc::clone(&self.0).collect_sources());
         }
-        let sweeper = self.clone();
+        let gc = self.clone();
         // Not on a thread that answers: there may be thousands of jobs to read.
         self.0.tasks.spawn_blocking(move || {
-            let records = (sweeper.0.records)();
+            let records = (gc.0.records)();
             let ended = |(key, _): (&RecordKey, _)| {
                 let (_, job) = records.read::<JobRecord>(KIND_JOB, &key.id).ok()??;
                 Some((job.status.ended_ms?, job.id))
@@ -156,12 +156,12 @@ impl Sweeper {
             let mut jobs: Vec<(u64, Name)> = records.live(KIND_JOB, "").filter_map(ended).collect();
             jobs.sort();
             for (_, job) in jobs.into_iter().rev().take(REPEATED_MAX) {
-                sweeper.ask(job, None);
+                gc.ask(job, None);
             }
         });
     }
 
-    /// Waits until all sweeps have ended, but not longer than `wait`.
+    /// Waits until all collections have ended, but not longer than `wait`.
     pub(crate) async fn finish(&self, wait: Duration) {
         self.0.closing.cancel();
         self.0.tasks.close();
@@ -178,14 +178,14 @@ impl Shared {
         self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sweeps until nothing more is asked.
+    /// Collects garbage until nothing more is asked.
     async fn run(&self, job: &Name) {
         while let Some(ended) = self.next(job) {
             // Never closed.
             let Ok(_slot) = self.slots.acquire().await else { return };
             let what = format!("delete old checkpoints of `{job}`");
             // The reason is logged.
-            let _ = retry(&what, &self.closing, || self.sweep(job, ended)).await;
+            let _ = retry(&what, &self.closing, || self.collect_garbage(job, ended)).await;
         }
     }
 
@@ -232,7 +232,7 @@ impl Shared {
     }
 
     /// Deletes old source folders of commands, once a day.
-    async fn sweep_sources(self: Arc<Self>) {
+    async fn collect_sources(self: Arc<Self>) {
         loop {
             let delete = || async {
                 let needed = self.weeks_of_sources().await?;
@@ -262,7 +262,11 @@ impl Shared {
         }
     }
 
-    async fn sweep(&self, job: &Name, ended: Option<Generation>) -> Result<(), AttemptError> {
+    async fn collect_garbage(
+        &self,
+        job: &Name,
+        ended: Option<Generation>,
+    ) -> Result<(), AttemptError> {
         // The records are read first: what they contain is in the listing, and checkpoints that are written later
         // only refer to ones that stay according to these records.
         let retention = Retention::of(&(self.records)(), job)?;

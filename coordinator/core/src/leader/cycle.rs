@@ -1,4 +1,4 @@
-//! One look at the line: what each workload could do now, given those before it. Nothing is changed here, so the leader's
+//! One scheduling cycle: what each workload could do now, given those before it. Nothing is changed here, so the leader's
 //! decisions and `cluster queue` have the same reasons.
 
 use std::cell::OnceCell;
@@ -14,8 +14,8 @@ use api::units::Span;
 use super::Leader;
 use super::backfill::{Head, Stay};
 use super::index::Workload;
-use super::line::{Entry, Shapes};
 use super::preempt::{Claim, Victim};
+use super::queue::{Entry, Shapes};
 use super::room::{self, Asks, Room, Rooms};
 use super::schedule::place;
 use super::shares::{Usage, over_quota};
@@ -27,7 +27,7 @@ use crate::text::count;
 const CLEARING_HOLD_MS: u64 = 30_000;
 /// Workloads behind the first that get a chance to overtake. There may be thousands.
 const CANDIDATES_MAX: usize = 256;
-/// Workloads that are first in line, each for other hosts.
+/// Workloads that are first in the queue, each for other hosts.
 const HEADS_MAX: usize = 8;
 /// Searches for workloads to preempt that find none. Each looks at all that run.
 const SEARCHES_MAX: usize = 8;
@@ -68,7 +68,7 @@ impl Waits {
     }
 }
 
-pub(super) struct Pass<'a> {
+pub(super) struct Cycle<'a> {
     leader: &'a Leader,
     /// Absent: nobody can preempt, and there are no quotas.
     usage: Option<&'a Usage<'a>>,
@@ -87,7 +87,7 @@ pub(super) struct Pass<'a> {
     pub(super) shapes: Shapes,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> Cycle<'a> {
     pub(super) fn new(leader: &'a Leader, usage: Option<&'a Usage<'a>>) -> Self {
         let (soon, has_kept, heads, holder, gives, candidates, searches) = Default::default();
         let (rooms, shapes) = (leader.rooms(), Shapes::default());
@@ -168,7 +168,7 @@ impl<'a> Pass<'a> {
         if let Some(waits) = leader.is_unready(workload, now) {
             return Step::Wait(waits);
         }
-        // A quota does not wait for the first in line, but gives way to it.
+        // A quota does not wait for the first in the queue, but gives way to it.
         let has_right = entry.is_guaranteed() && workload.is_preemptible();
         let backfills = leader.has_quotas();
         let stay = if backfills { workload.stay(now) } else { Stay::ForGood };
@@ -209,7 +209,7 @@ impl<'a> Pass<'a> {
             self.gives = gives;
             return Step::Wait(waits);
         }
-        let promised = &leader.turns.promised;
+        let promised = &leader.queue_state.promised;
         let has_turn = promised.len() < PROMISED_MAX || promised.contains(&workload.id);
         let searches = self.usage.is_some() && may_preempt && self.searches < SEARCHES_MAX;
         let fits = |name: &Name, room: &Room| self.fits((name, room), &asks, stay);
@@ -308,7 +308,7 @@ impl Leader {
     }
 }
 
-impl Pass<'_> {
+impl Cycle<'_> {
     /// Why a workload that has no room would have none if others ended, or waits for the check of a host.
     pub(super) fn is_out_of_reach(&mut self, workload: &Workload, now: Millis) -> Option<Waits> {
         let leader = self.leader;
