@@ -21,12 +21,14 @@ use api::protocol::session::{
     ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport,
 };
 use api::resources::GrantedResources;
+use api::units::ByteSize;
 use api::{Rank, Secret, TaskId};
 use nix::sys::signal::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -74,6 +76,20 @@ const NOT_FOR_APPS: [&str; 3] = [SECRET_VARIABLES[0], SECRET_VARIABLES[1], "COHO
 /// the others, and one such as `LD_PRELOAD` would run its code there.
 const HARMLESS: [&str; 5] =
     [METRICS_FILE, "COHORT_JOB", "COHORT_GENERATION", "RANK", "RAYON_NUM_THREADS"];
+
+/// Reads the reports of a process. It fails with the way in which that has violated the protocol.
+type Reports = JoinHandle<Result<(), String>>;
+
+/// How a process has ended.
+struct Supervised {
+    status: ExitStatus,
+    /// Why this worker has killed it without an order.
+    killed: Option<String>,
+    /// The limit of memory that it has exceeded.
+    exceeded: Option<ByteSize>,
+    /// Whether its reports are still being read.
+    listening: bool,
+}
 
 /// A task to be run.
 pub(crate) struct Task {
@@ -282,7 +298,7 @@ impl Task {
             None => None,
         };
         let started = shared.spawner.spawn(launch).await?;
-        let Started { pid, record, guard, control, stdout, stderr, mut ended } = started;
+        let Started { pid, record, guard, control, stdout, stderr, ended } = started;
 
         self.record(record).await?;
         info!(task = %id, pid, "task started");
@@ -328,83 +344,11 @@ impl Task {
             said_last: said_last.clone(),
             now: self.now.clone(),
         };
-        let (_, nothing) = mpsc::channel(1);
-        let orders = std::mem::replace(&mut self.orders, nothing);
-        let (mut reports, writer) = match (&self.program.control, control) {
-            (Control::Socket { first, .. }, Some(control)) => {
-                let (read, write) = UnixStream::from_std(control)?.into_split();
-                let writer = tokio::spawn(write_orders(write, (**first).clone(), orders));
-                (tokio::spawn(reader.run(read)), writer)
-            }
-            _ => {
-                let writer = tokio::spawn(signal_orders(
-                    id.clone(),
-                    shared.folders.clone(),
-                    guard.0.clone(),
-                    orders,
-                ));
-                (tokio::spawn(async { Ok(()) }), writer)
-            }
-        };
+        let (mut reports, writer) = self.connect(reader, control, &guard.0)?;
         shared.archive.follow(&id).await;
 
-        let mut broken = None;
-        let mut listening = true;
-        // Until when a rank that will be killed can send its flight log.
-        let mut dying: Option<Instant> = None;
-        let mut stop_watch = StopWatch::new(pid, shared.stopped_timeout);
-        let mut is_watched = true;
-        let mut halted = None;
-        let memory = tokio::spawn(memory::exceeded(pid, limits.watched));
-        let mut memory = AbortOnDropHandle::new(memory);
-        let mut exceeded = None;
-        let status = loop {
-            tokio::select! {
-                status = &mut ended => break status.unwrap_or_else(|_| {
-                    // Cannot happen: the waiting thread always answers.
-                    ExitStatus::from_raw(Signal::SIGKILL as i32)
-                }),
-                Ok(()) = self.kill.changed() => match self.ask_for_last_words() {
-                    true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
-                    false => {
-                        if !is_ours {
-                            before_signal(&shared.folders, &id, true).await;
-                        }
-                        guard.0.kill();
-                    }
-                },
-                reason = stop_watch.stopped(), if is_watched => {
-                    is_watched = false;
-                    warn!(task = %id, reason, "killing a suspended task");
-                    // It cannot report its stacks, but the kernel has some information about them.
-                    if let Ok(dump) = stacks::from_kernel(self.now.subject(), &reason) {
-                        shared.flights.keep_stacks(&id.workload, &dump);
-                    }
-                    halted = Some(reason);
-                    guard.0.kill();
-                }
-                limit = &mut memory, if exceeded.is_none() => {
-                    exceeded = limit.ok();
-                    guard.0.kill();
-                }
-                () = said_last.notified(), if dying.is_some() => {
-                    dying = None;
-                    guard.0.kill();
-                }
-                () = sleep_until(dying.unwrap_or_else(Instant::now)), if dying.is_some() => {
-                    dying = None;
-                    guard.0.kill();
-                }
-                finished = &mut reports, if listening => {
-                    listening = false;
-                    if let Ok(Err(reason)) = finished {
-                        warn!(task = %id, reason, "killing a rank that violates the protocol");
-                        broken = Some(reason);
-                        guard.0.kill();
-                    }
-                }
-            }
-        };
+        let Supervised { status, killed, exceeded, listening } =
+            self.supervise((pid, &guard.0), ended, &mut reports, &said_last, limits).await;
         let end = Instant::now().into_std();
         if !is_ours && !status.success() {
             let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
@@ -443,7 +387,7 @@ impl Task {
             // This is harmless: the next run of this worker will not find the process.
             warn!(file = %record.display(), %error, "cannot delete the record of a rank");
         }
-        let ordered = self.kill.borrow().clone().or(halted).or(broken);
+        let ordered = self.kill.borrow().clone().or(killed);
         let failed = failed.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(limit) =
             exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success())
@@ -455,6 +399,104 @@ impl Task {
         let last_error = last_error.ok().and_then(|last| last.reason(status, end));
         let last_error = told.filter(|told| !told.is_empty()).or(last_error);
         Ok(exit_cause(status, ordered, failed, &last_error.unwrap_or_default()))
+    }
+
+    /// Starts to read the reports of the process and to pass on its orders, through its socket or as signals.
+    fn connect(
+        &mut self,
+        reader: Reader,
+        control: Option<std::os::unix::net::UnixStream>,
+        group: &Group,
+    ) -> io::Result<(Reports, JoinHandle<()>)> {
+        let (_, nothing) = mpsc::channel(1);
+        let orders = std::mem::replace(&mut self.orders, nothing);
+        Ok(match (&self.program.control, control) {
+            (Control::Socket { first, .. }, Some(control)) => {
+                let (read, write) = UnixStream::from_std(control)?.into_split();
+                let writer = tokio::spawn(write_orders(write, (**first).clone(), orders));
+                (tokio::spawn(reader.run(read)), writer)
+            }
+            _ => {
+                let writer = tokio::spawn(signal_orders(
+                    self.id.clone(),
+                    self.shared.folders.clone(),
+                    group.clone(),
+                    orders,
+                ));
+                (tokio::spawn(async { Ok(()) }), writer)
+            }
+        })
+    }
+
+    /// Waits for the end of the process, and kills it if there is a reason to.
+    async fn supervise(
+        &mut self,
+        (pid, group): (u32, &Group),
+        mut ended: oneshot::Receiver<ExitStatus>,
+        reports: &mut Reports,
+        said_last: &Notify,
+        limits: &TaskGroup,
+    ) -> Supervised {
+        let (id, shared) = (self.id.clone(), self.shared.clone());
+        let is_ours = self.program.control.is_socket();
+        let mut broken = None;
+        let mut listening = true;
+        // Until when a rank that will be killed can send its flight log.
+        let mut dying: Option<Instant> = None;
+        let mut stop_watch = StopWatch::new(pid, shared.stopped_timeout);
+        let mut is_watched = true;
+        let mut halted = None;
+        let memory = tokio::spawn(memory::exceeded(pid, limits.watched));
+        let mut memory = AbortOnDropHandle::new(memory);
+        let mut exceeded = None;
+        let status = loop {
+            tokio::select! {
+                status = &mut ended => break status.unwrap_or_else(|_| {
+                    // Cannot happen: the waiting thread always answers.
+                    ExitStatus::from_raw(Signal::SIGKILL as i32)
+                }),
+                Ok(()) = self.kill.changed() => match self.ask_for_last_words() {
+                    true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
+                    false => {
+                        if !is_ours {
+                            before_signal(&shared.folders, &id, true).await;
+                        }
+                        group.kill();
+                    }
+                },
+                reason = stop_watch.stopped(), if is_watched => {
+                    is_watched = false;
+                    warn!(task = %id, reason, "killing a suspended task");
+                    // It cannot report its stacks, but the kernel has some information about them.
+                    if let Ok(dump) = stacks::from_kernel(self.now.subject(), &reason) {
+                        shared.flights.keep_stacks(&id.workload, &dump);
+                    }
+                    halted = Some(reason);
+                    group.kill();
+                }
+                limit = &mut memory, if exceeded.is_none() => {
+                    exceeded = limit.ok();
+                    group.kill();
+                }
+                () = said_last.notified(), if dying.is_some() => {
+                    dying = None;
+                    group.kill();
+                }
+                () = sleep_until(dying.unwrap_or_else(Instant::now)), if dying.is_some() => {
+                    dying = None;
+                    group.kill();
+                }
+                finished = &mut *reports, if listening => {
+                    listening = false;
+                    if let Ok(Err(reason)) = finished {
+                        warn!(task = %id, reason, "killing a rank that violates the protocol");
+                        broken = Some(reason);
+                        group.kill();
+                    }
+                }
+            }
+        };
+        Supervised { status, killed: halted.or(broken), exceeded, listening }
     }
 
     /// Starts to collect the metrics of the process.

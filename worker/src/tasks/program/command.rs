@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use api::config::StoreSection;
 use api::protocol::app::SECRET_VARIABLE;
+use api::protocol::events::ModelFact;
 use api::protocol::session::ServeAssignment;
 use api::resources::TaskResources;
 use api::spec::command::{CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
-use api::{Rank, TaskId};
+use api::{Generation, Rank, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
 use store::{Identity, app_secret, derive_secret};
@@ -19,8 +20,8 @@ use super::machine::Machine;
 use super::ranks::{self, Launcher};
 use super::{Control, Program, Serving, mlflow, shell};
 use crate::exec::{
-    Added, Container, ExecPlan, HostCache, Image, Kept, Module, Mpi, Network, Notebook, OPT_ML,
-    OptMl, PythonEnvironment, Start, StoredModel, is_mpi,
+    Added, Client, Container, ExecPlan, HostCache, Image, Kept, Module, Mpi, Network, Notebook,
+    OPT_ML, OptMl, PythonEnvironment, Start, StoredModel, is_mpi,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
@@ -29,6 +30,7 @@ use crate::provenance::Inquiry;
 use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders};
 use crate::tasks::surroundings::Surroundings;
+use crate::tenant::jail::Jail;
 use crate::tenant::{Tenancy, is_replaced, open_for};
 
 /// `replica`: its assignment as a replica, if it serves a model.
@@ -40,13 +42,11 @@ pub(super) fn program(
     shared: &Surroundings,
 ) -> Program {
     let folders = &shared.folders;
-    let jail = tenancy.and_then(|it| it.jail.as_ref());
-    let cache =
-        |kind: &str| tenancy.and_then(|it| it.cache(kind)).unwrap_or_else(|| folders.cache(kind));
+    let site = Site { task, replica, tenancy: tenancy.map(|it| &**it), shared };
     let given = assignment.spec.model.as_ref().map(|given| given.fact.clone());
     let model = replica.map(|replica| &replica.model).or(given.as_ref());
     let machine = machine(&assignment, replica, shared);
-    let (cpus, notes) = (machine.cpus(&assignment.spec), machine.notes(&assignment.spec));
+    let notes = machine.notes(&assignment.spec);
     let network = assignment
         .spec
         .network_isolation
@@ -91,24 +91,8 @@ pub(super) fn program(
     if let Some(app) = &app {
         app.describe(&spec.name, &identity.user, &mut environment);
     }
-    let is_foreign = |folder: &Path| tenancy.is_some_and(|it| !it.has_folder(folder));
-    let folder = match spec.source {
-        Some(_) => Some(folders.source(&task.workload)),
-        None => spec.folder.clone().filter(|folder| folder.is_dir() && !is_foreign(folder)),
-    };
-    let open = |(name, sealed): (&String, &String)| {
-        let project = tenancy.map(|it| it.reach.project.as_str());
-        let value = open_for(project, &shared.token, name, sealed).ok_or(name.clone())?;
-        Ok((name.clone(), value))
-    };
-    let of_app = spec.app.then(|| app_secret(&shared.token, &task.workload, generation));
-    let of_app = of_app.map(|secret| Ok((SECRET_VARIABLE.to_owned(), secret.reveal().to_owned())));
-    let sealed = spec.secrets.iter().filter(|it| tenancy.is_none() || !is_replaced(&spec, it.0));
-    let mut secrets: Result<BTreeMap<String, String>, String> =
-        sealed.map(open).chain(of_app).collect();
-    if let (Some(tenancy), Some(client), Ok(secrets)) = (tenancy, &client, &mut secrets) {
-        tenancy.add_credentials(&spec, client, shared, secrets);
-    }
+    let (folder, missing) = site.folder(&spec);
+    let secrets = site.secrets(&spec, generation, client.as_ref());
     let events = EventFolders {
         claims: (!is_alone).then(|| folders.events(task).join("claims")),
         is_first_on_host,
@@ -132,66 +116,34 @@ pub(super) fn program(
     let kept = kept.map(|requirements| Kept {
         requirements,
         to: folders.changes(task).join(ENVIRONMENT),
-        cache: cache("environments"),
+        cache: site.cache("environments"),
     });
-    let module_of = |name: &str| Module {
-        name: name.to_owned(),
-        copies: cache("modules"),
-        environments: cache("environments"),
-    };
-    let added = || Added { cache: cache("added"), environments: cache("environments") };
-    let module = spec.module().map(module_of);
-    let notebook =
-        spec.notebook().map(|_| Notebook { module: module_of(Notebook::MODULE), added: added() });
-    let missing = spec.folder.filter(|_| folder.is_none());
-    let missing = missing.map(|folder| {
-        let why = if is_foreign(&folder) {
-            "is not a folder of the project"
-        } else {
-            "does not exist on this host"
-        };
-        let instead = if jail.is_some() { "project's home" } else { "worker's" };
-        format!("the folder {} {why}; the command runs in the {instead} folder", folder.display())
+    let module = spec.module().map(|name| site.module(name));
+    let notebook = spec
+        .notebook()
+        .map(|_| Notebook { module: site.module(Notebook::MODULE), added: site.added() });
+    let opt_ml = spec.sagemaker.then(|| {
+        site.opt_ml(
+            &spec,
+            layout.as_ref(),
+            &machine,
+            folder.clone(),
+            (rank, &peers),
+            network.as_ref(),
+        )
     });
     let notes = notes.into_iter().chain(spec.note).chain(missing);
     let note =
         notes.reduce(|all, one| format!("{all}; {one}")).map(|all| format!("cluster: {all}"));
     let python = spec.python.map(|PythonSpec { requirements, is_fresh }| PythonEnvironment {
-        cache: cache("environments"),
+        cache: site.cache("environments"),
         requirements,
         command: task.workload.to_string(),
         is_fresh,
     });
-    let changes = folders.changes(task);
-    let opt_ml = spec.sagemaker.then(|| OptMl {
-        job: spec.name.to_string(),
-        request: spec.request.unwrap_or_default(),
-        hyperparameters: spec.hyperparameters,
-        processing: spec.processing,
-        is_replica: model.is_some(),
-        folder: layout.as_ref().map_or_else(|| changes.join("opt-ml"), |own| own.root.clone()),
-        pipes: spec.pipes,
-        sharded: spec.sharded,
-        code: folder.clone(),
-        is_code_copied: spec.source.is_some(),
-        changes: changes.join("mounts"),
-        instance_type: spec.instance.as_ref().map_or("local", |instance| &instance.name).to_owned(),
-        rank: rank.0,
-        addresses: peers.iter().map(SocketAddr::ip).collect(),
-        interface: network.as_ref().map(|network| network.interface().to_owned()),
-        gpus: machine.gpus,
-        cpus,
-    });
     let failure = opt_ml.as_ref().map(|opt_ml| opt_ml.folder.join("output/failure"));
-    let has_many = replica.is_some_and(|replica| replica.model.many.is_some());
-    let models = jail.filter(|_| has_many).map(|jail| jail.many(task).join("models"));
-    let model = model.map(|model| StoredModel {
-        cache: jail.map_or_else(|| folders.cache("models"), |jail| HostCache(jail.models())),
-        key: model.key.clone(),
-        sha256: model.sha256.clone(),
-        is_built_in: model.program.is_none(),
-    });
-    let added = model.is_some().then(added);
+    let (model, models) = (model.map(|model| site.model(model)), site.models());
+    let added = model.is_some().then(|| site.added());
     let store = match spec.channels.is_empty() && model.is_none() && former_packages.is_none() {
         true => StoreSection::default(),
         false => shared.store.clone(),
@@ -199,8 +151,8 @@ pub(super) fn program(
     let container = spec.image.map(|ImageSpec { name, is_fresh, is_read_only }| Container {
         is_read_only,
         start,
-        image: Image { cache: cache("images"), name, is_fresh },
-        changes: changes.join("image"),
+        image: Image { cache: site.cache("images"), name, is_fresh },
+        changes: folders.changes(task).join("image"),
         folders: [folders.folder(&task.workload)]
             .into_iter()
             .chain(python.as_ref().map(PythonEnvironment::pip_cache))
@@ -264,6 +216,126 @@ pub(super) fn program(
         generation,
         rank,
         is_spare: false,
+    }
+}
+
+/// Where a task runs, and for which project.
+struct Site<'a> {
+    task: &'a TaskId,
+    replica: Option<&'a ServeAssignment>,
+    tenancy: Option<&'a Tenancy>,
+    shared: &'a Surroundings,
+}
+
+impl Site<'_> {
+    fn cache(&self, kind: &str) -> HostCache {
+        let own = self.tenancy.and_then(|it| it.cache(kind));
+        own.unwrap_or_else(|| self.shared.folders.cache(kind))
+    }
+
+    fn jail(&self) -> Option<&Jail> {
+        self.tenancy?.jail.as_ref()
+    }
+
+    fn module(&self, name: &str) -> Module {
+        let (copies, environments) = (self.cache("modules"), self.cache("environments"));
+        Module { name: name.to_owned(), copies, environments }
+    }
+
+    fn added(&self) -> Added {
+        Added { cache: self.cache("added"), environments: self.cache("environments") }
+    }
+
+    /// The folder in which the command runs, or a note on why it cannot have the one that it asks for.
+    fn folder(&self, spec: &CommandSpec) -> (Option<PathBuf>, Option<String>) {
+        if spec.source.is_some() {
+            return (Some(self.shared.folders.source(&self.task.workload)), None);
+        }
+        let why = match &spec.folder {
+            Some(folder) if self.tenancy.is_some_and(|it| !it.has_folder(folder)) => {
+                format!("{} is not a folder of the project", folder.display())
+            }
+            Some(folder) if !folder.is_dir() => {
+                format!("{} does not exist on this host", folder.display())
+            }
+            folder => return (folder.clone(), None),
+        };
+        let instead = if self.jail().is_some() { "project's home" } else { "worker's" };
+        (None, Some(format!("the folder {why}; the command runs in the {instead} folder")))
+    }
+
+    /// The secrets in plain text. The error is the name of one that cannot be opened.
+    fn secrets(
+        &self,
+        spec: &CommandSpec,
+        generation: Generation,
+        client: Option<&Client>,
+    ) -> Result<BTreeMap<String, String>, String> {
+        let Self { task, tenancy, shared, .. } = *self;
+        let project = tenancy.map(|it| it.reach.project.as_str());
+        let mut secrets = BTreeMap::new();
+        for (name, sealed) in
+            spec.secrets.iter().filter(|it| tenancy.is_none() || !is_replaced(spec, it.0))
+        {
+            secrets
+                .insert(name.clone(), open_for(project, &shared.token, name, sealed).ok_or(name)?);
+        }
+        if spec.app {
+            let secret = app_secret(&shared.token, &task.workload, generation);
+            secrets.insert(SECRET_VARIABLE.to_owned(), secret.reveal().to_owned());
+        }
+        if let (Some(tenancy), Some(client)) = (tenancy, client) {
+            tenancy.add_credentials(spec, client, shared, &mut secrets);
+        }
+        Ok(secrets)
+    }
+
+    /// What a program finds below `/opt/ml`. `code`: the folder in which it runs.
+    fn opt_ml(
+        &self,
+        spec: &CommandSpec,
+        layout: Option<&Layout>,
+        machine: &Machine<'_>,
+        code: Option<PathBuf>,
+        (rank, peers): (Rank, &[SocketAddr]),
+        network: Option<&Network>,
+    ) -> OptMl {
+        let changes = self.shared.folders.changes(self.task);
+        OptMl {
+            job: spec.name.to_string(),
+            request: spec.request.clone().unwrap_or_default(),
+            hyperparameters: spec.hyperparameters.clone(),
+            processing: spec.processing.clone(),
+            is_replica: self.replica.is_some() || spec.model.is_some(),
+            folder: layout.map_or_else(|| changes.join("opt-ml"), |own| own.root.clone()),
+            pipes: spec.pipes.clone(),
+            sharded: spec.sharded.clone(),
+            code,
+            is_code_copied: spec.source.is_some(),
+            changes: changes.join("mounts"),
+            instance_type: spec.instance.as_ref().map_or("local", |it| &it.name).to_owned(),
+            rank: rank.0,
+            addresses: peers.iter().map(SocketAddr::ip).collect(),
+            interface: network.map(|network| network.interface().to_owned()),
+            gpus: machine.gpus,
+            cpus: machine.cpus(spec),
+        }
+    }
+
+    fn model(&self, model: &ModelFact) -> StoredModel {
+        let of_host = || self.shared.folders.cache("models");
+        StoredModel {
+            cache: self.jail().map_or_else(of_host, |jail| HostCache(jail.models())),
+            key: model.key.clone(),
+            sha256: model.sha256.clone(),
+            is_built_in: model.program.is_none(),
+        }
+    }
+
+    /// Where a confined replica finds its many models.
+    fn models(&self) -> Option<PathBuf> {
+        self.replica?.model.many.as_ref()?;
+        Some(self.jail()?.many(self.task).join("models"))
     }
 }
 
