@@ -16,7 +16,7 @@ use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
 use crate::resources::{Resource, without_tags};
 use crate::values::{self, Listing, items, seconds, text};
-use crate::{hosting, instances, jobs, models, registry};
+use crate::{hosting, instances, models, registry};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 5] = [
