@@ -1,6 +1,6 @@
 """Lists the tests that skipped themselves, and fails in CI unless each has a recorded reason.
 
-Usage: python -m cohort.skips REPORT ALLOWED, with nextest's JUnit report and `tests/skips.toml`.
+Usage: python -m cohort.skips REPORT ALLOWED, with a JUnit report of nextest or pytest, and `tests/skips.toml`.
 """
 
 import os
@@ -11,8 +11,15 @@ from xml.etree import ElementTree
 
 
 def skipped(report: str) -> dict[str, str]:
-    """The name of each test that printed `SKIPPED`, with what it printed on that line."""
-    cases = list(ElementTree.fromstring(report).iter("testcase"))
+    """The name of each test that pytest skipped or that printed `SKIPPED`, with its reason."""
+    root = ElementTree.fromstring(report)
+    cases = list(root.iter("testcase"))
+    if root.find("testsuite[@name='pytest']") is not None:
+        return {
+            case.attrib["name"]: f"SKIPPED: {skip.text}"
+            for case in cases
+            for skip in case.iter("skipped")
+        }
     if not any(case.find("system-out") is not None for case in cases):
         raise ValueError("the report has no output of tests: set `store-success-output`")
     return {

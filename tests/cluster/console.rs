@@ -47,6 +47,19 @@ fn a_flow_is_built_and_run_without_code() {
 }
 
 #[test]
+fn images_are_labelled_in_label_studio_through_a_stop_and_a_kill() {
+    let Some(python) = python("COHORT_TEST_BROWSER") else { return };
+    let mut test = Command::new(python);
+    test.arg("-Bu").arg(repository("benches/labeling.py")).arg(common::cluster().get_program());
+    let mut test = Running::start(test.args(["--only", "images"]));
+    // Each line has its own time limit, as the editor starts three times.
+    for line in ["the start of the editor", "the stop of the job"] {
+        test.wait_for(line, |_| true);
+    }
+    assert!(test.finish().expect_code(0).stdout.contains("ok: images"));
+}
+
+#[test]
 fn people_sign_in_at_an_openid_provider_and_with_keys() {
     let Some(python) = python("COHORT_TEST_BROWSER") else { return };
     if std::env::var_os("COHORT_TEST_OPENID").is_none() {

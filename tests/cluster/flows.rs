@@ -15,7 +15,7 @@ data = { test = "{steps.prepare.output}/test.csv" }
 const WHOLE: &str = "name = 'customers'\nsource.uri = 'customers.csv.gz'\n";
 
 #[test]
-fn a_flow_prepares_the_training_data_and_the_requests() {
+fn a_flow_with_a_mistake_is_refused() {
     let folder = &*scratch();
     let (dir, example) = (folder.join("cluster"), folder.join("flow"));
     run(command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
@@ -32,9 +32,20 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
         let refused = ask(&format!("flow run flow.toml --set {change}")).expect_code(2).stderr;
         assert!(refused.contains(expected) && !refused.contains("hunter2"), "{refused}");
     }
+}
+
+#[test]
+fn a_flow_prepares_the_training_data_and_the_requests() {
     if std::env::var("COHORT_TEST_PYTHON").is_err() {
         return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
     }
+    let folder = &*scratch();
+    let (dir, example) = (folder.join("cluster"), folder.join("flow"));
+    run(command(&dir, &["example", "flow"]).current_dir(folder)).expect_code(0);
+    let ask = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        run(command(&dir, &words).current_dir(&example))
+    };
     let _up = up(&dir, &[]);
     let ran = ask("flow run flow.toml --output tables --json").expect_code(0).last_json();
     assert_eq!(ran["model"], "customers:1");

@@ -168,6 +168,15 @@ fn trained(folder: &Path) -> (String, Files) {
 
 #[test]
 fn a_model_of_the_hub_is_imported_served_and_trained_further() {
+    import_from_the_hub(false);
+}
+
+#[test]
+fn the_sdk_serves_a_model_with_the_images_of_tgi_and_djl() {
+    import_from_the_hub(true);
+}
+
+fn import_from_the_hub(with_sdk: bool) {
     let folder = &*scratch();
     let (own, files) = trained(folder);
     let (mut other, mut pickled) = (files.clone(), files.clone());
@@ -253,7 +262,7 @@ fn a_model_of_the_hub_is_imported_served_and_trained_further() {
     run(&mut hub.around(command(&local, &resume))).expect_code(0);
     assert_eq!(hub.asked(), "");
 
-    let Some(python) = python("COHORT_TEST_SAGEMAKER") else { return };
+    let Some(python) = with_sdk.then(|| python("COHORT_TEST_SAGEMAKER")).flatten() else { return };
     let (script, exported) =
         (repository("tests/cluster/sagemaker/text_generation.py"), folder.join("exported"));
     let [script, exported] = [&script, &exported].map(|path| path.to_str().expect("UTF-8"));

@@ -313,6 +313,16 @@ fn a_job_file_trains_and_serves_with_a_library() {
 }
 
 #[test]
+fn lightgbm_and_catboost_learn_classes_and_numbers() {
+    check("trees");
+}
+
+#[test]
+fn object_detection_learns_classes_and_boxes() {
+    check("detection");
+}
+
+#[test]
 fn boto3_trains_and_its_mistakes_are_those_of_the_service() {
     let Some(python) = python("COHORT_MOTO_SERVER") else { return };
     let folder = &*scratch();

@@ -277,7 +277,9 @@ def check_complete(rows):
         wanted.add(f"{front} {method} {path.removeprefix('/api/2.0/')}")
     names = re.findall(r'Self::\w+[^=\n]* => "([a-z-]+)"', source("api/src/protocol/command.rs"))
     wanted |= {f"command {name}" for name in names}
-    for path, handlers in re.findall(r'\.route\(\s*"(.*?)",(.*)', source("frontends/console/src/lib.rs")):
+    for path, handlers in re.findall(
+        r'\.route\(\s*"(.*?)",(.*)', source("frontends/console/src/lib.rs")
+    ):
         methods = re.findall(r"\b(get|post|put|patch|delete)\(", handlers)
         wanted |= {f"console {method.upper()} {path}" for method in methods}
     assert len(names) > 20 and "console GET /runs" in wanted and "cli jobs" in wanted, wanted

@@ -1,0 +1,62 @@
+"""Object detection learns to find red and blue squares, and its endpoint finds them in a new image."""
+
+import os
+import random
+import struct
+import sys
+import zlib
+from pathlib import Path
+
+from support import cluster, same
+
+SIDE, SQUARE = 64, 24
+COLOURS = {"blue": b"\x10\x10\xf0", "red": b"\xf0\x10\x10"}
+
+
+def picture(colour, left, top):
+    def chunk(kind, data):
+        return (
+            struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
+        )
+
+    empty = b"\0" + b"\x80" * 3 * SIDE
+    full = empty[: 1 + 3 * left] + COLOURS[colour] * SQUARE + empty[1 + 3 * (left + SQUARE) :]
+    rows = b"".join(full if top <= row < top + SQUARE else empty for row in range(SIDE))
+    head = chunk(b"IHDR", struct.pack(">IIBBBBB", SIDE, SIDE, 8, 2, 0, 0, 0))
+    return b"\x89PNG\r\n\x1a\n" + head + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
+
+
+os.chdir(Path(sys.argv[-1]).parent)
+random.seed(1)
+for folder, count in (Path("train"), 48), (Path("validation"), 12):
+    folder.mkdir()
+    for number in range(count):
+        colour = list(COLOURS)[number % 2]
+        left, top = (random.randrange(SIDE - SQUARE) for _ in range(2))
+        (folder / f"{number}.png").write_bytes(picture(colour, left, top))
+        corners = {"xmin": left, "ymin": top, "xmax": left + SQUARE, "ymax": top + SQUARE}
+        box = "".join(f"<{name}>{value}</{name}>" for name, value in corners.items())
+        note = f"<object><name>{colour}</name><bndbox>{box}</bndbox></object>"
+        (folder / f"{number}.xml").write_text(f"<annotation>{note}</annotation>")
+# Random weights, so that the test needs no model hub.
+Path("job.toml").write_text(f"""
+name = "squares"
+algorithm = "object-detection"
+channels = {{ train.uri = "train", validation.uri = "validation" }}
+[hyperparameters]
+base_network = "resnet-18"
+use_pretrained_model = 0
+image_shape = {SIDE}
+epochs = 20
+""")
+ended = cluster("submit", "job.toml", "--follow")[-1]
+same((ended["state"], ended["model"]), ("succeeded", "squares:1"))
+assert ended["metrics"]["validation:mAP"] > 0.7, ended
+
+cluster("deploy", "squares")
+for number, (colour, left, top) in enumerate([("blue", 8, 30), ("red", 33, 5)]):
+    Path("ask.png").write_bytes(picture(colour, left, top))
+    best = cluster("predict", "squares", "--input", "ask.png")[-1]["prediction"][0]
+    same(best[0], number)
+    for found, expected in zip(best[2:], [left, top, left + SQUARE, top + SQUARE], strict=True):
+        assert abs(found * SIDE - expected) < 8, best
