@@ -48,7 +48,7 @@ fn every_example_is_valid() {
 
 /// The files with one of these extensions, relative to the repository. Hidden folders, build output and
 /// the files of earlier releases are left out.
-fn files(extensions: &[&str]) -> Vec<PathBuf> {
+pub fn files(extensions: &[&str]) -> Vec<PathBuf> {
     let (mut folders, mut found) = (vec![PathBuf::new()], Vec::new());
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(repository("").join(&folder)).expect("a folder") {
@@ -67,7 +67,7 @@ fn files(extensions: &[&str]) -> Vec<PathBuf> {
     found
 }
 
-fn read(path: impl AsRef<Path>) -> String {
+pub fn read(path: impl AsRef<Path>) -> String {
     let path = repository("").join(path);
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }

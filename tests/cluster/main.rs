@@ -21,6 +21,7 @@ mod console;
 mod containers;
 mod control_plane;
 mod cost;
+mod crates;
 mod crowd;
 mod cut;
 mod data;
