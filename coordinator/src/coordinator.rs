@@ -29,7 +29,6 @@ use crate::leader::commands::Validate;
 use crate::leader::gc::GarbageCollector;
 use crate::leader::leader_loop::LeaderLoop;
 use crate::leader::leadership::Leaderships;
-use crate::leader::tasks::Works;
 use crate::leader::term::TermOptions;
 use crate::logs::log_stream::LogSources;
 use crate::prometheus::Numbers;
@@ -39,6 +38,7 @@ use crate::rpc::forward::Forwarder;
 use crate::rpc::peers::{Peers, no_majority};
 use crate::rpc::server::{Services, refuse_all};
 use crate::rpc::token::TokenCheck;
+use crate::task_handlers::TaskHandlers;
 
 /// Number of heartbeats that a worker sends during `worker_lease`.
 const HEARTBEATS_PER_LEASE: u32 = 3;
@@ -62,7 +62,7 @@ pub struct CoordinatorOptions {
     /// What answers at the HTTP port besides the endpoints.
     pub fronts: gateway::Fronts,
     /// The slow work that records can ask for.
-    pub works: Works,
+    pub handlers: TaskHandlers,
 }
 
 impl fmt::Debug for CoordinatorOptions {
@@ -107,7 +107,7 @@ impl Coordinator {
         options: CoordinatorOptions,
         shutdown: CancellationToken,
     ) -> Result<(), CoordinatorError> {
-        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, works } =
+        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
         // Both ports stay open while the disk is full.
@@ -119,9 +119,16 @@ impl Coordinator {
         let start = |http: &mut Option<HttpFront>| {
             let listener = Some(listener()?);
             let (config, token, validate) = (config.clone(), token.clone(), validate.clone());
-            let (fronts, works) = (fronts.clone(), works.clone());
-            let options =
-                CoordinatorOptions { config, token, validate, listener, is_active, fronts, works };
+            let (fronts, handlers) = (fronts.clone(), handlers.clone());
+            let options = CoordinatorOptions {
+                config,
+                token,
+                validate,
+                listener,
+                is_active,
+                fronts,
+                handlers,
+            };
             Self::start_with(options, http)
         };
         let (dir, node) = (&config.cluster.dir, config.coordinator.node);
@@ -217,7 +224,7 @@ impl Coordinator {
         options: CoordinatorOptions,
         http: &mut Option<HttpFront>,
     ) -> Result<CoordinatorHandle, CoordinatorError> {
-        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, works } =
+        let CoordinatorOptions { config, token, validate, listener, is_active, fronts, handlers } =
             options;
         config.validate()?;
         if token.reveal().is_empty() || api::protocol::connect::token_metadata(&token).is_none() {
@@ -262,7 +269,7 @@ impl Coordinator {
             archiver,
             is_active,
             flight_logs: Arc::clone(&flight_logs),
-            works,
+            handlers,
             http: HttpUrl::default(),
         };
         let mut leader_loop = LeaderLoop {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use api::config::{ClusterConfig, ConfigError, StoreSection};
 use api::pb;
 use api::pb::cluster_client::ClusterClient;
+use api::protocol::offload::TaskError;
 use coordinator_core::kinds::feature_group::Request;
 use features::{Error, Groups, Options};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use store::Store;
 use store::objects::Objects;
 use tokio::sync::watch;
@@ -18,7 +18,6 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::leader::leadership::Leadership;
-use crate::leader::tasks::{TaskError, Work};
 use crate::rpc::forward::Forwarder;
 
 /// Longer requests are parsed on a thread of their own.
@@ -38,17 +37,11 @@ pub(crate) fn options(config: &ClusterConfig, store: Store) -> Result<Arc<Option
     }))
 }
 
-/// The work that ends a group.
-pub(crate) fn erase(groups: Arc<Groups>) -> Work {
-    Arc::new(move |name: Value| {
-        let groups = Arc::clone(&groups);
-        Box::pin(async move {
-            let erased = groups.erase(name.as_str().unwrap_or_default()).await;
-            erased.map(|()| Value::Null).map_err(|error| TaskError {
-                is_temporary: !matches!(error, Error::Broken(_)),
-                message: error.to_string(),
-            })
-        })
+/// The handler of the task that ends a group.
+pub(crate) async fn erase(groups: Arc<Groups>, name: String) -> Result<(), TaskError> {
+    groups.erase(&name).await.map_err(|error| TaskError {
+        is_temporary: !matches!(error, Error::Broken(_)),
+        message: error.to_string(),
     })
 }
 

@@ -20,17 +20,16 @@ mod index;
 mod journal;
 mod leader;
 mod logs;
-mod pipeline;
 mod prometheus;
 mod queues;
 mod raft_node;
 mod rpc;
+pub mod task_handlers;
 
 pub use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 pub use coordinator_error::CoordinatorError;
 pub use leader::commands::Validate;
-pub use leader::tasks::{TaskError, Work, Works};
-pub use pipeline::pipeline_works;
+pub use leader::tasks::finish_publishing;
 pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
     StartError, StopReason, check_format, unpack_records,

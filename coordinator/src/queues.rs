@@ -13,15 +13,14 @@ use coordinator_core::{Input, Records, find};
 use futures::future::BoxFuture;
 use queue::{Cluster, Endpoint, Figures, Known, Leader, Storage, Subscriber};
 use serde::de::DeserializeOwned;
-use serde_json::json;
 use store::{StoreError, keys};
 use tokio::sync::watch;
 use tracing::warn;
 
 use crate::journal;
 use crate::leader::leadership::{LeaderInput, Leadership};
-use crate::leader::tasks::Works;
 use crate::raft_node::RaftHandle;
+use crate::task_handlers::TaskHandlers;
 
 /// What the queues need on this coordinator.
 #[derive(Clone)]
@@ -46,9 +45,9 @@ impl Queues {
     }
 
     /// Serves the queues until the term ends.
-    pub(crate) fn lead(&self, raft: RaftHandle, leadership: Leadership, works: Works) {
+    pub(crate) fn lead(&self, raft: RaftHandle, leadership: Leadership, handlers: TaskHandlers) {
         let (over, view) = (leadership.over.clone(), self.view(watch::channel(raft).1));
-        let term = Arc::new(Term { view, leadership, works });
+        let term = Arc::new(Term { view, leadership, handlers });
         let (tls, drain) = (self.config.tls.clone(), self.config.serve.drain_timeout.0);
         tokio::spawn(over.run_until_cancelled_owned(queue::lead(
             term,
@@ -138,7 +137,7 @@ fn with_word<T: DeserializeOwned>(records: &Records, kind: &str, word: &str) -> 
 struct Term {
     view: View,
     leadership: Leadership,
-    works: Works,
+    handlers: TaskHandlers,
 }
 
 impl Cluster for Term {
@@ -230,10 +229,10 @@ impl Leader for Term {
         id: String,
         body: String,
     ) -> BoxFuture<'_, Result<(), String>> {
-        let delivery = json!(Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body });
-        Box::pin(async {
-            let work = self.works.get(DELIVER).ok_or("this coordinator cannot call a webhook")?;
-            work(delivery).await.map(drop).map_err(|error| error.message)
+        let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body };
+        let task = DELIVER.task("", &delivery);
+        Box::pin(async move {
+            self.handlers.run(task.work, task.input).await.map(drop).map_err(|error| error.message)
         })
     }
 }

@@ -13,6 +13,7 @@
 mod error;
 mod exec;
 mod host;
+pub mod offload;
 mod output;
 mod prometheus;
 mod provenance;

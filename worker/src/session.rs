@@ -4,6 +4,7 @@
 //! If the connection is lost, running tasks continue, and the worker looks for the leader again. A
 //! message stays in the ledger until the leader has acknowledged it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use api::protocol::connect::{LEADER_KEY, Link, TOKEN_KEY, endpoint, token_metada
 use api::protocol::members::AddressBook;
 use api::protocol::session::{CoordinatorMessage, MESSAGE_BYTES_MAX, WorkerHello, WorkerMessage};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +26,7 @@ use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, error, info, warn};
 
 use crate::error::WorkerError;
+use crate::offload::Host;
 use crate::tasks::ledger::{Ledger, frame};
 use crate::tasks::run_folder::{RunFolders, free_deleted};
 use crate::tracking::Relay;
@@ -60,6 +63,8 @@ pub(crate) struct SessionOptions {
     /// The coordinators.
     pub(crate) coordinators: AddressBook,
     pub(crate) tls: TlsSection,
+    /// Runs the heavy tasks of the leader.
+    pub(crate) host: Host,
 }
 
 /// How a connection ended.
@@ -251,6 +256,8 @@ impl Session {
         let mut beats = interval(heartbeat);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut acknowledged = Instant::now();
+        // They end with the session: the leader then places them anew.
+        let (mut offloads, mut by_request) = (JoinSet::new(), BTreeMap::new());
         loop {
             let has_unsent = self.ledger.has_unsent();
             tokio::select! {
@@ -267,14 +274,28 @@ impl Session {
                     if frame.json.is_empty() {
                         continue;
                     }
-                    let message = match decode(&frame) {
-                        Ok(message) => message,
+                    match decode(&frame) {
+                        Ok(CoordinatorMessage::Offload { request, task: Some(task) }) => {
+                            let coordinators = self.options.coordinators.addresses();
+                            let host = Host { coordinators, ..self.options.host.clone() };
+                            let run = async move { (request, host.run(*task).await) };
+                            by_request.insert(request, offloads.spawn(run));
+                        }
+                        Ok(CoordinatorMessage::Offload { request, task: None }) => {
+                            if let Some(run) = by_request.remove(&request) {
+                                run.abort();
+                            }
+                        }
+                        Ok(message) => if self.orders.send(message).await.is_err() {
+                            return Ended::Stopped;
+                        },
                         Err(ended) => return ended,
-                    };
-                    if self.orders.send(message).await.is_err() {
-                        return Ended::Stopped;
                     }
                 }
+                Some(ended) = offloads.join_next() => if let Ok((request, outcome)) = ended {
+                    by_request.remove(&request);
+                    self.ledger.answer(&WorkerMessage::Offloaded { request, outcome });
+                },
                 permit = frames.reserve(), if has_unsent => match permit {
                     Ok(permit) => {
                         if !self.ledger.awaits_acknowledgement() {

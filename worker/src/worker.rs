@@ -26,6 +26,7 @@ use crate::host::leave::{Leave, Leaves, task_limit};
 use crate::host::notice::{Notice, Notices, Urgency};
 use crate::host::resources::{self, Sources};
 use crate::host::usage::GpuMeter;
+use crate::offload::Host;
 use crate::output::archive::Archive;
 use crate::output::flight::FlightKeeper;
 use crate::output::spool::Spooler;
@@ -220,12 +221,15 @@ fn session_options(
         resources,
         price: options.config.worker.host_price(),
         unhealthy: None,
+        takes_offloads: true,
         incarnation,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tasks: Vec::new(),
     };
     let coordinators = AddressBook::new(&options.config.cluster.dir, &options.coordinators);
-    Ok(SessionOptions { hello, coordinators, tls: options.config.tls.clone() })
+    let host =
+        Host::new(&options.config, &options.dir, options.program.clone(), options.token.clone());
+    Ok(SessionOptions { hello, coordinators, host, tls: options.config.tls.clone() })
 }
 
 /// A started worker.

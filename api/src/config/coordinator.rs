@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{ConfigError, loopback};
 use crate::address::Address;
 use crate::ids::NodeId;
-use crate::units::Span;
+use crate::units::{ByteSize, Span};
 
 /// The coordinators.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -35,6 +35,9 @@ pub struct CoordinatorSection {
     /// Time after which the records of what has ended move from the coordinators' log to the store. They move sooner if
     /// there are thousands. Commands find them as before.
     pub archive_after: Span,
+    /// Memory for each import of a model, publication of results and load test, such as "8GiB". They run in a process
+    /// of their own, on a worker if there is one. "0B": half of the memory of that host.
+    pub task_memory: ByteSize,
 }
 
 /// One coordinator's id and address.
@@ -67,6 +70,7 @@ impl Default for CoordinatorSection {
             snapshot_entries: 10_000,
             retention: Span::seconds(0),
             archive_after: Span::seconds(300),
+            task_memory: ByteSize(0),
         }
     }
 }

@@ -12,6 +12,7 @@ pub mod filter;
 pub mod health;
 pub mod invitation;
 pub mod members;
+pub mod offload;
 pub mod query;
 pub mod session;
 pub mod tenant;

@@ -21,6 +21,7 @@ use crate::price::HostPrice;
 use crate::protocol::data_plane::DataPlane;
 use crate::protocol::events::{CheckpointFact, Evaluation, ModelFact, StepMetrics};
 pub use crate::protocol::exit_cause::ExitCause;
+use crate::protocol::offload::{Offload, Outcome};
 use crate::protocol::tenant::{Reach, Tenant};
 use crate::provenance::Provenance;
 use crate::resources::{GrantedResources, HostResources};
@@ -79,6 +80,13 @@ pub enum WorkerMessage {
         request: u64,
         /// One text per failure; empty: the host is healthy.
         failed: Vec<String>,
+    },
+    /// The answer to [`CoordinatorMessage::Offload`]. It is sent only once.
+    Offloaded {
+        /// The number of the request.
+        request: u64,
+        /// How the attempt has ended.
+        outcome: Outcome,
     },
     /// The answer to [`RankOrder::Flight`]. It is sent only once.
     Flight {
@@ -147,6 +155,9 @@ pub struct WorkerHello {
     pub incarnation: u64,
     /// The version of its binary.
     pub version: String,
+    /// Whether it knows [`CoordinatorMessage::Offload`]. Workers of earlier releases do not.
+    #[serde(default)]
+    pub takes_offloads: bool,
     /// The tasks that it runs now.
     pub tasks: Vec<TaskView>,
 }
@@ -290,6 +301,13 @@ pub enum CoordinatorMessage {
         request: u64,
         /// Why.
         reason: String,
+    },
+    /// Run a heavy task of the leader. It needs no slot, and ends with the session at the latest.
+    Offload {
+        /// The number of the request, which the answer repeats.
+        request: u64,
+        /// The task; absent: cancel that of this request.
+        task: Option<Box<Offload>>,
     },
     /// Kill the process group of a task. Its exit event is the answer. Unknown tasks are ignored.
     Kill {

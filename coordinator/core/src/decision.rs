@@ -116,6 +116,15 @@ pub enum Input {
         /// What the flight logs say, in words.
         text: String,
     },
+    /// A heavy task is ready for an attempt. The answer is [`Effect::PlaceTask`] or [`Effect::CancelTask`].
+    TaskReady {
+        /// The task.
+        ticket: u64,
+        /// The workers that can run it.
+        workers: Eligible,
+        /// Which attempt of this leader it is.
+        attempt: Attempt,
+    },
     /// Answers [`Effect::StartTask`].
     TaskEnded {
         /// The task.
@@ -151,8 +160,43 @@ pub struct Task {
     pub name: String,
     /// What is done, as the end of "cannot …".
     pub work: &'static str,
+    /// Whether it runs in a process of its own.
+    pub is_heavy: bool,
     /// What the work needs to know.
     pub input: Value,
+}
+
+/// The workers that can run a heavy task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Eligible {
+    /// All of them.
+    All,
+    /// Those on this host.
+    OnHost(String),
+    /// None of them.
+    None,
+}
+
+/// An attempt at a heavy task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Attempt {
+    /// The first one of this leader.
+    First,
+    /// The last one has reported an error that may pass.
+    AfterError,
+    /// The last one was cut off, for this reason.
+    AfterLoss(String),
+}
+
+/// Where the process of a heavy task is started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// By the worker with this session, on this host.
+    Worker(SessionId, String),
+    /// By the leader's coordinator.
+    Coordinator,
+    /// Nowhere yet: ask again soon.
+    Later,
 }
 
 /// What is to be done about one input.
@@ -258,6 +302,13 @@ pub enum Effect {
         owner: RecordKey,
         /// The work.
         task: Task,
+    },
+    /// Answers [`Input::TaskReady`].
+    PlaceTask {
+        /// The task.
+        ticket: u64,
+        /// Where this attempt runs.
+        place: Place,
     },
     /// The work is no longer needed.
     CancelTask {

@@ -32,6 +32,7 @@ mod idle;
 mod index;
 mod leave;
 mod ledger;
+mod offload;
 mod owners;
 mod policy;
 mod preempt;
@@ -254,6 +255,10 @@ impl Leader {
             }
             Input::Diagnosed { job, generation, suspect, text } => {
                 self.diagnosed(&mut draft, now, &job, generation, suspect, text);
+            }
+            Input::TaskReady { ticket, workers, attempt } => {
+                self.offload(&mut draft, ticket, &workers, &attempt);
+                reach = Reach::Workload;
             }
             Input::TaskEnded { ticket, result } => {
                 self.owners.task_ended(ticket, result);

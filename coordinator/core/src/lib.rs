@@ -38,7 +38,10 @@ mod text;
 pub mod transaction;
 pub mod upgrade;
 
-pub use decision::{Decision, Effect, Input, LeaderOptions, Millis, Refusal, SessionId, Task};
+pub use decision::{
+    Attempt, Decision, Effect, Eligible, Input, LeaderOptions, Millis, Place, Refusal, SessionId,
+    Task,
+};
 pub use leader::{Leader, TaskPlace};
 pub use names::{Miss, find, locate, miss};
 pub use records::{Outcome, RecordError, Records, Unavailable, Versioned};

@@ -74,7 +74,7 @@ impl LeaderLoop {
         let (has_peers, mut members) = (raft.members().has_peers(), raft.watch_members());
         let features = Arc::new(features::Options { has_peers, ..(*self.features).clone() });
         let features = Arc::new(features::Groups::new(features, records, over.clone()));
-        options.works.insert(ERASE, crate::features::erase(Arc::clone(&features)));
+        options.handlers.add(&ERASE, &features, crate::features::erase);
         let leadership =
             Leadership { inputs, feeds: Arc::default(), journal, features, over: over.clone() };
         let begun = tokio::select! {
@@ -91,7 +91,7 @@ impl LeaderLoop {
             leadership.features.open_all();
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());
             tokio::spawn(over.clone().run_until_cancelled_owned(cleanup));
-            self.queues.lead(raft.clone(), leadership.clone(), self.options.works.clone());
+            self.queues.lead(raft.clone(), leadership.clone(), self.options.handlers.clone());
         }
         self.leaderships.send_replace(Some(leadership));
         let ended = tokio::select! {

@@ -1,76 +1,85 @@
-//! Slow work that records need, such as packing an archive. Tasks run beside the leader's loop and beside each other, and
-//! end with the term. The next leader starts them again, so they must be harmless to repeat.
+//! Runs the slow work that records need, beside the leader's loop. Tasks end with the term. The next leader starts them
+//! again, so they must be harmless to repeat.
+//!
+//! A heavy task never runs in this process: the core places each attempt on a worker, or in a child of this coordinator.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use api::protocol::offload::{Offload, Outcome, TaskError};
 use api::tracking::KIND_RUN;
 use coordinator_core::kinds::publish::PUBLISH;
-use coordinator_core::{Input, RecordKey, Task};
-use futures::future::BoxFuture;
+use coordinator_core::kinds::recommendation::SEND_LOAD;
+use coordinator_core::rights::REFUSE;
+use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task};
 use serde_json::Value;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::warn;
 
 use crate::leader::leadership::{LeaderInput, Leadership};
+use crate::rpc::session_handle::SessionHandle;
+use crate::task_handlers::{Heavy, TaskHandlers};
 
-/// Tasks that work at the same time. The others wait.
+/// Tasks of one type that work at the same time. So large uploads never hold up an alarm.
 const AT_ONCE: usize = 16;
 /// For so long, a task is tried again after errors that may pass.
 const RETRY_FOR: Duration = Duration::from_secs(3600);
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// After [`Place::Later`].
+const PAUSE_PLACE: Duration = Duration::from_millis(100);
+/// They say where models come from, which must not depend on the worker.
+const HUB_VARIABLES: [&str; 4] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HOME", "HF_HUB_CACHE"];
 
-/// Why a task has failed.
-#[derive(Debug)]
-pub struct TaskError {
-    /// For the user.
-    pub message: String,
-    /// Whether it may work later, such as when the store answers again.
-    pub is_temporary: bool,
-}
+/// The tasks of this process that publish the results of workloads that have ended.
+static LAST_PUBLICATIONS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// Turns the input of a task into its result. It must not block the thread.
-pub type Work = Arc<dyn Fn(Value) -> BoxFuture<'static, Result<Value, TaskError>> + Send + Sync>;
-/// All work that a coordinator can do, by the names in [`Task::work`].
-pub type Works = BTreeMap<&'static str, Work>;
+/// A place, and the session of its worker.
+type Placed = (Place, Option<SessionHandle>);
 
 /// The tasks of one term. Dropping this cancels them.
 pub(crate) struct Tasks {
-    works: Works,
-    slots: Arc<Semaphore>,
-    running: BTreeMap<u64, AbortOnDropHandle<()>>,
+    handlers: Arc<TaskHandlers>,
+    slots: BTreeMap<&'static str, Arc<Semaphore>>,
+    running: BTreeMap<u64, (AbortOnDropHandle<()>, mpsc::Sender<Placed>)>,
 }
 
 impl Tasks {
-    pub(crate) fn new(works: Works) -> Self {
-        Self { works, slots: Arc::new(Semaphore::new(AT_ONCE)), running: BTreeMap::new() }
+    pub(crate) fn new(handlers: TaskHandlers) -> Self {
+        Self { handlers: Arc::new(handlers), slots: BTreeMap::new(), running: BTreeMap::new() }
     }
 
     /// The result comes back as an input.
     pub(crate) fn start(&mut self, leader: Leadership, ticket: u64, owner: RecordKey, task: Task) {
-        self.running.retain(|_, task| !task.is_finished());
-        let (work, slots) = (self.works.get(task.work).cloned(), Arc::clone(&self.slots));
-        let work = match work {
-            Some(work) if task.work == PUBLISH => Some(with_metrics(work, leader.clone())),
-            work => work,
+        self.running.retain(|_, (task, _)| !task.is_finished());
+        let slots = self.slots.entry(task.work).or_insert_with(|| Semaphore::new(AT_ONCE).into());
+        let (slots, handlers) = (Arc::clone(slots), Arc::clone(&self.handlers));
+        let (place, places) = mpsc::channel(1);
+        let mut run = Run { leader, handlers, ticket, owner, task, places };
+        let run = tokio::spawn(async move {
+            let result = run.retry(&slots).await;
+            run.tell(Input::TaskEnded { ticket, result }).await;
+        });
+        self.running.insert(ticket, (AbortOnDropHandle::new(run), place));
+    }
+
+    pub(crate) fn place(
+        &self,
+        ticket: u64,
+        place: Place,
+        sessions: &BTreeMap<SessionId, SessionHandle>,
+    ) {
+        let session = match &place {
+            Place::Worker(session, _) => sessions.get(session).cloned(),
+            _ => None,
         };
-        let run = async move {
-            let result = match work {
-                Some(work) => retry(&work, &slots, &owner, &task).await,
-                None if task.work == coordinator_core::rights::REFUSE => {
-                    Err(task.input.as_str().unwrap_or_default().to_owned())
-                }
-                None => Err(format!("this coordinator cannot {}", task.work)),
-            };
-            // If the term has ended, the next leader does it again.
-            let _ =
-                leader.inputs.send(LeaderInput::Core(Input::TaskEnded { ticket, result })).await;
-        };
-        self.running.insert(ticket, AbortOnDropHandle::new(tokio::spawn(run)));
+        if let Some((_, places)) = self.running.get(&ticket) {
+            // It asks for one place at a time.
+            let _ = places.try_send((place, session));
+        }
     }
 
     pub(crate) fn cancel(&mut self, ticket: u64) {
@@ -78,43 +87,149 @@ impl Tasks {
     }
 }
 
-/// The same work, after which the records have all metrics that programs have logged. Otherwise they lag by some seconds,
-/// and the next step of a pipeline would take an earlier value for the result.
-fn with_metrics(work: Work, leader: Leadership) -> Work {
-    Arc::new(move |input| {
-        let (done, leader) = (work(input), leader.clone());
-        Box::pin(async move {
-            let result = done.await?;
-            let committed = leader.journal.prepare_list(&leader, &[KIND_RUN]).await;
-            committed
-                .map_err(|it| TaskError { message: it.message().into(), is_temporary: true })?;
-            Ok(result)
-        })
-    })
+/// One task.
+struct Run {
+    leader: Leadership,
+    handlers: Arc<TaskHandlers>,
+    ticket: u64,
+    owner: RecordKey,
+    task: Task,
+    places: mpsc::Receiver<Placed>,
 }
 
-async fn retry(
-    work: &Work,
-    slots: &Semaphore,
-    owner: &RecordKey,
-    task: &Task,
-) -> Result<Value, String> {
-    let (mut first_error, mut pause) = (None, PAUSE_FIRST);
-    loop {
-        let slot = slots.acquire().await;
-        // On its own, so that a panic is a result, too.
-        let attempt = AbortOnDropHandle::new(tokio::spawn(work(task.input.clone())));
-        let error = match attempt.await.map_err(|panic| panic.to_string())? {
-            Ok(value) => return Ok(value),
-            Err(error) => error,
-        };
-        drop(slot);
-        warn!(%owner, error = error.message, "cannot {}", task.work);
-        if !error.is_temporary || first_error.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
-        {
-            return Err(error.message);
+impl Run {
+    async fn tell(&self, input: Input) {
+        // If the term has ended, the next leader does it again.
+        let _ = self.leader.inputs.send(LeaderInput::Core(input)).await;
+    }
+
+    async fn retry(&mut self, slots: &Semaphore) -> Result<Value, String> {
+        let Task { work, is_heavy, .. } = self.task;
+        if work == REFUSE {
+            return Err(self.task.input.as_str().unwrap_or_default().to_owned());
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        let publication =
+            (work == PUBLISH.work).then(|| PUBLISH.decode(&self.task.input).ok()).flatten();
+        let _awaited =
+            publication.as_ref().filter(|it| it.is_last).map(|_| LAST_PUBLICATIONS.token());
+        let heavy = self.handlers.heavy.clone().filter(|_| is_heavy);
+        // A path, or an address on loopback, means something else on another host.
+        let is_local =
+            publication.iter().flat_map(|it| &it.outputs).any(|it| it.uri.starts_with("file://"))
+                || work == SEND_LOAD.work && heavy.as_ref().is_some_and(|it| it.is_http_local);
+        let mut workers = if is_local { Eligible::OnHost(own_host()) } else { Eligible::All };
+        let (mut attempt, mut first_error, mut pause) = (Attempt::First, None, PAUSE_FIRST);
+        loop {
+            let slot = slots.acquire().await;
+            let outcome = match &heavy {
+                Some(heavy) => self.offload(heavy, &mut workers, attempt).await,
+                None => self.run_here().await,
+            };
+            drop(slot);
+            let (error, next) = match outcome {
+                // Otherwise the records lag behind the metrics that programs have logged, and the next step of a
+                // pipeline would take an earlier value for the result.
+                Outcome::Done(output) if publication.is_some() => {
+                    match self.leader.journal.prepare_list(&self.leader, &[KIND_RUN]).await {
+                        Ok(_) => return Ok(output),
+                        Err(status) => (temporary(status.message().into()), Attempt::AfterError),
+                    }
+                }
+                Outcome::Done(output) => return Ok(output),
+                Outcome::Failed(error) => (error, Attempt::AfterError),
+                Outcome::Crashed(why) => (TaskError::lasting(why), Attempt::AfterError),
+                Outcome::Lost(why) | Outcome::NotStarted(why) => {
+                    (temporary(why.clone()), Attempt::AfterLoss(why))
+                }
+            };
+            warn!(owner = %self.owner, error = error.message, "cannot {work}");
+            if !error.is_temporary
+                || first_error.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
+            {
+                return Err(error.message);
+            }
+            sleep(pause).await;
+            (attempt, pause) = (next, (pause * 2).min(PAUSE_MAX));
+        }
+    }
+
+    async fn run_here(&self) -> Outcome {
+        let (handlers, Task { work, input, .. }) = (Arc::clone(&self.handlers), self.task.clone());
+        // On its own, so that a panic is a result, too.
+        let run = tokio::spawn(async move { handlers.run(work, input).await });
+        match AbortOnDropHandle::new(run).await {
+            Ok(result) => result.map_or_else(Outcome::Failed, Outcome::Done),
+            Err(panic) => Outcome::Crashed(panic.to_string()),
+        }
+    }
+
+    async fn offload(
+        &mut self,
+        heavy: &Heavy,
+        workers: &mut Eligible,
+        mut attempt: Attempt,
+    ) -> Outcome {
+        let variable = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
+        let task = Offload {
+            work: self.task.work.to_owned(),
+            input: self.task.input.clone(),
+            memory: heavy.memory,
+            store: heavy.store.clone(),
+            environment: HUB_VARIABLES.iter().filter_map(variable).collect(),
+        };
+        loop {
+            let ticket = self.ticket;
+            self.tell(Input::TaskReady {
+                ticket,
+                workers: workers.clone(),
+                attempt: attempt.clone(),
+            })
+            .await;
+            let (host, session) = match self.places.recv().await {
+                Some((Place::Coordinator, _)) => return (heavy.spawn)(task).await,
+                Some((Place::Worker(_, host), session)) => (host, session),
+                Some((Place::Later, _)) | None => {
+                    sleep(PAUSE_PLACE).await;
+                    continue;
+                }
+            };
+            let outcome = match session {
+                Some(session) => session.offload(task.clone()).await,
+                None => None,
+            };
+            let why = match outcome {
+                None => return Outcome::Lost(format!("its worker on `{host}` was lost")),
+                Some(Outcome::NotStarted(why)) => why,
+                // That host may lack what this one has: a way to the hub, keys for a bucket, room on its disk.
+                Some(Outcome::Failed(error)) if host != own_host() => error.message,
+                Some(outcome) => return outcome,
+            };
+            warn!(owner = %self.owner, host, why, "a worker cannot {}: the coordinator tries it", task.work);
+            (*workers, attempt) = (Eligible::None, Attempt::AfterError);
+        }
+    }
+}
+
+fn temporary(message: String) -> TaskError {
+    TaskError { message, is_temporary: true }
+}
+
+/// As workers report theirs.
+fn own_host() -> String {
+    nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Waits a while for the results of workloads that have ended. The next leader publishes the rest.
+pub async fn finish_publishing(limit: Duration) {
+    if LAST_PUBLICATIONS.is_empty() {
+        return;
+    }
+    LAST_PUBLICATIONS.close();
+    match tokio::time::timeout(limit, LAST_PUBLICATIONS.wait()).await {
+        // So that the leader records it. Otherwise the next one writes the same again.
+        Ok(()) => sleep(Duration::from_secs(1)).await,
+        Err(_) => {
+            warn!("some results are not published yet; this continues when the cluster runs again")
+        }
     }
 }

@@ -44,11 +44,12 @@ use crate::leader::epoch::{begin_epoch, tie};
 use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
 use crate::leader::secrets::GangSecrets;
-use crate::leader::tasks::{Tasks, Works};
+use crate::leader::tasks::Tasks;
 use crate::raft_node::{Applied, PROPOSALS_MAX, ProposeError, RaftHandle, RaftStatus};
 use crate::rpc::reply::{get, listed, to_json};
 use crate::rpc::session_handle::SessionHandle;
 use crate::rpc::status::{KIND_REFUSAL, refused, remember, remembered};
+use crate::task_handlers::TaskHandlers;
 
 /// Uncommitted transactions before the next input has to wait. One write to the disk takes many.
 const UNDER_WAY_MAX: usize = 64;
@@ -120,7 +121,7 @@ pub(crate) struct TermOptions {
     /// Whether a new leader repeats the garbage collection of the former one.
     pub(crate) is_active: bool,
     pub(crate) flight_logs: Arc<FlightLogCollector>,
-    pub(crate) works: Works,
+    pub(crate) handlers: TaskHandlers,
     pub(crate) audit: api::audit::Sink,
     pub(crate) audit_log: AuditLog,
     /// Where programs find the HTTP port of this coordinator.
@@ -206,7 +207,7 @@ impl Term {
             clock,
             sessions: BTreeMap::new(),
             secrets: GangSecrets::default(),
-            tasks: Tasks::new(options.works.clone()),
+            tasks: Tasks::new(options.handlers.clone()),
             status,
             raft_term,
             appender: Appender::new(&records),
@@ -557,6 +558,7 @@ impl Term {
             Effect::StartTask { ticket, owner, task } => {
                 self.tasks.start(self.leadership.clone(), ticket, owner, task);
             }
+            Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, place, &self.sessions),
             Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
             Effect::ForgetSecret { job, generation } => self.secrets.forget(&job, generation),
         }

@@ -88,7 +88,12 @@ fn open_session(
     let (acknowledgements, acknowledged) = Acknowledgements::new();
     let closing = Closing::new(over);
     let _guard = closing.token.clone().drop_guard();
-    let handle = SessionHandle { outbox, acknowledgements, closing: closing.clone() };
+    let handle = SessionHandle {
+        outbox,
+        acknowledgements,
+        closing: closing.clone(),
+        offloads: Arc::default(),
+    };
     (handle, Writer { messages, acknowledged, members, ended: false, _guard, closing })
 }
 
@@ -253,6 +258,10 @@ impl Reader {
             }
             WorkerMessage::Stacks { request, task, dump, why } => {
                 self.service.questions.answer(request, &task, dump.map(Answer::Stacks).ok_or(why));
+                Ok(())
+            }
+            WorkerMessage::Offloaded { request, outcome } => {
+                self.handle.offloaded(request, outcome);
                 Ok(())
             }
             WorkerMessage::Hello(_) => {

@@ -1,9 +1,11 @@
 //! The leader's side of a worker's session.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use api::protocol::offload::{Offload, Outcome};
 use api::protocol::session::CoordinatorMessage;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -92,9 +94,53 @@ pub(crate) struct SessionHandle {
     pub(crate) outbox: mpsc::Sender<CoordinatorMessage>,
     pub(crate) acknowledgements: Arc<Acknowledgements>,
     pub(crate) closing: Closing,
+    pub(crate) offloads: Arc<Mutex<Offloads>>,
+}
+
+/// The heavy tasks that a worker runs for the leader.
+#[derive(Default)]
+pub(crate) struct Offloads {
+    last_request: u64,
+    waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
+}
+
+/// Cancels a request that has no answer yet when it is dropped.
+struct Cancel<'a>(&'a SessionHandle, u64);
+
+impl Drop for Cancel<'_> {
+    fn drop(&mut self) {
+        if self.0.offloads().waiting.remove(&self.1).is_some() {
+            self.0.send(CoordinatorMessage::Offload { request: self.1, task: None });
+        }
+    }
 }
 
 impl SessionHandle {
+    fn offloads(&self) -> MutexGuard<'_, Offloads> {
+        self.offloads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has the worker run a heavy task. `None`: the session has ended first.
+    pub(crate) async fn offload(&self, task: Offload) -> Option<Outcome> {
+        let (reply, outcome) = oneshot::channel();
+        let request = {
+            let offloads = &mut *self.offloads();
+            offloads.last_request += 1;
+            offloads.waiting.insert(offloads.last_request, reply);
+            offloads.last_request
+        };
+        let _cancel = Cancel(self, request);
+        self.send(CoordinatorMessage::Offload { request, task: Some(Box::new(task)) });
+        self.closing.token.run_until_cancelled(outcome).await?.ok()
+    }
+
+    /// Takes the worker's answer to [`Self::offload`].
+    pub(crate) fn offloaded(&self, request: u64, outcome: Outcome) {
+        if let Some(reply) = self.offloads().waiting.remove(&request) {
+            let _ = reply.send(outcome);
+        }
+    }
+
     /// Queues an order. The session ends if too many orders wait.
     pub(crate) fn send(&self, message: CoordinatorMessage) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.outbox.try_send(message) {

@@ -58,7 +58,7 @@ async fn nobody_listening_and_a_taken_port_are_each_one_clear_message() {
         listener: None,
         is_active: true,
         fronts: Default::default(),
-        works: Default::default(),
+        handlers: Default::default(),
     };
     let error = Coordinator::start(options).expect_err("the port is taken");
     assert!(matches!(error, CoordinatorError::PortInUse { .. }), "{error}");

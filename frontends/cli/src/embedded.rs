@@ -23,9 +23,9 @@ use crate::args::Global;
 use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
 use crate::context::{Access, CLIENT_FILE};
 use crate::error::{CliError, Context, Result};
+use crate::fronts;
 use crate::processes::own_program;
 use crate::signals::Signals;
-use crate::{fronts, works};
 
 /// The process that runs the cluster holds a lock on this file.
 pub const LOCK_FILE: &str = "cluster.lock";
@@ -258,13 +258,13 @@ impl Embedded {
             if config.http.apps_port > 0 {
                 config.http.apps_port = config.http.apps_port.saturating_add(index as u16);
             }
-            let (fronts, works) = match is_reader {
+            let (fronts, handlers) = match is_reader {
                 true => Default::default(),
                 false => fronts::start(&config, &self.access.coordinators, &token)?,
             };
             let options = CoordinatorOptions {
                 fronts,
-                works,
+                handlers,
                 config,
                 token: token.clone(),
                 validate: Arc::new(validate_job),
@@ -339,7 +339,7 @@ impl Embedded {
         // A full disk must not keep the cluster from stopping.
         let _ = File::create(&stopping);
         let workers = self.workers.stop("the workers", limit).await;
-        works::finish_publishing(STOP_MARGIN).await;
+        coordinator::finish_publishing(STOP_MARGIN).await;
         let coordinators = self.coordinators.stop("the coordinators", STOP_MARGIN).await;
         let _ = std::fs::remove_file(stopping);
         workers.and(coordinators)

@@ -1,60 +1,45 @@
 //! What answers at the HTTP ports of the coordinators: the console, MLflow's API and SageMaker's.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use api::config::{ClusterConfig, StoreSection};
 use api::{Address, Secret};
 use client::ClusterClient;
 use console::{Apps, ConsoleOptions};
-use coordinator::Works;
+use coordinator::task_handlers::{Spawn, TaskHandlers};
 use gateway::Fronts;
 use mlflow::MlflowOptions;
 use sagemaker::ApiOptions;
 use store::{Buckets, Store};
+use worker::offload::Host;
 
 use crate::error::{Context, Result};
-use crate::works;
+use crate::processes::own_program;
+use crate::{api_options, task_handlers};
 
-/// The fronts of one coordinator, and the slow work that they bring.
+/// The fronts of one coordinator, and the handlers of its tasks.
 pub fn start(
     config: &ClusterConfig,
     coordinators: &[Address],
     token: &Secret,
-) -> Result<(Fronts, Works)> {
+) -> Result<(Fronts, TaskHandlers)> {
     let section = StoreSection { uri: config.store_uri(), ..config.store.clone() };
     let uri = &section.uri;
+    let host = Host::new(config, &config.cluster.dir, own_program()?, token.clone());
+    let host = Host { coordinators: coordinators.to_vec(), store: section.clone(), ..host };
     let options = ApiOptions {
-        coordinators: coordinators.to_vec(),
-        tls: config.tls.clone(),
-        token: token.clone(),
-        buckets: Buckets::of(&section),
-        staging: uri
-            .strip_prefix("file://")
-            .map_or(&*config.cluster.dir, Path::new)
-            .join("published"),
         instance_types: config.instance_types.clone(),
-        algorithms: algorithms::algorithms().into(),
-        convert: |algorithm, folder| {
-            algorithms::import_learned(algorithm, folder)
-                .map(drop)
-                .map_err(|error| error.to_string())
-        },
-        convert_text: |model| {
-            let converting = crate::commands::for_sagemaker(model);
-            Box::pin(async {
-                converting.await.map_err(|it| it.to_string().replace("\nhint: ", "; "))
-            })
-        },
-        store: section.clone(),
+        ..api_options::of(host.clone())
     };
     // If the store is S3, SageMaker's API needs its keys in cluster.toml: it gives them to its clients.
     let has_api =
         !matches!(&options.buckets, Buckets::Server(s3) if s3.secret_access_key.is_none());
     // It connects later: the coordinator of this process has not started yet.
     let client = ClusterClient::new(coordinators, &config.tls, token)?;
-    let works = works::all(&options, client.clone(), has_api);
-    let reports = Some(works::metrics::store_reports(client.clone()));
+    let spawn: Spawn = Arc::new(move |task| Box::pin(host.clone().run(task)));
+    let mut handlers = TaskHandlers::new(config, token, spawn);
+    task_handlers::add_light(&mut handlers, &options, &client, has_api);
+    let reports = Some(task_handlers::metrics::store_reports(client.clone()));
     let store = Store::open(&section, uri).or_usage("cannot open the store")?;
     let aws = sagemaker::router(options.clone());
     let aws = Some(aws.or_usage(format!("cannot use `{uri}` for buckets"))?);
@@ -75,5 +60,8 @@ pub fn start(
         ConsoleOptions { openid, client, store, token: token.clone(), hosts, is_encrypted, apps };
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console);
-    Ok((Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() }, works))
+    Ok((
+        Fronts { aws, reports, apps, routed: console.merge(mlflow), ..Fronts::default() },
+        handlers,
+    ))
 }

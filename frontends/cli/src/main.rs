@@ -10,6 +10,7 @@ macro_rules! eprintln {
     }};
 }
 
+mod api_options;
 mod args;
 mod certificates;
 mod commands;
@@ -25,7 +26,7 @@ mod plot;
 mod processes;
 mod retired;
 mod signals;
-mod works;
+mod task_handlers;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -52,6 +53,11 @@ fn main() -> ExitCode {
     match cli.command {
         Command::Exec => return commands::exec(),
         Command::StartOnHost(args) => return commands::start_on_host(&args),
+        Command::LeaderTask => {
+            let served = worker::offload::serve(task_handlers::run_heavy);
+            let served = served.inspect_err(|error| eprintln!("error: {error}"));
+            return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         Command::Rank => return trainer::run_rank(),
         Command::Replica => return serve::run_replica(),
         Command::SelfTest { gpu } => return trainer::run_self_test(gpu),

@@ -1,5 +1,6 @@
 //! Errors as AWS reports them.
 
+use api::protocol::offload::TaskError;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
@@ -36,6 +37,12 @@ impl ApiError {
     pub(crate) fn unavailable(error: &impl ToString) -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Self { status, ..Self::new("ServiceUnavailable", error.to_string()) }
+    }
+}
+
+impl From<ApiError> for TaskError {
+    fn from(error: ApiError) -> Self {
+        Self { is_temporary: error.is_temporary(), message: error.message }
     }
 }
 

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 use api::ids::Name;
 use api::protocol::events::ModelFact;
+use api::protocol::offload::TaskError;
 use api::spec::command::CommandSpec;
 use api::spec::model::{Chain, Member};
 use coordinator_core::kinds::model::{Files, Import, Imported, Source};
-use serde_json::{Value, json};
+use serde_json::Value;
 use store::{Store, Tree, import_weights, keys};
 
 use crate::buckets::Buckets;
@@ -38,14 +39,13 @@ const LIBRARY: &str = "algorithm.json";
 /// Largest `model.json` that is served.
 const DESCRIPTOR_BYTES_MAX: u64 = 64 << 20;
 
-/// The work [`IMPORT`](coordinator_core::kinds::model::IMPORT).
+/// The handler of [`IMPORT`](coordinator_core::kinds::model::IMPORT). It blocks.
 ///
 /// # Errors
-/// The reason, and whether it may work later.
-pub async fn import_model(options: ApiOptions, input: Value) -> Result<Value, (String, bool)> {
-    let input = serde_json::from_value(input).map_err(|error| (error.to_string(), false))?;
-    let imported = store::off_runtime(move || async move { import(&options, input).await }).await;
-    imported.map(|it| json!(it)).map_err(|error| (error.message.clone(), error.is_temporary()))
+/// Why the model cannot be imported.
+pub async fn import_model(options: ApiOptions, input: Import) -> Result<Imported, TaskError> {
+    fs::create_dir_all(&options.staging).map_err(ApiError::from)?;
+    Ok(import(&options, input).await?)
 }
 
 /// A text that changes with the data and the code that a request `CreateModel` names. `None`: they are not there.

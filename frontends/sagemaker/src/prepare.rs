@@ -1,8 +1,9 @@
 //! Turns the requests that tuning jobs and pipelines make into the records that they start. They pass the same checks and
 //! translations as those of clients.
 
+use api::protocol::offload::TaskError;
 use coordinator_core::kinds::child::{Child, Request};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::context::{Api, ApiOptions, Caller};
 use crate::error::ApiError;
@@ -12,20 +13,16 @@ use crate::{
     configs, endpoints, models, operations, processing, registry, training, transform, tuning,
 };
 
-/// The work [`PREPARE`](coordinator_core::kinds::child::PREPARE).
+/// The handler of [`PREPARE`](coordinator_core::kinds::child::PREPARE). It blocks.
 ///
 /// # Errors
-/// The reason, and whether it may work later.
-pub async fn prepare(options: ApiOptions, input: Value) -> Result<Value, (String, bool)> {
-    let request: Request = serde_json::from_value(input).map_err(|e| (e.to_string(), false))?;
-    let prepared = store::off_runtime(move || async move {
-        let Request { operation, mut arguments, sender } = request;
-        let api = Api::of_sender(options, &sender).await?;
-        crate::model::convert(&operation, &mut arguments);
-        operations::check(&api, &operation, &mut arguments)?;
-        child(&api, &Caller::of(sender), &operation, &arguments).await
-    });
-    prepared.await.map(|it| json!(it)).map_err(|e| (e.message.clone(), e.is_temporary()))
+/// Why the request is refused.
+pub async fn prepare(options: ApiOptions, request: Request) -> Result<Child, TaskError> {
+    let Request { operation, mut arguments, sender } = request;
+    let api = Api::of_sender(options, &sender).await?;
+    crate::model::convert(&operation, &mut arguments);
+    operations::check(&api, &operation, &mut arguments)?;
+    Ok(child(&api, &Caller::of(sender), &operation, &arguments).await?)
 }
 
 async fn child(

@@ -36,7 +36,7 @@ impl Cluster {
             listener: Some(listener),
             is_active: false,
             fronts: Default::default(),
-            works: Default::default(),
+            handlers: Default::default(),
         })
         .expect("starts");
         coordinator.ready().await.expect("ready");

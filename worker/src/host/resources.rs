@@ -78,7 +78,7 @@ pub(crate) async fn detect(sources: &Sources, gpus: Option<&GpuList>) -> HostRes
 }
 
 /// The memory of the host, or the limit of this process's control group.
-fn memory(root: &Path) -> ByteSize {
+pub(crate) fn memory(root: &Path) -> ByteSize {
     let text = fs::read_to_string(root.join("proc/meminfo")).unwrap_or_default();
     let total = kilobytes(&text, "MemTotal:").unwrap_or(ByteSize(0));
     cgroup::memory_limit(root).map_or(total, |limit| limit.min(total))

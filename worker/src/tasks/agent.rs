@@ -97,6 +97,7 @@ impl Agent {
             // These are for the worker and not for its tasks.
             CoordinatorMessage::Drain { .. }
             | CoordinatorMessage::Undrain
+            | CoordinatorMessage::Offload { .. }
             | CoordinatorMessage::Check { .. } => {}
         }
     }

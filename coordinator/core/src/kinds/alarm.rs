@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-pub use self::metric::{Datapoint, Metric, Owner, READ, Reading, Statistic};
+pub use self::metric::{Datapoint, Metric, Owner, ProjectReading, READ, Reading, Statistic};
 pub use self::rule::{Comparison, Missing, Rule};
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
@@ -285,10 +285,9 @@ impl Kind for Alarm {
         let Some((name, time_ms)) = last else {
             return Plan { tasks: vec![look(view.now.0)], ..Plan::default() };
         };
-        let Some(result) = view.result(name) else {
+        let Some(periods) = READ.result(view, name) else {
             return Plan { tasks: vec![look(time_ms)], ..Plan::default() };
         };
-        let periods = Reading::datapoints(result);
         status.problem = periods.as_ref().err().map(|why| clip(why));
         if let Some(verdict) = periods.ok().and_then(|periods| rule.judge(&periods)) {
             let is_followed = !record.spec.actions.of(verdict.state).is_empty();

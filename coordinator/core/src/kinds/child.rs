@@ -7,13 +7,13 @@ use api::protocol::command::Apply;
 use api::spec::Spec;
 use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::kind::Action;
-use crate::decision::Task;
+use crate::kinds::task::TaskType;
 
-/// The work that turns a [`Request`] into a [`Child`].
-pub const PREPARE: &str = "prepare a request";
+/// Translates a request of SageMaker's API.
+pub static PREPARE: TaskType<Request, Child> = TaskType::light("prepare a request");
 
 /// A record that is ready to be created.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -98,13 +98,6 @@ pub struct Request {
     pub arguments: Value,
     /// In whose name it is made.
     pub sender: Sender,
-}
-
-impl Request {
-    /// The task whose result is the [`Child`].
-    pub fn task(&self, name: String) -> Task {
-        Task { name, work: PREPARE, input: json!(self) }
-    }
 }
 
 /// Who has called SageMaker's API.

@@ -17,11 +17,12 @@ pub use super::alarm::name_of;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::view::View;
-use crate::decision::{Refusal, Task};
+use crate::decision::Refusal;
+use crate::kinds::task::TaskType;
 use crate::text::{clip, count, quoted};
 
-/// The work that ends a group. Its input is the group's name.
-pub const ERASE: &str = "erase a feature group";
+/// Ends a group. Its input is the group's name.
+pub static ERASE: TaskType<String, ()> = TaskType::light("erase a feature group");
 /// The columns that the offline store adds, in their order.
 pub const OFFLINE_COLUMNS: [&str; 3] = ["write_time", "api_invocation_time", "is_deleted"];
 /// SageMaker's largest time to live is 2^31 weeks, but no event is that old.
@@ -258,17 +259,14 @@ impl Kind for FeatureGroup {
 
     fn reconcile(group: &mut FeatureGroupRecord, view: &View<'_>) -> Plan {
         let held = Plan { holds: true, ..Plan::default() };
-        match view.result(ERASE) {
+        match ERASE.result(view, ERASE.work) {
             _ if group.desired != Desired::Deleted => Plan::default(),
-            Some(Ok(_)) => Plan::default(),
+            Some(Ok(())) => Plan::default(),
             Some(Err(why)) => {
-                group.status.problem = Some(clip(why));
+                group.status.problem = Some(clip(&why));
                 Plan { wake: Some(view.now.plus(ERASE_PAUSE_MS)), ..held }
             }
-            None => {
-                let erase = Task { name: ERASE.into(), work: ERASE, input: json!(group.id) };
-                Plan { tasks: vec![erase], ..held }
-            }
+            None => Plan { tasks: vec![ERASE.task(ERASE.work, &group.id)], ..held },
         }
     }
 }

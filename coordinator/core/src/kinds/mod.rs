@@ -23,6 +23,7 @@ pub mod links;
 pub mod options;
 pub mod publish;
 pub mod starter;
+pub mod task;
 pub(crate) mod view;
 
 use api::records::Reference;

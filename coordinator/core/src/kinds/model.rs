@@ -30,14 +30,16 @@ use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::view::View;
-use crate::decision::{Refusal, Task};
+use crate::decision::Refusal;
+use crate::kinds::task::TaskType;
 use crate::names;
 use crate::records::Records;
 
-/// The work that turns an [`Import`] into an [`Imported`].
-pub const IMPORT: &str = "import a model";
-/// The same for an [`ImportLogged`].
-pub const IMPORT_LOGGED: &str = "import a logged model";
+/// Unpacks or converts a model of SageMaker's API, and copies it to the store.
+pub static IMPORT: TaskType<Import, Imported> = TaskType::heavy("import a model");
+/// Copies a model that was logged with MLflow to the store.
+pub static IMPORT_LOGGED: TaskType<ImportLogged, Imported> =
+    TaskType::heavy("import a logged model");
 /// SageMaker's API does not show a model with this tag, unless `CreateModel` has made it.
 pub const HIDDEN_TAG: &str = "deleted-in-sagemaker";
 /// The columns that are for filters and triggers. Tables leave them out.
@@ -487,22 +489,20 @@ impl Kind for Model {
         }
         // If the data change meanwhile, it begins again.
         let name = format!("import {}", fingerprint(model).map_or("", String::as_str));
-        let (work, input) = match model.spec.source.clone() {
-            Some(source) => (IMPORT, json!(Import { source, key })),
-            None => {
-                let (name, uri) = (model.name.clone(), model.spec.about.uri.clone());
-                (IMPORT_LOGGED, json!(ImportLogged { name, uri, key }))
-            }
-        };
-        let result = match view.result(&name) {
-            Some(result) => result.clone(),
+        // Both types of import have the same output.
+        let result = match IMPORT.result(view, &name) {
+            Some(result) => result,
             None if model.desired == Desired::Stopped => Err("its import was stopped".to_owned()),
             None => {
-                plan.tasks.push(Task { name, work, input });
+                let uri = model.spec.about.uri.clone();
+                plan.tasks.push(match model.spec.source.clone() {
+                    Some(source) => IMPORT.task(name, &Import { source, key }),
+                    None => IMPORT_LOGGED
+                        .task(name, &ImportLogged { name: model.name.clone(), uri, key }),
+                });
                 return plan;
             }
         };
-        let result = result.and_then(|it| Imported::deserialize(it).map_err(|e| e.to_string()));
         // An approval must not pass to other data.
         let registered = fingerprint(model).filter(|_| model.spec.is_registered);
         let result = result.and_then(|it| match registered {

@@ -16,10 +16,10 @@ pub use self::spec::{Compilation, Demands, OptimizationSpec};
 use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
-use super::model::{self, Approval, Edit, Files, Import, Imported, Model, ModelSpec, State};
+use super::model::{self, Approval, Edit, Files, Import, Model, ModelSpec, State};
 use super::view::View;
 use super::{model_group, publish};
-use crate::decision::{Refusal, Task};
+use crate::decision::Refusal;
 use crate::text::clip;
 
 /// Kind of the records of optimisations; the id is the name.
@@ -257,12 +257,12 @@ fn files(
             Some(State::Ready(files)) => Ok(Some(files.clone())),
         };
     };
-    let Some(result) = view.result(IMPORT_TASK) else {
-        let input = json!(Import { source: source.clone(), key: import_key(record) });
-        plan.tasks.push(Task { name: IMPORT_TASK.into(), work: model::IMPORT, input });
+    let Some(result) = model::IMPORT.result(view, IMPORT_TASK) else {
+        let input = Import { source: source.clone(), key: import_key(record) };
+        plan.tasks.push(model::IMPORT.task(IMPORT_TASK, &input));
         return Ok(None);
     };
-    Imported::deserialize(result.clone()?).map(|it| Some(it.files)).map_err(|it| it.to_string())
+    Ok(Some(result?.files))
 }
 
 /// Takes over the state of the command.

@@ -3,14 +3,14 @@
 use api::records::{JobStatus, Phase, Record};
 use api::spec::buckets::{Output, Publication, Published, When};
 use api::spec::command::SourceId;
-use serde_json::json;
 
 use super::kind::{Plan, Row};
 use super::view::View;
-use crate::decision::{Millis, Task};
+use crate::decision::Millis;
+use crate::kinds::task::TaskType;
 
-/// The work of a task whose input is a [`Publication`].
-pub const PUBLISH: &str = "publish the results";
+/// Packs the results of a workload, and writes them to their addresses.
+pub static PUBLISH: TaskType<Publication, ()> = TaskType::heavy("publish the results");
 /// How often the continuous outputs of a running command are published.
 const INTERVAL_MS: u64 = 30_000;
 
@@ -48,14 +48,13 @@ pub(super) fn reconcile<S>(
         // One at a time. If one fails, the next one makes up for it.
         None => view.running().next().map_or_else(|| format!("round {round}"), str::to_owned),
     };
-    if let Some(result) = view.result(&name).filter(|_| is_last) {
-        conclude(status, result.clone().err(), view.now);
+    if let Some(result) = PUBLISH.result(view, &name).filter(|_| is_last) {
+        conclude(status, result.err(), view.now);
         return Plan::default();
     }
-    let input =
-        json!(Publication { command, outputs, is_last, checkpoints, model, is_shared: false });
+    let input = Publication { command, outputs, is_last, checkpoints, model, is_shared: false };
     let wake = (!is_last).then_some(Millis((round + 1) * INTERVAL_MS));
-    Plan { tasks: vec![Task { name, work: PUBLISH, input }], wake, ..Plan::default() }
+    Plan { tasks: vec![PUBLISH.task(name, &input)], wake, ..Plan::default() }
 }
 
 /// Lists show a workload as running until its results are there.

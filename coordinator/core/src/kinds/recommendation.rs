@@ -16,12 +16,13 @@ use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::model::{self, Model, State};
 use super::view::View;
-use crate::decision::{Millis, Refusal, Task};
+use crate::decision::{Millis, Refusal};
+use crate::kinds::task::TaskType;
 use crate::text::{clip, count};
 use crate::transaction::RecordKey;
 
-/// The work that turns a [`LoadTest`] into a [`Measured`].
-pub const SEND_LOAD: &str = "run a load test";
+/// Measures the replicas of one setting.
+pub static SEND_LOAD: TaskType<LoadTest, Measured> = TaskType::heavy("run a load test");
 /// Most bytes of all sample requests. With Base64, they fit in a record.
 pub const SAMPLE_BYTES_MAX: usize = 700 << 10;
 /// Most requests per second. The leader's process sends them.
@@ -285,23 +286,20 @@ fn advance(
             let cause =
                 of.first_cause.as_ref().map_or(of.reason.clone(), |it| it.cause.to_string());
             test.failure = Some(clip(&format!("{cause}; see `cluster logs {workload}`")));
-        } else if let Some(result) = view.result(workload.as_str()) {
-            match result
-                .clone()
-                .and_then(|it| serde_json::from_value(it).map_err(|it| it.to_string()))
-            {
+        } else if let Some(result) = SEND_LOAD.result(view, workload.as_str()) {
+            match result {
                 Ok(measured) => test.judge(measured, spec),
                 Err(error) => test.failure = Some(clip(&error)),
             }
         } else if of.replicas.len() == wanted {
             let RecommendationSpec { rate, duration, .. } = *spec;
-            let input = json!(LoadTest {
+            let input = LoadTest {
                 workload: workload.clone(),
                 samples: spec.samples.clone(),
                 rate,
-                duration
-            });
-            plan.tasks.push(Task { name: workload.to_string(), work: SEND_LOAD, input });
+                duration,
+            };
+            plan.tasks.push(SEND_LOAD.task(workload.as_str(), &input));
             return None;
         } else {
             test.lacks_room = of.gang.len() < wanted;

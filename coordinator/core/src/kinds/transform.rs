@@ -26,7 +26,8 @@ use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::model::{self, Model, State};
 use super::view::View;
-use crate::decision::{Refusal, Task};
+use crate::decision::Refusal;
+use crate::kinds::task::TaskType;
 use crate::text::{clip, count};
 
 /// Most instances. Each of them reports its progress to the record of the command.
@@ -36,8 +37,8 @@ const CRASHES_MAX: u32 = 2;
 /// Most repetitions of a request.
 const RETRIES_MAX: u32 = 10;
 
-/// The work whose input is a [`Captured`].
-pub const CAPTURE: &str = "list its files for monitors";
+/// Leaves the manifests of its data and answers for monitors.
+pub static CAPTURE: TaskType<Captured, ()> = TaskType::light("list its files for monitors");
 
 /// Asks to write manifests of the data and the answers, as `FOLDER/input/FILE` and `FOLDER/output/FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -313,13 +314,9 @@ fn capture(
         return;
     };
     let (batch, file) = (spec.batch.clone(), format!("{}/{id}.json", hour_folder(ended_ms)));
-    plan.tasks.push(Task {
-        name: CAPTURE.into(),
-        work: CAPTURE,
-        input: json!(Captured { batch, folder, file }),
-    });
-    match view.result(CAPTURE) {
-        Some(Ok(_)) => (status.is_captured, plan.tasks) = (true, Vec::new()),
+    plan.tasks.push(CAPTURE.task(CAPTURE.work, &Captured { batch, folder, file }));
+    match CAPTURE.result(view, CAPTURE.work) {
+        Some(Ok(())) => (status.is_captured, plan.tasks) = (true, Vec::new()),
         Some(Err(why)) => {
             (status.phase, status.reason) =
                 (Phase::Failed, clip(&format!("cannot {CAPTURE}: {why}")))

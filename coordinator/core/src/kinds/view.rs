@@ -131,8 +131,8 @@ impl<'a> View<'a> {
         self.memory.changed.iter()
     }
 
-    /// The result of a task of the last plan, if it has ended.
-    pub fn result(&self, task: &str) -> Option<&Result<Value, String>> {
+    /// The result of a task of the last plan, if it has ended. Kinds read it through the type of the task.
+    pub(super) fn result(&self, task: &str) -> Option<&Result<Value, String>> {
         self.memory.tasks.get(task)?.result.as_ref()
     }
 

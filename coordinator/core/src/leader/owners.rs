@@ -8,6 +8,7 @@ use api::records::{Record, Reference};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::offload::Offloads;
 use crate::decision::{Effect, Millis, Task};
 use crate::draft::Draft;
 use crate::kinds::demand::Demands;
@@ -40,12 +41,14 @@ pub(super) struct Owners {
     /// The owners of the tasks that run.
     tickets: BTreeMap<u64, RecordKey>,
     last_ticket: u64,
+    pub(super) offloads: Offloads,
 }
 
 impl Owners {
     /// Every record is due.
     pub(super) fn new(records: &Records) -> Self {
-        let mut owners = Self::default();
+        let offloads = Offloads::new(records);
+        let mut owners = Self { due: offloads.owners().collect(), offloads, ..Self::default() };
         for kind in KINDS {
             for (key, found) in records.live(kind.name(), "") {
                 let record = serde_json::from_slice::<Record<IgnoredAny, IgnoredAny>>(&found.json);
@@ -147,6 +150,7 @@ impl Owners {
 
     /// A plan counts: starts and cancels tasks, so that the record has exactly these.
     pub(super) fn set_tasks(&mut self, draft: &mut Draft, key: &RecordKey, wanted: Vec<Task>) {
+        self.offloads.retain(draft, key, &wanted);
         let memory = self.memories.entry(key.clone()).or_default();
         memory.changed.clear();
         let is_unwanted = |name: &String, _: &mut _| wanted.iter().all(|task| task.name != *name);
@@ -167,6 +171,13 @@ impl Owners {
         if memory.children.is_empty() && memory.tasks.is_empty() {
             self.memories.remove(key);
         }
+    }
+
+    /// The owner and the name of a task that runs.
+    pub(super) fn task(&self, ticket: u64) -> Option<(RecordKey, String)> {
+        let owner = self.tickets.get(&ticket)?;
+        let (name, _) = self.memory(owner).tasks.iter().find(|(_, it)| it.ticket == ticket)?;
+        Some((owner.clone(), name.clone()))
     }
 
     pub(super) fn task_ended(&mut self, ticket: u64, result: Result<Value, String>) {

@@ -66,6 +66,7 @@ impl Leader {
             | WorkerMessage::Logs { .. }
             | WorkerMessage::Flight { .. }
             | WorkerMessage::Stacks { .. }
+            | WorkerMessage::Offloaded { .. }
             | WorkerMessage::Hello(_) => return false,
         }
         true

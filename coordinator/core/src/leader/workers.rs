@@ -127,6 +127,8 @@ pub struct TaskPlace {
 pub(super) struct Worker {
     pub(super) host: String,
     pub(super) slots: u32,
+    /// Whether its release can run the heavy tasks of the leader.
+    pub(super) takes_offloads: bool,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
     pub(super) incarnation: u64,
@@ -223,6 +225,7 @@ impl Leader {
         let worker = Worker {
             host,
             slots,
+            takes_offloads: hello.takes_offloads,
             resources: Arc::new(resources),
             price,
             incarnation,

@@ -123,25 +123,25 @@ pub(crate) fn confine(records: &Records, project: &str, task: &mut Task) {
         sender.remove("project");
         sender.extend((project != DEFAULT_PROJECT).then(|| ("project".to_owned(), json!(project))));
     }
-    if [alarm::READ, READ_FINDINGS].contains(&task.work)
+    if [alarm::READ.work, READ_FINDINGS.work].contains(&task.work)
         && project != DEFAULT_PROJECT
         && let Some(input) = task.input.as_object_mut()
     {
         input.insert("project".to_owned(), json!(project));
     }
     // The cache has parts of addresses, and checks the files that it reads itself.
-    if task.work == LOOK_UP
+    if task.work == LOOK_UP.work
         && are_on(records)
         && let Some(input) = task.input.as_object_mut()
     {
         input.insert("tenant".to_owned(), json!(tenant::of_project(records, project)));
     }
-    if task.work == PUBLISH && are_on(records) {
+    if task.work == PUBLISH.work && are_on(records) {
         task.input["is_shared"] = json!(true);
     }
     // Outputs were checked with their workload.
     if are_on(records)
-        && ![PUBLISH, LOOK_UP].contains(&task.work)
+        && ![PUBLISH.work, LOOK_UP.work].contains(&task.work)
         && let Err(why) = (Scope { records, project, store: store(records) }).check("", &task.input)
     {
         (task.work, task.input) = (REFUSE, json!(why));

@@ -21,7 +21,8 @@
 //! shares ENDPOINT    where its requests go
 //! steps RUN     of a pipeline, with their attempts
 //! task TICKET JSON | task TICKET ERROR …     ends a task
-//! hello WORKER [slots=2] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
+//! attempt TICKET [host=H|none] [after-error | WHY THE LAST ONE WAS LOST …]     a heavy task is ready
+//! hello WORKER [release=earlier] [slots=2] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
 //! drain WORKER [deadline=120000] [if-idle] | undrain WORKER
@@ -76,8 +77,10 @@ use api::spec::transform::Progress;
 use api::units::Span;
 use coordinator_core::kinds::tuning::Tuning;
 use coordinator_core::records::{Head, KIND_ARCHIVE};
-use coordinator_core::{Decision, Effect, Input, Outcome, Refusal, SessionId, Write, kinds};
-use coordinator_core::{cleanup, spending};
+use coordinator_core::{
+    Attempt, Decision, Effect, Eligible, Input, Outcome, Place, Refusal, SessionId, Write, kinds,
+};
+use coordinator_core::{Attempt, Eligible, Place, cleanup, spending};
 use serde::de::IgnoredAny;
 
 #[test]
@@ -563,6 +566,19 @@ impl Stage {
                     if_idle: words.has("if-idle"),
                 })
             }
+            "attempt" => Input::TaskReady {
+                ticket: number(words.at(1)),
+                workers: match words.pairs.get("host").copied() {
+                    None => Eligible::All,
+                    Some("none") => Eligible::None,
+                    Some(host) => Eligible::OnHost(host.to_owned()),
+                },
+                attempt: match words.plain.get(2).copied() {
+                    None => Attempt::First,
+                    Some("after-error") => Attempt::AfterError,
+                    Some(_) => Attempt::AfterLoss(words.rest(2)),
+                },
+            },
             "task" => Input::TaskEnded {
                 ticket: number(words.at(1)),
                 result: serde_json::from_str(&words.rest(2)).map_err(|_| words.rest(2)),
@@ -652,6 +668,7 @@ impl Stage {
             price: price(words),
             unhealthy: words.pairs.get("unhealthy").map(|text| (*text).to_owned()),
             incarnation: words.number("incarnation").unwrap_or(1),
+            takes_offloads: !words.pairs.contains_key("release"),
             tasks,
             ..hello(worker, slots)
         };
@@ -883,7 +900,9 @@ impl Stage {
                 Some(key) => format!("delete {key} of {workload}"),
                 None => format!("delete what {workload} has in the store"),
             },
-            Effect::StartTask { ticket, owner, task } if task.work == kinds::publish::PUBLISH => {
+            Effect::StartTask { ticket, owner, task }
+                if task.work == kinds::publish::PUBLISH.work =>
+            {
                 let outputs = task.input["outputs"].as_array().expect("outputs").iter();
                 let folders: Vec<_> = outputs.filter_map(|it| it["folder"].as_str()).collect();
                 let model = task.input["model"].as_str().map(|key| format!(" from {key}"));
@@ -896,6 +915,13 @@ impl Stage {
             Effect::StartTask { ticket, owner, task } => {
                 format!("task {ticket} for {owner}: {} {}", task.work, task.input)
             }
+            Effect::PlaceTask { ticket, place } => match place {
+                Place::Worker(session, _) => {
+                    format!("run task {ticket} on {}", self.worker_of(*session))
+                }
+                Place::Coordinator => format!("run task {ticket} beside the coordinator"),
+                Place::Later => format!("task {ticket} waits for workers"),
+            },
             Effect::CancelTask { ticket } => format!("cancel task {ticket}"),
             Effect::ForgetSecret { job, generation } => format!("forget secret {job} {generation}"),
         };
@@ -1251,6 +1277,7 @@ fn trace_message(message: &CoordinatorMessage) -> String {
             format!("drain{within} ({reason})")
         }
         CoordinatorMessage::Undrain => "undrain".into(),
+        CoordinatorMessage::Offload { .. } => panic!("the core sends no such order"),
         CoordinatorMessage::Check { reason, .. } => format!("check the host ({reason})"),
     }
 }

@@ -980,6 +980,7 @@ impl History {
                     self.diagnoses.push_back((job, generation));
                 }
                 Effect::StartTask { .. }
+                | Effect::PlaceTask { .. }
                 | Effect::CancelTask { .. }
                 | Effect::Publish { .. }
                 | Effect::ForgetSecret { .. }
@@ -1090,6 +1091,7 @@ impl History {
             CoordinatorMessage::Stacks { .. } => {}
             CoordinatorMessage::Drain { .. } => self.drain(name),
             CoordinatorMessage::Undrain => self.undrain(name),
+            CoordinatorMessage::Offload { .. } => panic!("the core sends no such order"),
             CoordinatorMessage::Check { request, .. } => self.check_host(name, request),
             CoordinatorMessage::Kill { task, reason } => {
                 if worker.tasks.contains_key(&task) {

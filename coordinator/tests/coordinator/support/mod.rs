@@ -117,7 +117,7 @@ impl Group {
                 other => Err(format!("unknown algorithm `{other}`")),
             }),
             is_active: true,
-            works: Default::default(),
+            handlers: Default::default(),
             listener,
             fronts: Default::default(),
         }
@@ -183,6 +183,7 @@ impl Group {
 
 pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
+        takes_offloads: false,
         cluster_id: "cohort".into(),
         token: Secret::new(TOKEN),
         name: name(worker),

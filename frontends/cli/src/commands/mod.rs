@@ -351,6 +351,9 @@ pub enum Command {
     /// Start a program on another host of a command; started by mpirun.
     #[command(hide = true)]
     StartOnHost(args::StartOnHost),
+    /// One heavy task of the leader; started by a worker or a coordinator.
+    #[command(hide = true)]
+    LeaderTask,
     /// One rank of a job; started by a worker.
     #[command(hide = true)]
     Rank,
@@ -468,6 +471,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         // `main` runs these itself, before it starts the runtime.
         Command::Exec
         | Command::StartOnHost(_)
+        | Command::LeaderTask
         | Command::Rank
         | Command::Replica
         | Command::SelfTest { .. }

@@ -66,7 +66,7 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
     make_private_folder(&config.cluster.dir)?;
     probe_store(&config).await?;
     let shutdown = stop_on_signal()?;
-    let (fronts, works) = fronts::start(&config, &config.coordinator.addresses(), &token)?;
+    let (fronts, handlers) = fronts::start(&config, &config.coordinator.addresses(), &token)?;
     let validate = Arc::new(validate_job);
     let options = CoordinatorOptions {
         config,
@@ -75,7 +75,7 @@ pub async fn coordinator(global: &Global, args: &CoordinatorArgs) -> Result<()> 
         listener: None,
         is_active: true,
         fronts,
-        works,
+        handlers,
     };
     Ok(Coordinator::run(options, shutdown).await?)
 }

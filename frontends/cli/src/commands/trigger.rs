@@ -22,7 +22,7 @@ use super::{run, table};
 use crate::args::{Global, JobFile, Submit};
 use crate::context::{Access, Reader};
 use crate::error::{CliError, Result};
-use crate::{output, works};
+use crate::output;
 
 /// `cluster trigger …`.
 #[derive(Debug, Subcommand)]
@@ -215,7 +215,7 @@ fn source(args: &Create, pass: &Pass) -> Result<Source> {
 async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> Result<Target> {
     if let Some((url, name)) = args.webhook.clone().zip(args.secret.as_ref()) {
         let (name, secret) = run::secret(name)?;
-        let sealed_as = works::webhook::sealed_as(&url, &secret);
+        let sealed_as = coordinator::task_handlers::webhook::sealed_as(&url, &secret);
         let sealed_as =
             sealed_as.map_err(|why| CliError::usage(format!("--secret {name}: {why}")))?;
         let secret = access.seal(&sealed_as, &secret).await?;

@@ -4,7 +4,6 @@ mod file;
 mod options;
 mod report;
 mod search;
-pub mod work;
 
 use api::protocol::command::{Apply, Command, Recorded};
 use client::ClusterClient;

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::Path;
 
 use api::protocol::events::ModelFact;
+use api::protocol::offload::TaskError;
 use api::spec::command::{CommandSpec, PythonSpec};
 use coordinator_core::kinds::model::{Files, ImportLogged, Imported};
 use futures::TryStreamExt;
@@ -20,18 +21,21 @@ const REQUIREMENTS: &str = "requirements.txt";
 /// Selects the handlers in `python/cohort/serving/defaults.py`.
 const HANDLERS: (&str, &str) = ("COHORT_IMAGE", "mlflow");
 
-/// The work [`IMPORT_LOGGED`](coordinator_core::kinds::model::IMPORT_LOGGED). It blocks. `staging`: a folder with room for
+/// The handler of [`IMPORT_LOGGED`](coordinator_core::kinds::model::IMPORT_LOGGED). It blocks. `staging`: a folder with room for
 /// the files.
 ///
 /// # Errors
-/// The reason, and whether it may work later.
+/// Why the model cannot be imported.
 pub async fn import_logged(
     store: &Store,
     staging: &Path,
     input: ImportLogged,
-) -> std::result::Result<Imported, (String, bool)> {
+) -> std::result::Result<Imported, TaskError> {
     let imported = import(store, staging, input).await;
-    imported.map_err(|error| (error.message, error.code == Code::TemporarilyUnavailable))
+    imported.map_err(|error| TaskError {
+        is_temporary: error.code == Code::TemporarilyUnavailable,
+        message: error.message,
+    })
 }
 
 async fn import(

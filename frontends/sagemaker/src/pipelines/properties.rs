@@ -1,6 +1,7 @@
 //! The properties of a step: the members of the answer to `Describe…` for what it has created.
 
 use api::json_path::Step as Part;
+use api::protocol::offload::TaskError;
 use api::records::Reference;
 use client::ClientError;
 use coordinator_core::kinds::Kind;
@@ -21,18 +22,14 @@ const TUNING: &str = "HyperParameterTuningJob";
 /// So many of the best training jobs are among them, as on AWS.
 const TRIALS_MAX: u32 = 50;
 
-/// The work [`DESCRIBE`](coordinator_core::kinds::pipeline::DESCRIBE).
+/// The handler of [`DESCRIBE`](coordinator_core::kinds::pipeline::DESCRIBE). It blocks.
 ///
 /// # Errors
-/// The reason, and whether it may work later.
-pub async fn describe_step(options: ApiOptions, input: Value) -> Result<Value, (String, bool)> {
-    let Describe { operation, record, sender } =
-        serde_json::from_value(input).map_err(|error| (error.to_string(), false))?;
-    let described = store::off_runtime(move || async move {
-        let api = Api::of_sender(options, &sender).await?;
-        describe(&api, &Caller::of(sender), noun(&operation), &record).await
-    });
-    described.await.map_err(|error| (error.message.clone(), error.is_temporary()))
+/// Why the record cannot be described.
+pub async fn describe_step(options: ApiOptions, input: Describe) -> Result<Value, TaskError> {
+    let Describe { operation, record, sender } = input;
+    let api = Api::of_sender(options, &sender).await?;
+    Ok(describe(&api, &Caller::of(sender), noun(&operation), &record).await?)
 }
 
 /// What an operation creates, such as `TrainingJob`.

@@ -5,14 +5,15 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::decision::{Millis, Task};
+use crate::kinds::task::TaskType;
 use crate::text::quoted;
 
-/// The work that answers a [`Reading`].
-pub const READ: &str = "read a metric";
+/// Reads the periods, the oldest first.
+pub static READ: TaskType<ProjectReading, Vec<Option<Datapoint>>> =
+    TaskType::light("read a metric");
 
 /// The limits of CloudWatch.
 const DIMENSIONS_MAX: usize = 30;
@@ -260,12 +261,18 @@ impl Reading {
     }
 
     /// The task that reads them.
-    pub fn task(&self, name: String) -> Task {
-        Task { name, work: READ, input: json!(self) }
+    pub fn task(self, name: String) -> Task {
+        READ.task(name, &ProjectReading { reading: self, project: String::new() })
     }
+}
 
-    /// The result of this task: the periods, the oldest first.
-    pub fn datapoints(result: &Result<Value, String>) -> Result<Vec<Option<Datapoint>>, String> {
-        Vec::deserialize(result.as_ref()?).map_err(|error| error.to_string())
-    }
+/// The input of [`READ`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ProjectReading {
+    /// What is read.
+    #[serde(flatten)]
+    pub reading: Reading,
+    /// With whose rights. The leader fills it in.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
 }

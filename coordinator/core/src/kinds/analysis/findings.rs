@@ -7,10 +7,11 @@ use api::ids::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::kinds::alarm::Metric;
+use crate::kinds::task::TaskType;
 use crate::text::{count, list};
 
-/// The work that turns a [`Read`] into [`Findings`].
-pub const READ_FINDINGS: &str = "read the findings";
+/// Reads what the command of an analysis has saved.
+pub static READ_FINDINGS: TaskType<Read, Findings> = TaskType::light("read the findings");
 /// So many violations are in a record. The files have all of them.
 pub const VIOLATIONS_MAX: usize = 20;
 

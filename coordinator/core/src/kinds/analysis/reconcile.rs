@@ -6,16 +6,16 @@ use api::protocol::session::ExitCause;
 use api::records::{Desired, KIND_ENDPOINT, Phase, Workload};
 use api::spec::buckets::{Form, Output, SAVED_OUTPUT, When};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::findings::{Findings, Outcome, READ_FINDINGS, Read};
 use super::window::{GATHER, Gather, Gathered, SETTLE_MS};
 use super::{Analysis, AnalysisSpec};
-use crate::decision::{Millis, Task};
+use crate::decision::Millis;
 use crate::kinds::endpoint::{EndpointRecord, EndpointSpec, EndpointStatus};
 use crate::kinds::kind::{Action, Plan, RecordOf};
 use crate::kinds::schedule::in_utc;
+use crate::kinds::task::TaskType;
 use crate::kinds::view::View;
 use crate::kinds::{pipeline, publish};
 use crate::text::clip;
@@ -59,17 +59,14 @@ fn failed<T>(reason: impl ToString) -> Result<T, (Phase, String)> {
 }
 
 /// Names a task. Returns its result, if it has ended.
-fn ask<T: for<'a> Deserialize<'a>>(
-    work: &'static str,
-    input: Value,
+fn ask<In, Out>(
+    work: &TaskType<In, Out>,
+    input: &In,
     view: &View<'_>,
     plan: &mut Plan,
-) -> Result<Option<T>, (Phase, String)> {
-    plan.tasks.push(Task { name: work.into(), work, input });
-    let Some(result) = view.result(work) else { return Ok(None) };
-    let result = result.as_ref().map_err(String::clone);
-    let result = result.and_then(|it| T::deserialize(it).map_err(|error| error.to_string()));
-    result.map(Some).or_else(|why| failed(format!("cannot {work}: {why}")))
+) -> Result<Option<Out>, (Phase, String)> {
+    plan.tasks.push(work.task(work.work, input));
+    work.result(view, work.work).transpose().or_else(|why| failed(format!("cannot {work}: {why}")))
 }
 
 /// Submits the command, as soon as it has its files and its model.
@@ -100,7 +97,7 @@ fn start(
         .retain(|name, it| it.starts_with("s3://") && !spec.command.selections.contains_key(name));
     let gather =
         Gather { window, channels, user: needs_keys.then(|| record.owner.clone()), output };
-    let Some(gathered) = ask::<Gathered>(GATHER, json!(gather), view, plan)? else {
+    let Some(gathered) = ask(&GATHER, &gather, view, plan)? else {
         status.reason = "gathering its inputs".into();
         return Ok(None);
     };
@@ -199,8 +196,8 @@ fn follow(
         (Phase::Succeeded, _) => {
             let metric = record.spec.window.as_ref().map(|it| (it.metric.clone(), it.time_ms));
             ask(
-                READ_FINDINGS,
-                json!(Read { command: id.clone(), metric, project: String::new() }),
+                &READ_FINDINGS,
+                &Read { command: id.clone(), metric, project: String::new() },
                 view,
                 plan,
             )

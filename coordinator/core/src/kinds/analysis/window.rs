@@ -11,9 +11,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::kinds::alarm::Metric;
+use crate::kinds::task::TaskType;
 
-/// The work that turns a [`Gather`] into a [`Gathered`].
-pub const GATHER: &str = "gather the inputs";
+/// Finds the files and the keys that the command of an analysis needs.
+pub static GATHER: TaskType<Gather, Gathered> = TaskType::light("gather the inputs");
 /// The channel with the requests of a window.
 pub const DATA: &str = "data";
 /// The channel with their labels.

@@ -17,13 +17,15 @@ use serde_json::{Value, json};
 use super::definition::{Cache, StepAction};
 use super::expression::Context;
 use super::record::StepStatus;
+use crate::kinds::task::TaskType;
 
-/// The work that turns a [`Lookup`] into a list of [`Found`].
-pub const LOOK_UP: &str = "look into the cache";
-/// The work whose input is a [`Keep`]. Its result is `null`, or why the result is not kept.
-pub const KEEP: &str = "cache the result of a step";
-/// The work that turns an [`InFile`](super::InFile) into its value.
-pub const READ: &str = "read a property file";
+/// Finds the steps whose results are in the cache.
+pub static LOOK_UP: TaskType<Lookup, Vec<Found>> = TaskType::light("look into the cache");
+/// Puts a result into the cache. Its output says why the result is not kept, if so.
+pub static KEEP: TaskType<Keep, Option<String>> = TaskType::light("cache the result of a step");
+/// Reads a value in a JSON file.
+pub static READ: TaskType<super::expression::InFile, Value> =
+    TaskType::light("read a property file");
 
 /// Members that say where results go. Their content is no input.
 const OUTPUTS: [&str; 9] = [

@@ -3,15 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::spec::command::ACTIVE_ENVIRONMENT;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::cache::{CacheEntry, Candidate, Found, LOOK_UP, Lookup};
 use super::engine::{Engine, RawStep, Unit};
 use super::graph::element;
 use super::record::{StepState, StepStatus};
 use super::step::short;
-use crate::decision::Task;
 
 /// The names of these tasks begin with it, and go on with their steps. No step has such a name.
 const TASK: &str = "(cache) ";
@@ -22,15 +19,11 @@ impl<'a> Engine<'a> {
         let (view, mut covered) = (self.view, BTreeSet::new());
         for task in view.tasks().filter(|_| !self.is_stopping).collect::<Vec<_>>() {
             let Some(names) = task.strip_prefix(TASK) else { continue };
-            let Some(result) = view.result(task) else {
+            let Some(found) = LOOK_UP.result(view, task) else {
                 covered.extend(names.split(' '));
-                let again = Task { name: task.to_owned(), work: LOOK_UP, input: Value::Null };
-                self.tasks.borrow_mut().push(again);
+                self.tasks.borrow_mut().push(LOOK_UP.started(task));
                 continue;
             };
-            let found = result.as_ref().map_err(String::clone);
-            let found =
-                found.and_then(|it| Vec::<Found>::deserialize(it).map_err(|e| e.to_string()));
             let failed = |why: String| {
                 let miss =
                     |name: &str| Found { name: name.into(), inputs: None, entry: Err(why.clone()) };
@@ -128,7 +121,7 @@ impl<'a> Engine<'a> {
             now_ms: self.view.now.0,
             tenant: None,
         };
-        self.tasks.borrow_mut().push(Task { name, work: LOOK_UP, input: json!(lookup) });
+        self.tasks.borrow_mut().push(LOOK_UP.task(name, &lookup));
     }
 
     /// Whether a step will be ready if those in `reached` are hits.

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::definition::Definition;
 use super::is_default;
 use crate::kinds::child::Sender;
+use crate::kinds::task::TaskType;
 
 /// Kind of the records with a [`PipelineSpec`]; the id is the name.
 pub const KIND_PIPELINE: &str = "pipeline";
@@ -247,10 +248,10 @@ impl std::fmt::Display for StepState {
     }
 }
 
-/// The work that checks a job against the schema of its algorithm.
-pub const CHECK_JOB: &str = "check a job";
-/// The work whose input is a [`Describe`], and whose result is the answer to `Describe…`.
-pub const DESCRIBE: &str = "describe a step";
+/// Checks a job against the schema of its algorithm.
+pub static CHECK_JOB: TaskType<api::JobSpec, ()> = TaskType::light("check a job");
+/// Its output is the answer of SageMaker's API to `Describe…`.
+pub static DESCRIBE: TaskType<Describe, Value> = TaskType::light("describe a step");
 
 /// Asks for the properties of a step of SageMaker that has succeeded.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -16,8 +16,8 @@ use super::engine::{Engine, Unit};
 use super::expression::{InFile, Scope, Unresolved, shown, text};
 use super::properties::{self, ANSWERED, OUTCOME};
 use super::record::{CHECK_JOB, DESCRIBE, Describe, StepState, TAGS};
-use crate::decision::Task;
 use crate::kinds::child::{Child, PREPARE, Request, Sender};
+use crate::kinds::task::TaskType;
 use crate::kinds::{self, Action, Kind, RecordOf, model};
 use crate::names;
 use crate::transaction::RecordKey;
@@ -78,17 +78,17 @@ impl<'a> Engine<'a> {
     }
 
     /// Asks for a task of this attempt. Returns its result, if it has ended.
-    fn ask(
+    fn ask<In, Out>(
         &self,
         unit: &Unit<'_>,
-        (work, detail): (&'static str, &str),
-        input: impl FnOnce() -> Value,
-    ) -> Option<Result<Value, String>> {
+        (work, detail): (&TaskType<In, Out>, &str),
+        input: impl FnOnce() -> In,
+    ) -> Option<Result<Out, String>> {
         let name = format!("{} {} {work} {detail}", unit.name, self.attempt(unit));
-        let (name, result) = (name.trim_end().to_owned(), self.view.result(name.trim_end()));
-        let input = if result.is_none() { input() } else { Value::Null };
-        self.tasks.borrow_mut().push(Task { name, work, input });
-        result.cloned()
+        let (name, result) = (name.trim_end(), work.result(self.view, name.trim_end()));
+        let task = if result.is_none() { work.task(name, &input()) } else { work.started(name) };
+        self.tasks.borrow_mut().push(task);
+        result
     }
 
     /// `name`: that of the step's record.
@@ -99,7 +99,7 @@ impl<'a> Engine<'a> {
         work: impl FnOnce(&Scope<'_>) -> T,
     ) -> T {
         let read = |file: &InFile| {
-            self.ask(unit, (READ, &format!("{} {}", file.uri, file.path)), || json!(file))
+            self.ask(unit, (&READ, &format!("{} {}", file.uri, file.path)), || file.clone())
         };
         let (context, steps, item) = (&self.context, &self.status.steps, unit.item.as_ref());
         work(&Scope { context, steps, item, name, output: &self.output(unit), read: &read })
@@ -144,8 +144,10 @@ impl<'a> Engine<'a> {
                 let is_as_saved = resolved == *child;
                 let mut child = read_child(&resolved)?;
                 // Only the algorithm knows which values it allows.
-                if matches!(child, Child::Workload(Spec::Job(_))) && !is_as_saved {
-                    let checked = self.ask(unit, (CHECK_JOB, ""), || resolved.clone());
+                if let Child::Workload(Spec::Job(job)) = &child
+                    && !is_as_saved
+                {
+                    let checked = self.ask(unit, (&CHECK_JOB, ""), || api::JobSpec::clone(job));
                     if checked.transpose()?.is_none() {
                         return Ok(());
                     }
@@ -181,10 +183,10 @@ impl<'a> Engine<'a> {
                 }
                 let request =
                     Request { operation: operation.clone(), arguments, sender: self.sender() };
-                let Some(child) = self.ask(unit, (PREPARE, ""), || json!(request)) else {
+                let Some(child) = self.ask(unit, (&PREPARE, ""), || request.clone()) else {
                     return Ok(());
                 };
-                self.start(unit, read_child(&child?)?, *is_unowned, &request.arguments)
+                self.start(unit, child?, *is_unowned, &request.arguments)
             }
             StepAction::Condition(all) => {
                 let (outcomes, told) = self.in_scope(unit, "", |scope| scope.test_all(all))?;
@@ -299,8 +301,8 @@ impl<'a> Engine<'a> {
         let properties = match self.action(unit)? {
             StepAction::Request { operation, .. } => {
                 let describe =
-                    || json!(Describe { operation, record: record.clone(), sender: self.sender() });
-                let Some(answer) = self.ask(unit, (DESCRIBE, ""), describe) else { return Ok(()) };
+                    || Describe { operation, record: record.clone(), sender: self.sender() };
+                let Some(answer) = self.ask(unit, (&DESCRIBE, ""), describe) else { return Ok(()) };
                 answer?
             }
             _ => properties::of_record(view, &key, &row),
@@ -311,14 +313,14 @@ impl<'a> Engine<'a> {
                 let (run, outputs) = (self.id.to_owned(), cache::outputs(&properties));
                 let (time_ms, properties) = (view.now.0, properties.clone());
                 let entry = CacheEntry { run, time_ms, record, inputs, outputs, properties };
-                json!(Keep { pipeline: self.spec.pipeline.clone(), step: unit.name.clone(), entry })
+                Keep { pipeline: self.spec.pipeline.clone(), step: unit.name.clone(), entry }
             };
-            match self.ask(unit, (KEEP, ""), keep) {
+            match self.ask(unit, (&KEEP, ""), keep) {
                 None => return Ok(()),
-                Some(Ok(Value::String(why)) | Err(why)) => {
+                Some(Ok(Some(why)) | Err(why)) => {
                     self.step(&unit.name).unkept = short(&format!("its result is not kept: {why}"));
                 }
-                Some(Ok(_)) => {}
+                Some(Ok(None)) => {}
             }
         }
         self.succeed(unit, properties, "")

@@ -8,14 +8,15 @@ use serde_json::json;
 
 use super::event::{Event, EventSpec};
 use super::{Source, Target, Trigger};
-use crate::decision::{Millis, Task};
+use crate::decision::Millis;
 use crate::kinds::kind::{Action, Kind, Plan, RecordOf};
 use crate::kinds::starter::{Facts, Overlap};
+use crate::kinds::task::TaskType;
 use crate::kinds::view::View;
 use crate::text::{clip, quoted};
 
-/// The work that turns a [`Look`] into a [`Looked`].
-pub const LOOK: &str = "look for new objects";
+/// Lists the objects, and compares them with those that were seen.
+pub static LOOK: TaskType<Look, Looked> = TaskType::light("look for new objects");
 /// Most objects in one event.
 pub const OBJECTS_MAX: u32 = 1_000;
 const EVERY_MIN_MS: u64 = 100;
@@ -136,11 +137,10 @@ pub(super) fn look(trigger: &mut RecordOf<Trigger>, view: &View<'_>, plan: &mut 
         return wake(status.look_ms);
     }
     let (seen, number) = (status.seen.clone(), status.lists);
-    let input = json!(Look { objects: objects.clone(), folder, seen, number });
-    let task = Task { name: format!("look {} {number}", trigger.revision), work: LOOK, input };
-    let Some(result) = view.result(&task.name) else { return plan.tasks.push(task) };
-    let looked = view.refusal.clone().map_or(result.clone(), Err);
-    match looked.and_then(|it| Looked::deserialize(it).map_err(|error| error.to_string())) {
+    let input = Look { objects: objects.clone(), folder, seen, number };
+    let task = LOOK.task(format!("look {} {number}", trigger.revision), &input);
+    let Some(result) = LOOK.result(view, &task.name) else { return plan.tasks.push(task) };
+    match view.refusal.clone().map_or(result, Err) {
         Err(why) => {
             status.problem = Some(clip(&format!("cannot look for new objects: {why}")));
             status.look_ms = now + objects.every.as_millis();

@@ -7,16 +7,17 @@ use serde_json::json;
 
 use super::event::Event;
 use super::{CHAIN_TAG, EVENT_TAG, Failure, TRIGGER_TAG, Target, Trigger, TriggerStatus};
-use crate::decision::{Millis, Task};
+use crate::decision::Millis;
 use crate::kinds::kind::{Action, Kind, Plan, RecordOf};
 use crate::kinds::schedule::in_utc;
 use crate::kinds::starter::{self, LastRun, Overlap};
+use crate::kinds::task::TaskType;
 use crate::kinds::view::View;
 use crate::text::{clip, quoted};
 use crate::transaction::RecordKey;
 
-/// The work whose input is a [`Delivery`]. It makes one attempt.
-pub const DELIVER: &str = "call a webhook";
+/// Makes one attempt to send an event.
+pub static DELIVER: TaskType<Delivery, ()> = TaskType::light("call a webhook");
 /// In it, a command finds the facts of its event as JSON.
 const EVENT_VARIABLE: &str = "CLUSTER_EVENT";
 /// Only so many of the oldest events are tried. It bounds the requests to a receiver that is down.
@@ -86,22 +87,22 @@ pub(super) fn advance(
     let (event, name) = (read(key)?, task(key));
     let (facts, mut queue) = (Event::facts(&event), Queue { status, plan, now });
     match &spec.target {
-        Target::Webhook { url, secret } => match view.result(&name) {
-            Some(Ok(_)) => {
+        Target::Webhook { url, secret } => match DELIVER.result(view, &name) {
+            Some(Ok(())) => {
                 let (phase, reason) = (Phase::Succeeded, "delivered".to_owned());
                 let id = Some(event.id.clone());
                 queue.status.runs.last = Some(LastRun { id, phase, reason, ended_ms: now });
                 queue.status.runs.started += 1;
                 queue.remove(key);
             }
-            Some(Err(why)) => queue.fail(&event, why, false),
+            Some(Err(why)) => queue.fail(&event, &why, false),
             None => {
                 let hash = blake3::hash(format!("{created_ms} {}", event.id).as_bytes());
                 let body =
                     json!({ "type": event.spec.of, "timestamp": facts["time"], "data": facts });
                 let (id, body) = (format!("msg_{:.32}", hash.to_hex().as_str()), body.to_string());
-                let input = json!(Delivery { url: url.clone(), secret: secret.clone(), id, body });
-                queue.plan.tasks.push(Task { name, work: DELIVER, input });
+                let input = Delivery { url: url.clone(), secret: secret.clone(), id, body };
+                queue.plan.tasks.push(DELIVER.task(name, &input));
             }
         },
         Target::Start { run, pass, overlap } => {

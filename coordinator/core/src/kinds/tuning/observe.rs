@@ -7,16 +7,16 @@ use api::spec::Spec;
 use api::tracking::Number;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::{Tuning, TuningSpec, TuningStatus, completion, is_started, stopping};
-use crate::decision::Task;
+use crate::kinds::task::TaskType;
 use crate::kinds::{Action, Plan, RecordOf, View, publish, workload};
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
-/// The work that turns a [`Reading`] into a [`FinalValue`].
-pub const READ_OBJECTIVE: &str = "read the objective of a trial";
+/// Reads the last point of a metric from the curves of a run.
+pub static READ_OBJECTIVE: TaskType<Reading, FinalValue> =
+    TaskType::light("read the objective of a trial");
 /// Longest reason of a trial. Its run has all of it.
 const REASON_CHARS_MAX: usize = 300;
 /// New best values that are remembered.
@@ -122,18 +122,16 @@ fn finish(
     };
     let seen = reported(run, metric).map(Number);
     let has_not_run = phase == Phase::Stopped && ran.started_ms.is_none();
-    let found = match view.result(&task) {
+    let found = match READ_OBJECTIVE.result(view, &task) {
         _ if seen.is_some() || phase == Phase::Failed || has_not_run => {
             let logged = ran.tracking.metrics.get(metric).map(|last| last.value);
             let names = workload::metrics(ran).into_keys().collect();
             Ok(FinalValue { value: seen.or(logged), names })
         }
-        Some(read) => {
-            read.clone().and_then(|it| serde_json::from_value(it).map_err(|e| e.to_string()))
-        }
+        Some(read) => read,
         None => {
-            let input = json!({ "run": trial.run, "metric": metric });
-            return plan.tasks.push(Task { name: task, work: READ_OBJECTIVE, input });
+            let reading = trial.run.clone().map(|run| Reading { run, metric: metric.clone() });
+            return plan.tasks.extend(reading.map(|it| READ_OBJECTIVE.task(task, &it)));
         }
     };
     let FinalValue { value, names } = found.clone().unwrap_or_default();

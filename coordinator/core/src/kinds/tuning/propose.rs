@@ -3,14 +3,13 @@
 use api::records::Phase;
 use api::space::{self, Method, Outcome, Proposal, Search};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use super::{End, Trial, Tuning, TuningSpec, completion, is_started, page, template};
-use crate::decision::Task;
+use crate::kinds::task::TaskType;
 use crate::kinds::{Kind, Plan, RecordOf, View};
 
-/// The work that answers a [`Question`] with a list of [`Proposal`]s.
-pub const PROPOSE: &str = "propose trials";
+/// Asks the sampler.
+pub static PROPOSE: TaskType<Question, Vec<Proposal>> = TaskType::light("propose trials");
 /// Proposals that do not depend on results are made so many at a time.
 const BATCH: u32 = 64;
 
@@ -38,19 +37,15 @@ pub(super) fn next(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut Pl
     let count = if is_adaptive { 1 } else { BATCH };
     let known = counts.created - counts.created % count;
     let name = format!("propose {}", known + 1);
-    let input = match is_started(view, &name) {
-        true => Value::Null,
+    plan.tasks.push(match is_started(view, &name) {
+        true => PROPOSE.started(&name),
         false => {
             let count = count.min(spec.trials - known);
-            json!(Question { search: search(record, view, known, horizon), count })
+            PROPOSE.task(&name, &Question { search: search(record, view, known, horizon), count })
         }
-    };
-    let answer = view.result(&name).filter(|_| has_room).cloned();
-    plan.tasks.push(Task { name, work: PROPOSE, input });
-    let Some(answer) = answer else { return };
-    let place = (counts.created - known) as usize;
-    let read = |all: Value| Option::<Proposal>::deserialize(&all[place]).map_err(|e| e.to_string());
-    match answer.and_then(read) {
+    });
+    let Some(answer) = has_room.then(|| PROPOSE.result(view, &name)).flatten() else { return };
+    match answer.map(|all| all.into_iter().nth((counts.created - known) as usize)) {
         Ok(Some(Proposal { space, values })) => {
             let number = counts.created + 1;
             let trial = Trial {

@@ -12,7 +12,7 @@ use api::spec::command::CommandSpec;
 use serde_json::{Value, json};
 
 use super::{Definition, Template, Trial, Tuning, observe, stopping};
-use crate::kinds::child::{Child, Request};
+use crate::kinds::child::{Child, PREPARE, Request};
 use crate::kinds::{Plan, RecordOf, View, experiment, workload};
 use crate::text::quoted;
 
@@ -61,10 +61,11 @@ pub(super) fn submit(record: &mut RecordOf<Tuning>, view: &View<'_>, plan: &mut 
         let ready = match &definition.template {
             Template::Workload(template) => Some(workload_of(template, trial)),
             Template::Request(template) => {
-                let task = request_of(template, trial).task(format!("prepare {}", trial.number));
-                let result = view.result(&task.name).cloned();
+                let task =
+                    PREPARE.task(format!("prepare {}", trial.number), &request_of(template, trial));
+                let result = PREPARE.result(view, &task.name);
                 plan.tasks.push(task);
-                result.map(|it| serde_json::from_value(it?).map_err(|error| error.to_string()))
+                result
             }
         };
         let Some(ready) = ready.filter(|_| !has_one) else { continue };

@@ -333,6 +333,7 @@ pub fn metrics(step: TrainStep) -> StepMetrics {
 /// The first message of a worker without tasks.
 pub fn hello(name: &str, slots: u32) -> WorkerHello {
     WorkerHello {
+        takes_offloads: true,
         cluster_id: "cohort".into(),
         token: Secret::new(""),
         name: name.parse().expect("a name"),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use coordinator::task_handlers::window;
 use coordinator_core::kinds::analysis::hour_folder;
 use coordinator_core::kinds::monitor::Monitor;
 use serde_json::json;
@@ -10,7 +11,6 @@ use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::output;
-use crate::works::window;
 
 /// The whole file is in memory.
 const BYTES_MAX: u64 = 256 << 20;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::steps::{Breach, StepPolicy};
 use super::tracking::WINDOW_MS;
 use crate::decision::Millis;
-use crate::kinds::alarm::{self, AlarmRecord, Metric, Reading, State, Statistic};
+use crate::kinds::alarm::{self, AlarmRecord, Metric, READ, Reading, State, Statistic};
 use crate::kinds::kind::Plan;
 use crate::kinds::view::View;
 
@@ -46,8 +46,10 @@ impl CustomMetric {
                 Reading::latest(metric, self.statistic, seconds, Millis(time)).task(name(time)),
             );
         }
-        let Some(result) = ended.and_then(|time| view.result(&name(time))) else { return Ok(None) };
-        Ok(Reading::datapoints(result)?.pop().flatten().map(|point| point.value))
+        let Some(result) = ended.and_then(|time| READ.result(view, &name(time))) else {
+            return Ok(None);
+        };
+        Ok(result?.pop().flatten().map(|point| point.value))
     }
 }
 

@@ -36,8 +36,8 @@ fn signature(secret: &Secret, id: &str, seconds: u64, body: &str) -> Result<Stri
     Ok(format!("v1,{}", BASE64_STANDARD.encode(mac.finalize().into_bytes())))
 }
 
-/// The work [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Its error has neither the address nor the answer's body.
-pub async fn deliver(
+/// The handler of [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Its error has neither the address nor the answer's body.
+pub(super) async fn deliver(
     token: &Secret,
     Delivery { url, secret, id, body }: Delivery,
 ) -> Result<(), String> {

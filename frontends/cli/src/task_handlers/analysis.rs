@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use api::Secret;
+use api::protocol::offload::TaskError;
 use client::{ClientError, ClusterClient};
+use coordinator::task_handlers::{of_store, window};
 use coordinator_core::kinds::alarm::Metric;
 use coordinator_core::kinds::analysis::{
     Findings, Gather, Gathered, Outcome, Read, VIOLATIONS_MAX, Violation,
@@ -12,9 +14,8 @@ use sagemaker::ApiOptions;
 use serde::Deserialize;
 use serde_json::Value;
 use store::buckets::{default_uri, path_of};
-use store::{Buckets, EXIT_MESSAGE, Outputs, SAVED_OUTPUT, Store, StoreError, Tree, seal_secret};
+use store::{Buckets, EXIT_MESSAGE, Outputs, SAVED_OUTPUT, Store, Tree, seal_secret};
 
-use super::{lasting, window};
 use crate::http;
 
 /// Of the files with the findings.
@@ -27,24 +28,20 @@ const TEXT_CHARS_MAX: usize = 400;
 /// Where a processing job leaves numbers for CloudWatch, among what it saves.
 const OWN_METRICS: &str = "output/metrics/";
 
-/// A message, and whether it may work later.
-type Failure = (String, bool);
-
-/// The error of a task.
-pub fn of_store(error: StoreError) -> Failure {
-    (error.to_string(), error.is_retryable())
+fn of_client(error: ClientError) -> TaskError {
+    TaskError {
+        message: error.to_string(),
+        is_temporary: !matches!(error, ClientError::Invalid(_)),
+    }
 }
 
-fn of_client(error: ClientError) -> Failure {
-    (error.to_string(), !matches!(error, ClientError::Invalid(_)))
+fn client(options: &ApiOptions) -> Result<ClusterClient, TaskError> {
+    ClusterClient::new(&options.coordinators, &options.tls, &options.token)
+        .map_err(TaskError::lasting)
 }
 
-fn client(options: &ApiOptions) -> Result<ClusterClient, Failure> {
-    ClusterClient::new(&options.coordinators, &options.tls, &options.token).map_err(lasting)
-}
-
-/// The work [`GATHER`](coordinator_core::kinds::analysis::GATHER).
-pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Failure> {
+/// The handler of [`GATHER`](coordinator_core::kinds::analysis::GATHER).
+pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, TaskError> {
     let section = &options.store;
     let of_window = input.window.iter().flat_map(|it| it.labels.iter().chain([&it.source.uri]));
     // This creates the cluster's own bucket, if nothing was written to it yet.
@@ -61,14 +58,15 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Fail
         let is_missing =
             |uri: &&String| path_of(all, uri).map_or(uri.starts_with(&own), |path| !path.exists());
         if let Some(uri) = input.channels.values().find(is_missing) {
-            return Err(lasting(format!("there is no `{uri}`")));
+            return Err(TaskError::lasting(format!("there is no `{uri}`")));
         }
     }
     if let Some(user) = input.user.filter(|_| gathered.lacks.is_none()) {
         let status = client(&options)?.status().await.map_err(of_client)?;
         let url = http::url_among(&options.coordinators, &status.coordinators);
-        let url =
-            url.ok_or_else(|| lasting(format!("{}, so it cannot ask the model", http::NO_HTTP)))?;
+        let url = url.ok_or_else(|| {
+            TaskError::lasting(format!("{}, so it cannot ask the model", http::NO_HTTP))
+        })?;
         let user = if user.is_empty() { "user" } else { &user };
         // With roles, the worker adds the keys of the job.
         let has_own = client(&options)?.whoami().await.map_err(of_client)?.are_roles_on;
@@ -94,12 +92,12 @@ struct Summary {
     metrics: BTreeMap<String, Option<f64>>,
 }
 
-/// The work [`READ_FINDINGS`](coordinator_core::kinds::analysis::READ_FINDINGS).
+/// The handler of [`READ_FINDINGS`](coordinator_core::kinds::analysis::READ_FINDINGS).
 pub async fn read(
     options: ApiOptions,
     Read { command, metric, project }: Read,
-) -> Result<Findings, Failure> {
-    let store = Store::open(&options.store, &options.store.uri).map_err(lasting)?;
+) -> Result<Findings, TaskError> {
+    let store = Store::open(&options.store, &options.store.uri).map_err(TaskError::lasting)?;
     let saved = Tree::of_saved(&store, &command).await.map_err(of_store)?;
     let files: BTreeMap<&str, &str> = saved.files().map(|(path, it)| (&**path, &*it.key)).collect();
     // The first output of a processing job is the folder `0`.
@@ -111,14 +109,14 @@ pub async fn read(
         async |path: &str| store.get_bounded(files[path], FILE_BYTES_MAX).await.map_err(of_store);
     let parse = async |path: &str| {
         serde_json::from_slice::<Summary>(&get(path).await?)
-            .map_err(|e| lasting(format!("`{path}`: {e}")))
+            .map_err(|e| TaskError::lasting(format!("`{path}`: {e}")))
     };
     let violations = find("constraint_violations.json");
     let mut summary = Summary::default();
     // Another program can have a file of this name, too.
     if let Some(path) = find("summary.json") {
         summary = match parse(&path).await {
-            Err((_, false)) => summary,
+            Err(TaskError { is_temporary: false, .. }) => summary,
             parsed => parsed?,
         };
     }

@@ -233,7 +233,7 @@ async fn batches(
 }
 
 /// Leaves the manifests of a transform's data and answers for monitors, as SageMaker does. It blocks.
-pub async fn capture(
+pub(super) async fn capture(
     section: &StoreSection,
     Captured { batch, folder, file }: Captured,
 ) -> Result<(), StoreError> {

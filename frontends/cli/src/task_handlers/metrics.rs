@@ -1,25 +1,20 @@
 //! Reads metrics for alarms, and stores those that the gateway has measured.
 
-use std::sync::Arc;
-
+use api::caller::Caller;
+use api::protocol::offload::TaskError;
 use client::{ClientError, ClusterClient};
-use coordinator::{TaskError, Work};
+use coordinator_core::kinds::alarm::{Datapoint, ProjectReading};
 use gateway::Report;
-use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Answers a `Reading`. Whoever asks shows an error, and asks again soon.
-pub fn read(client: ClusterClient) -> Work {
-    let lasting = |message: String| TaskError { message, is_temporary: false };
-    Arc::new(move |input: serde_json::Value| {
-        let project = input["project"].as_str().unwrap_or_default();
-        let client = client.as_caller(api::caller::Caller::leader("", project));
-        Box::pin(async move {
-            let reading = serde_json::from_value(input).map_err(|it| lasting(it.to_string()))?;
-            Ok(json!(client.datapoints(&reading).await.map_err(|it| lasting(it.to_string()))?))
-        })
-    })
+/// Whoever asks shows an error, and asks again soon.
+pub async fn read(
+    client: ClusterClient,
+    ProjectReading { reading, project }: ProjectReading,
+) -> Result<Vec<Option<Datapoint>>, TaskError> {
+    let client = client.as_caller(Caller::leader("", &project));
+    client.datapoints(&reading).await.map_err(TaskError::lasting)
 }
 
 /// Adds the reports that are sent here to the curves of their workloads.

@@ -36,8 +36,8 @@ const UNFINISHED: [&str; 4] = [".tmp", ".part", ".partial", ".crdownload"];
 /// When each object was first seen as it is; 0: it is no longer new.
 type Known = BTreeMap<[u8; 16], u64>;
 
-/// The work [`LOOK`](coordinator_core::kinds::trigger::LOOK). It blocks.
-pub async fn look(section: &StoreSection, look: Look) -> Result<Looked, StoreError> {
+/// The handler of [`LOOK`](coordinator_core::kinds::trigger::LOOK). It blocks.
+pub(super) async fn look(section: &StoreSection, look: Look) -> Result<Looked, StoreError> {
     let Look { objects, folder, seen, number } = look;
     let store = Store::open(section, &section.uri)?;
     let known = match &seen {

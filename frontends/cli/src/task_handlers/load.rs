@@ -1,4 +1,4 @@
-//! The load tests of a recommendation. Requests go through this coordinator's HTTP port, as those of users do.
+//! The load tests of a recommendation. Requests go through the leader's HTTP port, as those of users do.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,7 +47,7 @@ impl Sender {
     }
 }
 
-/// The work [`SEND_LOAD`](coordinator_core::kinds::recommendation::SEND_LOAD).
+/// The handler of [`SEND_LOAD`](coordinator_core::kinds::recommendation::SEND_LOAD).
 pub(super) async fn test(options: ApiOptions, test: LoadTest) -> Result<Measured, String> {
     let sender = Arc::new(sender(&options, &test).await?);
     for _ in 0..sender.bodies.len().min(CALLERS) {

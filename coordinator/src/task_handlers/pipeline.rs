@@ -1,4 +1,4 @@
-//! The work of pipelines that reads content: the cache of steps, and property files.
+//! The tasks of pipelines that read content: the cache of steps, and property files.
 //!
 //! ```text
 //! pipelines/NAME/cache/KEY.json         a result, by the digest of what it depends on
@@ -9,11 +9,11 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use api::Name;
 use api::config::StoreSection;
 use api::json_path::JsonPath;
+use api::protocol::offload::TaskError;
 use api::protocol::tenant::Reach;
 use api::spec::buckets::{Rule, Selection};
 use api::spec::command::SourceId;
@@ -22,12 +22,11 @@ use coordinator_core::kinds::pipeline::{
     StepState, StepStatus, Unresolved, cache_folder, digest, runs_folder,
 };
 use futures::{StreamExt, stream};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use store::buckets::{folder_of, path_of, split};
 use store::{Bucket, Buckets, Entry, Store, StoreError, Tree, digest_content, reach};
 
-use crate::leader::tasks::{TaskError, Work, Works};
+use super::{TaskHandlers, of_store};
 
 /// Steps that are looked up at the same time.
 const AT_ONCE: usize = 16;
@@ -37,30 +36,19 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The digests of the files in a source folder, by their paths.
 type Code = BTreeMap<String, String>;
 
-/// The work that runs of pipelines ask for.
-pub fn pipeline_works(section: &StoreSection) -> Works {
-    fn work<I, F>(section: &StoreSection, work: fn(Content, I) -> F) -> Work
-    where
-        I: DeserializeOwned + 'static,
-        F: Future<Output = Result<Value, TaskError>> + 'static,
-    {
-        let section = section.clone();
-        Arc::new(move |input| {
-            let section = section.clone();
-            Box::pin(store::off_runtime(move || async move {
-                let input = serde_json::from_value(input).map_err(|e| lasting(e.to_string()))?;
-                work(Content::open(section).map_err(failed)?, input).await
-            }))
-        })
-    }
-    Works::from([
-        (LOOK_UP, work(section, look_up)),
-        (KEEP, work(section, keep)),
-        (READ, work(section, read)),
-    ])
+/// Adds the handlers that runs of pipelines need.
+pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection) {
+    handlers.add(&LOOK_UP, section, look_up);
+    handlers.add(&KEEP, section, async |section, keep| {
+        Ok(Content::open(section)?.keep(keep).await.err())
+    });
+    handlers.add(&READ, section, async |section, file: InFile| {
+        Content::open(section)?.read(&file).await
+    });
 }
 
-async fn look_up(mut content: Content, lookup: Lookup) -> Result<Value, TaskError> {
+async fn look_up(section: StoreSection, lookup: Lookup) -> Result<Vec<Found>, TaskError> {
+    let mut content = Content::open(section)?;
     content.reach = lookup.tenant.as_ref().map(|tenant| {
         let store = content.section.uri.trim_end_matches('/');
         let folder = store.strip_prefix("file://").map(PathBuf::from);
@@ -70,23 +58,7 @@ async fn look_up(mut content: Content, lookup: Lookup) -> Result<Value, TaskErro
             .push(folder.map_or(format!("{store}/{runs}/"), |it| reach::address(&it.join(&runs))));
         own
     });
-    Ok(json!(content.look_up(lookup).await))
-}
-
-async fn keep(content: Content, keep: Keep) -> Result<Value, TaskError> {
-    Ok(json!(content.keep(keep).await.err()))
-}
-
-async fn read(content: Content, file: InFile) -> Result<Value, TaskError> {
-    content.read(&file).await
-}
-
-fn lasting(message: String) -> TaskError {
-    TaskError { message, is_temporary: false }
-}
-
-fn failed(error: StoreError) -> TaskError {
-    TaskError { message: error.to_string(), is_temporary: error.is_retryable() }
+    Ok(content.look_up(lookup).await)
 }
 
 /// The store, and what one task has read of it.
@@ -101,8 +73,8 @@ struct Content {
 }
 
 impl Content {
-    fn open(section: StoreSection) -> Result<Self, StoreError> {
-        let store = Store::open(&section, &section.uri)?;
+    fn open(section: StoreSection) -> Result<Self, TaskError> {
+        let store = Store::open(&section, &section.uri).map_err(of_store)?;
         let (digests, code) = Default::default();
         Ok(Self { section, store, reach: None, digests, code })
     }
@@ -320,8 +292,9 @@ impl Content {
         // An address that ends with a slash and the name of a file were joined with another one.
         let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
-        let wrong = |problem: &dyn std::fmt::Display| lasting(format!("{uri}: {problem}"));
-        self.reach.iter().try_for_each(|own| reach::check(own, uri)).map_err(failed)?;
+        let wrong =
+            |problem: &dyn std::fmt::Display| TaskError::lasting(format!("{uri}: {problem}"));
+        self.reach.iter().try_for_each(|own| reach::check(own, uri)).map_err(of_store)?;
         let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
         let mut json = Vec::new();
         if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {
@@ -334,13 +307,13 @@ impl Content {
         } else {
             let (bucket, key) =
                 split(uri).ok_or_else(|| wrong(&"expected the address of a file"))?;
-            let bucket = Bucket::open(&self.section.s3, bucket).map_err(failed)?;
+            let bucket = Bucket::open(&self.section.s3, bucket).map_err(of_store)?;
             let found =
-                bucket.list(key).await.map_err(failed)?.into_iter().find(|it| it.key == key);
+                bucket.list(key).await.map_err(of_store)?.into_iter().find(|it| it.key == key);
             let object = found.ok_or_else(|| wrong(&"there is no such object"))?;
             if object.bytes > 0 {
                 let range = 0..object.bytes.min(FILE_BYTES_MAX + 1);
-                json = bucket.read(&object, range).await.map_err(failed)?.into();
+                json = bucket.read(&object, range).await.map_err(of_store)?.into();
             }
         }
         if json.len() as u64 > FILE_BYTES_MAX {

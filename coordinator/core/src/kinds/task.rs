@@ -1,0 +1,75 @@
+//! The types of the leader's tasks. A kind and a handler only see the input and the output; in between, they are JSON.
+
+use std::fmt;
+
+use api::protocol::offload::TaskError;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::view::View;
+use crate::decision::Task;
+
+/// Slow work that turns an `In` into an `Out`. Declare it as a `static`: then only this crate compiles its decoders.
+pub struct TaskType<In, Out> {
+    /// What is done, as the end of "cannot …".
+    pub work: &'static str,
+    is_heavy: bool,
+    input: Codec<In>,
+    output: Codec<Out>,
+}
+
+struct Codec<T> {
+    encode: fn(&T) -> Value,
+    decode: fn(&Value) -> serde_json::Result<T>,
+}
+
+impl<T: Serialize + DeserializeOwned> Codec<T> {
+    const JSON: Self = Self { encode: |it| json!(it), decode: |it| api::json::convert(it) };
+}
+
+impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> TaskType<In, Out> {
+    /// Work that runs in the leader's process.
+    pub const fn light(work: &'static str) -> Self {
+        Self { work, is_heavy: false, input: Codec::<In>::JSON, output: Codec::<Out>::JSON }
+    }
+
+    /// Work that runs in a process of its own. A record has at most one such task at a time.
+    pub const fn heavy(work: &'static str) -> Self {
+        Self { work, is_heavy: true, input: Codec::<In>::JSON, output: Codec::<Out>::JSON }
+    }
+}
+
+impl<In, Out> TaskType<In, Out> {
+    /// A task of this type. `name`: see [`Task::name`].
+    pub fn task(&self, name: impl Into<String>, input: &In) -> Task {
+        Task { input: (self.input.encode)(input), ..self.started(name) }
+    }
+
+    /// Keeps a task of the last plan, which needs no input any more.
+    pub fn started(&self, name: impl Into<String>) -> Task {
+        Task { name: name.into(), work: self.work, is_heavy: self.is_heavy, input: Value::Null }
+    }
+
+    /// The result of a task of the last plan, if it has ended.
+    pub fn result(&self, view: &View<'_>, name: &str) -> Option<Result<Out, String>> {
+        let decode = |output| (self.output.decode)(output).map_err(|error| error.to_string());
+        Some(view.result(name)?.as_ref().map_err(String::clone).and_then(decode))
+    }
+
+    /// The input of a task, for its handler.
+    pub fn decode(&self, input: &Value) -> Result<In, TaskError> {
+        (self.input.decode)(input).map_err(TaskError::lasting)
+    }
+
+    /// The output of a handler, for the leader.
+    pub fn encode(&self, output: &Out) -> Value {
+        (self.output.encode)(output)
+    }
+}
+
+impl<In, Out> fmt::Display for TaskType<In, Out> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.work)
+    }
+}

@@ -1,0 +1,103 @@
+//! The handlers of the leader's tasks. Those that need a front or the client are added by the program.
+
+mod objects;
+mod pipeline;
+pub mod webhook;
+pub mod window;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::Secret;
+use api::config::{ClusterConfig, StoreSection};
+use api::protocol::offload::{Offload, Outcome, TaskError};
+use api::units::ByteSize;
+use coordinator_core::kinds::task::TaskType;
+use coordinator_core::kinds::transform::CAPTURE;
+use coordinator_core::kinds::trigger::{DELIVER, LOOK};
+use coordinator_core::kinds::tuning::{PROPOSE, Question};
+use futures::future::{BoxFuture, LocalBoxFuture};
+use serde_json::Value;
+use store::StoreError;
+
+type Handler =
+    Arc<dyn Fn(Value) -> LocalBoxFuture<'static, Result<Value, TaskError>> + Send + Sync>;
+/// Runs a heavy task in a child process.
+pub type Spawn = Arc<dyn Fn(Offload) -> BoxFuture<'static, Outcome> + Send + Sync>;
+
+/// What a process can do, by the types of the tasks.
+#[derive(Clone, Default)]
+pub struct TaskHandlers {
+    all: BTreeMap<&'static str, Handler>,
+    /// Absent: it has no heavy tasks run.
+    pub(crate) heavy: Option<Heavy>,
+}
+
+/// How a coordinator has heavy tasks run.
+#[derive(Clone)]
+pub(crate) struct Heavy {
+    pub(crate) spawn: Spawn,
+    pub(crate) memory: ByteSize,
+    pub(crate) store: String,
+    /// Only programs on its host reach its HTTP port.
+    pub(crate) is_http_local: bool,
+}
+
+impl TaskHandlers {
+    /// The handlers of this crate.
+    pub fn new(config: &ClusterConfig, token: &Secret, spawn: Spawn) -> Self {
+        let store = StoreSection { uri: config.store_uri(), ..config.store.clone() };
+        let heavy = Heavy {
+            spawn,
+            memory: config.coordinator.task_memory,
+            store: store.uri.clone(),
+            is_http_local: config.http.listen.ip().is_loopback(),
+        };
+        let mut handlers = Self { heavy: Some(heavy), ..Self::default() };
+        pipeline::add(&mut handlers, &store);
+        handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
+            Ok(sampler::propose(&search, count as usize))
+        });
+        handlers.add(&CAPTURE, &store, async |store: StoreSection, captured| {
+            window::capture(&store, captured).await.map_err(of_store)
+        });
+        // A trigger repeats these itself, and shows their errors meanwhile.
+        handlers.add(&LOOK, &store, async |store: StoreSection, look| {
+            objects::look(&store, look).await.map_err(TaskError::lasting)
+        });
+        handlers.add(&DELIVER, token, async |token: Secret, delivery| {
+            webhook::deliver(&token, delivery).await.map_err(TaskError::lasting)
+        });
+        handlers
+    }
+
+    /// Adds the handler for a type of tasks. It gets a copy of `context`, and may block its thread.
+    pub fn add<C, In, Out, F>(
+        &mut self,
+        work: &'static TaskType<In, Out>,
+        context: &C,
+        handler: impl Fn(C, In) -> F + Copy + Send + Sync + 'static,
+    ) where
+        C: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<Out, TaskError>> + 'static,
+    {
+        let context = context.clone();
+        let untyped: Handler = Arc::new(move |input| {
+            let context = context.clone();
+            Box::pin(async move { Ok(work.encode(&handler(context, work.decode(&input)?).await?)) })
+        });
+        self.all.insert(work.work, untyped);
+    }
+
+    /// Runs a task in this process, on a thread of its own.
+    pub async fn run(&self, work: &str, input: Value) -> Result<Value, TaskError> {
+        let unknown = || TaskError::lasting(format!("this coordinator cannot {work}"));
+        let handler = self.all.get(work).cloned().ok_or_else(unknown)?;
+        store::off_runtime(move || handler(input)).await
+    }
+}
+
+/// The error of a task that cannot use the store.
+pub fn of_store(error: StoreError) -> TaskError {
+    TaskError { message: error.to_string(), is_temporary: error.is_retryable() }
+}

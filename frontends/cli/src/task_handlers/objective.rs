@@ -1,0 +1,40 @@
+//! Reads the objective of a trial.
+
+use api::protocol::offload::TaskError;
+use api::tracking::Number;
+use client::{ClientError, ClusterClient};
+use coordinator_core::kinds::tuning::{FinalValue, Reading};
+use history::curves::{Run, Selection, prominence};
+
+/// Reads the last point of a metric from the curves of a run. They have all points that were acknowledged.
+pub async fn read(
+    client: ClusterClient,
+    Reading { run, metric }: Reading,
+) -> Result<FinalValue, TaskError> {
+    let selection = Selection {
+        runs: vec![format!("@{}", run.id)],
+        kind: Some(run.kind),
+        metrics: vec![metric.clone()],
+        ..Selection::default()
+    };
+    let runs = client.metrics(&selection).await.map_err(|error| {
+        let is_lasting = matches!(error, ClientError::NotFound(_) | ClientError::Invalid(_));
+        TaskError { message: error.to_string(), is_temporary: !is_lasting }
+    })?;
+    final_value(runs.into_iter().next().unwrap_or_default(), &metric)
+}
+
+fn final_value(run: Run, metric: &str) -> Result<FinalValue, TaskError> {
+    let curves = run.curves.iter().filter(|curve| curve.metric == metric);
+    let Some((curve, last)) = curves.min_by_key(|it| it.rank).and_then(|it| Some((it, it.last?)))
+    else {
+        let is_of_machine = |name: &String| prominence(name).0;
+        let names = run.names.into_iter().filter(|name| !is_of_machine(name)).collect();
+        return Ok(FinalValue { value: None, names });
+    };
+    match run.gaps.iter().find(|gap| gap.follows(curve, &last, None)) {
+        // An earlier value would pass for the result.
+        Some(gap) => Err(TaskError::lasting(gap)),
+        None => Ok(FinalValue { value: Some(Number(last.value)), names: Vec::new() }),
+    }
+}
