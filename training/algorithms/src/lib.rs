@@ -21,6 +21,7 @@ pub mod import;
 mod init;
 mod learned;
 mod learned_files;
+mod length;
 mod parameters;
 mod registry;
 mod request;
@@ -33,7 +34,7 @@ mod testing;
 mod transformer;
 mod weights;
 
-pub use algorithm::{Algorithm, OtherNetwork, Predictor, Problem, Training, last_step};
+pub use algorithm::{Algorithm, OtherNetwork, Predictor, Problem, Training};
 pub use base::{BASE_CHANNEL, BaseModel};
 pub use block::{Block, Context, Cut, Init, Loss, Model, ParamSpec};
 pub use data::{
@@ -49,6 +50,7 @@ pub use export::{ExportedFile, ExportedModel};
 pub use frozen::Frozen;
 pub use generation::{Adapter, GenerateInput, Part, Prompt, Scored, Written};
 pub use learned_files::{import_learned, write_exports, write_model};
+pub use length::last_step;
 pub use parameters::{Entry, Table};
 pub use registry::{algorithm, algorithms, convert};
 pub use request::{ImageInput, Request, RequestError, Response};

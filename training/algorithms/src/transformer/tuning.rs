@@ -8,9 +8,9 @@ use api_job::schema::Value;
 use super::architecture::Architecture;
 use super::family::Family;
 use super::lora::Lora;
-use crate::algorithm::last_step;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
+use crate::length::last_step;
 use crate::schema::setting;
 use crate::transformer::parameters::Parameters;
 
