@@ -18,9 +18,8 @@ use crate::error::{Error, Result, compute};
 use crate::journal::{CHECKPOINTS, Checkpoint, Edit, Journal, PARTS, STEPS, edits, encode, pack};
 use crate::offline;
 use crate::schema::Schema;
-use crate::session::{Session, now_ms};
+use crate::session::{Job, Progress, Session, now_ms};
 use crate::tail::Batch;
-use crate::writer::Job;
 
 /// Time from a write to its flush.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -33,15 +32,6 @@ const SLACK_BYTES: u64 = 4 * PART_BYTES as u64;
 /// Records that are read from the online store at once.
 const PAGE: usize = 256;
 const DELETIONS_AT_ONCE: usize = 8;
-
-/// How far the offline store is.
-#[derive(Clone, Debug)]
-pub(crate) struct Progress {
-    /// All rows up to this position are in its files.
-    pub(crate) flushed: u64,
-    /// Why the last flush has failed.
-    pub(crate) problem: Option<Error>,
-}
 
 pub(crate) struct Flusher {
     pub(crate) session: Arc<Session>,

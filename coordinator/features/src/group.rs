@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::error::{Error, Result, compute};
-use crate::flusher::{Flusher, Progress};
-use crate::groups::Options;
+use crate::flusher::Flusher;
 use crate::journal::{CHECKPOINTS, Checkpoint, Journal, STEPS, Step, edits, encode};
-use crate::online::Online;
+use crate::online::{Online, SHORT_RECORDS};
+use crate::options::Options;
 use crate::schema::Schema;
-use crate::session::Session;
+use crate::session::{LEASE, Progress, Session};
 use crate::tail::Tail;
-use crate::writer::{JOBS_MAX, LEASE, Writer};
+use crate::writer::{JOBS_MAX, Writer};
 
 /// Pause before a group is opened again. A leader that was replaced notices this meanwhile.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -185,7 +185,7 @@ async fn replay(tail: &mut Tail, mut step: Step, online: &Online, known: u64) ->
     if tail.position >= known
         && let Step::Writes { changes, receipts } = step
     {
-        let is_long = changes.len() > crate::writer::SHORT_RECORDS;
+        let is_long = changes.len() > SHORT_RECORDS;
         let (edits, changes) = compute(is_long, move || (edits(&changes), changes)).await;
         online.apply(edits, tail.position + 1).await?;
         step = Step::Writes { changes, receipts };

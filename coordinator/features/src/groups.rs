@@ -1,7 +1,6 @@
 //! All groups during one term of a leader.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,36 +13,20 @@ use coordinator_core::kinds::feature_group::{
 };
 use serde::Serialize;
 use serde_json::{Value, json};
-use store::objects::Objects;
-use store::{Store, StoreError};
+use store::StoreError;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::error::{Error, Result, compute};
 use crate::group::Group;
-use crate::online::{Online, ValkeyAddress};
+use crate::online::{Online, SHORT_RECORDS};
+use crate::options::Options;
 use crate::schema::Schema;
 use crate::values::shown;
-use crate::writer::SHORT_RECORDS;
 
 /// Longest time for a request. It is shorter than that for a forwarded call, so that the reason arrives.
 const ANSWER_WAIT: Duration = Duration::from_secs(8);
-
-/// Where a coordinator keeps features.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// For journals and checkpoints.
-    pub store: Store,
-    /// For the offline store.
-    pub objects: Objects,
-    /// A folder of this host, for the embedded online store.
-    pub folder: PathBuf,
-    /// A server that is the online store instead.
-    pub valkey: Option<ValkeyAddress>,
-    /// Whether another coordinator can lead.
-    pub has_peers: bool,
-}
 
 /// The feature groups of one term. Without groups, it does nothing.
 pub struct Groups {

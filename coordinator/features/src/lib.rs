@@ -19,6 +19,7 @@ mod groups;
 mod journal;
 mod offline;
 mod online;
+mod options;
 mod rules;
 mod schema;
 mod session;
@@ -29,5 +30,6 @@ mod values;
 mod writer;
 
 pub use error::Error;
-pub use groups::{Groups, Options};
+pub use groups::Groups;
 pub use online::ValkeyAddress;
+pub use options::Options;

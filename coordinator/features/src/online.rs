@@ -8,8 +8,8 @@ use self::embedded::Embedded;
 pub use self::resp::ValkeyAddress;
 use self::valkey::Valkey;
 use crate::error::{Error, Result};
-use crate::groups::Options;
 use crate::journal::{Edit, Entry, unpack};
+use crate::options::Options;
 use crate::schema::Schema;
 
 /// Some records with their ids, and where the next page begins.
@@ -81,3 +81,6 @@ impl Online {
 fn entry(bytes: &[u8]) -> Result<Entry> {
     unpack(bytes).ok_or_else(|| Error::Lost("a record in the online store is damaged".into()))
 }
+
+/// Steps with more records are computed on a thread of their own.
+pub(crate) const SHORT_RECORDS: usize = 32;

@@ -11,12 +11,10 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Result};
-use crate::flusher::Progress;
 use crate::journal::Entry;
 use crate::online::Online;
 use crate::schema::{Checked, Schema};
 use crate::tail::Tail;
-use crate::writer::{Job, LEASE};
 
 /// After this time, a caller is told to ask again for the end of a flush.
 const FLUSH_WAIT: Duration = Duration::from_secs(4);
@@ -162,4 +160,31 @@ fn chosen(entry: Entry, features: &[String]) -> Result<String> {
     let all: BTreeMap<String, &RawValue> = entry.parse()?;
     let chosen: BTreeMap<_, _> = features.iter().filter_map(|it| all.get_key_value(it)).collect();
     serde_json::to_string(&chosen).map_err(|error| Error::Broken(error.to_string()))
+}
+
+/// A leader answers reads for so long after it has seen that there is no later fence. The next leader waits as long
+/// before it acknowledges a write.
+pub(crate) const LEASE: Duration = Duration::from_secs(1);
+
+pub(crate) type Reply = oneshot::Sender<Result<u64>>;
+
+pub(crate) enum Job {
+    /// The reply is the number of historic records.
+    Write {
+        schema: Arc<Schema>,
+        request: Checked,
+        reply: Reply,
+    },
+    /// Removes these records, if they have expired.
+    Purge(Vec<String>),
+    Cut(oneshot::Sender<()>),
+}
+
+/// How far the offline store is.
+#[derive(Clone, Debug)]
+pub(crate) struct Progress {
+    /// All rows up to this position are in its files.
+    pub(crate) flushed: u64,
+    /// Why the last flush has failed.
+    pub(crate) problem: Option<Error>,
 }

@@ -13,35 +13,17 @@ use tracing::warn;
 
 use crate::error::{Error, Result, compute};
 use crate::journal::{Change, Effect, Journal, Receipt, STEPS, Step, edits, encode};
+use crate::online::SHORT_RECORDS;
 use crate::rules::Draft;
 use crate::schema::{Checked, Schema};
-use crate::session::{Session, now_ms};
+use crate::session::{Job, LEASE, Reply, Session, now_ms};
 
-/// A leader answers reads for so long after it has seen that there is no later fence. The next leader waits as long
-/// before it acknowledges a write.
-pub(crate) const LEASE: Duration = Duration::from_secs(1);
 /// Requests that wait. Further callers wait for room.
 pub(crate) const JOBS_MAX: usize = 1_024;
 /// A step takes no further request when it has so many records.
 const STEP_RECORDS: usize = 10_000;
-/// Steps with more records are computed on a thread of their own.
-pub(crate) const SHORT_RECORDS: usize = 32;
 /// Pause before the store is asked again.
 const PAUSE: Duration = Duration::from_millis(500);
-
-type Reply = oneshot::Sender<Result<u64>>;
-
-pub(crate) enum Job {
-    /// The reply is the number of historic records.
-    Write {
-        schema: Arc<Schema>,
-        request: Checked,
-        reply: Reply,
-    },
-    /// Removes these records, if they have expired.
-    Purge(Vec<String>),
-    Cut(oneshot::Sender<()>),
-}
 
 pub(crate) struct Writer {
     pub(crate) session: Arc<Session>,

@@ -7,10 +7,9 @@ use api::lock;
 use rusqlite::{Connection, OptionalExtension, Row};
 use tokio::sync::RwLock;
 
-use super::Page;
+use super::{Page, SHORT_RECORDS};
 use crate::error::{Error, Result, compute};
 use crate::journal::Edit;
-use crate::writer::SHORT_RECORDS;
 
 const SETUP: &str = "
     PRAGMA journal_mode = OFF;
