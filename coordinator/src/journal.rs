@@ -10,6 +10,7 @@ mod flush;
 mod objects;
 mod pending;
 mod runs;
+pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -64,15 +65,6 @@ pub(crate) struct Journal {
 
 /// The requests for [`start`].
 pub(crate) struct Appends(mpsc::Receiver<Append>);
-
-/// Runs the journal of a term that has begun, until it ends. `flushes`: false if the store is only read. `has_peers`:
-/// other coordinators may have led.
-pub(crate) fn start(leadership: &Leadership, appends: Appends, flushes: bool, has_peers: bool) {
-    let over = || leadership.over.clone();
-    let flushing = flush::run(leadership.clone(), flushes, has_peers);
-    tokio::spawn(over().run_until_cancelled_owned(flushing));
-    tokio::spawn(over().run_until_cancelled_owned(append::run(leadership.clone(), appends.0)));
-}
 
 impl Journal {
     pub(crate) fn new(store: Store, raft: RaftHandle) -> (Arc<Self>, Appends) {

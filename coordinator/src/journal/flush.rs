@@ -23,7 +23,7 @@ const STORE_WAIT: Duration = Duration::from_secs(60);
 /// Requests to the store at the same time.
 const AT_ONCE: usize = 16;
 
-/// Runs for ever; see [`super::start`].
+/// Runs for ever; see [`crate::journal::tasks::start`].
 pub(super) async fn run(leadership: Leadership, flushes: bool, has_peers: bool) {
     let journal = &*leadership.journal;
     let mut reported = String::new();

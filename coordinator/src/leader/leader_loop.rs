@@ -9,7 +9,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::journal::{self, Journal};
+use crate::journal::{Journal, tasks};
 use crate::leader::leadership::{INPUTS_MAX, LeaderInput, Leadership};
 use crate::leader::term::{Term, TermEnded, TermOptions};
 use crate::queues::Queues;
@@ -86,7 +86,7 @@ impl LeaderLoop {
             Ok(term) => term,
             Err(ended) => return Some(ended),
         };
-        journal::start(&leadership, appends, *is_active, has_peers);
+        tasks::start(&leadership, appends, *is_active, has_peers);
         if *is_active {
             leadership.features.open_all();
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());

@@ -19,13 +19,13 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use tokio::sync::oneshot;
 
 use super::folder::FolderError;
-use super::group;
 use super::handle::{Input, Proposal, ProposeError, RaftStatus, Shared};
 use super::options::RaftOptions;
 use super::outbox::Outgoing;
 use super::snapshot;
 use super::storage::{Batch, LogStore, Position};
 use super::transport::Transport;
+use super::{entry, group};
 
 /// Largest number of inputs that are written to the disk together.
 const INPUTS_PER_TURN: usize = 256;
@@ -309,7 +309,7 @@ impl Driver {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.parts.options.section.node.0;
         let entry = |proposal: &mut Proposal| {
-            group::entry(std::mem::take(&mut proposal.data), proposal.regroups)
+            entry::entry(std::mem::take(&mut proposal.data), proposal.regroups)
         };
         message.set_entries(batch.iter_mut().map(entry).collect::<Vec<_>>().into());
         let raw = &mut self.parts.raw;
@@ -409,7 +409,7 @@ impl Driver {
         let Some(last) = entries.last() else { return Ok(()) };
         let mut transactions = Vec::with_capacity(entries.len());
         for entry in entries {
-            let (index, payload) = (entry.index, group::payload(entry));
+            let (index, payload) = (entry.index, entry::payload(entry));
             let decoded = (!payload.is_empty()).then(|| Transaction::decode(payload));
             transactions.push(decoded.transpose().map_err(|cause| Fatal::Entry { index, cause })?);
         }

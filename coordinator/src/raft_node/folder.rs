@@ -15,7 +15,6 @@ use raft::eraftpb::{ConfState, SnapshotMetadata};
 use redb::{Database, ReadableDatabase, TableDefinition};
 
 use super::options::RaftOptions;
-use super::storage::KEY_SNAPSHOT;
 use super::upgrade;
 
 /// Single values, by name.
@@ -349,3 +348,5 @@ pub(super) fn check_identity(
 fn list(nodes: &[u64]) -> String {
     nodes.iter().map(|id| NodeId(*id).to_string()).collect::<Vec<_>>().join(", ")
 }
+
+pub(super) const KEY_SNAPSHOT: &str = "snapshot";

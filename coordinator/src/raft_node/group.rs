@@ -7,29 +7,9 @@ use api::config::Member;
 use coordinator_core::Records;
 use coordinator_core::members::Members;
 use raft::RawNode;
-use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType};
+use raft::eraftpb::{ConfChange, ConfChangeType};
 
 use super::storage::LogStore;
-
-/// The entry for an encoded transaction.
-pub(super) fn entry(data: Vec<u8>, regroups: bool) -> Entry {
-    let mut entry = Entry::default();
-    if regroups {
-        entry.set_entry_type(EntryType::EntryConfChange);
-        entry.context = data.into();
-    } else {
-        entry.data = data.into();
-    }
-    entry
-}
-
-/// The encoded transaction of an entry. That of each leader's first one is empty.
-pub(super) fn payload(entry: &Entry) -> &[u8] {
-    match entry.get_entry_type() {
-        EntryType::EntryNormal => &entry.data,
-        _ => &entry.context,
-    }
-}
 
 /// The members as this node knows them. An address in its cluster.toml comes first, because hosts can move.
 pub(super) fn view(records: &Records, store: &LogStore, configured: &[Member]) -> Members {

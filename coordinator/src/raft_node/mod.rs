@@ -26,6 +26,7 @@
 //! folder has an identity that the other nodes remember; see [`folder`] and [`service`].
 
 mod driver;
+mod entry;
 mod folder;
 mod group;
 mod handle;

@@ -20,7 +20,7 @@ use raft::eraftpb::{Message, MessageType};
 use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::group::payload;
+use super::entry::payload;
 use super::handle::{Input, MESSAGE_UNIT_BYTES, MESSAGE_UNITS, Shared};
 use super::options::RaftOptions;
 use super::snapshot::SNAPSHOT_BYTES_MAX;

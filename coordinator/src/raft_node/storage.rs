@@ -17,14 +17,14 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::folder::{
-    Folder, FolderError, KEY_CONF_STATE, LOG, META, PEERS, SNAPSHOT, SNAPSHOT_ROW, damaged,
+    Folder, FolderError, KEY_CONF_STATE, KEY_SNAPSHOT, LOG, META, PEERS, SNAPSHOT, SNAPSHOT_ROW,
+    damaged,
 };
 use super::options::RaftOptions;
 use super::snapshot;
 
 const KEY_HARD_STATE: &str = "hard_state";
 pub(super) const KEY_TRUNCATED: &str = "truncated";
-pub(super) const KEY_SNAPSHOT: &str = "snapshot";
 
 /// A place in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -18,12 +18,12 @@ use raft::eraftpb::Entry;
 use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend};
 
+use super::entry::payload;
 use super::folder::{
     DATABASE_FILE, FORMAT, FolderError, KEY_FORMAT, LOG, META, PEERS, SNAPSHOT, SNAPSHOT_ROW,
     UNFINISHED_FILE, builder, check_identity, damaged, database_fault, io, number, open_database,
     sync_folder,
 };
-use super::group::payload;
 use super::options::RaftOptions;
 use super::snapshot;
 use super::storage::{KEY_TRUNCATED, Position, encode, position_bytes, read_log};
