@@ -1,7 +1,6 @@
 //! The client: one method for each command, each a thin wrapper around [`ClusterClient::execute`].
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use api::config::TlsSection;
 use api::diagnosis::finding::FlightReport;
@@ -23,15 +22,12 @@ use coordinator_core::kinds::model::{self, Model};
 use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::coordinators::Coordinators;
+use crate::coordinators::{Coordinators, STATUS_WAIT};
 use crate::error::ClientError;
 use crate::points::Outbox;
 use crate::status::ClusterStatus;
 use crate::stream::{EventStream, LineStream, follow_events, follow_lines};
 
-/// Time for a coordinator to answer a question about its status. It asks the other coordinators,
-/// too.
-pub(crate) const STATUS_WAIT: Duration = Duration::from_secs(2);
 /// Bytes of a request id. 128 random bits do not collide.
 const REQUEST_ID_BYTES: usize = 16;
 

@@ -19,7 +19,6 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::client::STATUS_WAIT;
 use crate::error::{ClientError, is_no_majority, is_retryable, most_telling};
 
 /// If there is no answer after this time, the next coordinator is asked, too. Most answers take
@@ -276,3 +275,7 @@ impl Coordinators {
 fn late(wait: Duration) -> Status {
     Status::deadline_exceeded(format!("no answer within {} s", wait.as_secs()))
 }
+
+/// Time for a coordinator to answer a question about its status. It asks the other coordinators,
+/// too.
+pub(crate) const STATUS_WAIT: Duration = Duration::from_secs(2);
