@@ -14,8 +14,7 @@ use crate::auth::Caller;
 use crate::entities::{Each, Paged, Pairs, View, lifecycle_stage};
 use crate::error::{Code, Error, Result, shown};
 use crate::filter::{self, Entity, Field, Language, Order, Searched, Type, Value};
-use crate::request::{Done, Fields, done};
-use crate::search::{RESULTS_DEFAULT, RESULTS_MAX};
+use crate::request::{Done, Fields, RESULTS_DEFAULT, RESULTS_MAX, done};
 use crate::{MlflowOptions, validation};
 
 const NAME_MAX: usize = 500;

@@ -231,6 +231,10 @@ impl<O: Borrow<Object>> Fields<O> {
     }
 }
 
+pub(crate) const RESULTS_DEFAULT: usize = 1_000;
+
+pub(crate) const RESULTS_MAX: usize = 50_000;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,11 +16,9 @@ use crate::auth::Caller;
 use crate::entities::{self, DATASET_CONTEXT, Each, Paged, View, Whole};
 use crate::error::{Code, Error, Result};
 use crate::filter::{Clause, Entity, Field, Language, Order, Pager, Searched, Test, Type, Value};
-use crate::request::Fields;
+use crate::request::{Fields, RESULTS_DEFAULT, RESULTS_MAX};
 use crate::{MlflowOptions, job};
 
-pub(crate) const RESULTS_DEFAULT: usize = 1_000;
-pub(crate) const RESULTS_MAX: usize = 50_000;
 const DATASET_EXPERIMENTS_MAX: usize = 20;
 const DATASETS_MAX: usize = 1_000;
 

@@ -13,8 +13,7 @@ use crate::entities::Paged;
 use crate::error::{Error, Result};
 use crate::filter::{Entity, Field, Key, Language, Order, Pager, Searched, Test, Type, Value};
 use crate::job;
-use crate::request::{Fields, Item};
-use crate::search::RESULTS_MAX;
+use crate::request::{Fields, Item, RESULTS_MAX};
 
 const RESULTS_DEFAULT: usize = 100;
 /// Models that are read at once.
