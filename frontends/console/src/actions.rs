@@ -21,7 +21,7 @@ use coordinator_core::rights::Action;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 
-use crate::page::{Page, Problem, Result};
+use crate::page::{Page, Problem, Result, check_kind};
 use crate::parts::{self, path_of, segment};
 use crate::visit::{Fields, Visit};
 
@@ -57,10 +57,6 @@ pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Mark
 /// A name can mean a newer workload than the one with this id.
 fn exactly(kind: &str, id: &str) -> String {
     if Spec::KINDS.contains(&kind) { format!("@{id}") } else { id.to_owned() }
-}
-
-pub(crate) fn check_kind(kind: &str) -> Result<&'static dyn kinds::AnyKind> {
-    kinds::named(kind).ok_or_else(|| Problem::missing(format!("there is no kind `{kind:.80}`")))
 }
 
 /// The record with this id.

@@ -24,8 +24,7 @@ use self::edit::{Draft, Place};
 pub(crate) use self::preview::end as end_preview;
 use self::preview::{Answer, Preview};
 use crate::page::{Page, Problem, Result};
-use crate::parts::{self, card, path_of, segment};
-use crate::records::capital;
+use crate::parts::{self, capital, card, path_of, segment};
 use crate::visit::{Fields, Visit};
 
 /// Its runs have its name in this tag.

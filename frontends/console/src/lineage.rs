@@ -6,10 +6,10 @@ use client::lineage::{Direction, Vertex};
 use coordinator_core::kinds::links::Node;
 use maud::{Markup, html};
 
-use crate::graph;
 use crate::page::{Page, Problem, Result};
 use crate::parts::{self, card, path_of, segment};
 use crate::visit::Visit;
+use crate::{graph, page};
 
 const DEPTH: u32 = 20;
 
@@ -64,7 +64,7 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         "data" => (Node::data(id), vec!["lineage", id]),
         "image" => (Node::Image(id.to_owned()), vec![]),
         _ => {
-            crate::actions::check_kind(kind)?;
+            page::check_kind(kind)?;
             (Node::record(kind, id), vec!["lineage", id, "--kind", kind])
         }
     };

@@ -1,8 +1,5 @@
 //! The form for a new notebook, and the pictures of one: the way to its JupyterLab, its start script and its log.
 
-use std::fmt::Display;
-use std::str::FromStr;
-
 use api::protocol::command::Expected;
 use api::records::{KIND_WORKLOAD, Phase};
 use api::resources::TaskResources;
@@ -14,7 +11,7 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use maud::html;
 
 use crate::logs;
-use crate::page::{Page, Problem, Result};
+use crate::page::{Page, Problem, Result, field};
 use crate::parts::{self, card, path_of};
 use crate::visit::{Fields, Visit};
 
@@ -49,15 +46,6 @@ fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
         }
     };
     Page::new("New notebook", body).placed(LIST, ["notebook", "--help"])
-}
-
-/// The value of a field, unless it is empty.
-pub(crate) fn field<T: FromStr<Err: Display>>(form: &Fields, name: &str) -> Result<Option<T>> {
-    let Some(text) = form.get(name).map(str::trim).filter(|text| !text.is_empty()) else {
-        return Ok(None);
-    };
-    let invalid = |error: T::Err| Problem::invalid(format!("{name}: {error}"));
-    text.parse().map(Some).map_err(invalid)
 }
 
 pub(crate) async fn create(visit: Visit, form: Bytes) -> Response {

@@ -1,14 +1,19 @@
 //! The frame of every page, and errors as pages.
 
+use std::fmt::Display;
+use std::str::FromStr;
+
 use api::caller::Caller;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use client::ClientError;
+use coordinator_core::kinds;
 use gate::Refused;
 use maud::{DOCTYPE, Markup, html};
 use store::StoreError;
 
 use crate::assets;
+use crate::visit::Fields;
 
 /// The links at the top.
 const SECTIONS: [(&str, &str); 11] = [
@@ -93,7 +98,7 @@ impl Page {
                 .tools {
                     button.quiet #theme type="button" { "Theme" }
                     @if let Some(Caller { user, project, .. }) = &caller {
-                        a #who href=(crate::team::PATH) {
+                        a #who href=(TEAM_PATH) {
                             @if user.is_empty() { "Team" } @else { (api::shown::clip(user, 20)) }
                             @if !project.is_empty() { " · " (api::shown::clip(project, 20)) }
                         }
@@ -228,6 +233,21 @@ impl IntoResponse for Problem {
         };
         Page { status: self.status, ..Page::new(title, body) }.into_response()
     }
+}
+
+pub(crate) fn check_kind(kind: &str) -> Result<&'static dyn kinds::AnyKind> {
+    kinds::named(kind).ok_or_else(|| Problem::missing(format!("there is no kind `{kind:.80}`")))
+}
+
+pub(crate) const TEAM_PATH: &str = "/team";
+
+/// The value of a field, unless it is empty.
+pub(crate) fn field<T: FromStr<Err: Display>>(form: &Fields, name: &str) -> Result<Option<T>> {
+    let Some(text) = form.get(name).map(str::trim).filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let invalid = |error: T::Err| Problem::invalid(format!("{name}: {error}"));
+    text.parse().map(Some).map_err(invalid)
 }
 
 #[cfg(test)]

@@ -94,3 +94,8 @@ pub(crate) fn figure(name: &str, value: impl Render, note: &str) -> Markup {
 pub(crate) fn empty(title: &str, advice: &str, commands: &str) -> Markup {
     html! { section.card.empty { h2 { (title) } p.muted { (sentence(advice)) } pre tabindex="0" { code { (commands) } } } }
 }
+
+pub(crate) fn capital(name: &str) -> String {
+    let (first, rest) = name.split_at_checked(1).unwrap_or(("", name));
+    format!("{}{}", first.to_uppercase(), rest.replace(['-', '_'], " "))
+}

@@ -13,8 +13,8 @@ use coordinator_core::kinds::{self, KINDS, team};
 use maud::{Markup, html};
 
 use crate::list::List;
-use crate::page::{Page, Problem, Result};
-use crate::parts::{self, card, path_of};
+use crate::page::{self, Page, Problem, Result};
+use crate::parts::{self, capital, card, path_of};
 use crate::visit::{Fields, Visit};
 use crate::{actions, look, pictures_of};
 
@@ -40,11 +40,6 @@ fn plural(kind: &str) -> String {
     capital(kinds::named(kind).and_then(|it| it.plural()).unwrap_or(&regular))
 }
 
-pub(crate) fn capital(name: &str) -> String {
-    let (first, rest) = name.split_at_checked(1).unwrap_or(("", name));
-    format!("{}{}", first.to_uppercase(), rest.replace(['-', '_'], " "))
-}
-
 pub(crate) fn title(entry: &Entry) -> &str {
     let title = entry.row.columns.get("title").and_then(|title| title.as_str());
     // People can choose their titles at a provider, so only the name says who a user is.
@@ -58,7 +53,7 @@ pub(crate) async fn kinds() -> Page {
 }
 
 pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page> {
-    let known = actions::check_kind(&kind)?;
+    let known = page::check_kind(&kind)?;
     let (fields, path) = (&visit.query, format!("/records/{kind}"));
     let (text, list) = (fields.get("filter"), List { path: &path, fields });
     let found =

@@ -2,39 +2,25 @@
 
 use api::caller::Role;
 use api::protocol::command::Expected;
-use api::protocol::query::Query;
 use api::records::DEFAULT_PROJECT;
 use api::units::Span;
 use api::{Name, now_ms};
 use axum::body::Bytes;
 use axum::http::header;
 use axum::response::{IntoResponse, Redirect, Response};
-use client::{ClientError, ClusterClient, Entry};
+use client::{ClientError, Entry};
 use coordinator_core::kinds::team::{Bucket, Key, KeySpec, Project, ProjectSpec, User, UserSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::rights::Rights;
 use maud::{Markup, html};
 
-use crate::notebook::field;
-use crate::page::{Page, Problem, Result};
+use crate::page::{Page, Problem, Result, TEAM_PATH, field};
 use crate::parts::{self, card, path_of};
 use crate::session;
 use crate::visit::{Fields, Visit};
 
-pub(crate) const PATH: &str = "/team";
 /// The longest life of a key that a user makes here. Nothing else ends it when the provider removes that person.
 const KEY_LIFE: Span = Span::seconds(90 * 86_400);
-
-/// The records of a kind that a client may see, in the order of their ids.
-pub(crate) async fn all<K: Kind>(
-    client: &ClusterClient,
-) -> std::result::Result<Vec<RecordOf<K>>, ClientError> {
-    let query = Query { kinds: vec![K::NAME.to_owned()], ..Query::default() };
-    let listed = client.query_all::<RecordOf<K>>(query).await?;
-    let mut all = Vec::from_iter(listed.into_iter().map(|it| it.record));
-    all.sort_by(|one, other| one.id.cmp(&other.id));
-    Ok(all)
-}
 
 pub(crate) async fn show(visit: Visit) -> Result<Page> {
     render(&visit, html! {}).await
@@ -62,7 +48,7 @@ async fn render(visit: &Visit, notice: Markup) -> Result<Page> {
         }
     };
     let actions = html! { @if rights.is_administrator { a.button href="/audit" { "Audit log" } } };
-    Ok(Page { actions, ..Page::new("Team", body) }.placed(PATH, ["whoami"]))
+    Ok(Page { actions, ..Page::new("Team", body) }.placed(TEAM_PATH, ["whoami"]))
 }
 
 fn project_table(rights: &Rights, names: &[&str], projects: &[RecordOf<Project>]) -> Markup {
@@ -223,7 +209,7 @@ fn project_form() -> Markup {
 /// The page after a form. `done`: what it shows once, if anything.
 async fn answer(visit: &Visit, done: Result<Option<Markup>>) -> Result<Response> {
     Ok(match done {
-        Ok(None) => Redirect::to(PATH).into_response(),
+        Ok(None) => Redirect::to(TEAM_PATH).into_response(),
         Ok(Some(notice)) => render(visit, notice).await?.into_response(),
         Err(Problem { status, message }) => {
             Page { status, ..render(visit, parts::mistake(&message)).await? }.into_response()
@@ -309,5 +295,5 @@ pub(crate) async fn choose(visit: Visit, form: Bytes) -> Result<Response> {
         field::<Name>(&Fields::parse(&form), "project")?.map(String::from).unwrap_or_default();
     let seconds = if project.is_empty() { 0 } else { session::SESSION_SECONDS };
     let cookie = session::cookie(&visit.options, (session::CHOICE, "/"), &project, seconds);
-    Ok(([(header::SET_COOKIE, cookie)], Redirect::to(PATH)).into_response())
+    Ok(([(header::SET_COOKIE, cookie)], Redirect::to(TEAM_PATH)).into_response())
 }

@@ -89,7 +89,7 @@ async fn shadow(visit: &Visit, endpoint: &EndpointRecord) -> Result<Markup> {
         }
         .figures {
             @for (outcome, count, share) in report.outcomes() {
-                (figure(&crate::records::capital(outcome), share, &api::count(count, "answer")))
+                (figure(&parts::capital(outcome), share, &api::count(count, "answer")))
             }
         }
         @if report.shadow_latency.is_some() { (parts::table("Latency", ["Latency", "Median", "99th percentile"], times)) }

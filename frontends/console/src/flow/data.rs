@@ -5,8 +5,7 @@ use maud::{Markup, html};
 use python::flow::Flow;
 
 use super::preview::{Bar, Preview, Profile};
-use crate::parts::{self, clipped, sentence};
-use crate::records::capital;
+use crate::parts::{self, capital, clipped, sentence};
 
 /// Further columns would make the page slow.
 const COLUMNS_MAX: usize = 200;

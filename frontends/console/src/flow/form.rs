@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 
 use super::edit::{Draft, Place, step_type, type_of};
 use super::preview::{Column, Preview};
-use crate::parts::sentence;
-use crate::records::capital;
+use crate::parts::{capital, sentence};
 use crate::visit::Fields;
 
 /// The fields that belong to the whole flow.

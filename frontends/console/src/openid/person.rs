@@ -12,8 +12,7 @@ use serde_json::Value;
 
 use super::id_token::Claims;
 use crate::session::Arrival;
-use crate::team::all;
-use crate::visit::ConsoleOptions;
+use crate::visit::{ConsoleOptions, all};
 
 /// The claims from which a new user gets its name, in this order.
 const NAMES: [&str; 3] = ["preferred_username", "email", "name"];
