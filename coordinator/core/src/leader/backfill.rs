@@ -13,8 +13,7 @@ use api::ids::Name;
 
 use super::Leader;
 use super::index::Workload;
-use super::room::{self, Asks, Room, Rooms};
-use super::schedule::place;
+use super::room::{self, Asks, Room, Rooms, place};
 use crate::decision::Millis;
 
 /// Time limits do not count the start of a workload, nor its last checkpoint.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::ids::{Name, TaskId};
+use api::ids::{Name, Rank, TaskId};
 use api::queue::Hosts;
 use api::records::Placement;
 use api::resources::{GrantedResources, HostResources, InstanceSize};
@@ -11,7 +11,6 @@ use api::units::ByteSize;
 
 use super::Leader;
 use super::index::Workload;
-use super::schedule;
 use super::workers::Worker;
 use crate::text::count;
 
@@ -181,8 +180,7 @@ pub(super) fn closest(
     (asked.gpus..=most).rev().find_map(|gpus| {
         let any = free(&Asks { gpus, ..asked.clone() });
         let large = any.iter().map(|(name, any)| (name.clone(), rooms[name].holds(size).min(*any)));
-        let gang =
-            schedule::place(&large.collect(), ranks).or_else(|| schedule::place(&any, ranks))?;
+        let gang = place(&large.collect(), ranks).or_else(|| place(&any, ranks))?;
         Some((gang, gpus))
     })
 }
@@ -249,6 +247,44 @@ impl Leader {
         };
         self.workers.values().filter(is_expected).map(fits).sum()
     }
+}
+
+/// Places `ranks` on workers with free slots; `None`: they do not all fit.
+///
+/// If one worker has room for all, the one with the fewest free slots is chosen, so that large gaps stay.
+/// Otherwise as few workers as possible are used. Ranks are numbered worker by worker, in the order of their
+/// names, so that the reduction tree sums within a host first.
+pub(super) fn place(free: &BTreeMap<Name, u32>, ranks: u32) -> Option<Vec<Placement>> {
+    let fits_alone = free.iter().filter(|(_, slots)| **slots >= ranks).min_by_key(|(_, s)| **s);
+    let mut chosen: Vec<(&Name, u32)> = Vec::new();
+    if let Some((name, _)) = fits_alone {
+        chosen.push((name, ranks));
+    } else {
+        let mut emptiest: Vec<_> = free.iter().filter(|(_, slots)| **slots > 0).collect();
+        emptiest.sort_by_key(|(_, slots)| std::cmp::Reverse(**slots));
+        let mut missing = ranks;
+        for (name, slots) in emptiest {
+            let taken = missing.min(*slots);
+            chosen.push((name, taken));
+            missing -= taken;
+            if missing == 0 {
+                break;
+            }
+        }
+        if missing > 0 {
+            return None;
+        }
+    }
+    chosen.sort();
+    let workers = chosen.into_iter().flat_map(|(name, n)| std::iter::repeat_n(name, n as usize));
+    let mut gang: Vec<Placement> = Vec::new();
+    for (worker, rank) in workers.zip(0..) {
+        let before = gang.last().filter(|last| last.worker == *worker);
+        let local_rank = before.map_or(0, |last| last.local_rank + 1);
+        let (rank, worker) = (Rank(rank), worker.clone());
+        gang.push(Placement::new(rank, worker, local_rank));
+    }
+    Some(gang)
 }
 
 #[cfg(test)]

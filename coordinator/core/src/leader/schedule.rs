@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::{Name, Rank};
+use api::ids::Name;
 use api::queue::Cause;
 use api::records::{Phase, Placement, Wait};
 
@@ -22,44 +22,6 @@ use crate::draft::Draft;
 
 /// Queued workloads of each project that are looked at between two ticks.
 const FRONT: usize = 16;
-
-/// Places `ranks` on workers with free slots; `None`: they do not all fit.
-///
-/// If one worker has room for all, the one with the fewest free slots is chosen, so that large gaps stay.
-/// Otherwise as few workers as possible are used. Ranks are numbered worker by worker, in the order of their
-/// names, so that the reduction tree sums within a host first.
-pub(super) fn place(free: &BTreeMap<Name, u32>, ranks: u32) -> Option<Vec<Placement>> {
-    let fits_alone = free.iter().filter(|(_, slots)| **slots >= ranks).min_by_key(|(_, s)| **s);
-    let mut chosen: Vec<(&Name, u32)> = Vec::new();
-    if let Some((name, _)) = fits_alone {
-        chosen.push((name, ranks));
-    } else {
-        let mut emptiest: Vec<_> = free.iter().filter(|(_, slots)| **slots > 0).collect();
-        emptiest.sort_by_key(|(_, slots)| std::cmp::Reverse(**slots));
-        let mut missing = ranks;
-        for (name, slots) in emptiest {
-            let taken = missing.min(*slots);
-            chosen.push((name, taken));
-            missing -= taken;
-            if missing == 0 {
-                break;
-            }
-        }
-        if missing > 0 {
-            return None;
-        }
-    }
-    chosen.sort();
-    let workers = chosen.into_iter().flat_map(|(name, n)| std::iter::repeat_n(name, n as usize));
-    let mut gang: Vec<Placement> = Vec::new();
-    for (worker, rank) in workers.zip(0..) {
-        let before = gang.last().filter(|last| last.worker == *worker);
-        let local_rank = before.map_or(0, |last| last.local_rank + 1);
-        let (rank, worker) = (Rank(rank), worker.clone());
-        gang.push(Placement::new(rank, worker, local_rank));
-    }
-    Some(gang)
-}
 
 /// Whether a recorded reason would mislead about a workload that only waits behind another one.
 fn is_outdated(wait: &Wait) -> bool {
@@ -210,6 +172,8 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::leader::room::place;
+    use api::ids::Rank;
 
     /// "w1:2 w2:1": two ranks on `w1`, then one on `w2`.
     fn placed(free: &[(&str, u32)], ranks: u32) -> Option<String> {
