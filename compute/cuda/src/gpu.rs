@@ -1,7 +1,7 @@
 //! One GPU: its context and its two streams.
 
 use std::collections::HashMap;
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, c_int, c_void};
 use std::fmt;
 use std::ptr::null_mut;
 use std::sync::Mutex;

@@ -1,6 +1,5 @@
 //! Uploads. They go through pinned memory, because the driver may wait for the GPU before it copies any other.
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 use std::sync::PoisonError;
 
