@@ -11,20 +11,14 @@ use api::spec::Requested;
 use api::{JobSpec, Name};
 use serde_json::{Value, json};
 
-pub(crate) use self::image_classification::{NAME as IMAGE_CLASSIFICATION, defined, last_value};
+pub(crate) use self::image_classification::{defined, last_value};
 use crate::channels::Channels;
-use crate::context::{Api, ApiOptions};
+use crate::context::Api;
 use crate::error::ApiError;
-use crate::training::{OWN, rules};
-use crate::values::{tags, text};
-use crate::{hosting, images, instances, jobs};
-
-/// The algorithm of ours that takes the place of an image.
-pub(crate) fn schema<'a>(options: &'a ApiOptions, image: &str) -> Option<&'a AlgorithmSchema> {
-    let name = images::built_in_name(image)?;
-    let engine = if name == IMAGE_CLASSIFICATION { Engine::Network } else { Engine::Learner };
-    options.algorithms.iter().find(|schema| schema.name == name && schema.engine == engine)
-}
+use crate::images::schema;
+use crate::training::rules;
+use crate::values::{OWN, refuse, tags, text};
+use crate::{images, instances, jobs};
 
 /// The algorithm that trains for a request, unless a command does.
 pub(crate) fn of_request<'a>(api: &'a Api, request: &Value) -> Option<&'a AlgorithmSchema> {
@@ -140,7 +134,7 @@ fn refuse_missing(schema: &AlgorithmSchema, request: &Value) -> Result<(), ApiEr
         )));
     }
     let any = |is: &dyn Fn(&Value) -> bool| channels(request).any(|it| is(&it["DataSource"]));
-    hosting::refuse(&[
+    refuse(&[
         ("InstanceGroups", request["ResourceConfig"]["InstanceGroups"][0].is_object()),
         ("FileSystemDataSource", any(&|source| source["FileSystemDataSource"].is_object())),
     ])
@@ -148,7 +142,7 @@ fn refuse_missing(schema: &AlgorithmSchema, request: &Value) -> Result<(), ApiEr
 
 /// Names the settings that have no effect, but do not change the result.
 fn without_effect(schema: &AlgorithmSchema, request: &Value) -> Option<String> {
-    let mut names = crate::training::ignored(request);
+    let mut names = jobs::ignored(request);
     let given = request["AlgorithmSpecification"]["MetricDefinitions"].as_array();
     // Those of our network are looked for in its log.
     let given = given.filter(|_| schema.engine != Engine::Network);
@@ -164,5 +158,5 @@ fn without_effect(schema: &AlgorithmSchema, request: &Value) -> Option<String> {
             .map(|(name, _)| name)
             .filter(|name| values::is_of_container(schema, name)),
     );
-    crate::training::note_ignored(&names)
+    jobs::note_ignored(&names)
 }

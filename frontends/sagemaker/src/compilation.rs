@@ -102,7 +102,7 @@ async fn spec(api: &Api, request: &Value) -> Result<OptimizationSpec, ApiError> 
     let (input, output) = (&request["InputConfig"], &request["OutputConfig"]);
     let (device, platform) = (text(output, "TargetDevice"), &output["TargetPlatform"]);
     let is_known = device.is_empty() || TARGETS.iter().any(|start| device.starts_with(start));
-    hosting::refuse(&[
+    values::refuse(&[
         ("ModelPackageVersionArn", request["ModelPackageVersionArn"].is_string()),
         (&format!("The target {device}"), !is_known),
         ("TargetPlatform.Accelerator", platform["Accelerator"].is_string()),

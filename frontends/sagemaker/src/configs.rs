@@ -13,7 +13,7 @@ use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::resources::{self, INVALID, Resource, Tagged, without_tags};
 use crate::values::{self, name_of, text};
-use crate::{endpoints, hosting, models};
+use crate::{endpoints, models};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] = [
@@ -122,7 +122,7 @@ fn check(request: &Value) -> Result<(), ApiError> {
         return Err(ApiError::validation("at least one variant must have a weight above 0"));
     }
     variants().try_for_each(endpoints::serverless::check)?;
-    hosting::refuse(&[(
+    values::refuse(&[(
         "a variant without ModelName",
         variants().any(|one| one["ModelName"].is_null()),
     )])

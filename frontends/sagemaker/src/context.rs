@@ -17,7 +17,6 @@ use gate::Pass;
 use store::{Buckets, Store, StoreError};
 
 use crate::error::ApiError;
-use crate::hosting::TextModel;
 
 /// Account number in the names of resources.
 pub(crate) const ACCOUNT: &str = "000000000000";
@@ -152,4 +151,31 @@ pub(crate) enum Asks {
     Sdk,
     /// As the waiters of boto3: every one or two minutes until it has ended.
     Waiter,
+}
+
+/// A language model that is to be converted.
+pub struct TextModel {
+    /// Where it is.
+    pub source: TextSource,
+    /// The type of its matrices, such as `q8_0`; absent: their own.
+    pub weights: Option<&'static str>,
+    /// An empty folder for `model.safetensors` and `model.json`.
+    pub to: PathBuf,
+}
+
+/// Where a language model is.
+pub enum TextSource {
+    /// A folder as Hugging Face stores models, or a GGUF file.
+    Folder(PathBuf),
+    /// The Hugging Face hub.
+    Hub {
+        /// `ORG/NAME`.
+        name: String,
+        /// A branch, a tag or a commit.
+        revision: Option<String>,
+        /// That of the request.
+        token: Option<String>,
+        /// An empty folder for the download.
+        cache: PathBuf,
+    },
 }

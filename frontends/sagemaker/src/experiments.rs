@@ -4,22 +4,28 @@ pub(crate) mod artifacts;
 pub(crate) mod catalog;
 pub(crate) mod component;
 mod components;
+pub(crate) mod documents;
 pub(crate) mod points;
+pub(crate) mod reserved;
+pub(crate) mod runs;
+mod trial_operations;
 pub(crate) mod trials;
 
 use api::tracking::{ExperimentEdit, KIND_EXPERIMENT};
-use client::{ClientError, Experiment};
+use client::ClientError;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::artifact::Artifact;
 use coordinator_core::kinds::trial::Trial;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use self::catalog::{Catalog, usable};
+use self::catalog::Catalog;
+use self::documents::{COMPONENT, DISPLAY_NAME, EXPERIMENT, TRIAL, document, taken};
+use self::reserved::DESCRIPTION;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::resources::Tagged;
 use crate::search::{self, Resource};
-use crate::values::{self, seconds, text};
+use crate::values::{self, text};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 23] = [
@@ -47,14 +53,6 @@ pub(crate) const OPERATIONS: [&str; 23] = [
     "DeleteAssociation",
     "ListAssociations",
 ];
-/// What the three are called in names of resources.
-const EXPERIMENT: &str = "experiment";
-const TRIAL: &str = "experiment-trial";
-const COMPONENT: &str = "experiment-trial-component";
-/// The tag in which MLflow has the description.
-const DESCRIPTION: &str = "mlflow.note.content";
-/// The detail with the display name of an experiment.
-const DISPLAY_NAME: &str = "sagemaker.display-name";
 
 pub(crate) async fn answer(
     api: &Api,
@@ -70,7 +68,7 @@ pub(crate) async fn answer(
         return components::answer(api, caller, &catalog, operation, request).await;
     }
     if operation.contains("Trial") {
-        return trials::answer(api, caller, &catalog, operation, request).await;
+        return trial_operations::answer(api, caller, &catalog, operation, request).await;
     }
     let name = text(request, "ExperimentName");
     match operation {
@@ -127,42 +125,6 @@ fn edit(request: &Value) -> ExperimentEdit {
     }
 }
 
-/// An experiment as `Describe…` and `Search` have it.
-pub(crate) fn document(caller: &Caller, name: &str, experiment: &Experiment) -> Value {
-    let shown = experiment.details.get(DISPLAY_NAME).cloned();
-    let mut members = history(&experiment.user, experiment.created_ms, experiment.updated_ms);
-    members.extend(object(json!({
-        "ExperimentName": name,
-        "ExperimentArn": caller.arn(EXPERIMENT, name),
-        "DisplayName": shown.unwrap_or_else(|| usable(&experiment.title, name).into()),
-        "Description": experiment.tags.get(DESCRIPTION),
-        "Tags": crate::tags::listed(&experiment.tags),
-    })));
-    members.into()
-}
-
-/// Who has created something, and when it was changed.
-pub(crate) fn history(user: &str, created_ms: u64, changed_ms: u64) -> Map<String, Value> {
-    object(json!({
-        "CreationTime": seconds(created_ms),
-        "CreatedBy": { "UserProfileName": user },
-        "LastModifiedTime": seconds(changed_ms.max(created_ms)),
-    }))
-}
-
-/// The members of a structure that have a value.
-pub(crate) fn object(structure: Value) -> Map<String, Value> {
-    let Value::Object(mut members) = structure else { return Map::new() };
-    members.retain(|_, value| !value.is_null());
-    members
-}
-
-/// Whether this API shows a tag as something else.
-pub(crate) fn is_member(tag: &str) -> bool {
-    let prefixes = [component::INPUT, component::OUTPUT, artifacts::TAG];
-    tag == DESCRIPTION || prefixes.iter().any(|prefix| tag.starts_with(prefix))
-}
-
 pub(crate) async fn tagged(api: &Api, _: &Caller, kind: &str, name: &str) -> Tagged {
     match kind {
         EXPERIMENT => {
@@ -174,7 +136,7 @@ pub(crate) async fn tagged(api: &Api, _: &Caller, kind: &str, name: &str) -> Tag
             Ok(Some((Trial::NAME, found.id, found.tags)))
         }
         COMPONENT => {
-            let run = component::find(api, name).await?;
+            let run = runs::find(api, name).await?;
             let id = if run.workload.is_some() { format!("@{}", run.id) } else { run.id };
             Ok(Some((run.kind, id, run.tags)))
         }
@@ -183,33 +145,5 @@ pub(crate) async fn tagged(api: &Api, _: &Caller, kind: &str, name: &str) -> Tag
             Ok(Some((Artifact::NAME, found.id, found.tags)))
         }
         _ => Ok(None),
-    }
-}
-
-/// What messages call the kind in a resource name.
-fn noun(kind: &str) -> &str {
-    match kind {
-        EXPERIMENT => "Experiment",
-        TRIAL => "Trial",
-        COMPONENT => "TrialComponent",
-        Artifact::NAME => "Artifact",
-        other => other,
-    }
-}
-
-fn missing(kind: &str, name: &str) -> ApiError {
-    ApiError::new("ResourceNotFound", format!("{} '{name}' does not exist.", noun(kind)))
-}
-
-/// The SDK looks for "already exists", and then loads it.
-fn taken(kind: &str, name: &str) -> ApiError {
-    ApiError::validation(format!("{} with name ({name}) already exists.", noun(kind)))
-}
-
-/// `None` if there is no such thing.
-pub(crate) fn optional<T>(found: Result<T, impl Into<ApiError>>) -> Result<Option<T>, ApiError> {
-    match found.map_err(Into::into) {
-        Err(error) if error.kind == "ResourceNotFound" => Ok(None),
-        found => found.map(Some),
     }
 }

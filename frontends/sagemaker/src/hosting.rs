@@ -19,9 +19,8 @@ use crate::buckets::Buckets;
 use crate::context::ApiOptions;
 use crate::error::ApiError;
 use crate::images::Algorithm;
-use crate::values::{name_of, text};
-use crate::{built_in, images, packages};
-pub use text::{TextModel, TextSource};
+use crate::values::{name_of, refuse, text};
+use crate::{images, packages};
 pub(crate) use text::{check as check_text_generation, check_added};
 
 /// Where the SDK puts the user's functions: an archive in S3, or a folder in the model.
@@ -165,7 +164,7 @@ async fn import_container(
         unpack(options, uri, &code).await?;
     }
     let many = prefix(container).map(str::to_owned);
-    let schema = built_in::schema(options, image);
+    let schema = images::schema(options, image);
     // A library of the same name leaves this file in its models.
     if let Some(schema) = schema.filter(|_| many.is_none() && !folder.path().join(LIBRARY).exists())
     {
@@ -268,16 +267,6 @@ async fn import_own(
         )));
     }
     Ok(import_weights(store, name, Some(key), json.into(), &weights, &|_| ()).await?)
-}
-
-/// Refuses what would silently be something else. `missing`: what is not there, and whether it is used.
-pub(crate) fn refuse(missing: &[(&str, bool)]) -> Result<(), ApiError> {
-    match missing.iter().find(|(_, is_used)| *is_used) {
-        Some((what, _)) => Err(ApiError::validation(format!(
-            "{what} is not available here yet; see docs/guides/sagemaker.md"
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// The containers of a model: at least one.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use api::Name;
+use api::schema::{AlgorithmSchema, Engine};
 use api::spec::command::{CommandSpec, ImageSpec, PythonSpec};
 use python::Library;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::built_in;
 use crate::context::ApiOptions;
 use crate::error::ApiError;
 use crate::packages::REQUIREMENTS;
@@ -88,14 +88,13 @@ pub(crate) fn built_in_name(image: &str) -> Option<&str> {
         TABLE.accounts.iter().any(|it| it == account) && !host.contains('/')
     });
     // Earlier releases take this name in any registry.
-    let is_anywhere = name == built_in::IMAGE_CLASSIFICATION;
+    let is_anywhere = name == IMAGE_CLASSIFICATION;
     (is_anywhere || is_of_aws && ["1", "latest"].contains(&tag)).then_some(name)
 }
 
 /// Refuses the images of built-in algorithms that are not available.
 pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<(), ApiError> {
-    let is_available =
-        |image: &str| built_in::schema(options, image).is_some() || find(image).is_some();
+    let is_available = |image: &str| schema(options, image).is_some() || find(image).is_some();
     let name = built_in_name(image).filter(|name| TABLE.built_in.iter().any(|it| it == name));
     let Some(name) = name.filter(|_| !is_available(image)) else { return Ok(()) };
     let others = TABLE.built_in.iter().map(String::as_str);
@@ -216,6 +215,15 @@ pub(crate) fn command(
     }
 }
 
+/// The algorithm of ours that takes the place of an image.
+pub(crate) fn schema<'a>(options: &'a ApiOptions, image: &str) -> Option<&'a AlgorithmSchema> {
+    let name = built_in_name(image)?;
+    let engine = if name == IMAGE_CLASSIFICATION { Engine::Network } else { Engine::Learner };
+    options.algorithms.iter().find(|schema| schema.name == name && schema.engine == engine)
+}
+
+pub(crate) const IMAGE_CLASSIFICATION: &str = "image-classification";
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -232,7 +240,7 @@ mod tests {
         ] {
             assert_eq!(built_in_name(image), expected, "{image}");
         }
-        for name in TABLE.built_in.iter().filter(|it| *it != built_in::IMAGE_CLASSIFICATION) {
+        for name in TABLE.built_in.iter().filter(|it| *it != IMAGE_CLASSIFICATION) {
             let own = format!("123456789012.dkr.ecr.us-east-1.amazonaws.com/{name}:latest");
             assert_eq!((built_in_name(&own), find(&own)), (None, None), "{own}");
         }

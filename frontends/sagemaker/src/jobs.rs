@@ -243,3 +243,15 @@ pub(crate) async fn source(
     let tree = Tree::of_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
 }
+
+/// The settings that have no effect, but do not change the result.
+pub(crate) fn ignored(request: &Value) -> Vec<&str> {
+    let names = ["TensorBoardOutputConfig", "EnableInterContainerTrafficEncryption"];
+    let is_used = |name: &&str| request[name] == true || request[name].is_object();
+    names.into_iter().filter(is_used).collect()
+}
+
+/// Names such settings for the log.
+pub(crate) fn note_ignored(used: &[&str]) -> Option<String> {
+    (!used.is_empty()).then(|| format!("these settings have no effect here: {}", used.join(", ")))
+}

@@ -12,7 +12,7 @@ use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
 use crate::resources::{NOT_FOUND, Resource, without_tags};
 use crate::values::{seconds, text};
-use crate::{hosting, jobs};
+use crate::{jobs, values};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
@@ -61,7 +61,7 @@ async fn spec(api: &Api, request: &Value) -> Result<LabelingSpec, ApiError> {
     let (human, source) = (&request["HumanTaskConfig"], &request["InputConfig"]["DataSource"]);
     let (model, stops) = (&request["LabelingJobAlgorithmsConfig"], &request["StoppingConditions"]);
     let team = text(human, "WorkteamArn");
-    hosting::refuse(&[
+    values::refuse(&[
         ("SnsDataSource", !source["SnsDataSource"].is_null()),
         ("SnsTopicArn", !request["OutputConfig"]["SnsTopicArn"].is_null()),
         ("InitialActiveLearningModelArn", !model["InitialActiveLearningModelArn"].is_null()),

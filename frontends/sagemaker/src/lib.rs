@@ -41,9 +41,9 @@ mod urls;
 mod values;
 
 pub use buckets::Buckets;
-pub use context::ApiOptions;
+pub use context::{ApiOptions, TextModel, TextSource};
 pub use front::router;
-pub use hosting::{TextModel, TextSource, import_model};
+pub use hosting::import_model;
 pub use keys::{variables, variables_of};
 pub use models::current_model;
 pub use pipelines::describe_step;

@@ -11,7 +11,8 @@ use serde_json::{Map, Value, json};
 
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::experiments::{artifacts, component, object, optional};
+use crate::experiments::documents::{object, optional};
+use crate::experiments::{artifacts, runs};
 use crate::values::{cut, seconds, text, time};
 
 /// The operations that [`answer`] knows.
@@ -47,7 +48,7 @@ impl Entity {
             Node::Data(_) => ("Artifact", "DataSet", None, id.to_owned()),
             _ if RUN_KINDS.contains(&kind) => {
                 let run = optional(api.client.run(&format!("@{id}")).await)?;
-                let name = run.as_ref().map_or_else(|| id.to_owned(), component::name);
+                let name = run.as_ref().map_or_else(|| id.to_owned(), runs::name);
                 let is_processing = name.ends_with("-aws-processing-job");
                 let sort = if is_processing { "ProcessingJob" } else { "TrainingJob" };
                 ("TrialComponent", sort, Some(name), String::new())
@@ -95,8 +96,8 @@ async fn node(api: &Api, name: &str) -> Result<Option<Node>, ApiError> {
         let is_data = name.contains("://") || name.starts_with('/');
         return Ok(Some(if is_data { Node::data(name) } else { Node::Image(name.to_owned()) }));
     }
-    if let Some(of_run) = component::name_in(name).filter(|it| !it.ends_with(TRANSFORM)) {
-        let run = optional(component::find(api, &of_run).await)?;
+    if let Some(of_run) = runs::name_in(name).filter(|it| !it.ends_with(TRANSFORM)) {
+        let run = optional(runs::find(api, &of_run).await)?;
         return Ok(run.map(|run| Node::record(KIND_RUN, run.id)));
     }
     let last = name.splitn(6, ':').last().unwrap_or_default().to_lowercase();

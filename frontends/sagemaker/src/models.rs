@@ -135,7 +135,7 @@ pub(crate) fn check(api: &Api, request: &Value) -> Result<(), ApiError> {
     let mut names = BTreeSet::new();
     for (index, container) in hosting::containers(request)?.into_iter().enumerate() {
         let is_package = container["ModelPackageName"].is_string();
-        hosting::refuse(&[
+        values::refuse(&[
             ("AdditionalModelDataSources", container["AdditionalModelDataSources"][0].is_object()),
             ("A ModelPackageName as one of several containers", is_package),
         ])?;
@@ -159,7 +159,7 @@ async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, Api
     let (spec, fingerprint) = if let [container] = hosting::containers(request)?[..]
         && container["ModelPackageName"].is_string()
     {
-        hosting::refuse(&[("The mode Direct for a model package", hosting::is_direct(request))])?;
+        values::refuse(&[("The mode Direct for a model package", hosting::is_direct(request))])?;
         (of_package(api, caller, container).await?, Some(String::new()))
     } else {
         check(api, request)?;
@@ -191,7 +191,7 @@ async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<Mod
         return Err(ApiError::validation(text));
     }
     let other = !container["InferenceSpecificationName"].is_null();
-    hosting::refuse(&[("InferenceSpecificationName", other)])?;
+    values::refuse(&[("InferenceSpecificationName", other)])?;
     let found = registry::find(api, caller, text(container, "ModelPackageName")).await?;
     registry::servable(api, &found)?;
     let id = current_model(&api.client, &api.options.buckets, found).await?.id;

@@ -15,7 +15,7 @@ use crate::context::{Api, Asks, Caller, HOLD};
 use crate::error::ApiError;
 use crate::resources::{INVALID, Resource, stop, without_tags};
 use crate::values::{self, Listing, name_of, seconds, text};
-use crate::{hosting, instances, jobs};
+use crate::{instances, jobs};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 13] = [
@@ -105,7 +105,7 @@ pub(crate) async fn answer(
 /// Sets what a request for a new instance says.
 fn configure(api: &Api, spec: &mut NotebookSpec, request: Value) -> Result<(), ApiError> {
     let has = |member: &str| request[member].as_array().is_some_and(|all| !all.is_empty());
-    hosting::refuse(&[
+    values::refuse(&[
         ("AcceleratorTypes", has("AcceleratorTypes")),
         ("DefaultCodeRepository", request["DefaultCodeRepository"].is_string()),
         ("AdditionalCodeRepositories", has("AdditionalCodeRepositories")),
@@ -114,7 +114,7 @@ fn configure(api: &Api, spec: &mut NotebookSpec, request: Value) -> Result<(), A
     ])?;
     let ignored = ["KmsKeyId", "RootAccess", "SecurityGroupIds", "SubnetId"];
     let ignored: Vec<&str> = ignored.into_iter().filter(|it| !request[it].is_null()).collect();
-    spec.note = crate::training::note_ignored(&ignored);
+    spec.note = jobs::note_ignored(&ignored);
     spec.instance = instances::of(api, &request);
     spec.lifecycle = request[LIFECYCLE].as_str().map(name_of).transpose()?;
     spec.request = Some(request);

@@ -20,13 +20,12 @@ use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use serde_json::{Map, Value, json};
 
-pub(crate) use self::definition::duration_ms;
 use self::executions::Run;
 pub(crate) use self::executions::start;
 pub use self::properties::describe_step;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::experiments::history;
+use crate::experiments::documents::history;
 use crate::resources::Tagged;
 use crate::values::{self, Listing, id_of, present, seconds, text};
 
@@ -221,7 +220,7 @@ async fn read(api: &Api, request: &Value) -> Result<Option<String>, ApiError> {
         let text = "expected PipelineDefinition or PipelineDefinitionS3Location, but not both";
         return Err(ApiError::validation(text));
     }
-    crate::hosting::refuse(&[("VersionId", place["VersionId"].is_string())])?;
+    values::refuse(&[("VersionId", place["VersionId"].is_string())])?;
     let uri = format!("s3://{}/{}", text(place, "Bucket"), text(place, "ObjectKey"));
     let wrong = |what: &str| ApiError::validation(format!("the definition {uri} {what}"));
     let copy = tempfile::tempdir_in(&api.options.staging)?;
@@ -242,7 +241,7 @@ fn original(spec: &PipelineSpec) -> Option<String> {
 }
 
 fn refuse_aliases(request: &Value) -> Result<(), ApiError> {
-    crate::hosting::refuse(&[
+    values::refuse(&[
         ("PipelineVersionAlias", request["PipelineVersionAlias"].is_string()),
         ("PipelineVersionAliases", request["PipelineVersionAliases"][0].is_string()),
     ])

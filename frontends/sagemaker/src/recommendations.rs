@@ -149,7 +149,7 @@ fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>,
     for one in &asked {
         let ranges =
             || items(&one["EnvironmentParameterRanges"]["CategoricalParameterRanges"]).iter();
-        hosting::refuse(&[
+        values::refuse(&[
             ("a load test of existing Endpoints", !input["Endpoints"].is_null()),
             (
                 "a load test with a ServerlessConfig",

@@ -5,7 +5,8 @@ use api::spec::command::CommandSpec;
 use api::{JobSpec, Name};
 use serde_json::{Value, json};
 
-use crate::training::{OWN, argument};
+use crate::training::argument;
+use crate::values::OWN;
 
 /// Whether a hyperparameter is for the container. The source and the program follow from these, so they cannot change.
 pub fn is_reserved(hyperparameter: &str) -> bool {

@@ -15,8 +15,7 @@ use serde_json::{Value, json};
 use crate::context::{ACCOUNT, Api, Caller};
 use crate::endpoints::title;
 use crate::error::ApiError;
-use crate::hosting::refuse;
-use crate::values::{cut, seconds, text};
+use crate::values::{cut, refuse, seconds, text};
 
 /// The only value that this member of a request can have here.
 const NAMESPACE: (&str, &str) = ("ServiceNamespace", "sagemaker");

@@ -20,7 +20,8 @@ use self::property::Property;
 use crate::context::{Api, Asks, Caller};
 use crate::error::ApiError;
 use crate::experiments::catalog::Catalog;
-use crate::experiments::{self, component, optional, trials};
+use crate::experiments::documents::optional;
+use crate::experiments::{component, documents, trials};
 use crate::values::{Pager, sortable, text, time, wrong_token};
 use crate::{endpoints, features, models, registry, tags, training, tuning};
 
@@ -241,7 +242,7 @@ impl<'a> Search<'a> {
             Resource::TrainingJob => candidates::training_jobs(api, &self.expression).await?,
             Resource::Component => candidates::components(api, catalog, &self.expression).await?,
             Resource::Experiment => {
-                let all = catalog.all().map(|(name, it)| experiments::document(caller, name, it));
+                let all = catalog.all().map(|(name, it)| documents::document(caller, name, it));
                 let all = all.map(|document| self.named(document)).collect();
                 return self.offer(all).await;
             }

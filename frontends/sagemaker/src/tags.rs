@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::experiments;
+use crate::experiments::reserved;
 use crate::values::{self, text};
 
 /// As many as AWS allows.
@@ -25,7 +25,7 @@ pub(crate) async fn answer(
     let found = crate::tagged(api, caller, kind, name).await;
     let found = found.map_err(|error| if error.is_temporary() { error } else { missing() })?;
     let (kind, id, mut tags) = found.ok_or_else(missing)?;
-    tags.retain(|key, _| !experiments::is_member(key));
+    tags.retain(|key, _| !reserved::is_member(key));
     match operation {
         "AddTags" => {
             let new = values::tags(request);
@@ -47,7 +47,7 @@ pub(crate) async fn answer(
 
 /// The member `Tags` of an answer.
 pub(crate) fn listed(tags: &BTreeMap<String, String>) -> Value {
-    let tags = tags.iter().filter(|(key, _)| !experiments::is_member(key));
+    let tags = tags.iter().filter(|(key, _)| !reserved::is_member(key));
     tags.map(|(key, value)| json!({ "Key": key, "Value": value })).collect()
 }
 

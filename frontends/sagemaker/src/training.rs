@@ -1,7 +1,7 @@
 //! Training jobs: the jobs and commands that `CreateTrainingJob` has made, and those that were made with `cluster`.
 
 mod of_cluster;
-mod request;
+pub(crate) mod request;
 pub(crate) mod rules;
 
 use api::Name;
@@ -12,8 +12,7 @@ use api::spec::limit::Limit;
 use serde_json::{Map, Value, json};
 use store::SAVED_MODEL;
 
-pub(crate) use self::request::script::{OWN, argument};
-pub(crate) use self::request::{ignored, note_ignored};
+pub(crate) use self::request::script::argument;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::values::{self, Listing, name_of, seconds, text};

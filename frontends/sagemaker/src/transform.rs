@@ -17,7 +17,7 @@ use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::resources::{self, IN_USE, INVALID, Resource, without_tags};
 use crate::values::{self, seconds, text};
-use crate::{hosting, instances, jobs, models};
+use crate::{instances, jobs, models};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
@@ -51,7 +51,7 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
     let (input, output) = (&request["TransformInput"], &request["TransformOutput"]);
     let (source, processing) = (&input["DataSource"]["S3DataSource"], &request["DataProcessing"]);
     let kind = text(source, "S3DataType");
-    hosting::refuse(&[
+    values::refuse(&[
         (kind, !["S3Prefix", "ManifestFile"].contains(&kind)),
         ("GenerateInferenceId", request["DataCaptureConfig"]["GenerateInferenceId"] == true),
     ])?;

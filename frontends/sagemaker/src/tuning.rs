@@ -9,7 +9,7 @@ use coordinator_core::kinds::tuning::{Trial, Tuning};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-pub(crate) use self::request::{OBJECTIVE_PARAMETER, apply, of_trial};
+pub(crate) use self::request::{apply, of_trial};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::jobs;

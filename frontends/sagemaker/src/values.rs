@@ -286,3 +286,42 @@ pub(crate) fn cut(
     token.into_iter().for_each(|token| reply["NextToken"] = token.into());
     Ok(reply)
 }
+
+/// Refuses what would silently be something else. `missing`: what is not there, and whether it is used.
+pub(crate) fn refuse(missing: &[(&str, bool)]) -> Result<(), ApiError> {
+    match missing.iter().find(|(_, is_used)| *is_used) {
+        Some((what, _)) => Err(ApiError::validation(format!(
+            "{what} is not available here yet; see docs/guides/sagemaker.md"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Hyperparameters with this prefix are for the container.
+pub(crate) const OWN: &str = "sagemaker_";
+
+/// The hyperparameter that tells a trial its objective.
+pub(crate) const OBJECTIVE_PARAMETER: &str = "_tuning_objective_metric";
+
+/// A duration of ISO 8601. AWS's examples also leave out the `P`, and use small letters.
+pub(crate) fn duration_ms(text: &str) -> Option<u64> {
+    const DAY: u64 = 24 * 3600;
+    const DATE: [(char, u64); 4] = [('Y', 365 * DAY), ('M', 30 * DAY), ('W', 7 * DAY), ('D', DAY)];
+    const TIME: [(char, u64); 3] = [('H', 3600), ('M', 60), ('S', 1)];
+    let text = text.to_ascii_uppercase();
+    let text = text.strip_prefix('P').unwrap_or(&text);
+    let (date, time) = text.split_once('T').unwrap_or((text, ""));
+    let mut seconds = None;
+    for (mut rest, units) in [(date, &DATE[..]), (time, &TIME[..])] {
+        for (letter, unit) in units {
+            if let Some((count, after)) = rest.split_once(*letter) {
+                let part = count.parse::<u64>().ok()?.saturating_mul(*unit);
+                (seconds, rest) = (Some(part.saturating_add(seconds.unwrap_or(0))), after);
+            }
+        }
+        if !rest.is_empty() {
+            return None;
+        }
+    }
+    seconds.map(|seconds| seconds.saturating_mul(1000))
+}

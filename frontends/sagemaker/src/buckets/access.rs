@@ -19,7 +19,6 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use store::buckets::{default_uri, folder_of};
 use store::{Buckets, Credential, STORE_BUCKET};
 
-use super::front::is_for_store;
 use super::objects::failed;
 use super::{layout, split};
 use crate::context::Api;
@@ -348,4 +347,9 @@ impl S3Access for Access {
         }
         Ok(())
     }
+}
+
+/// Whether a path names the bucket of the store itself.
+pub(super) fn is_for_store(path: &str) -> bool {
+    path.split('/').nth(1) == Some(STORE_BUCKET)
 }

@@ -15,8 +15,7 @@ use store::Relay;
 use store::buckets::is_path;
 use tokio::sync::Semaphore;
 
-use super::access::{Asked, COPY_SOURCE, Visit};
-use super::front::is_for_store;
+use super::access::{Asked, COPY_SOURCE, Visit, is_for_store};
 use super::stored::{body_of, failed};
 
 /// Largest body. Clients send large files in parts of 8 MiB.

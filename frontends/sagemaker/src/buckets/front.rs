@@ -12,10 +12,10 @@ use s3s::auth::{S3Auth, SecretKey};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
-use store::{Buckets, Credential, STORE_BUCKET};
+use store::{Buckets, Credential};
 use tracing::Instrument;
 
-use super::access::{Access, Visit, WRONG_KEY};
+use super::access::{Access, Visit, WRONG_KEY, is_for_store};
 use super::forward::Forward;
 use super::objects::Objects;
 use super::server::Unquoted;
@@ -93,11 +93,6 @@ impl S3Front {
         }
         Ok(answer)
     }
-}
-
-/// Whether a path names the bucket of the store itself.
-pub(super) fn is_for_store(path: &str) -> bool {
-    path.split('/').nth(1) == Some(STORE_BUCKET)
 }
 
 /// Whether it is signed with a key that reaches the S3 server itself.

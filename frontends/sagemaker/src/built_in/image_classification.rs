@@ -12,8 +12,7 @@ use serde_json::Value as Json;
 use super::{channels, invalid, positive, values};
 use crate::channels::{check_image_attributes, manifest_type};
 use crate::error::ApiError;
-
-pub(crate) const NAME: &str = "image-classification";
+use crate::images::IMAGE_CLASSIFICATION;
 
 /// SageMaker's hyperparameters that the network has, too, with their names there.
 const RENAMED: [(&str, &str); 6] = [
@@ -62,7 +61,7 @@ fn schema() -> AlgorithmSchema {
         .extend(["momentum", "beta_1", "beta_2", "eps"].map(|it| number(it, 0.0).auto()));
     hyperparameters.extend(NEEDLESS.iter().chain(&WITHOUT_EFFECT).map(|name| ignored(name, "")));
     let (description, channels, metrics, request_types) = Default::default();
-    let (name, engine) = (NAME.into(), Engine::Learner);
+    let (name, engine) = (IMAGE_CLASSIFICATION.into(), Engine::Learner);
     AlgorithmSchema { name, description, hyperparameters, channels, metrics, request_types, engine }
 }
 
@@ -168,7 +167,7 @@ fn arrange_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>
 
 /// The names and patterns of the `MetricDefinitions`, if it is a job of our network.
 pub(crate) fn defined(spec: &Spec) -> impl Iterator<Item = (&str, &str)> {
-    let is_network = matches!(spec, Spec::Job(job) if job.algorithm == NAME);
+    let is_network = matches!(spec, Spec::Job(job) if job.algorithm == IMAGE_CLASSIFICATION);
     let request = spec.request().filter(|_| is_network);
     let all = request.and_then(|it| it["AlgorithmSpecification"]["MetricDefinitions"].as_array());
     let pair = |it| (crate::values::text(it, "Name"), crate::values::text(it, "Regex"));
@@ -198,7 +197,7 @@ mod tests {
         let uri = json!({ "uri": "s3://b/k" });
         let channels =
             json!({ "train": uri, "train_lst": uri, "test": uri, "validation_lst": uri });
-        let job = json!({ "name": "a", "algorithm": NAME, "channels": channels });
+        let job = json!({ "name": "a", "algorithm": IMAGE_CLASSIFICATION, "channels": channels });
         let mut spec: JobSpec = serde_json::from_value(job).expect("a job");
         let given = json!({ "num_classes": "2", "learning_rate": "2", "mine": "x", "top_k": "2" });
         let notes = translate(&json!({ "HyperParameters": given }), &mut spec).ok();

@@ -6,9 +6,7 @@ use api::schema::{AlgorithmSchema, Kind, Value};
 use serde_json::Value as Json;
 
 use crate::channels::manifest_type;
-use crate::training::OWN;
-use crate::tuning::OBJECTIVE_PARAMETER;
-use crate::values::text;
+use crate::values::{OBJECTIVE_PARAMETER, OWN, text};
 
 /// Content types that say nothing about the format, unless the algorithm lists them.
 const VAGUE: [&str; 5] =

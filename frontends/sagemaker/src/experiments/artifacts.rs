@@ -13,15 +13,15 @@ use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
 
-use super::{COMPONENT, component, history, missing, object, optional};
+use super::documents::{COMPONENT, history, missing, object, optional};
+use super::reserved::TAG;
+use super::runs;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::lineage;
 use crate::resources::without_tags;
 use crate::values::{self, cut, name_of, seconds, text};
 
-/// With the name of an artifact, the tag that shows its address to the other fronts.
-pub(super) const TAG: &str = "sagemaker.artifact.";
 /// With the id of an artifact, the detail of a run that describes their association, as JSON text for the index.
 const LINK: &str = "sagemaker.association.";
 
@@ -53,7 +53,7 @@ pub(super) async fn answer(
             if let Some(run) = users(api, &find(api, id).await?.id).await?.first() {
                 return Err(ApiError::validation(format!(
                     "Artifact '{id}' is associated with '{}': delete the association first.",
-                    component::name(run)
+                    runs::name(run)
                 )));
             }
             api.client.delete(Artifact::NAME, id).await?;
@@ -96,7 +96,7 @@ async fn find(api: &Api, id: &str) -> Result<RecordOf<Artifact>, ApiError> {
 /// The runs that are associated with an artifact.
 async fn users(api: &Api, id: &str) -> Result<Vec<Run>, ApiError> {
     let is_linked = Condition::new(&format!("details.{LINK}{id}"), Operator::NotEqual, Value::Null);
-    let (mut query, mut all) = (component::query(vec![is_linked]), Vec::new());
+    let (mut query, mut all) = (runs::query(vec![is_linked]), Vec::new());
     loop {
         let (runs, cursor) = api.client.runs(&query).await?;
         all.extend(runs);
@@ -111,11 +111,11 @@ async fn associate(api: &Api, request: &Value, adds: bool) -> Result<Value, ApiE
     let (source, destination) = (text(request, "SourceArn"), text(request, "DestinationArn"));
     let is_output = id_in(destination).is_some();
     let (run, artifact) = if is_output { (source, destination) } else { (destination, source) };
-    let (Some(run), Some(artifact)) = (component::name_in(run), id_in(artifact)) else {
+    let (Some(run), Some(artifact)) = (runs::name_in(run), id_in(artifact)) else {
         let text = "only associations between a trial component and an artifact are available here";
         return Err(ApiError::validation(text));
     };
-    let (run, artifact) = (component::find(api, &run).await?, find(api, artifact).await?);
+    let (run, artifact) = (runs::find(api, &run).await?, find(api, artifact).await?);
     let described = &artifact.spec.request;
     let name = described["ArtifactName"].as_str().unwrap_or(&artifact.id);
     let key = format!("{LINK}{}", artifact.id);
@@ -159,17 +159,17 @@ async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiE
     };
     let side = if request["SourceArn"].is_string() { Direction::Down } else { Direction::Up };
     let recorded = lineage::associations(api, caller, arn, side).await?;
-    let runs = match (id_in(arn), component::name_in(arn)) {
+    let runs = match (id_in(arn), runs::name_in(arn)) {
         (Some(id), _) if recorded.is_some() => users(api, id).await?,
         (Some(id), _) => users(api, &find(api, id).await?.id).await?,
         (_, Some(name)) if !name.ends_with(lineage::TRANSFORM) => {
-            vec![component::find(api, &name).await?]
+            vec![runs::find(api, &name).await?]
         }
         _ => Vec::new(),
     };
     let mut summaries = recorded.unwrap_or_default();
     for run in &runs {
-        let name = component::name(run);
+        let name = runs::name(run);
         for (id, link) in links(run).iter().flat_map(|(id, all)| all.iter().map(move |it| (id, it)))
         {
             let (own, other) = match link["is_output"] == true {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client::Experiment;
 
-use super::{EXPERIMENT, missing};
+use super::documents::{EXPERIMENT, missing};
 use crate::context::Api;
 use crate::error::ApiError;
 

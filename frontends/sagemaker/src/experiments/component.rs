@@ -2,122 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use api::protocol::query::{Condition, Operator, Query};
 use api::records::{Record, Workload};
 use api::spec::Spec;
-use api::tracking::{KIND_RUN, RUN_KINDS};
 use coordinator_core::kinds::run::Run;
 use history::artifacts::Artifacts;
 use serde_json::{Map, Value, json};
 
 use super::catalog::{Catalog, usable};
-use super::{COMPONENT, history, missing, object, optional, trials};
+use super::documents::{COMPONENT, history, object};
+use super::reserved::{CHANGED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
+use super::runs::{job_kind, name, request};
+use super::trials;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::values::{name_of, number, seconds, text};
 use crate::{jobs, training};
 
-/// With its name, the tag that has the address of an artifact, and the detail that has its media type.
-pub(super) const INPUT: &str = "sagemaker.input.";
-pub(super) const OUTPUT: &str = "sagemaker.output.";
-/// The details of a run: its name in `CreateTrialComponent`,
-pub(super) const NAME: &str = "sagemaker.name";
-/// the message of its status, if it was given a status,
-pub(super) const MESSAGE: &str = "sagemaker.message";
-/// when this API last changed it,
-pub(super) const CHANGED: &str = "sagemaker.changed";
-/// whether it is a job whose component was deleted,
-pub(super) const DELETED: &str = "sagemaker.deleted";
-/// and, with its name, a parameter whose type cannot be told from its text.
-pub(super) const PARAMETER: &str = "sagemaker.parameter.";
-/// Members of requests that are kept as they are, each as the detail `sagemaker.MEMBER`.
-pub(super) const KEPT: [&str; 3] = ["StartTime", "EndTime", "MetadataProperties"];
 /// As many outputs as AWS allows.
 const FILES_MAX: usize = 60;
-/// The nouns of jobs, and how the names of their components end.
-const JOBS: [(&str, &str); 2] =
-    [("Training", "-aws-training-job"), ("Processing", "-aws-processing-job")];
-
-/// The unique second name of the run of a component.
-pub(super) fn alias(name: &str) -> String {
-    format!("sagemaker/{}", name.to_lowercase())
-}
-
-/// The run that a component's name means.
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Run, ApiError> {
-    let lower = name.to_lowercase();
-    let is_meant = |run: &Run| {
-        self::name(run).eq_ignore_ascii_case(name)
-            && !run.tracking.is_discarded
-            && !run.tracking.details.contains_key(DELETED)
-    };
-    let job = JOBS.iter().find_map(|(noun, end)| Some((noun, lower.strip_suffix(end)?)));
-    let mut keys = vec![alias(name)];
-    match job {
-        Some((noun, job)) => keys.extend(job_id(api, noun, job).await?.map(|id| format!("@{id}"))),
-        None if name_of(name).is_ok() => keys.push(format!("@{lower}")),
-        None => {}
-    }
-    for key in keys {
-        if let Some(run) = optional(api.client.run(&key).await)?.filter(is_meant) {
-            return Ok(run);
-        }
-    }
-    Err(missing(COMPONENT, name))
-}
-
-/// The id of a job. `noun`: such as "Training".
-pub(crate) async fn job_id(api: &Api, noun: &str, name: &str) -> Result<Option<String>, ApiError> {
-    match jobs::find(api, &format!("{noun}JobName"), name).await {
-        Err(error) if !error.is_temporary() => Ok(None),
-        found => Ok(Some(found?.id.to_string())),
-    }
-}
-
-/// The name of the component that a resource name means: its own, or that of its job.
-pub(crate) fn name_in(arn: &str) -> Option<String> {
-    let (kind, name) = arn.rsplit(':').next()?.split_once('/')?;
-    let job = JOBS.iter().find(|(_, end)| end.strip_prefix("-aws-") == Some(kind));
-    let end = job.map(|(_, end)| *end).or((kind == COMPONENT).then_some(""))?;
-    Some(format!("{name}{end}"))
-}
-
-/// Lists the runs that are components and satisfy a filter.
-pub(crate) fn query(mut filter: Vec<Condition>) -> Query {
-    for field in ["discarded".to_owned(), format!("details.{DELETED}")] {
-        filter.push(Condition::new(&field, Operator::Equal, Value::Null));
-    }
-    Query { kinds: RUN_KINDS.map(str::to_owned).into(), filter, ..Query::default() }
-}
-
-/// The request that has created a job.
-fn request(run: &Run) -> Option<&Value> {
-    run.workload.as_ref()?.0.request()
-}
-
-/// Whether this API has created a run.
-pub(super) fn is_of_sagemaker(run: &Run) -> bool {
-    request(run).is_some() || run.tracking.details.contains_key(NAME)
-}
-
-/// The noun of a job, and how the name of its component ends.
-fn job_kind(run: &Run) -> (&'static str, &'static str) {
-    JOBS[usize::from(request(run).is_some_and(|it| it["ProcessingJobName"].is_string()))]
-}
-
-pub(crate) fn name(run: &Run) -> String {
-    if run.kind == KIND_RUN {
-        return run
-            .tracking
-            .details
-            .get(NAME)
-            .and_then(Value::as_str)
-            .unwrap_or(&run.id)
-            .to_owned();
-    }
-    let (noun, end) = job_kind(run);
-    format!("{}{end}", request(run).map_or(&*run.id, |it| text(it, &format!("{noun}JobName"))))
-}
 
 /// The record of a run that is a job.
 pub(crate) fn job(run: &Run) -> Option<Workload<Spec>> {

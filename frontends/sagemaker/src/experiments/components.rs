@@ -8,8 +8,9 @@ use coordinator_core::kinds::run::Run;
 use serde_json::{Value, json};
 
 use super::catalog::Catalog;
-use super::component::{self, CHANGED, DELETED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
-use super::{COMPONENT, TRIAL, optional, taken, trials};
+use super::documents::{COMPONENT, TRIAL, optional, taken};
+use super::reserved::{CHANGED, DELETED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
+use super::{component, runs, trials};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::jobs;
@@ -30,9 +31,9 @@ pub(super) async fn answer(
     let run = match operation {
         "ListTrialComponents" => return list(api, caller, catalog, request).await,
         "CreateTrialComponent" => create(api, name, request).await?,
-        _ => component::find(api, component::name_in(name).as_deref().unwrap_or(name)).await?,
+        _ => runs::find(api, runs::name_in(name).as_deref().unwrap_or(name)).await?,
     };
-    let mut reply = json!({ "TrialComponentArn": caller.arn(COMPONENT, &component::name(&run)) });
+    let mut reply = json!({ "TrialComponentArn": caller.arn(COMPONENT, &runs::name(&run)) });
     match operation {
         "CreateTrialComponent" => {}
         "DescribeTrialComponent" => {
@@ -55,17 +56,17 @@ pub(super) async fn answer(
 }
 
 async fn create(api: &Api, name: &str, request: &Value) -> Result<Run, ApiError> {
-    if optional(component::find(api, name).await)?.is_some() {
+    if optional(runs::find(api, name).await)?.is_some() {
         return Err(taken(COMPONENT, name));
     }
     let mut log = changes(request, &Value::Null, None)?;
     log.details.insert(NAME.to_owned(), name.into());
     log.tags.extend(values::tags(request).into_iter().map(|(key, value)| (key, Some(value))));
     let title = log.title.clone().or(Some(name.to_owned()));
-    let alias = Some(component::alias(name));
+    let alias = Some(runs::alias(name));
     match api.client.log(Log { creates: true, alias, title, ..log }).await {
         Err(conflict @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
-            Err(match optional(api.client.run(&component::alias(name)).await)? {
+            Err(match optional(api.client.run(&runs::alias(name)).await)? {
                 Some(run) if run.tracking.is_discarded => ApiError::validation(format!(
                     "TrialComponent '{name}' was deleted with MLflow: restore the run {} there, or choose another name.",
                     run.id

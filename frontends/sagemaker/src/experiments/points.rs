@@ -8,7 +8,8 @@ use history::curves::{Detail, Part, Selection};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{component, object, optional};
+use super::documents::{object, optional};
+use super::runs;
 use crate::context::Api;
 use crate::error::ApiError;
 use crate::values::{seconds, text, time};
@@ -51,7 +52,7 @@ fn list<'a>(request: &'a Value, member: &str, most: usize) -> Result<&'a [Value]
 
 async fn put(api: &Api, request: &Value) -> Result<Value, ApiError> {
     let data = list(request, "MetricData", POINTS_MAX)?;
-    let run = component::find(api, text(request, "TrialComponentName")).await?;
+    let run = runs::find(api, text(request, "TrialComponentName")).await?;
     let last = run.tracking.metrics.iter().map(|(name, last)| (name.as_str(), last.step));
     let mut steps: BTreeMap<&str, i64> = last.collect();
     let (mut points, mut errors) = (Vec::new(), Vec::new());
@@ -118,8 +119,8 @@ enum Axis {
 }
 
 async fn get(api: &Api, query: &MetricQuery) -> Result<Value, ApiError> {
-    let name = component::name_in(&query.resource_arn).unwrap_or_default();
-    let Some(run) = optional(component::find(api, &name).await)? else {
+    let name = runs::name_in(&query.resource_arn).unwrap_or_default();
+    let Some(run) = optional(runs::find(api, &name).await)? else {
         let text = format!("{:.300} is no trial component or job", query.resource_arn);
         return Ok(json!({
             "Status": "ValidationError", "Message": text, "XAxisValues": [], "MetricValues": [],

@@ -16,11 +16,11 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
 use super::catalog::{Catalog, default_group};
-use super::{EXPERIMENT, TRIAL, component, history, missing, object, optional, taken};
+use super::documents::{EXPERIMENT, TRIAL, history, missing, object, optional, taken};
+use super::runs;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::resources::without_tags;
-use crate::search::{self, Resource};
 use crate::values::{self, id_of, text};
 
 /// With the id of an experiment, the detail that has the names of a run's trials in it, as `,a,b,`.
@@ -30,46 +30,11 @@ const TRIALS_MAX: usize = 500;
 
 pub(crate) type TrialRecord = RecordOf<Trial>;
 
-pub(super) async fn answer(
+pub(super) async fn create(
     api: &Api,
-    caller: &Caller,
-    catalog: &Catalog,
-    operation: &str,
+    experiment: &str,
     request: &Value,
-) -> Result<Value, ApiError> {
-    let name = text(request, "TrialName");
-    let trial = match operation {
-        "ListTrials" => return list(api, caller, catalog, request).await,
-        "DescribeTrial" => return Ok(document(caller, catalog, &find(api, catalog, name).await?)),
-        "CreateTrial" => {
-            create(api, &catalog.named(text(request, "ExperimentName"))?.1.id, request).await?
-        }
-        "UpdateTrial" => {
-            let mut trial = find(api, catalog, name).await?;
-            if request["DisplayName"].is_string() {
-                trial.spec.request["DisplayName"] = request["DisplayName"].clone();
-            }
-            api.client
-                .apply::<Trial>(trial.name, &trial.spec, BTreeMap::new(), Expected::Any)
-                .await?
-        }
-        _ => {
-            let trial = find_even_empty(api, catalog, name).await?;
-            if !members(api, catalog, &trial, 1).await?.is_empty() {
-                return Err(ApiError::validation(format!(
-                    "Trial '{name}' still has trial components: disassociate them first."
-                )));
-            }
-            if is_stored(&trial) {
-                api.client.delete(Trial::NAME, &trial.id).await?;
-            }
-            trial
-        }
-    };
-    Ok(json!({ "TrialArn": caller.arn(TRIAL, title(&trial)) }))
-}
-
-async fn create(api: &Api, experiment: &str, request: &Value) -> Result<TrialRecord, ApiError> {
+) -> Result<TrialRecord, ApiError> {
     let name = text(request, "TrialName");
     let spec = TrialSpec { experiment: experiment.to_owned(), request: without_tags(request) };
     match api
@@ -82,29 +47,11 @@ async fn create(api: &Api, experiment: &str, request: &Value) -> Result<TrialRec
     }
 }
 
-async fn list(
-    api: &Api,
-    caller: &Caller,
-    catalog: &Catalog,
-    request: &Value,
-) -> Result<Value, ApiError> {
-    let mut filters = Vec::new();
-    if let Some(name) = request["ExperimentName"].as_str() {
-        filters.push(json!({ "Name": "ExperimentName", "Value": catalog.named(name)?.0 }));
-    }
-    if let Some(name) = request["TrialComponentName"].as_str() {
-        let parents = parents(catalog, &component::find(api, name).await?);
-        let names: Vec<String> = parents.into_iter().map(|(_, trial)| trial).collect();
-        filters.push(json!({ "Name": "TrialName", "Operator": "In", "Value": names.join(",") }));
-    }
-    search::list(api, caller, catalog, Resource::Trial, request, filters).await
-}
-
 pub(super) fn title(trial: &TrialRecord) -> &str {
     text(&trial.spec.request, "TrialName")
 }
 
-fn is_stored(trial: &TrialRecord) -> bool {
+pub(super) fn is_stored(trial: &TrialRecord) -> bool {
     trial.status != 0
 }
 
@@ -193,7 +140,7 @@ pub(super) fn parents<'a>(catalog: &'a Catalog, run: &Run) -> Vec<(&'a str, Stri
     let named = |(id, trial): (&str, &str)| Some((catalog.get(id)?.0, trial.to_owned()));
     let mut all: Vec<_> = associated(run).filter_map(named).collect();
     // SageMaker has no default experiment: what it creates without one is in none.
-    let is_unassigned = run.experiment == DEFAULT_EXPERIMENT && component::is_of_sagemaker(run);
+    let is_unassigned = run.experiment == DEFAULT_EXPERIMENT && runs::is_of_sagemaker(run);
     if !is_unassigned && associated(run).all(|(id, _)| id != run.experiment) {
         all.extend(catalog.get(&run.experiment).map(|(name, _)| (name, default_group(name))));
     }
@@ -235,7 +182,7 @@ pub(crate) async fn members(
     };
     let mut all = Vec::new();
     for filter in in_trial(catalog, trial) {
-        let mut query = Query { limit: u32::try_from(enough).ok(), ..component::query(filter) };
+        let mut query = Query { limit: u32::try_from(enough).ok(), ..runs::query(filter) };
         while all.len() < enough {
             let (runs, cursor) = api.client.runs(&query).await?;
             all.extend(runs.into_iter().filter(is_member));
@@ -267,7 +214,7 @@ pub(super) async fn associate(
         let former = run.tracking.details.get(&key).cloned().unwrap_or_default();
         // A run that MLflow or `cluster` has put into the experiment returns to the default group.
         let leaves = catalog.with_group(name).any(|(_, it)| it.id == id)
-            || (component::is_of_sagemaker(&run) && !former.is_null());
+            || (runs::is_of_sagemaker(&run) && !former.is_null());
         let experiment = if joins {
             Some(id).filter(|_| run.experiment == DEFAULT_EXPERIMENT)
         } else {
@@ -325,7 +272,7 @@ impl Assignment {
         }
         let mut run = None;
         if let Some(name) = config["RunName"].as_str() {
-            run = optional(component::find(api, name).await)?;
+            run = optional(runs::find(api, name).await)?;
             id = id.or(run.as_ref().map(|run| run.experiment.clone()));
         }
         let mut trial = None;

@@ -13,9 +13,9 @@ use serde_json::Value;
 use store::keys;
 
 use super::{import_own, prefix, unpack};
-use crate::context::ApiOptions;
+use crate::context::{ApiOptions, TextModel, TextSource};
 use crate::error::ApiError;
-use crate::values::text;
+use crate::values::{self, text};
 
 const ALGORITHM: &str = "transformer";
 /// Tells a replica the format of its requests.
@@ -57,33 +57,6 @@ const HARMLESS: &str = "ASYNC_MODE BLOCK_SIZE CPU_OFFLOAD_GB_PER_GPU DEVICE_MAP 
     MAX_ROLLING_BATCH_SIZE MODEL_LOADING_TIMEOUT MPI_MODE PAGED_ATTENTION PARALLEL_LOADING PIPELINE_PARALLEL_DEGREE \
     PREDICT_TIMEOUT ROLLING_BATCH SERVED_MODEL_NAME SWAP_SPACE TENSOR_PARALLEL_DEGREE TOOL_CALL_PARSER \
     TRUST_REMOTE_CODE USE_CUSTOM_ALL_REDUCE";
-
-/// A language model that is to be converted.
-pub struct TextModel {
-    /// Where it is.
-    pub source: TextSource,
-    /// The type of its matrices, such as `q8_0`; absent: their own.
-    pub weights: Option<&'static str>,
-    /// An empty folder for `model.safetensors` and `model.json`.
-    pub to: PathBuf,
-}
-
-/// Where a language model is.
-pub enum TextSource {
-    /// A folder as Hugging Face stores models, or a GGUF file.
-    Folder(PathBuf),
-    /// The Hugging Face hub.
-    Hub {
-        /// `ORG/NAME`.
-        name: String,
-        /// A branch, a tag or a commit.
-        revision: Option<String>,
-        /// That of the request.
-        token: Option<String>,
-        /// An empty folder for the download.
-        cache: PathBuf,
-    },
-}
 
 /// The variables of a container with one of these images.
 pub(super) struct Settings(BTreeMap<String, String>);
@@ -193,7 +166,7 @@ impl Settings {
 /// Refuses a container whose variables ask for what is not available.
 pub(crate) fn check(container: &Value) -> Result<(), ApiError> {
     let Some(settings) = Settings::of(container) else { return Ok(()) };
-    super::refuse(&[(
+    values::refuse(&[(
         "Mode MultiModel with an image for text generation",
         prefix(container).is_some(),
     )])?;
@@ -273,7 +246,7 @@ pub(super) async fn import(
     let folder = match source {
         // It was trained here.
         TextSource::Folder(folder) if folder.join(keys::MODEL_DESCRIPTOR).exists() => {
-            super::refuse(&[(
+            values::refuse(&[(
                 "Another type of weights for a model that was trained here",
                 weights.is_some(),
             )])?;

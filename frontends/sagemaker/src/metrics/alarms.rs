@@ -13,9 +13,8 @@ use serde_json::{Value, json};
 use super::{items, metric_of, shown, statistic};
 use crate::context::{ACCOUNT, Api, Caller};
 use crate::error::ApiError;
-use crate::hosting::refuse;
 use crate::sizes;
-use crate::values::{self, seconds, text};
+use crate::values::{self, refuse, seconds, text};
 
 const COMPARISONS: [(&str, Comparison); 4] = [
     ("GreaterThanThreshold", Comparison::Above),

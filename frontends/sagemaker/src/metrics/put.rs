@@ -40,7 +40,7 @@ fn invalid(text: String) -> ApiError {
 pub(super) async fn answer(api: &Api, request: &Value) -> Result<Value, ApiError> {
     let (namespace, data, now) =
         (text(request, "Namespace"), items(&request["MetricData"]), api::now_ms());
-    crate::hosting::refuse(&[("EntityMetricData", !request["EntityMetricData"].is_null())])?;
+    values::refuse(&[("EntityMetricData", !request["EntityMetricData"].is_null())])?;
     if namespace.starts_with("AWS/") {
         return Err(invalid(
             "namespaces that begin with AWS/ are reserved: choose another one".into(),

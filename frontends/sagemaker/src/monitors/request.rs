@@ -12,10 +12,9 @@ use super::{NAME, definitions, present, subject_of, type_of};
 use crate::buckets::Buckets;
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::pipelines::duration_ms;
 use crate::resources::without_tags;
-use crate::values::{name_of, text};
-use crate::{hosting, images, jobs, processing};
+use crate::values::{duration_ms, name_of, text};
+use crate::{images, jobs, processing, values};
 
 const ROOT: &str = "/opt/ml/processing";
 /// The files of a baseline: the member that names one, its variable, and its folder.
@@ -95,7 +94,7 @@ impl<'a> Job<'a> {
         if has_labels && !self.input["GroundTruthS3Input"]["S3Uri"].is_string() {
             return Err(ApiError::validation("GroundTruthS3Input needs an S3Uri"));
         }
-        hosting::refuse(&[
+        values::refuse(&[
             ("the S3InputMode Pipe", source["S3InputMode"] == "Pipe"),
             (
                 "ground truth for a BatchTransformInput",

@@ -14,7 +14,7 @@ use super::properties;
 use crate::error::ApiError;
 use crate::monitors::checks;
 use crate::sizes::shown;
-use crate::values::text;
+use crate::values::{duration_ms, text};
 use crate::{instances, model};
 
 /// The only version of the format.
@@ -271,29 +271,6 @@ fn cache(config: &Value) -> Result<Option<Cache>, String> {
         after.as_str().and_then(duration_ms).ok_or_else(wrong)
     });
     Ok(Some(Cache { expire_ms: expire_ms.transpose()?, code: None }))
-}
-
-/// A duration of ISO 8601. AWS's examples also leave out the `P`, and use small letters.
-pub(crate) fn duration_ms(text: &str) -> Option<u64> {
-    const DAY: u64 = 24 * 3600;
-    const DATE: [(char, u64); 4] = [('Y', 365 * DAY), ('M', 30 * DAY), ('W', 7 * DAY), ('D', DAY)];
-    const TIME: [(char, u64); 3] = [('H', 3600), ('M', 60), ('S', 1)];
-    let text = text.to_ascii_uppercase();
-    let text = text.strip_prefix('P').unwrap_or(&text);
-    let (date, time) = text.split_once('T').unwrap_or((text, ""));
-    let mut seconds = None;
-    for (mut rest, units) in [(date, &DATE[..]), (time, &TIME[..])] {
-        for (letter, unit) in units {
-            if let Some((count, after)) = rest.split_once(*letter) {
-                let part = count.parse::<u64>().ok()?.saturating_mul(*unit);
-                (seconds, rest) = (Some(part.saturating_add(seconds.unwrap_or(0))), after);
-            }
-        }
-        if !rest.is_empty() {
-            return None;
-        }
-    }
-    seconds.map(|seconds| seconds.saturating_mul(1000))
 }
 
 #[derive(Deserialize)]

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use super::{for_listing, keep, kept, missing, parallel, parallelism, present, steps, title};
 use crate::context::{Api, Asks, Caller, HOLD};
 use crate::error::ApiError;
-use crate::experiments::history;
+use crate::experiments::documents::history;
 use crate::jobs::REASON_CHARS_MAX;
 use crate::values::{self, Listing, id_of, name_of, seconds, text};
 

@@ -56,7 +56,7 @@ pub(crate) async fn package(api: &Api, request: &Value) -> Result<Apply, ApiErro
         }
     };
     let from_algorithm = !request["SourceAlgorithmSpecification"].is_null();
-    hosting::refuse(&[("SourceAlgorithmSpecification", from_algorithm)])?;
+    values::refuse(&[("SourceAlgorithmSpecification", from_algorithm)])?;
     let name = name_of(title)?;
     let mut edit = Edit { group: groups::new(title), ..edit(request) };
     edit.approval = edit.approval.filter(|it| is_unversioned || *it != Approval::Pending);

@@ -9,8 +9,7 @@ use serde_json::{Value, json};
 use super::{Target, member, present};
 use crate::context::ACCOUNT;
 use crate::error::ApiError;
-use crate::hosting::refuse;
-use crate::values::{seconds, text};
+use crate::values::{refuse, seconds, text};
 
 /// The types of policies, and the members with their settings.
 const TRACKING: (&str, &str) =

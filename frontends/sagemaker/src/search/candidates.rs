@@ -11,7 +11,8 @@ use super::property::Step::{Entry, Member, Where};
 use crate::context::Api;
 use crate::error::ApiError;
 use crate::experiments::catalog::Catalog;
-use crate::experiments::{component, optional, trials};
+use crate::experiments::documents::optional;
+use crate::experiments::{runs, trials};
 use crate::jobs;
 
 /// Conditions that are taken from an expression. A query can have a few more.
@@ -30,7 +31,7 @@ pub(super) async fn training_jobs(
     if let Some(names) = expression.choices(&["TrainingJobName"]) {
         let mut runs = Vec::new();
         for name in names {
-            let Some(id) = component::job_id(api, "Training", name).await? else { continue };
+            let Some(id) = runs::job_id(api, "Training", name).await? else { continue };
             runs.extend(optional(api.client.run(&format!("@{id}")).await)?);
         }
         return Ok(Candidates::Named(runs));
@@ -50,12 +51,12 @@ pub(super) async fn components(
     let of_sources = expression.choices(&["Source", "SourceArn"]);
     let names: Option<Vec<String>> = match own {
         Some(names) => Some(names.into_iter().map(str::to_owned).collect()),
-        None => of_sources.map(|arns| arns.into_iter().filter_map(component::name_in).collect()),
+        None => of_sources.map(|arns| arns.into_iter().filter_map(runs::name_in).collect()),
     };
     if let Some(names) = names {
         let mut runs = Vec::new();
         for name in names {
-            runs.extend(optional(component::find(api, &name).await)?);
+            runs.extend(optional(runs::find(api, &name).await)?);
         }
         return Ok(Candidates::Named(runs));
     }
@@ -68,8 +69,7 @@ pub(super) async fn components(
         let known = names.into_iter().filter_map(|name| catalog.named(name).ok());
         filters = known.flat_map(|(_, experiment)| trials::in_experiment(&experiment.id)).collect();
     }
-    let query =
-        |filter: Vec<Condition>| component::query([filter, conditions(expression)].concat());
+    let query = |filter: Vec<Condition>| runs::query([filter, conditions(expression)].concat());
     Ok(Candidates::Listed(filters.into_iter().map(query).collect()))
 }
 

@@ -17,10 +17,9 @@ use super::rules;
 use crate::channels::{Channels, check_image_attributes, manifest_type};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::jobs;
-use crate::values::text;
-use crate::{built_in, hosting, images, jumpstart, packages};
-use script::OWN;
+use crate::jobs::{ignored, note_ignored};
+use crate::values::{OWN, text};
+use crate::{built_in, images, jobs, jumpstart, packages, values};
 
 /// The command that does what a request asks for.
 pub(crate) async fn command(
@@ -168,18 +167,6 @@ fn sharded(request: &Value) -> BTreeSet<String> {
     channels.filter(is_sharded).map(|channel| text(channel, "ChannelName").to_owned()).collect()
 }
 
-/// The settings that have no effect, but do not change the result.
-pub(crate) fn ignored(request: &Value) -> Vec<&str> {
-    let names = ["TensorBoardOutputConfig", "EnableInterContainerTrafficEncryption"];
-    let is_used = |name: &&str| request[name] == true || request[name].is_object();
-    names.into_iter().filter(is_used).collect()
-}
-
-/// Names such settings for the log.
-pub(crate) fn note_ignored(used: &[&str]) -> Option<String> {
-    (!used.is_empty()).then(|| format!("these settings have no effect here: {}", used.join(", ")))
-}
-
 /// Refuses what would silently be something else.
 fn refuse_missing(request: &Value) -> Result<(), ApiError> {
     let channels = request["InputDataConfig"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -234,7 +221,7 @@ fn refuse_missing(request: &Value) -> Result<(), ApiError> {
             any(&|channel| channel["DataSource"]["FileSystemDataSource"].is_object()),
         ),
     ];
-    hosting::refuse(&missing)
+    values::refuse(&missing)
 }
 
 fn metrics(algorithm: &Value) -> Result<BTreeMap<String, String>, ApiError> {

@@ -7,13 +7,13 @@ use api::shown::clip;
 use coordinator_core::kinds::tuning::{Definition, End, Template, Trial, Tuning, TuningSpec};
 use serde_json::{Map, Value, json};
 
-use super::request::{CONFIG, OBJECTIVE, OBJECTIVE_PARAMETER, STRATEGIES};
+use super::request::{CONFIG, OBJECTIVE, STRATEGIES};
 use super::{ARN, NAME, NOUN, Search, ranges};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
 use crate::images;
 use crate::jobs::{REASON_CHARS_MAX, status_of};
-use crate::values::{present, seconds, text};
+use crate::values::{OBJECTIVE_PARAMETER, present, seconds, text};
 
 pub(super) fn summary(caller: &Caller, search: &Search) -> Map<String, Value> {
     let (spec, status, counts) = (&search.spec, &search.status, &search.status.counts);

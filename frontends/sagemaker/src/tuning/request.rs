@@ -14,14 +14,11 @@ use serde_json::{Value, json};
 use super::{ARN, JOB, NAME, ranges};
 use crate::context::{Api, Caller};
 use crate::error::ApiError;
-use crate::training::OWN;
-use crate::values::{self, name_of, text};
+use crate::values::{self, OBJECTIVE_PARAMETER, OWN, name_of, text};
 use crate::{built_in, images, operations, resources, training};
 
 pub(super) const CONFIG: &str = "HyperParameterTuningJobConfig";
 pub(super) const OBJECTIVE: &str = "HyperParameterTuningJobObjective";
-/// The hyperparameter that tells a trial its objective.
-pub(crate) const OBJECTIVE_PARAMETER: &str = "_tuning_objective_metric";
 pub(super) const STRATEGIES: [(&str, Strategy); 4] = [
     ("Bayesian", Strategy::Bayesian),
     ("Random", Strategy::Random),

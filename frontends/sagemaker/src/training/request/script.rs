@@ -10,10 +10,7 @@ use serde_json::Value;
 use crate::context::Api;
 use crate::error::ApiError;
 use crate::packages::SETUP;
-use crate::values::text;
-
-/// Hyperparameters with this prefix are for the container.
-pub(crate) const OWN: &str = "sagemaker_";
+use crate::values::{OWN, text};
 
 pub(super) struct Script {
     pub(super) argv: Vec<String>,

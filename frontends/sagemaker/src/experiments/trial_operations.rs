@@ -1,0 +1,74 @@
+//! The operations on trials.
+
+use std::collections::BTreeMap;
+
+use api::protocol::command::Expected;
+use coordinator_core::kinds::Kind;
+use coordinator_core::kinds::trial::Trial;
+use serde_json::{Value, json};
+
+use super::catalog::Catalog;
+use super::documents::TRIAL;
+use super::runs;
+use super::trials::{create, document, find, find_even_empty, is_stored, members, parents, title};
+use crate::context::{Api, Caller};
+use crate::error::ApiError;
+use crate::search::{self, Resource};
+use crate::values::text;
+
+pub(super) async fn answer(
+    api: &Api,
+    caller: &Caller,
+    catalog: &Catalog,
+    operation: &str,
+    request: &Value,
+) -> Result<Value, ApiError> {
+    let name = text(request, "TrialName");
+    let trial = match operation {
+        "ListTrials" => return list(api, caller, catalog, request).await,
+        "DescribeTrial" => return Ok(document(caller, catalog, &find(api, catalog, name).await?)),
+        "CreateTrial" => {
+            create(api, &catalog.named(text(request, "ExperimentName"))?.1.id, request).await?
+        }
+        "UpdateTrial" => {
+            let mut trial = find(api, catalog, name).await?;
+            if request["DisplayName"].is_string() {
+                trial.spec.request["DisplayName"] = request["DisplayName"].clone();
+            }
+            api.client
+                .apply::<Trial>(trial.name, &trial.spec, BTreeMap::new(), Expected::Any)
+                .await?
+        }
+        _ => {
+            let trial = find_even_empty(api, catalog, name).await?;
+            if !members(api, catalog, &trial, 1).await?.is_empty() {
+                return Err(ApiError::validation(format!(
+                    "Trial '{name}' still has trial components: disassociate them first."
+                )));
+            }
+            if is_stored(&trial) {
+                api.client.delete(Trial::NAME, &trial.id).await?;
+            }
+            trial
+        }
+    };
+    Ok(json!({ "TrialArn": caller.arn(TRIAL, title(&trial)) }))
+}
+
+pub(super) async fn list(
+    api: &Api,
+    caller: &Caller,
+    catalog: &Catalog,
+    request: &Value,
+) -> Result<Value, ApiError> {
+    let mut filters = Vec::new();
+    if let Some(name) = request["ExperimentName"].as_str() {
+        filters.push(json!({ "Name": "ExperimentName", "Value": catalog.named(name)?.0 }));
+    }
+    if let Some(name) = request["TrialComponentName"].as_str() {
+        let parents = parents(catalog, &runs::find(api, name).await?);
+        let names: Vec<String> = parents.into_iter().map(|(_, trial)| trial).collect();
+        filters.push(json!({ "Name": "TrialName", "Operator": "In", "Value": names.join(",") }));
+    }
+    search::list(api, caller, catalog, Resource::Trial, request, filters).await
+}
