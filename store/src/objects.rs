@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use api::config::StoreSection;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
@@ -120,43 +121,48 @@ impl Objects {
     }
 
     /// Writes or replaces an object. Nothing changes if the content fails. A bucket that is a folder is created.
-    pub async fn put(
-        &self,
-        uri: &str,
-        content_type: Option<&str>,
+    pub fn put<'a>(
+        &'a self,
+        uri: &'a str,
+        content_type: Option<&'a str>,
         mut content: Content,
-    ) -> Result<(), StoreError> {
-        let (path, all) = match self.find(uri)? {
-            Found::File(path, _)
-                if has_files(&path) || path.ancestors().skip(1).any(Path::is_file) =>
-            {
-                return Err(conflict(uri));
+    ) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let (path, all) = match self.find(uri)? {
+                Found::File(path, _)
+                    if has_files(&path) || path.ancestors().skip(1).any(Path::is_file) =>
+                {
+                    return Err(conflict(uri));
+                }
+                Found::File(path, all) => (path, all),
+                Found::Server(bucket, key) => {
+                    return bucket.typed(content_type).put_parts(&key, PART_BYTES, content).await;
+                }
+            };
+            let (root, uploads) = (all.clone(), all.join(UPLOADS));
+            let failed = |error: io::Error| failed(&root, "write", uri, &error);
+            let begin = move || {
+                fs::create_dir_all(&uploads)?;
+                // Processes of other users read it, as far as the umask allows.
+                tempfile::Builder::new()
+                    .permissions(Permissions::from_mode(0o666))
+                    .tempfile_in(uploads)
+            };
+            let mut draft = blocking(begin).await.map_err(failed)?;
+            let mut sealer = Sealer::new(&path).map_err(failed)?;
+            while let Some(bytes) = content.try_next().await? {
+                let bytes = sealer.push(bytes).map_err(failed)?;
+                draft = blocking(move || draft.write_all(&bytes).map(|()| draft))
+                    .await
+                    .map_err(failed)?;
             }
-            Found::File(path, all) => (path, all),
-            Found::Server(bucket, key) => {
-                return bucket.typed(content_type).put_parts(&key, PART_BYTES, content).await;
-            }
-        };
-        let (root, uploads) = (all.clone(), all.join(UPLOADS));
-        let failed = |error: io::Error| failed(&root, "write", uri, &error);
-        let begin = move || {
-            fs::create_dir_all(&uploads)?;
-            // Processes of other users read it, as far as the umask allows.
-            tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(uploads)
-        };
-        let mut draft = blocking(begin).await.map_err(failed)?;
-        let mut sealer = Sealer::new(&path).map_err(failed)?;
-        while let Some(bytes) = content.try_next().await? {
-            let bytes = sealer.push(bytes).map_err(failed)?;
-            draft =
-                blocking(move || draft.write_all(&bytes).map(|()| draft)).await.map_err(failed)?;
-        }
-        let content_type = content_type.map(str::to_owned);
-        let end = move || {
-            draft.write_all(&sealer.finish()?)?;
-            commit(draft, &all, &path, content_type)
-        };
-        blocking(end).await.map_err(failed)
+            let content_type = content_type.map(str::to_owned);
+            let end = move || {
+                draft.write_all(&sealer.finish()?)?;
+                commit(draft, &all, &path, content_type)
+            };
+            blocking(end).await.map_err(failed)
+        })
     }
 }
 

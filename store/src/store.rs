@@ -2,7 +2,7 @@
 //!
 //! [`Store`] wraps the `object_store` library. Keys are relative to the store's root, reads into memory
 //! have a size limit, and a repeated put-if-absent recognises the caller's own earlier write. Clones
-//! are cheap and share everything.
+//! are cheap and share everything. Large futures are boxed, or every crate that awaits them would compile them again.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use api::config::StoreSection;
 use bytes::Bytes;
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
@@ -252,20 +253,26 @@ impl Store {
     }
 
     /// Reads a whole object of at most `max` bytes. A larger one is an error and is not read.
-    pub async fn get_bounded(&self, key: &str, max: u64) -> Result<Bytes, StoreError> {
-        let attempt = self.attempt("read", key);
-        let found = self.inner.get(&self.path(key)?).await;
-        let found = found.map_err(|error| attempt.failed(error))?;
-        let bytes = found.meta.size;
-        if bytes > max {
-            return Err(StoreError::TooLarge { key: key.to_owned(), bytes, max });
-        }
-        let content = found.bytes().await.map_err(|error| attempt.failed(error))?;
-        let content = attempt.complete(content, bytes)?;
-        if is_encrypted(&content) {
-            return Err(attempt.encryption("it is encrypted, and no key is configured".into()));
-        }
-        Ok(content)
+    pub fn get_bounded<'a>(
+        &'a self,
+        key: &'a str,
+        max: u64,
+    ) -> BoxFuture<'a, Result<Bytes, StoreError>> {
+        Box::pin(async move {
+            let attempt = self.attempt("read", key);
+            let found = self.inner.get(&self.path(key)?).await;
+            let found = found.map_err(|error| attempt.failed(error))?;
+            let bytes = found.meta.size;
+            if bytes > max {
+                return Err(StoreError::TooLarge { key: key.to_owned(), bytes, max });
+            }
+            let content = found.bytes().await.map_err(|error| attempt.failed(error))?;
+            let content = attempt.complete(content, bytes)?;
+            if is_encrypted(&content) {
+                return Err(attempt.encryption("it is encrypted, and no key is configured".into()));
+            }
+            Ok(content)
+        })
     }
 
     /// Reads a range of an object that must have `bytes` bytes in all, so that one that was cut off or

@@ -10,6 +10,7 @@ use std::ops::Range;
 use api::config::S3Section;
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use object_store::Error;
 use object_store::client::{HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
@@ -88,37 +89,39 @@ impl Bucket {
     }
 
     /// The same, but it ends when it has `enough` objects.
-    pub(crate) async fn list_some(
-        &self,
-        prefix: &str,
+    pub(crate) fn list_some<'a>(
+        &'a self,
+        prefix: &'a str,
         enough: usize,
-    ) -> Result<Vec<Object>, StoreError> {
-        let mut objects = Vec::new();
-        let first = format!("?list-type=2&encoding-type=url&prefix={}", encode(prefix));
-        let mut query = first.clone();
-        loop {
-            let page = retry(RETRY_TIMEOUT, || self.page(prefix, &query)).await?;
-            let is_encoded = page.encoding_type.as_deref() == Some("url");
-            for Entry { key, size: bytes, etag } in page.contents {
-                let key = if is_encoded { self.decode(&key)? } else { key };
-                objects.push(Object { key, bytes, etag: plain_etag(&etag) });
+    ) -> BoxFuture<'a, Result<Vec<Object>, StoreError>> {
+        Box::pin(async move {
+            let mut objects = Vec::new();
+            let first = format!("?list-type=2&encoding-type=url&prefix={}", encode(prefix));
+            let mut query = first.clone();
+            loop {
+                let page = retry(RETRY_TIMEOUT, || self.page(prefix, &query)).await?;
+                let is_encoded = page.encoding_type.as_deref() == Some("url");
+                for Entry { key, size: bytes, etag } in page.contents {
+                    let key = if is_encoded { self.decode(&key)? } else { key };
+                    objects.push(Object { key, bytes, etag: plain_etag(&etag) });
+                }
+                if objects.len() > LIST_MAX {
+                    return Err(
+                        self.no_data(prefix, format!("more than {LIST_MAX} objects lie below it"))
+                    );
+                }
+                match page
+                    .next_continuation_token
+                    .filter(|token| !token.is_empty() && objects.len() < enough)
+                {
+                    Some(token) => query = format!("{first}&continuation-token={}", encode(&token)),
+                    None => break,
+                }
             }
-            if objects.len() > LIST_MAX {
-                return Err(
-                    self.no_data(prefix, format!("more than {LIST_MAX} objects lie below it"))
-                );
-            }
-            match page
-                .next_continuation_token
-                .filter(|token| !token.is_empty() && objects.len() < enough)
-            {
-                Some(token) => query = format!("{first}&continuation-token={}", encode(&token)),
-                None => break,
-            }
-        }
-        // Some servers do not sort.
-        objects.sort();
-        Ok(objects)
+            // Some servers do not sort.
+            objects.sort();
+            Ok(objects)
+        })
     }
 
     async fn page(&self, prefix: &str, query: &str) -> Result<Page, StoreError> {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use api::config::{S3Section, StoreSection};
 use api::spec::buckets::{Rule, Selection};
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
@@ -171,49 +172,51 @@ pub(super) struct Selected {
 }
 
 /// It may end when it has `enough` objects.
-pub(super) async fn select(
-    uri: &str,
-    selection: &Selection,
-    s3: &S3Section,
+pub(super) fn select<'a>(
+    uri: &'a str,
+    selection: &'a Selection,
+    s3: &'a S3Section,
     enough: usize,
-) -> Result<Selected, StoreError> {
-    let open = |uri: &str| Source::open(uri, selection.buckets.as_deref(), s3);
-    let (source, key) = open(uri)?;
-    let selected = match selection.rule {
-        Rule::Prefix => by_prefix(uri, source, key, enough).await?,
-        Rule::Object | Rule::Augmented => {
-            let place = PathBuf::from(&key[parent(&key).len()..]);
-            let objects = source.find(&key).await?.map(|object| (place, object));
-            Selected { source, key, objects: objects.into_iter().collect(), note: None }
+) -> BoxFuture<'a, Result<Selected, StoreError>> {
+    Box::pin(async move {
+        let open = |uri: &str| Source::open(uri, selection.buckets.as_deref(), s3);
+        let (source, key) = open(uri)?;
+        let selected = match selection.rule {
+            Rule::Prefix => by_prefix(uri, source, key, enough).await?,
+            Rule::Object | Rule::Augmented => {
+                let place = PathBuf::from(&key[parent(&key).len()..]);
+                let objects = source.find(&key).await?.map(|object| (place, object));
+                Selected { source, key, objects: objects.into_iter().collect(), note: None }
+            }
+            Rule::Manifest => {
+                let wrong = |problem| StoreError::Address(format!("the manifest {uri}: {problem}"));
+                let (prefix, mut names) = manifest(&source, &key).await?.map_err(wrong)?;
+                names.truncate(enough);
+                let ((source, key), (bucket, _)) = (open(&prefix)?, bucket_and_key(&prefix)?);
+                let find = async |name: &String| {
+                    let (place, key) = (name.trim_start_matches('/'), format!("{key}{name}"));
+                    // The prefix can be a bucket without a slash.
+                    let key = if prefix.matches('/').count() == 2 { place } else { &key };
+                    crate::reach::check_named(&format!("s3://{bucket}/{key}"))?;
+                    let found = if is_path(place) { source.find(key).await? } else { None };
+                    let missing = || wrong(format!("there is no object {prefix}{name}"));
+                    Ok::<_, StoreError>((PathBuf::from(place), found.ok_or_else(missing)?))
+                };
+                let found = stream::iter(&names).map(find).buffered(LOOK_UPS_AT_ONCE);
+                let objects = found.try_collect().await?;
+                Selected { source, key, objects, note: None }
+            }
+        };
+        // What is in a folder directly follows a file of its name.
+        let places = || selected.objects.keys();
+        match places().zip(places().skip(1)).find(|(file, next)| next.starts_with(file)) {
+            Some((place, _)) => Err(twice(uri, place)),
+            None if selected.objects.is_empty() => Err(StoreError::Address(format!(
+                "No S3 objects found under S3 URL \"{uri}\" given in input data source."
+            ))),
+            None => Ok(selected),
         }
-        Rule::Manifest => {
-            let wrong = |problem| StoreError::Address(format!("the manifest {uri}: {problem}"));
-            let (prefix, mut names) = manifest(&source, &key).await?.map_err(wrong)?;
-            names.truncate(enough);
-            let ((source, key), (bucket, _)) = (open(&prefix)?, bucket_and_key(&prefix)?);
-            let find = async |name: &String| {
-                let (place, key) = (name.trim_start_matches('/'), format!("{key}{name}"));
-                // The prefix can be a bucket without a slash.
-                let key = if prefix.matches('/').count() == 2 { place } else { &key };
-                crate::reach::check_named(&format!("s3://{bucket}/{key}"))?;
-                let found = if is_path(place) { source.find(key).await? } else { None };
-                let missing = || wrong(format!("there is no object {prefix}{name}"));
-                Ok::<_, StoreError>((PathBuf::from(place), found.ok_or_else(missing)?))
-            };
-            let found = stream::iter(&names).map(find).buffered(LOOK_UPS_AT_ONCE);
-            let objects = found.try_collect().await?;
-            Selected { source, key, objects, note: None }
-        }
-    };
-    // What is in a folder directly follows a file of its name.
-    let places = || selected.objects.keys();
-    match places().zip(places().skip(1)).find(|(file, next)| next.starts_with(file)) {
-        Some((place, _)) => Err(twice(uri, place)),
-        None if selected.objects.is_empty() => Err(StoreError::Address(format!(
-            "No S3 objects found under S3 URL \"{uri}\" given in input data source."
-        ))),
-        None => Ok(selected),
-    }
+    })
 }
 
 /// With the prefix `data/train`, the object `data/train/1` is `1`, and `data/train-2` is `train-2`.
