@@ -231,7 +231,7 @@ pub enum Refusal {
     Invalid(String),
     /// The caller may not do this.
     #[error(transparent)]
-    Denied(#[from] crate::rights::Denied),
+    Denied(#[from] Denied),
     /// The same request may succeed later.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
@@ -322,4 +322,24 @@ pub enum Effect {
         /// The generation that ended.
         generation: Generation,
     },
+}
+
+/// Why a caller is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Denied {
+    /// For the user.
+    pub message: String,
+    /// Its credentials do not hold. Otherwise it lacks a role.
+    pub is_unknown: bool,
+}
+
+impl Denied {
+    pub(crate) fn unknown(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_unknown: true }
+    }
+
+    pub(crate) fn because(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_unknown: false }
+    }
 }

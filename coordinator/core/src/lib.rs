@@ -33,6 +33,7 @@ pub mod restored;
 pub mod retention;
 pub mod rights;
 pub mod spending;
+mod spent;
 pub mod tenant;
 mod text;
 pub mod transaction;

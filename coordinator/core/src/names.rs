@@ -20,6 +20,7 @@ use serde_json::Value;
 
 use crate::decision::Refusal;
 use crate::draft::Draft;
+use crate::kinds::pipeline::record::KIND_PIPELINE_COPY;
 use crate::kinds::team::Key;
 use crate::kinds::{Kind, experiment, model_group, run};
 use crate::members::Members;
@@ -252,7 +253,7 @@ pub fn miss(records: &Records, kind: &str, text: &str) -> Miss {
     let has_it = |other: &&str| {
         let found = records.read::<Record<IgnoredAny, IgnoredAny>>(other, &lower);
         // It has the id of its run.
-        let is_copy = *other == crate::kinds::pipeline::KIND_PIPELINE_COPY;
+        let is_copy = *other == KIND_PIPELINE_COPY;
         matches!(found, Ok(Some(_))) && !is_copy && (noun(other) != what || lower != text)
     };
     if Spec::KINDS.contains(&kind)

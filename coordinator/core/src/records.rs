@@ -6,6 +6,7 @@
 //! Records that have ended move to the *archive* in the store. `records/tiers.rs` reads both.
 
 mod head;
+mod reader;
 mod tiers;
 
 use std::borrow::Borrow;
@@ -13,11 +14,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use api::records::project_name;
 use bincode::{Decode, Encode};
+use serde::Deserialize;
 
 pub use self::head::{Archive, Archiving, HEAD, Head, KIND_ARCHIVE, Segment};
+use self::reader::Reader;
+pub use self::reader::Unavailable;
 pub(crate) use self::tiers::SOME;
-pub use self::tiers::Unavailable;
 use crate::transaction::{
     DecodeError, Precondition, REQUEST_ID_BYTES_MAX, RecordKey, Transaction, VERSION,
     VERSIONS_READ, Write, decode_from, encode_into, expect_end, expect_version,
@@ -139,7 +143,7 @@ pub struct Records {
     requests: Requests,
     /// The record [`HEAD`], parsed.
     head: Arc<Head>,
-    reader: tiers::Reader,
+    reader: Reader,
 }
 
 impl Records {
@@ -329,6 +333,27 @@ impl Records {
         }
         expect_end(rest, SNAPSHOT)?;
         Ok(records)
+    }
+}
+
+/// The part of a record that says whose it is.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Belongs {
+    pub(crate) id: String,
+    pub(crate) owner: String,
+    pub(crate) project: String,
+    /// Of a checkpoint.
+    pub(crate) job: String,
+}
+
+impl Belongs {
+    pub(crate) fn of(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
+
+    pub(crate) fn project(&self) -> &str {
+        project_name(&self.project)
     }
 }
 

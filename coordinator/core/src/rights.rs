@@ -2,6 +2,7 @@
 //!
 //! Invariant: what cannot be found or read is refused.
 
+mod address;
 mod commands;
 mod references;
 
@@ -11,44 +12,27 @@ use std::collections::BTreeMap;
 use api::caller::{Caller, Proof, Role};
 use api::ids::{Name, TaskId};
 use api::protocol::query::{Condition, Operator, PAGE_RECORDS_MAX, Query, Wanted};
-use api::records::{DEFAULT_PROJECT, KIND_CHECKPOINT, KIND_ENDPOINT, Workload, project_name};
+use api::records::{DEFAULT_PROJECT, KIND_CHECKPOINT, KIND_ENDPOINT, Workload};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, KIND_RUN};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
+pub use self::address::project_of_address;
 pub(crate) use self::commands::{check_name, check_step};
-pub use self::references::{REFUSE, project_of_address};
+pub use self::references::REFUSE;
 pub(crate) use self::references::{check_references, confine};
+pub use crate::decision::Denied;
 use crate::decision::Millis;
+pub use crate::kinds::team::are_on;
 use crate::kinds::team::{self, Key, Project, Roles, User, UserSpec};
 use crate::kinds::{self, Kind};
-use crate::records::Records;
+use crate::records::{Belongs, Records};
 use crate::text::quoted;
 
 /// The field `project` of records that belong to no project.
 pub(crate) const NO_PROJECT: &str = "*";
-
-/// Why a caller is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct Denied {
-    /// For the user.
-    pub message: String,
-    /// Its credentials do not hold. Otherwise it lacks a role.
-    pub is_unknown: bool,
-}
-
-impl Denied {
-    fn unknown(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_unknown: true }
-    }
-
-    pub(crate) fn because(message: impl Into<String>) -> Self {
-        Self { message: message.into(), is_unknown: false }
-    }
-}
 
 /// What a caller wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,33 +74,6 @@ pub struct Rights {
     /// Only in the answer to `Whoami`: the address of the store.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub store_uri: String,
-}
-
-/// Whether every caller needs a key, a session or the cluster's token.
-pub fn are_on(records: &Records) -> bool {
-    records.get_live(Roles::NAME, Roles::ID).is_some()
-        && team::read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.are_on)
-}
-
-/// The part of a record that says whose it is.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Belongs {
-    id: String,
-    owner: String,
-    project: String,
-    /// Of a checkpoint.
-    job: String,
-}
-
-impl Belongs {
-    pub(crate) fn of(json: &[u8]) -> Option<Self> {
-        serde_json::from_slice(json).ok()
-    }
-
-    pub(crate) fn project(&self) -> &str {
-        project_name(&self.project)
-    }
 }
 
 /// Whether a record is not confined to a project. The default experiment takes the runs of all of them.

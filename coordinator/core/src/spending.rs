@@ -4,77 +4,28 @@
 //! millisecond counts once, also after the workload is deleted.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
-use api::budget::Period;
-use api::cost::Cost;
 use api::records::{JobStatus, Workload, noun};
 use api::spec::Spec;
 use api::spending::{BudgetLine, Line, Report, Request};
-use jiff::civil::{Date, date};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::decision::{Millis, Refusal};
 use crate::kinds::team;
 use crate::records::Records;
+use crate::spent::{DAY_MS, DAYS_KEPT, Day, Spent, Used};
 use crate::text::quoted;
 
 /// The kind of the entries of the ledger. An id begins with the day.
 pub const KIND_USAGE: &str = "usage";
 /// The kind of what a project has spent. The id is the project.
 pub const KIND_SPENT: &str = "spent";
-pub(crate) const DAY_MS: u64 = 86_400_000;
-/// The days of a month. If a cluster has been stopped for longer, the rest counts for the first of them.
-const DAYS_KEPT: u64 = 31;
 /// The longest time of one report.
 const REPORT_DAYS_MAX: u64 = 3_660;
 /// The tags of a workload that count, as in SageMaker.
 const TAGS_MAX: usize = 50;
 const TAG_CHARS_MAX: usize = 256;
-const EPOCH: Date = date(1970, 1, 1);
-
-/// A day of UTC, counted from the Unix epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Day(u64);
-
-impl Day {
-    pub(crate) fn of(time: Millis) -> Self {
-        Self(time.0 / DAY_MS)
-    }
-
-    fn date(self) -> Date {
-        EPOCH.saturating_add(std::time::Duration::from_secs(self.0.saturating_mul(86_400)))
-    }
-
-    fn first_of_month(self) -> Self {
-        Self(self.0 + 1 - self.date().day() as u64)
-    }
-
-    fn month(self) -> String {
-        self.to_string().chars().take("2026-01".len()).collect()
-    }
-
-    /// The first and the last day of `2026-12-27` or `2026-12`.
-    fn parse(text: &str) -> Result<(Self, Self), Refusal> {
-        let found = match text.len() {
-            7 => format!("{text}-01").parse::<Date>().ok().map(|it| (it, it.last_of_month())),
-            10 => text.parse::<Date>().ok().map(|it| (it, it)),
-            _ => None,
-        };
-        let day = |it: Date| u64::try_from(it.duration_since(EPOCH).as_hours() / 24).ok().map(Self);
-        found.and_then(|(first, last)| day(first).zip(day(last))).ok_or_else(|| {
-            let expected = "expected one such as 2026-03-31, or a month such as 2026-03";
-            Refusal::Invalid(format!("{} is not a day: {expected}", quoted(text)))
-        })
-    }
-}
-
-impl fmt::Display for Day {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.date())
-    }
-}
 
 /// What the workloads have in common whose costs are added up.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -99,42 +50,6 @@ impl Account {
     }
 }
 
-/// Time on workers, and its price.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Used {
-    pub(crate) cost: Cost,
-    gpu_ms: u64,
-}
-
-impl Used {
-    /// That of a workload's present gang in this time.
-    pub(crate) fn by(status: &JobStatus, milliseconds: u64) -> Self {
-        let mut cost = Cost::default();
-        status.charge_gang(&mut cost, milliseconds);
-        let gpus: usize = status.gang.iter().map(|place| place.gpus.len()).sum();
-        Self { cost, gpu_ms: milliseconds.saturating_mul(gpus as u64) }
-    }
-
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.cost = self.cost.plus(other.cost);
-        self.gpu_ms = self.gpu_ms.saturating_add(other.gpu_ms);
-    }
-
-    fn line(&self, group: Vec<String>) -> Line {
-        let (total, seconds) = (self.cost.total(), |ms: u64| ms as f64 / 1e3);
-        Line {
-            group,
-            slot_seconds: seconds(total.rank_ms),
-            spot_slot_seconds: seconds(self.cost.spot.rank_ms),
-            unpriced_slot_seconds: seconds(self.cost.unpriced_ms()),
-            gpu_seconds: seconds(self.gpu_ms),
-            paid: (total.priced_ms > 0).then_some(total.paid),
-            saved: (total.priced_ms > 0).then_some(total.on_demand - total.paid),
-        }
-    }
-}
-
 /// What a workload has used from its last account until a time, on each day.
 pub(crate) fn accrued(status: &JobStatus, until: Millis) -> Vec<(Day, Used)> {
     let has_slots = status.phase.is_active() && !status.gang.is_empty();
@@ -155,34 +70,6 @@ pub(crate) struct Entry {
     pub(crate) day: Day,
     pub(crate) account: Account,
     pub(crate) used: Used,
-}
-
-/// The sums that the budget of a project needs. They stay in Raft, so a budget holds while the archive cannot be read.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Spent {
-    total: f64,
-    /// The last days.
-    days: BTreeMap<u64, f64>,
-}
-
-impl Spent {
-    pub(crate) fn add(&mut self, day: Day, used: &Used) {
-        let paid = used.cost.total().paid;
-        self.total += paid;
-        *self.days.entry(day.0).or_default() += paid;
-        self.days.retain(|kept, _| kept + DAYS_KEPT >= day.0);
-    }
-
-    /// In the period that has this time.
-    pub(crate) fn within(&self, period: Period, now: Millis) -> f64 {
-        let first = match period {
-            Period::Day => Day::of(now),
-            Period::Month => Day::of(now).first_of_month(),
-            Period::Total => return self.total,
-        };
-        self.days.range(first.0..).fold(0.0, |sum, (_, paid)| sum + paid)
-    }
 }
 
 /// The value of an entry for one word of [`Request::by`].

@@ -3,9 +3,10 @@
 use api::Name;
 use api::protocol::tenant::Tenant;
 
+use crate::kinds::team::are_on;
 use crate::kinds::{Kind, team};
 use crate::records::Records;
-use crate::rights::{are_on, project_of, project_of_workload};
+use crate::rights::{project_of, project_of_workload};
 
 /// For a workload that was deleted just now. No project has this name, so its task gets nothing.
 const NOBODY: &str = "_none";

@@ -19,18 +19,16 @@ mod usage;
 
 use api::records::KIND_ENDPOINT;
 
-pub use self::edit::{Caution, Edit};
 pub use self::errors::Tally;
 pub use self::record::{
-    Change, Deployment, Earlier, EndpointRecord, EndpointSpec, EndpointStatus, Variant,
-    VariantSpec, VariantState,
+    Caution, Change, Deployment, Earlier, Edit, EndpointRecord, EndpointSpec, EndpointStatus, Role,
+    Rollout, Variant, VariantSpec, VariantState,
 };
-pub use self::rollout::{GIVEN_UP, Rollout, percent};
+pub use self::rollout::{GIVEN_UP, percent};
 pub use self::scaling::{
     Activity, Adjustment, Count, CustomMetric, Metric, Policy, Scaling, Scheduled, Step,
     StepPolicy, Trend,
 };
-pub use self::shadow::Role;
 pub use self::strategy::{Shift, Size, Strategy};
 pub use self::usage::Usage;
 use super::hooks::{self, Hooks};

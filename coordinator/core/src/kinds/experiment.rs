@@ -13,7 +13,6 @@ use serde_json::Value;
 use super::KINDS;
 use super::hooks::Hooks;
 use super::kind::{Kind, RecordOf, Row};
-use super::run::detail_columns;
 use super::view::View;
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
@@ -224,4 +223,12 @@ pub(crate) fn default_stays() -> Refusal {
     Refusal::Conflict(
         "the default experiment cannot be deleted: it takes the runs that name none".into(),
     )
+}
+
+/// The details by which a front can find a record: those that are one value.
+pub(super) fn detail_columns(
+    details: &BTreeMap<String, Value>,
+) -> impl Iterator<Item = (String, Value)> {
+    let plain = details.iter().filter(|(_, value)| !value.is_array() && !value.is_object());
+    plain.map(|(name, value)| (format!("details.{name}"), value.clone()))
 }

@@ -11,7 +11,7 @@ mod expression;
 mod graph;
 mod lookup;
 mod properties;
-mod record;
+pub(crate) mod record;
 mod step;
 
 use api::ids::Name;
@@ -21,8 +21,8 @@ use serde_json::json;
 
 pub use self::answer::{Answer, PipelineAnswer};
 pub use self::cache::{
-    CacheEntry, Candidate, Data, Found, Inputs, KEEP, Keep, LOOK_UP, Lookup, READ, cache_folder,
-    digest, runs_folder,
+    CacheEntry, Candidate, Found, KEEP, Keep, LOOK_UP, Lookup, READ, cache_folder, digest,
+    runs_folder,
 };
 pub use self::check::{STEPS_MAX, check, parameters};
 pub use self::definition::{
@@ -35,8 +35,9 @@ pub use self::expression::{
 pub use self::graph::{Node, element, graph};
 pub use self::properties::{ANSWERED, FILES, OUTCOME};
 pub use self::record::{
-    CHECK_JOB, DESCRIBE, Describe, KIND_PIPELINE, KIND_PIPELINE_COPY, KIND_PIPELINE_RUN,
-    PipelineSpec, PipelineStatus, RunSpec, RunStatus, StepState, StepStatus, TAGS,
+    CHECK_JOB, DESCRIBE, Data, Describe, Inputs, KIND_PIPELINE, KIND_PIPELINE_COPY,
+    KIND_PIPELINE_RUN, PipelineSpec, PipelineStatus, RunSpec, RunStatus, StepState, StepStatus,
+    TAGS,
 };
 use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};

@@ -16,7 +16,7 @@ use serde_json::Value;
 pub use self::compare::{Line, compare, is_same_value};
 pub use self::facts::{Fact, Section};
 pub use self::summary::Run;
-use super::experiment;
+use super::experiment::{self, detail_columns};
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::links::Links;
 use super::view::View;
@@ -113,14 +113,6 @@ pub(super) fn metric_column(name: &str, value: f64) -> (String, Value) {
         format!("metrics.{name}"),
         if value.is_finite() { value.into() } else { value.to_string().into() },
     )
-}
-
-/// The details by which a front can find a record: those that are one value.
-pub(super) fn detail_columns(
-    details: &BTreeMap<String, Value>,
-) -> impl Iterator<Item = (String, Value)> {
-    let plain = details.iter().filter(|(_, value)| !value.is_array() && !value.is_object());
-    plain.map(|(name, value)| (format!("details.{name}"), value.clone()))
 }
 
 /// Whether a text has the form of the ids of runs outside the cluster. No new workload gets such an id.

@@ -164,3 +164,9 @@ impl Kind for Roles {
         Plan::default()
     }
 }
+
+/// Whether every caller needs a key, a session or the cluster's token.
+pub fn are_on(records: &Records) -> bool {
+    records.get_live(Roles::NAME, Roles::ID).is_some()
+        && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.are_on)
+}

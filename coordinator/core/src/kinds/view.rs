@@ -12,7 +12,7 @@ use super::demand::Demands;
 use super::kind::{Envelope, Row};
 use crate::decision::Millis;
 use crate::records::{RecordError, Records};
-use crate::spending::Spent;
+use crate::spent::Spent;
 use crate::transaction::RecordKey;
 
 /// Numbers that a child has reported. They are only in the leader's memory, and only for some minutes.

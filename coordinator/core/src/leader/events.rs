@@ -9,8 +9,7 @@ use crate::filter;
 use crate::kinds::team::{self, Project};
 use crate::kinds::trigger::{Event, EventSpec, Trigger, WAITING_MAX, Watching};
 use crate::kinds::{Kind, RecordOf};
-use crate::records::Records;
-use crate::rights::Belongs;
+use crate::records::{Belongs, Records};
 use crate::transaction::{RecordKey, TRANSACTION_BYTES_MAX, Write};
 
 /// No event makes a transaction larger. The rest is for counting those that are lost.

@@ -14,7 +14,8 @@ use crate::draft::Draft;
 use crate::kinds::team::{self, Project};
 use crate::kinds::{self, Activity};
 use crate::records::Records;
-use crate::spending::{self, Account, DAY_MS, Day, Entry, KIND_SPENT, KIND_USAGE, Spent, Used};
+use crate::spending::{self, Account, Entry, KIND_SPENT, KIND_USAGE};
+use crate::spent::{DAY_MS, Day, Spent, Used};
 use crate::transaction::RecordKey;
 
 /// Entries that the leader continues. When there are more, it begins new ones.

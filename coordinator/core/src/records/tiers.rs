@@ -7,56 +7,19 @@
 //! asks [`Records::sound`] first.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::DeserializeOwned;
 
-use super::{Archive, Head, RecordError, Records, Versioned};
+use super::reader::Unavailable;
+use super::{Archive, Belongs, Head, RecordError, Records, Versioned};
 use crate::kinds::team::{self, Project};
 use crate::kinds::{self, Kind};
-use crate::rights::{Belongs, is_shared};
+use crate::rights::is_shared;
 use crate::transaction::{RecordKey, Write};
 
 /// Most archived records that the leader deletes in one go.
 pub(crate) const SOME: usize = 128;
-
-/// Archived records that are needed cannot be read at the moment.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the records of what has ended cannot be read now: {0}")]
-pub struct Unavailable(pub String);
-
-impl Unavailable {
-    /// As the reason why one record cannot be read.
-    pub fn about(self, kind: &str, id: &str) -> RecordError {
-        let source = serde_json::Error::custom(self);
-        RecordError { key: RecordKey::new(kind, id), version: 0, source }
-    }
-}
-
-/// How one reader reaches the archive. It is no part of the replicated state.
-#[derive(Debug, Default)]
-pub(super) struct Reader {
-    archive: Option<Arc<dyn Archive>>,
-    is_live_only: bool,
-    /// The records of other projects seem not to exist; absent: all are there.
-    projects: Option<Arc<BTreeSet<String>>>,
-    fault: Arc<Mutex<Option<Unavailable>>>,
-}
-
-/// A clone has had no fault.
-impl Clone for Reader {
-    fn clone(&self) -> Self {
-        let (archive, projects) = (self.archive.clone(), self.projects.clone());
-        Self { archive, projects, fault: Arc::default(), ..*self }
-    }
-}
-impl PartialEq for Reader {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-impl Eq for Reader {}
 
 impl Records {
     /// The same records with those of the archive.

@@ -8,11 +8,11 @@ use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, Log};
 
-use super::{Action, Denied, Rights, are_on, project_of};
-use crate::decision::Refusal;
+use super::{Action, Rights, project_of};
+use crate::decision::{Denied, Refusal};
 use crate::kinds::model::{Approval, Edit, ModelSpec};
 use crate::kinds::model_group::{self, ModelGroup};
-use crate::kinds::team::{self, Bucket, Key, KeySpec, Project};
+use crate::kinds::team::{self, Bucket, Key, KeySpec, Project, are_on};
 use crate::kinds::{self, Kind, run};
 use crate::names;
 use crate::records::Records;

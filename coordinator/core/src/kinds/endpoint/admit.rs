@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use api::ids::{ModelId, Name};
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, ReplicasRecord};
 
-use super::edit::Edit;
-use super::record::{Change, EndpointRecord, Variant, VariantSpec, VariantState};
-use super::rollout::{GIVEN_UP, Rollout, most_replicas};
+use super::record::{Change, Edit, EndpointRecord, Rollout, Variant, VariantSpec, VariantState};
+use super::rollout::{GIVEN_UP, most_replicas};
 use super::{scaling, settings, shadow};
 use crate::decision::Refusal;
 use crate::kinds::model;

@@ -1,67 +1,17 @@
 //! Changes of an endpoint whose sender need not have read it, such as a step of a pipeline.
 
-use std::net::SocketAddr;
-
 use api::ids::Name;
 use api::protocol::command::Apply;
 use api::records::{Desired, KIND_ENDPOINT};
 use api::spec::serving::{Serverless, Serving};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::record::{Deployment, EndpointRecord, EndpointSpec, Variant, VariantSpec};
-use super::scaling::{self, Count, Metric, Policy};
+use super::record::{Caution, Edit, EndpointRecord, EndpointSpec, Variant, VariantSpec};
+use super::scaling::{self, Metric, Policy};
 use super::shadow;
-use super::strategy::Strategy;
 use crate::decision::Refusal;
 use crate::kinds::model::{self, State};
 use crate::records::Records;
-
-/// What is asked. All but a rollback create the endpoint if there is none.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Edit {
-    /// Another model in the first variant.
-    Deploy {
-        /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`.
-        model: String,
-        /// Where replicas listen; absent: unchanged.
-        listen: Option<SocketAddr>,
-        /// A range scales it automatically; absent: unchanged.
-        replicas: Option<Count>,
-        /// With a range: the requests per minute for each replica.
-        target_requests: Option<u32>,
-        /// With a range: targets for other metrics.
-        #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        targets: Vec<Policy>,
-        /// The GPUs that each replica needs; absent: unchanged.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        gpus: Option<u32>,
-        /// Changes of its settings, as a merge patch of JSON (RFC 7396). `capture.first_uri` is the `uri` if nothing is
-        /// captured so far.
-        #[serde(default, skip_serializing_if = "Map::is_empty")]
-        serving: Map<String, Value>,
-        /// Absent: the replicas are exchanged one by one.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        caution: Option<Caution>,
-    },
-    /// Other variants.
-    Replace(Deployment),
-    /// Gives up an update that is under way, or else returns to the last earlier models that can be deployed.
-    Rollback,
-    /// Removes the shadow.
-    EndShadow,
-}
-
-/// How a model is tried before it gets all requests.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Caution {
-    /// It gets them step by step.
-    Rollout(Strategy),
-    /// It becomes the shadow, which gets copies of so many of a hundred.
-    Shadow(u32),
-}
 
 impl Edit {
     /// The request for the endpoint with this name.

@@ -8,11 +8,10 @@ use api::records::{Phase, Record, ReplicasSpec};
 use api::resources::Instance;
 use api::spec::serving::Serving;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
-use super::edit::Edit;
-use super::rollout::Rollout;
-use super::scaling::{Count, Scaling, Trend};
-use super::shadow::Role;
+use super::errors::Tally;
+use super::scaling::{Count, Policy, Scaling, Trend};
 use super::strategy::Strategy;
 
 /// The name of the variant of a new endpoint of `cluster deploy`. SageMaker's SDK uses the same.
@@ -378,4 +377,87 @@ impl EndpointSpec {
             self.scaling.remove(&name);
         }
     }
+}
+
+/// What a workload stands for from some time on. Metrics are selected by it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Role {
+    /// Its name.
+    pub workload: Name,
+    /// The time.
+    pub from_ms: u64,
+    /// The endpoint configuration that it serves.
+    pub config: Option<String>,
+    /// It only gets copies.
+    pub is_shadow: bool,
+}
+
+/// How far the requests have moved.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rollout {
+    /// What was asked for.
+    pub strategy: Strategy,
+    /// The step that is under way, from 1.
+    pub step: u32,
+    /// The number of steps.
+    pub steps: u32,
+    /// The share of the requests that the new variants get now, from 0 to 1.
+    pub share: f64,
+    /// When the step began.
+    pub since_ms: u64,
+    /// When it ends; absent: its replicas are starting.
+    pub baked_ms: Option<u64>,
+    /// The requests of the present variants.
+    pub old: Tally,
+    /// Those of the new ones.
+    pub new: Tally,
+    /// Both are counted up to this time.
+    pub counted_ms: u64,
+}
+
+/// What is asked. All but a rollback create the endpoint if there is none.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Edit {
+    /// Another model in the first variant.
+    Deploy {
+        /// `NAME`, `NAME:VERSION` or `NAME@ALIAS`.
+        model: String,
+        /// Where replicas listen; absent: unchanged.
+        listen: Option<SocketAddr>,
+        /// A range scales it automatically; absent: unchanged.
+        replicas: Option<Count>,
+        /// With a range: the requests per minute for each replica.
+        target_requests: Option<u32>,
+        /// With a range: targets for other metrics.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        targets: Vec<Policy>,
+        /// The GPUs that each replica needs; absent: unchanged.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        gpus: Option<u32>,
+        /// Changes of its settings, as a merge patch of JSON (RFC 7396). `capture.first_uri` is the `uri` if nothing is
+        /// captured so far.
+        #[serde(default, skip_serializing_if = "Map::is_empty")]
+        serving: Map<String, Value>,
+        /// Absent: the replicas are exchanged one by one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        caution: Option<Caution>,
+    },
+    /// Other variants.
+    Replace(Deployment),
+    /// Gives up an update that is under way, or else returns to the last earlier models that can be deployed.
+    Rollback,
+    /// Removes the shadow.
+    EndShadow,
+}
+
+/// How a model is tried before it gets all requests.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Caution {
+    /// It gets them step by step.
+    Rollout(Strategy),
+    /// It becomes the shadow, which gets copies of so many of a hundred.
+    Shadow(u32),
 }

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use api::protocol::session::ExitCause;
 use api::shown::span;
-use serde::{Deserialize, Serialize};
 
 use super::errors::Tally;
 use super::reconcile::Step;
-use super::record::{Change, EndpointStatus, Variant, VariantState};
+use super::record::{Change, EndpointStatus, Rollout, Variant, VariantState};
 use super::strategy::{Fraction, Shift, Strategy, watched};
 use crate::decision::Millis;
 use crate::text::{count, quoted};
@@ -26,30 +25,6 @@ const READY_SECONDS: u64 = 30 * 60;
 
 /// The failure of a rollout that another change has ended.
 pub const GIVEN_UP: &str = "an update was given up before its end";
-
-/// How far the requests have moved.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Rollout {
-    /// What was asked for.
-    pub strategy: Strategy,
-    /// The step that is under way, from 1.
-    pub step: u32,
-    /// The number of steps.
-    pub steps: u32,
-    /// The share of the requests that the new variants get now, from 0 to 1.
-    pub share: f64,
-    /// When the step began.
-    pub since_ms: u64,
-    /// When it ends; absent: its replicas are starting.
-    pub baked_ms: Option<u64>,
-    /// The requests of the present variants.
-    pub old: Tally,
-    /// Those of the new ones.
-    pub new: Tally,
-    /// Both are counted up to this time.
-    pub counted_ms: u64,
-}
 
 impl Rollout {
     pub(super) fn new(strategy: Strategy, variants: &[Variant], now_ms: u64) -> Self {

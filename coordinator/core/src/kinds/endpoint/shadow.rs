@@ -1,28 +1,14 @@
 //! The shadow variant gets copies of requests, and nobody gets its answers. `serve/gateway/src/shadow.rs` compares them.
 
 use api::ids::Name;
-use serde::{Deserialize, Serialize};
 
-use super::record::{Deployment, EndpointSpec, EndpointStatus, Variant, VariantSpec};
+use super::record::{Deployment, EndpointSpec, EndpointStatus, Role, Variant, VariantSpec};
 use crate::decision::Refusal;
 
 /// The name of the shadow of `cluster deploy`.
 const NAME: &str = "Shadow";
 /// The roles that an endpoint remembers.
 const ROLES_MAX: usize = 40;
-
-/// What a workload stands for from some time on. Metrics are selected by it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Role {
-    /// Its name.
-    pub workload: Name,
-    /// The time.
-    pub from_ms: u64,
-    /// The endpoint configuration that it serves.
-    pub config: Option<String>,
-    /// It only gets copies.
-    pub is_shadow: bool,
-}
 
 impl EndpointStatus {
     /// The shadow, and the share of the requests that it gets, from 0 to 1.

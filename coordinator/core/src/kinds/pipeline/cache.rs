@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::definition::{Cache, StepAction};
 use super::expression::Context;
-use super::record::StepStatus;
+use super::record::{Data, Inputs, StepStatus};
 use crate::kinds::task::TaskType;
 
 /// Finds the steps whose results are in the cache.
@@ -65,38 +65,6 @@ pub fn cache_folder(pipeline: &Name) -> String {
 /// The folder in the store with a folder for the outputs of each run.
 pub fn runs_folder(pipeline: &Name) -> String {
     format!("pipelines/{pipeline}/runs")
-}
-
-/// What a result depends on.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Inputs {
-    /// The digest of its settings.
-    pub settings: String,
-    /// That of its code.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub code: String,
-    /// The copy in which the code was. It only explains a miss.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source: Option<SourceId>,
-    /// Its data, in the order of its settings.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub data: Vec<Data>,
-    /// The versions that the names of its models meant. Only the leader can check them.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub models: BTreeMap<String, String>,
-}
-
-/// Files that a step reads or has written.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Data {
-    /// Their address.
-    pub uri: String,
-    /// How SageMaker reads it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rule: Option<Rule>,
-    /// Of their content; empty: nothing is there.
-    pub digest: String,
 }
 
 impl Inputs {

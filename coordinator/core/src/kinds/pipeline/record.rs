@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use api::ids::Name;
 use api::protocol::command::{Apply, Expected};
 use api::records::{Phase, Reference};
+use api::spec::buckets::Rule;
+use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -178,7 +180,7 @@ pub struct StepStatus {
     pub unkept: String,
     /// While it runs: what the cache has found out about its inputs.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub inputs: Option<super::cache::Inputs>,
+    pub inputs: Option<Inputs>,
     /// The token of a callback.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -262,4 +264,36 @@ pub struct Describe {
     pub record: Reference,
     /// Who asks.
     pub sender: Sender,
+}
+
+/// What a result depends on.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inputs {
+    /// The digest of its settings.
+    pub settings: String,
+    /// That of its code.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub code: String,
+    /// The copy in which the code was. It only explains a miss.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<SourceId>,
+    /// Its data, in the order of its settings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data: Vec<Data>,
+    /// The versions that the names of its models meant. Only the leader can check them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub models: BTreeMap<String, String>,
+}
+
+/// Files that a step reads or has written.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Data {
+    /// Their address.
+    pub uri: String,
+    /// How SageMaker reads it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule: Option<Rule>,
+    /// Of their content; empty: nothing is there.
+    pub digest: String,
 }

@@ -13,8 +13,7 @@ use super::{SHARED, User, all, read, row};
 use crate::decision::Refusal;
 use crate::kinds::Hooks;
 use crate::kinds::{KINDS, Kind, Plan, RecordOf, Row, View};
-use crate::records::Records;
-use crate::rights::Belongs;
+use crate::records::{Belongs, Records};
 use crate::text::quoted;
 
 /// How often the spending of a project is compared with its budget.

@@ -8,10 +8,8 @@ use serde_json::json;
 
 use super::{all, project, row};
 use crate::decision::Refusal;
-use crate::kinds::Hooks;
-use crate::kinds::{Kind, RecordOf, Row, View};
+use crate::kinds::{Hooks, Kind, RecordOf, Row, View, team};
 use crate::records::Records;
-use crate::rights;
 
 /// Longest title and subject.
 const TEXT_CHARS_MAX: usize = 1_000;
@@ -55,7 +53,7 @@ fn check_others_administer(records: &Records, name: &str) -> Result<(), Refusal>
     let mut users = all::<User>(records);
     users.retain(|user| user.spec.is_administrator);
     match &users[..] {
-        [last] if last.id == name && rights::are_on(records) => Err(Refusal::Conflict(format!(
+        [last] if last.id == name && team::are_on(records) => Err(Refusal::Conflict(format!(
             "`{name}` is the last administrator: first make another one with `cluster user set NAME --administrator`"
         ))),
         _ => Ok(()),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Scaling, Trend};
-use crate::kinds::schedule::{Times, Timing};
+use crate::kinds::schedule::times::{Times, Timing};
 
 /// Sets the limits at its times.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
