@@ -375,10 +375,13 @@ fn an_abort_before_connecting_holds() {
 
 #[test]
 fn a_peer_that_never_comes_is_named() {
-    let (mut listeners, peers) = listeners(3);
+    let (mut listeners, mut peers) = listeners(3);
     // Rank 2 waits for rank 0, whose port is closed, and for rank 1, which never answers.
     let two = listeners.remove(2);
-    drop(listeners.remove(0));
+    // The port is bound and never listens. A port that was given up could go to the listener of another process.
+    let closed = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    closed.bind(&std::net::SocketAddr::new(peers[0].ip(), 0).into()).unwrap();
+    peers[0] = closed.local_addr().unwrap().as_socket().unwrap();
     let mut options = options(2, 3);
     options.connect_timeout = Duration::from_millis(300);
     let text = error(two.connect(options, &peers).map(|_| ())).to_string();
