@@ -230,7 +230,7 @@ fn read(
     pieces: &[(usize, Slice)],
     rank: u32,
     place: &str,
-) -> ReadStats {
+) -> Result<ReadStats, RestoreError> {
     let length =
         |(tensor, slice): &(usize, Slice)| slice.elements() * tensors[*tensor].dtype.bytes();
     let mut outs: Vec<Vec<u8>> = pieces.iter().map(|p| vec![0xaa; length(p) as usize]).collect();
@@ -242,12 +242,11 @@ fn read(
             PieceTarget { name, dtype: *dtype, shape: shape.clone(), slice: slice.clone(), out }
         })
         .collect();
-    let stats = restore.read(&mut targets, &ReadOptions::of(Rank(rank)));
-    let stats = stats.unwrap_or_else(|error| panic!("{place}: {error}"));
+    let stats = restore.read(&mut targets, &ReadOptions::of(Rank(rank)))?;
     for ((tensor, slice), out) in pieces.iter().zip(outs) {
         assert!(out == tensors[*tensor].part(slice), "{place}: {slice} of tensor {tensor} differs");
     }
-    stats
+    Ok(stats)
 }
 
 fn add(total: &mut ReadStats, stats: ReadStats) {
@@ -279,6 +278,7 @@ fn one_case(seed: u64, total: &mut ReadStats) {
     for (rank, pieces) in wanted.iter().enumerate() {
         counting.take_read();
         let stats = read(&mut restore, &tensors, pieces, rank as u32, &place);
+        let stats = stats.unwrap_or_else(|error| panic!("{place}: {error}"));
         let bytes: u64 = pieces.iter().map(|(t, s)| s.elements() * tensors[*t].dtype.bytes()).sum();
         assert_eq!(stats.needed, bytes, "{place}");
         assert_eq!(counting.take_read(), stats.fetched + stats.checks, "{place}");
@@ -301,6 +301,58 @@ fn any_mesh_reads_what_any_other_wrote() {
     }
     assert!((total.fetched + total.checks) * 10 <= total.needed * 11, "{total:?}");
     println!("{total:?}");
+}
+
+/// No rank gets wrong values, and one at least reports damage, which is what makes a job go back.
+#[test]
+fn each_damaged_or_missing_file_of_every_mesh_is_reported_as_damage() {
+    let mut random = Random(3);
+    let mut tensor = |index: usize| {
+        let data = (0..16 * 12 * 4).map(|_| random.next() as u8).collect();
+        Tensor { name: format!("t{index}"), dtype: Dtype::F32, shape: vec![16, 12], data }
+    };
+    let tensors: Vec<Tensor> = (0..4).map(&mut tensor).collect();
+    let axes = |zero| [(1, 1), (2, 1), (1, 2), (2, 2)].map(|(a, b)| (zero, a, b));
+    for (zero, tensor, pipeline) in [1, 2].into_iter().flat_map(axes).chain([(5, 1, 1)]) {
+        let mesh = Mesh { data: 1, zero, tensor, pipeline, is_one_buffer: true };
+        let held = mesh.cut(&tensors, &mut random);
+        for compression in [Compression::None, Compression::Zstd] {
+            let folder = tempfile::tempdir().expect("a folder");
+            let store = folder_store(folder.path());
+            let fact = save(&store, &tensors, &held, false, compression);
+            let errors = |place: &str| match Restore::with_store(store.clone(), &fact) {
+                Ok(mut restore) => (0..)
+                    .zip(&held)
+                    .filter_map(|(rank, own)| read(&mut restore, &tensors, own, rank, place).err())
+                    .collect(),
+                Err(error) => vec![error],
+            };
+            let manifest =
+                Restore::with_store(store.clone(), &fact).expect("opens").manifest().clone();
+            // Each file that has values, with the position of one.
+            let shards = manifest.shards.iter().filter_map(|shard| {
+                let first = shard.tensors.iter().find(|tensor| tensor.bytes > 0)?.offset;
+                let is_plain = compression == Compression::None;
+                Some((&shard.key, if is_plain { first } else { shard.stored_bytes / 2 }))
+            });
+            for (key, at) in shards.chain([(&fact.manifest_key, 10)]) {
+                let path = folder.path().join(key);
+                let whole = fs::read(&path).expect("a file");
+                for harm in ["changed", "short", "missing"] {
+                    match harm {
+                        "changed" => flip(&path, at),
+                        "short" => fs::write(&path, &whole[..whole.len() / 2]).expect("writes"),
+                        _ => fs::remove_file(&path).expect("removes"),
+                    }
+                    let place = format!("{mesh:?}, {compression:?}: `{key}` is {harm}");
+                    let found: Vec<RestoreError> = errors(&place);
+                    assert!(!found.is_empty(), "{place}");
+                    assert!(found.iter().all(RestoreError::is_damage), "{place}: {found:?}");
+                    fs::write(&path, &whole).expect("writes");
+                }
+            }
+        }
+    }
 }
 
 /// A checkpoint with a tensor of which two ranks hold one half each, and a small tensor.

@@ -10,7 +10,7 @@ use api::records::{CheckpointRecord, Failure, KIND_CHECKPOINT, Phase, Placement}
 
 use super::Leader;
 use super::engine::leave_gang;
-use super::gang::START_WAIT_MS;
+use super::gang::{End, START_WAIT_MS};
 use super::index::Job;
 use super::retain::checkpoints;
 use crate::decision::Millis;
@@ -36,16 +36,23 @@ impl Leader {
         let ExitCause::Code { damaged: Some(step), .. } = failure.cause else {
             return Some(failure);
         };
-        let others = self.members(job, failure.rank).holders;
         if job.status.checkpoint.as_ref().is_none_or(|fact| fact.step != step)
-            || others > 0
             || job.status.stop_asked
         {
             return Some(failure);
         }
-        if job.gang().iter().any(|place| self.has_held(job, place.rank)) {
-            // Ranks that have ended since had restored it: it is tried again.
-            if let ExitCause::Code { retryable, damaged, .. } = &mut failure.cause {
+        // Ranks read a checkpoint only after they have dropped what they held. So an earlier state proves nothing,
+        // and only ranks that have ended or reported since count.
+        let has_restored = |end: &End| {
+            self.has_held(job, end.rank)
+                && !matches!(end.cause(), ExitCause::Code { damaged: Some(_), .. })
+        };
+        if self.gangs.get(&job.id).is_some_and(|gang| gang.ends.iter().any(has_restored)) {
+            // It is tried again, unless the others can go on without this rank's host.
+            if (self.members(job, failure.rank).holders == 0
+                || failure.rank.is_some_and(|rank| self.has_held(job, rank)))
+                && let ExitCause::Code { retryable, damaged, .. } = &mut failure.cause
+            {
                 (*retryable, *damaged) = (true, None);
             }
             return Some(failure);

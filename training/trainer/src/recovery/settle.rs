@@ -65,7 +65,7 @@ pub fn settle(
     let wanted: Vec<Vec<Layout>> =
         (0..place.world_size).map(|rank| mesh.holdings(&held.table, rank)).collect();
     let origin = origin(&offers, &wanted, recorded);
-    let mut wanted = wanted[place.rank.0 as usize].clone().into_iter();
+    let own = &wanted[place.rank.0 as usize];
     let mut base = None;
     if let Some(lost) = offers.iter().filter_map(|offer| offer.step).max()
         && !matches!(origin, Origin::Members { .. })
@@ -89,7 +89,7 @@ pub fn settle(
             held.update = Default::default();
             let parts = ([&mut held.state, &mut held.copy], &mut held.former);
             let what = (*step, moves.as_slice());
-            exchange(parts, wanted.collect(), &held.optimizer, communicator, what)?;
+            exchange(parts, own.clone(), &held.optimizer, communicator, what)?;
             held.progress = newest;
             if !moves.is_empty() {
                 // If one rank comes out of this, all have their parts.
@@ -100,14 +100,21 @@ pub fn settle(
         Origin::Checkpoint(step) => {
             (held.state, held.copy) = (None, None);
             held.former.clear();
-            let restored = |layout| restored(held, layout, place, saved);
-            let (state, manifest) = match wanted.next() {
-                Some(layout) => restored(layout)?,
-                None => {
-                    return Err(ControlError("a rank without a part of the state".into()).into());
-                }
+            let read = |rank: Rank| {
+                let place = Place { rank, ..place.clone() };
+                let parts = wanted[rank.0 as usize].iter();
+                let parts = parts.map(|layout| restored(held, layout.clone(), &place, saved));
+                parts.collect::<Result<Vec<_>, _>>()
             };
-            let copy = wanted.next().map(restored).transpose()?;
+            let parts = match mesh.is_divided() {
+                true => read_together(communicator, read)?,
+                false => read(place.rank)?,
+            };
+            let mut parts = parts.into_iter();
+            let Some((state, manifest)) = parts.next() else {
+                return Err(ControlError("a rank without a part of the state".into()).into());
+            };
+            let copy = parts.next();
             let drawn = step.0 * u64::from(held.spec.batch.global.get());
             let kept = manifest.as_ref().and_then(|manifest| manifest.samples);
             held.progress = Progress {
@@ -124,7 +131,8 @@ pub fn settle(
         Origin::Beginning => {
             held.progress = Progress::default();
             held.former.clear();
-            let mut next = || wanted.next().map(|part| TrainState::initial(part, held)).transpose();
+            let mut own = own.iter().cloned();
+            let mut next = || own.next().map(|part| TrainState::initial(part, held)).transpose();
             let parts = (next()?, next()?);
             (held.state, held.copy) = parts;
         }
@@ -134,6 +142,29 @@ pub fn settle(
         state.buffers_mut().into_iter().for_each(|buffer| buffer.move_to(&held.device));
     }
     Ok(Settled { origin, base })
+}
+
+/// This rank's parts of a checkpoint of which no rank reads everything. `read` reads the parts of any rank.
+///
+/// The leader takes a rank with a state as proof that the checkpoint is whole, and then blames the host of a rank that
+/// could not read it. So a rank keeps its parts only if it can also read those that others have found damaged.
+fn read_together<T>(
+    communicator: &mut dyn Communicator,
+    read: impl Fn(Rank) -> Result<T, TrainError>,
+) -> Result<T, TrainError> {
+    let own = read(communicator.rank());
+    let is_damaged = own.as_ref().is_err_and(|error| error.damaged().is_some());
+    let found = communicator.gather_bytes(&[u8::from(is_damaged)]);
+    let (own, found) = (own?, found?);
+    let doubted: Vec<Rank> =
+        (0..).zip(found).filter(|(_, it)| *it == [1]).map(|(rank, _)| Rank(rank)).collect();
+    if doubted.is_empty() {
+        return Ok(own);
+    }
+    // The memory may hold the parts of only one rank.
+    drop(own);
+    doubted.into_iter().try_for_each(|rank| read(rank).map(drop))?;
+    read(communicator.rank())
 }
 
 /// A part of the state of the checkpoint that the leader named; one of other data or settings is
@@ -313,6 +344,35 @@ mod tests {
             held
         });
         states.pop().flatten()
+    }
+
+    /// For each rank, the part that it keeps, or else whether it reports damage. `fails`: whether a rank cannot read a part.
+    fn read_by(ranks: u32, fails: impl Fn(Rank, Rank) -> bool + Sync) -> Vec<Result<Rank, bool>> {
+        run_ranks(ranks, |rank, mut group| {
+            let read = |part| {
+                let (key, problem) = (String::new(), String::new());
+                let error = checkpoint::RestoreError::NotRecorded { key, problem };
+                if fails(rank, part) { Err(TrainError::restore(Step(5), error)) } else { Ok(part) }
+            };
+            read_together(&mut group, read).map_err(|error| error.damaged().is_some())
+        })
+    }
+
+    #[test]
+    fn a_damaged_part_fails_all_ranks_and_a_bad_host_only_its_own() {
+        for ranks in 2..=5 {
+            let kept = |bad: Option<Rank>| -> Vec<Result<Rank, bool>> {
+                let one = |rank| if Some(rank) == bad { Err(true) } else { Ok(rank) };
+                (0..ranks).map(Rank).map(one).collect()
+            };
+            assert_eq!(read_by(ranks, |_, _| false), kept(None));
+            for bad in (0..ranks).map(Rank) {
+                let all = vec![Err(true); ranks as usize];
+                assert_eq!(read_by(ranks, |_, part| part == bad), all, "the part of {bad}");
+                assert_eq!(read_by(ranks, |rank, _| rank == bad), kept(Some(bad)));
+                assert_eq!(read_by(ranks, |rank, part| rank == Rank(0) || part == bad), all);
+            }
+        }
     }
 
     #[test]
