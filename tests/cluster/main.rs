@@ -44,6 +44,7 @@ mod import;
 mod journal;
 mod kills;
 mod launch;
+mod leader_tasks;
 mod learners;
 mod linearizable;
 mod lists;

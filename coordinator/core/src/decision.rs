@@ -160,10 +160,21 @@ pub struct Task {
     pub name: String,
     /// What is done, as the end of "cannot …".
     pub work: &'static str,
-    /// Whether it runs in a process of its own.
-    pub is_heavy: bool,
+    /// In which process it runs.
+    pub weight: Weight,
     /// What the work needs to know.
     pub input: Value,
+}
+
+/// In which process a task runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Weight {
+    /// In that of the leader.
+    Light,
+    /// In one of its own. A record has at most one such task at a time.
+    Heavy,
+    /// The same, and it sends requests to the leader's HTTP port.
+    HeavyWithHttp,
 }
 
 /// The workers that can run a heavy task.

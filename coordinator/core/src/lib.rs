@@ -41,7 +41,7 @@ pub mod upgrade;
 
 pub use decision::{
     Attempt, Decision, Effect, Eligible, Input, LeaderOptions, Millis, Place, Refusal, SessionId,
-    Task,
+    Task, Weight,
 };
 pub use leader::{Leader, TaskPlace};
 pub use names::{Miss, find, locate, miss};

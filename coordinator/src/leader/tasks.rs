@@ -10,9 +10,8 @@ use std::time::Duration;
 use api::protocol::offload::{Offload, Outcome, TaskError};
 use api::tracking::KIND_RUN;
 use coordinator_core::kinds::publish::PUBLISH;
-use coordinator_core::kinds::recommendation::SEND_LOAD;
 use coordinator_core::rights::REFUSE;
-use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task};
+use coordinator_core::{Attempt, Eligible, Input, Place, RecordKey, SessionId, Task, Weight};
 use serde_json::Value;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
@@ -104,7 +103,7 @@ impl Run {
     }
 
     async fn retry(&mut self, slots: &Semaphore) -> Result<Value, String> {
-        let Task { work, is_heavy, .. } = self.task;
+        let Task { work, weight, .. } = self.task;
         if work == REFUSE {
             return Err(self.task.input.as_str().unwrap_or_default().to_owned());
         }
@@ -112,11 +111,12 @@ impl Run {
             (work == PUBLISH.work).then(|| PUBLISH.decode(&self.task.input).ok()).flatten();
         let _awaited =
             publication.as_ref().filter(|it| it.is_last).map(|_| LAST_PUBLICATIONS.token());
-        let heavy = self.handlers.heavy.clone().filter(|_| is_heavy);
+        let heavy = self.handlers.heavy.clone().filter(|_| weight != Weight::Light);
         // A path, or an address on loopback, means something else on another host.
         let is_local =
             publication.iter().flat_map(|it| &it.outputs).any(|it| it.uri.starts_with("file://"))
-                || work == SEND_LOAD.work && heavy.as_ref().is_some_and(|it| it.is_http_local);
+                || weight == Weight::HeavyWithHttp
+                    && heavy.as_ref().is_some_and(|it| it.is_http_local);
         let mut workers = if is_local { Eligible::OnHost(own_host()) } else { Eligible::All };
         let (mut attempt, mut first_error, mut pause) = (Attempt::First, None, PAUSE_FIRST);
         loop {

@@ -259,7 +259,7 @@ async fn import_own(
         )));
     }
     let json = fs::read(&descriptor)?;
-    let found = serde_json::from_slice::<Value>(&json).unwrap_or_default()["algorithm"].take();
+    let found = serde_json::from_slice::<Value>(&json).unwrap_or_default()["algorithm"].clone();
     if found != algorithm {
         return Err(ApiError::validation(format!(
             "model.json names the algorithm {:.80}, but the image is that of `{algorithm}`: use the image that has trained it",

@@ -30,16 +30,16 @@ use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::links::{Link, Links, Node};
 use super::view::View;
-use crate::decision::Refusal;
+use crate::decision::{Refusal, Weight};
 use crate::kinds::task::TaskType;
 use crate::names;
 use crate::records::Records;
 
 /// Unpacks or converts a model of SageMaker's API, and copies it to the store.
-pub static IMPORT: TaskType<Import, Imported> = TaskType::heavy("import a model");
+pub static IMPORT: TaskType<Import, Imported> = TaskType::new("import a model", Weight::Heavy);
 /// Copies a model that was logged with MLflow to the store.
 pub static IMPORT_LOGGED: TaskType<ImportLogged, Imported> =
-    TaskType::heavy("import a logged model");
+    TaskType::new("import a logged model", Weight::Heavy);
 /// SageMaker's API does not show a model with this tag, unless `CreateModel` has made it.
 pub const HIDDEN_TAG: &str = "deleted-in-sagemaker";
 /// The columns that are for filters and triggers. Tables leave them out.

@@ -6,11 +6,11 @@ use api::spec::command::SourceId;
 
 use super::kind::{Plan, Row};
 use super::view::View;
-use crate::decision::Millis;
+use crate::decision::{Millis, Weight};
 use crate::kinds::task::TaskType;
 
 /// Packs the results of a workload, and writes them to their addresses.
-pub static PUBLISH: TaskType<Publication, ()> = TaskType::heavy("publish the results");
+pub static PUBLISH: TaskType<Publication, ()> = TaskType::new("publish the results", Weight::Heavy);
 /// How often the continuous outputs of a running command are published.
 const INTERVAL_MS: u64 = 30_000;
 

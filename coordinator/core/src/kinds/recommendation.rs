@@ -16,13 +16,14 @@ use super::hooks::Hooks;
 use super::kind::{Action, Kind, Plan, RecordOf, Row};
 use super::model::{self, Model, State};
 use super::view::View;
-use crate::decision::{Millis, Refusal};
+use crate::decision::{Millis, Refusal, Weight};
 use crate::kinds::task::TaskType;
 use crate::text::{clip, count};
 use crate::transaction::RecordKey;
 
 /// Measures the replicas of one setting.
-pub static SEND_LOAD: TaskType<LoadTest, Measured> = TaskType::heavy("run a load test");
+pub static SEND_LOAD: TaskType<LoadTest, Measured> =
+    TaskType::new("run a load test", Weight::HeavyWithHttp);
 /// Most bytes of all sample requests. With Base64, they fit in a record.
 pub const SAMPLE_BYTES_MAX: usize = 700 << 10;
 /// Most requests per second. The leader's process sends them.

@@ -8,13 +8,13 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::view::View;
-use crate::decision::Task;
+use crate::decision::{Task, Weight};
 
 /// Slow work that turns an `In` into an `Out`. Declare it as a `static`: then only this crate compiles its decoders.
 pub struct TaskType<In, Out> {
     /// What is done, as the end of "cannot …".
     pub work: &'static str,
-    is_heavy: bool,
+    weight: Weight,
     input: Codec<In>,
     output: Codec<Out>,
 }
@@ -29,14 +29,14 @@ impl<T: Serialize + DeserializeOwned> Codec<T> {
 }
 
 impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> TaskType<In, Out> {
-    /// Work that runs in the leader's process.
-    pub const fn light(work: &'static str) -> Self {
-        Self { work, is_heavy: false, input: Codec::<In>::JSON, output: Codec::<Out>::JSON }
+    /// See [`Self::work`].
+    pub const fn new(work: &'static str, weight: Weight) -> Self {
+        Self { work, weight, input: Codec::<In>::JSON, output: Codec::<Out>::JSON }
     }
 
-    /// Work that runs in a process of its own. A record has at most one such task at a time.
-    pub const fn heavy(work: &'static str) -> Self {
-        Self { work, is_heavy: true, input: Codec::<In>::JSON, output: Codec::<Out>::JSON }
+    /// The same with [`Weight::Light`].
+    pub const fn light(work: &'static str) -> Self {
+        Self::new(work, Weight::Light)
     }
 }
 
@@ -48,7 +48,7 @@ impl<In, Out> TaskType<In, Out> {
 
     /// Keeps a task of the last plan, which needs no input any more.
     pub fn started(&self, name: impl Into<String>) -> Task {
-        Task { name: name.into(), work: self.work, is_heavy: self.is_heavy, input: Value::Null }
+        Task { name: name.into(), work: self.work, weight: self.weight, input: Value::Null }
     }
 
     /// The result of a task of the last plan, if it has ended.
