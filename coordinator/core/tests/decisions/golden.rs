@@ -80,7 +80,7 @@ use coordinator_core::records::{Head, KIND_ARCHIVE};
 use coordinator_core::{
     Attempt, Decision, Effect, Eligible, Input, Outcome, Place, Refusal, SessionId, Write, kinds,
 };
-use coordinator_core::{Attempt, Eligible, Place, cleanup, spending};
+use coordinator_core::{cleanup, spending};
 use serde::de::IgnoredAny;
 
 #[test]
