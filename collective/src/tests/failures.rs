@@ -6,7 +6,7 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use api::{Generation, Rank, Secret};
+use api_job::{Generation, Rank, Secret};
 
 use super::{HANG, QUICK, error, group, in_parallel, listeners, options};
 use crate::{CollectiveError, Communicator, LaneTree, Partial, ProcessGroup, ReduceOp};
