@@ -238,7 +238,7 @@ impl TextModel {
     }
 
     /// The text format of word2vec.
-    fn write_vectors(&self, output: &mut dyn Write) -> io::Result<()> {
+    pub(super) fn write_vectors(&self, output: &mut dyn Write) -> io::Result<()> {
         writeln!(output, "{} {}", self.counts.len(), self.parameters.width)?;
         for word in self.dictionary.words.iter() {
             write!(output, "{word}")?;
