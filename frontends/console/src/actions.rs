@@ -21,7 +21,7 @@ use coordinator_core::rights::Action;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 
-use crate::page::{Page, Problem, Result, check_kind};
+use crate::page::{Page, Problem, Result, TEAM_PATH, check_kind};
 use crate::parts::{self, path_of, segment};
 use crate::visit::{Fields, Visit};
 
@@ -170,7 +170,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
 fn list_of(kind: &str) -> String {
     match kind {
         _ if RUN_KINDS.contains(&kind) => "/runs".to_owned(),
-        _ if team::SHARED.contains(&kind) => crate::team::PATH.to_owned(),
+        _ if team::SHARED.contains(&kind) => TEAM_PATH.to_owned(),
         _ => format!("/records/{kind}"),
     }
 }

@@ -17,7 +17,7 @@ use maud::{Markup, html};
 use crate::page::{Page, Problem, Result, TEAM_PATH, field};
 use crate::parts::{self, card, path_of};
 use crate::session;
-use crate::visit::{Fields, Visit};
+use crate::visit::{Fields, Visit, all};
 
 /// The longest life of a key that a user makes here. Nothing else ends it when the provider removes that person.
 const KEY_LIFE: Span = Span::seconds(90 * 86_400);

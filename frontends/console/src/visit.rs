@@ -123,9 +123,7 @@ impl Fields {
 }
 
 /// The records of a kind that a client may see, in the order of their ids.
-pub(crate) async fn all<K: Kind>(
-    client: &ClusterClient,
-) -> std::result::Result<Vec<RecordOf<K>>, ClientError> {
+pub(crate) async fn all<K: Kind>(client: &ClusterClient) -> Result<Vec<RecordOf<K>>, ClientError> {
     let query = Query { kinds: vec![K::NAME.to_owned()], ..Query::default() };
     let listed = client.query_all::<RecordOf<K>>(query).await?;
     let mut all = Vec::from_iter(listed.into_iter().map(|it| it.record));
