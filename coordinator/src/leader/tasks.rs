@@ -200,8 +200,10 @@ impl Run {
             let why = match outcome {
                 None => return Outcome::Lost(format!("its worker on `{host}` was lost")),
                 Some(Outcome::NotStarted(why)) => why,
-                // That host may lack what this one has: a way to the hub, keys for a bucket, room on its disk.
-                Some(Outcome::Failed(error)) if host != own_host() => error.message,
+                // A worker may lack what the coordinator has: a way to the hub, keys for a bucket, the right to a folder.
+                Some(Outcome::Failed(error)) if error.is_temporary || host != own_host() => {
+                    error.message
+                }
                 Some(outcome) => return outcome,
             };
             warn!(owner = %self.owner, host, why, "a worker cannot {}: the coordinator tries it", task.work);
