@@ -22,7 +22,7 @@ const EPOCH: Date = date(1970, 1, 1);
 
 /// A day of UTC, counted from the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Day(u64);
+pub(crate) struct Day(pub(crate) u64);
 
 impl Day {
     pub(crate) fn of(time: Millis) -> Self {

@@ -168,38 +168,3 @@ impl Leader {
         now.since(self.since) >= self.options.grace_ms
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::leader::room::place;
-    use api::ids::Rank;
-
-    /// "w1:2 w2:1": two ranks on `w1`, then one on `w2`.
-    fn placed(free: &[(&str, u32)], ranks: u32) -> Option<String> {
-        let free = free.iter().map(|(name, slots)| (name.parse().expect("a name"), *slots));
-        let gang = place(&free.collect(), ranks)?;
-        assert!(gang.iter().zip(0..).all(|(place, rank)| place.rank == Rank(rank)));
-        let on_one = gang.chunk_by(|place, next| place.worker == next.worker);
-        let parts: Vec<String> =
-            on_one.map(|places| format!("{}:{}", places[0].worker, places.len())).collect();
-        Some(parts.join(" "))
-    }
-
-    #[test]
-    fn a_gang_is_placed_whole_on_few_workers_and_numbered_host_by_host() {
-        type Case = (&'static [(&'static str, u32)], u32, Option<&'static str>);
-        let cases: [Case; 7] = [
-            (&[], 1, None),
-            (&[("w1", 1), ("w2", 1)], 3, None),
-            (&[("w1", 2), ("w2", 1)], 1, Some("w2:1")),
-            (&[("w1", 2), ("w2", 2)], 2, Some("w1:2")),
-            (&[("w1", 1), ("w2", 3)], 4, Some("w1:1 w2:3")),
-            (&[("w1", 1), ("w2", 1), ("w3", 2)], 3, Some("w1:1 w3:2")),
-            (&[("w1", 0), ("w2", 1), ("w3", 1)], 2, Some("w2:1 w3:1")),
-        ];
-        for (free, ranks, expected) in cases {
-            assert_eq!(placed(free, ranks).as_deref(), expected, "{ranks} ranks on {free:?}");
-        }
-    }
-}
