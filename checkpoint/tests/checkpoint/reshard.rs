@@ -15,8 +15,6 @@ use object_store::local::LocalFileSystem;
 use safetensors::tensor::{Dtype as TheirDtype, TensorView};
 use store::StoreError;
 
-/// Random cases. A failure prints its seed, with which [`one_case`] can be called alone.
-const SEEDS: std::ops::Range<u64> = 1..11;
 const DTYPES: [Dtype; 7] =
     [Dtype::F64, Dtype::F32, Dtype::F16, Dtype::BF16, Dtype::I64, Dtype::I32, Dtype::U8];
 /// Most ranks of a mesh.
@@ -295,8 +293,18 @@ fn one_case(seed: u64, total: &mut ReadStats) {
 
 #[test]
 fn any_mesh_reads_what_any_other_wrote() {
+    check_cases(1..11);
+}
+
+#[test]
+fn any_mesh_reads_what_any_other_wrote_in_more_rounds() {
+    check_cases(1..33);
+}
+
+/// A failure prints its seed, with which [`one_case`] can be called alone.
+fn check_cases(seeds: std::ops::Range<u64>) {
     let mut total = ReadStats::default();
-    for seed in SEEDS {
+    for seed in seeds {
         one_case(seed, &mut total);
     }
     assert!((total.fetched + total.checks) * 10 <= total.needed * 11, "{total:?}");

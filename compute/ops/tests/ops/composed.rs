@@ -91,7 +91,8 @@ pub(super) fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: Convolution) -
     let weight = weight.reshape([kernel, kernel, channels, outputs]).permute([3, 2, 0, 1]);
     let options = ConvOptions::new([stride, stride], [padding, padding], [1, 1], 1);
     let out = conv2d(image, weight, None, options);
-    out.permute([0, 2, 3, 1]).reshape([sizes.output_rows(), outputs])
+    let [_, _, rows, columns] = out.dims();
+    out.permute([0, 2, 3, 1]).reshape([batch * rows * columns, outputs])
 }
 
 pub(super) fn group_norm(
