@@ -1,7 +1,4 @@
 //! What answers the requests of a replica.
-//!
-//! If a program ends, this server ends at once, without an answer to the requests that it has. So the gateway sends them to
-//! other replicas, and the leader starts a new one.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! The HTTP server around a container.
+//!
+//! If a program ends, this server ends at once, without an answer to the requests that it has. So the gateway sends them to
+//! other replicas, and the leader starts a new one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! One GPU: its context and its two streams.
+//! One GPU: its context, its two streams, and what it keeps while it is open.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, c_int, c_void};

@@ -1,4 +1,4 @@
-//! The free slots, processors, memory and GPUs of workers, and what a task takes of them.
+//! The free slots, processors, memory and GPUs of workers, what a task takes of them, and where a gang fits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
