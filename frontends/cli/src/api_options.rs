@@ -4,6 +4,8 @@ use sagemaker::ApiOptions;
 use store::Buckets;
 use worker::offload::Host;
 
+use crate::commands::import::published::for_sagemaker;
+
 /// The options of a process on this host, without the instance types of cluster.toml.
 pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOptions {
     ApiOptions {
@@ -21,7 +23,7 @@ pub fn of(Host { coordinators, tls, token, store, staging, .. }: Host) -> ApiOpt
                 .map_err(|error| error.to_string())
         },
         convert_text: |model| {
-            let converting = crate::commands::for_sagemaker(model);
+            let converting = for_sagemaker(model);
             Box::pin(async {
                 converting.await.map_err(|it| it.to_string().replace("\nhint: ", "; "))
             })

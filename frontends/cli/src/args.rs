@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use api::Name;
 use api::units::Span;
 use clap::{Args, Subcommand, ValueEnum};
+use queue::Id;
 
 mod bench;
 mod chaos;
@@ -284,7 +285,7 @@ pub struct Predict {
     #[arg(long)]
     pub gpu: bool,
     #[command(flatten)]
-    pub queued: crate::commands::Queued,
+    pub queued: Queued,
 }
 
 /// `cluster download`.
@@ -422,4 +423,32 @@ pub struct Algorithms {
     /// Describe all algorithms in Markdown, as in docs/reference/algorithms.md.
     #[arg(long, conflicts_with = "name")]
     pub markdown: bool,
+}
+
+/// The options of `cluster predict` for asynchronous endpoints.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Asynchronous requests")]
+#[command(group = clap::ArgGroup::new("queue").multiple(true))]
+pub struct Queued {
+    /// Put the request into the endpoint's queue, and print its id. The input can have 1 GiB.
+    #[arg(long = "async", conflicts_with_all = ["gpu", "stream"], group = "queue")]
+    pub is_async: bool,
+    /// Print the output of the request with this id.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["input", "text", "chat", "gpu", "backlog", "ttl", "timeout"], group = "queue")]
+    pub result: Option<Id>,
+    /// List the requests that have not ended.
+    #[arg(long, conflicts_with_all = ["input", "text", "chat", "gpu", "wait", "output", "ttl", "timeout"], group = "queue")]
+    pub backlog: bool,
+    /// Wait until the request has ended, and print its output.
+    #[arg(long, requires = "queue")]
+    pub wait: bool,
+    /// Wait, and write the output to this file.
+    #[arg(long, short, value_name = "FILE", requires = "queue")]
+    pub output: Option<PathBuf>,
+    /// The request fails if no replica has taken it within this time [default and limit: 6h].
+    #[arg(long, value_name = "TIME", requires = "is_async")]
+    pub ttl: Option<Span>,
+    /// It fails if the model takes longer [default: 15m; limit: 1h].
+    #[arg(long, value_name = "TIME", requires = "is_async")]
+    pub timeout: Option<Span>,
 }

@@ -1,20 +1,19 @@
 //! Finds the cluster that a command uses, from `--config cluster.toml`, or from the folder that
 //! `cluster up` or `cluster login` wrote.
 
-use std::ops::Deref;
+use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use api::config::{ClusterConfig, StoreSection, TlsSection};
 use api::protocol::connect::read_token;
 use api::protocol::members::AddressBook;
 use api::{Address, ExitClass, Secret};
 use client::ClusterClient;
+use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use store::Credential;
 
 use crate::args::Global;
-use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 
 /// File in a cluster's folder that tells clients how to connect. It has the paths of secrets, but
@@ -104,88 +103,6 @@ pub fn load_config(global: &Global) -> Result<ClusterConfig> {
 /// Connects to the cluster that the command line names.
 pub async fn connect(global: &Global) -> Result<ClusterClient> {
     Access::find(global)?.0.connect().await
-}
-
-/// Reads a cluster's records, even while the cluster is stopped.
-pub struct Reader {
-    client: ClusterClient,
-    /// The coordinators, if they run in this process.
-    embedded: Option<Embedded>,
-}
-
-/// How long to wait for a cluster that starts, or for another reader.
-const PATIENCE: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_millis(50);
-
-/// Whether it may help to try again.
-fn is_passing(error: &CliError) -> bool {
-    matches!(error.class(), ExitClass::Conflict | ExitClass::Unavailable)
-}
-
-impl Deref for Reader {
-    type Target = ClusterClient;
-
-    fn deref(&self) -> &ClusterClient {
-        &self.client
-    }
-}
-
-impl Reader {
-    /// Connects to the cluster. If it does not run, its coordinators run in this process for as long as the reader
-    /// exists, without workers.
-    pub async fn open(global: &Global, access: &Access) -> Result<Self> {
-        if !access.is_here() || global.config.is_some() {
-            return Ok(Self { client: access.connect().await?, embedded: None });
-        }
-        let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
-        let begun = Instant::now();
-        loop {
-            // The cluster may start or end just now, and others may read, too.
-            let opened = match Embedded::is_running(&dir) {
-                true => {
-                    Access::read(&dir)?.chosen(global)?.connect().await.map(|client| (client, None))
-                }
-                false => Self::embed(global, &dir, access).await,
-            };
-            match opened {
-                Ok((client, embedded)) => {
-                    if embedded.is_some() && !global.json {
-                        eprintln!("the cluster in `{}` is stopped", dir.display());
-                    }
-                    return Ok(Self { client, embedded });
-                }
-                Err(error) if !is_passing(&error) || begun.elapsed() > PATIENCE => {
-                    return Err(error);
-                }
-                Err(_) => tokio::time::sleep(RETRY).await,
-            }
-        }
-    }
-
-    async fn embed(
-        global: &Global,
-        dir: &Path,
-        access: &Access,
-    ) -> Result<(ClusterClient, Option<Embedded>)> {
-        let mut embedded =
-            Embedded::start(EmbeddedOptions::reader(dir.to_owned(), access)?).await?;
-        let access = embedded.access.clone().chosen(global)?;
-        let client = tokio::select! {
-            client = access.connect() => client?,
-            error = embedded.failed() => return Err(error),
-        };
-        Ok((client, Some(embedded)))
-    }
-
-    /// Whether the cluster runs, so that something can change.
-    pub fn is_live(&self) -> bool {
-        self.embedded.is_none()
-    }
-
-    /// The same as [`Reader::open`] for the cluster that the command line names.
-    pub async fn find(global: &Global) -> Result<Self> {
-        Self::open(global, &Access::find(global)?.0).await
-    }
 }
 
 impl Access {
@@ -292,8 +209,7 @@ impl Access {
 
     /// Whether it is a cluster of `cluster up` that does not run now.
     pub fn is_stopped(&self, global: &Global) -> bool {
-        self.is_here()
-            && !Embedded::is_running(global.dir.as_deref().unwrap_or(DIR_DEFAULT.as_ref()))
+        self.is_here() && !is_running(global.dir.as_deref().unwrap_or(DIR_DEFAULT.as_ref()))
     }
 
     /// The cluster's token, or the key that is used in its place.
@@ -333,4 +249,21 @@ impl Access {
             if self.is_here() { client } else { client.following_members(self.book.clone()) };
         Ok(if self.project.is_empty() { client } else { client.in_project(&self.project) })
     }
+}
+
+/// A new folder for a local run: `.cohort/runs/NAME`, with a number if that already exists.
+pub(crate) fn free_run_folder(name: &str) -> PathBuf {
+    let runs = Path::new(DIR_DEFAULT).join("runs");
+    let numbered = (2u32..).map(|number| runs.join(format!("{name}-{number}")));
+    let mut folders = std::iter::once(runs.join(name)).chain(numbered);
+    folders.find(|folder| !folder.exists()).unwrap_or_else(|| runs.join(name))
+}
+
+/// The process that runs the cluster holds a lock on this file.
+pub const LOCK_FILE: &str = "cluster.lock";
+
+/// Whether a cluster runs in a folder.
+pub fn is_running(dir: &Path) -> bool {
+    let file = File::open(dir.join(LOCK_FILE)).ok();
+    file.is_some_and(|file| Flock::lock(file, FlockArg::LockSharedNonblock).is_err())
 }

@@ -11,7 +11,7 @@ use api::config::{ClusterConfig, Member};
 use api::protocol::app::PORT_FILE_VARIABLE;
 use api::protocol::data_plane::DataPlane;
 use api::units::Span;
-use api::{ExitClass, JobSpec, Name, NodeId};
+use api::{ExitClass, Name, NodeId};
 use client::ClusterClient;
 use coordinator::{Coordinator, CoordinatorOptions};
 use nix::fcntl::{Flock, FlockArg};
@@ -21,14 +21,13 @@ use worker::{Worker, WorkerOptions};
 
 use crate::args::Global;
 use crate::certificates::{Authority, ensure_token, make_private_folder, write_private};
-use crate::context::{Access, CLIENT_FILE};
+use crate::context::{Access, CLIENT_FILE, LOCK_FILE};
 use crate::error::{CliError, Context, Result};
 use crate::fronts;
 use crate::processes::own_program;
 use crate::signals::Signals;
+use crate::task_handlers::validate_job;
 
-/// The process that runs the cluster holds a lock on this file.
-pub const LOCK_FILE: &str = "cluster.lock";
 /// This file exists from when the cluster is asked to stop until it has stopped.
 pub const STOPPING_FILE: &str = "stopping";
 /// Whoever uses the records holds a lock on this file.
@@ -239,12 +238,6 @@ impl Embedded {
         Ok(embedded)
     }
 
-    /// Whether a cluster runs in a folder.
-    pub fn is_running(dir: &Path) -> bool {
-        let file = File::open(dir.join(LOCK_FILE)).ok();
-        file.is_some_and(|file| Flock::lock(file, FlockArg::LockSharedNonblock).is_err())
-    }
-
     fn start_coordinators(&mut self, listeners: Vec<TcpListener>, is_reader: bool) -> Result<()> {
         let token = self.access.token()?;
         for (index, listener) in listeners.into_iter().enumerate() {
@@ -395,13 +388,6 @@ fn already_runs(dir: &Path) -> CliError {
     let text = format!("a cluster is already running in `{}`{holder}", dir.display());
     CliError::new(ExitClass::Conflict, text)
         .with_hint("use that cluster without --local, or choose another folder with --dir")
-}
-
-/// Checks a job against the schema of its algorithm. The coordinator does not know the algorithms,
-/// so it gets this function.
-pub fn validate_job(spec: &JobSpec) -> std::result::Result<(), String> {
-    let schema = algorithms::algorithm(&spec.algorithm).map_err(|e| e.to_string())?.schema();
-    spec.clone().resolve(&schema).map_err(|e| e.to_string())
 }
 
 /// Returns an error if the store cannot be used for checkpoints.

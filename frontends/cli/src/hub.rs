@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use algorithms::import::{self, ONLY_PICKLES, PICKLES, Source};
-use api::ExitClass;
+use api::{ExitClass, Name};
 use serde_json::Value;
 
 use crate::error::{CliError, Context, Result};
@@ -246,4 +246,14 @@ fn lacks(address: &Address, what: &str, files: &BTreeSet<String>) -> CliError {
         none if none.is_empty() => error,
         some => error.with_hint(format!("name one of its files as {repository}/FILE: {some}")),
     }
+}
+
+/// A name for a model: `smollm2-135m-instruct` for `SmolLM2-135M-Instruct`.
+pub(crate) fn name_after(stem: &str) -> Result<Name> {
+    let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    let name: String = stem.chars().take(63).map(legal).collect();
+    name.trim_matches('-').parse().map_err(|_| {
+        CliError::usage(format!("cannot name a model after `{stem}`"))
+            .with_hint("give it a name with `cluster import --name`")
+    })
 }

@@ -24,6 +24,7 @@ mod hub;
 mod output;
 mod plot;
 mod processes;
+mod reader;
 mod retired;
 mod signals;
 mod task_handlers;

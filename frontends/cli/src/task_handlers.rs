@@ -5,6 +5,7 @@ mod load;
 pub mod metrics;
 mod objective;
 
+use api::JobSpec;
 use api::protocol::offload::TaskError;
 use api::spec::buckets::Publication;
 use client::ClusterClient;
@@ -32,7 +33,7 @@ pub fn add_light(
     handlers.add(&alarm::READ, client, metrics::read);
     handlers.add(&tuning::READ_OBJECTIVE, client, objective::read);
     handlers.add(&CHECK_JOB, &(), async |(), job: api::JobSpec| {
-        crate::embedded::validate_job(&job).map_err(TaskError::lasting)
+        validate_job(&job).map_err(TaskError::lasting)
     });
     handlers.add(&GATHER, options, analysis::gather);
     handlers.add(&READ_FINDINGS, options, analysis::read);
@@ -69,4 +70,11 @@ async fn publish(options: ApiOptions, publication: Publication) -> Result<(), Ta
         let is_temporary = error.is_retryable() || matches!(error, StoreError::Host { .. });
         TaskError { message: error.to_string(), is_temporary }
     })
+}
+
+/// Checks a job against the schema of its algorithm. The coordinator does not know the algorithms,
+/// so it gets this function.
+pub fn validate_job(spec: &JobSpec) -> std::result::Result<(), String> {
+    let schema = algorithms::algorithm(&spec.algorithm).map_err(|e| e.to_string())?.schema();
+    spec.clone().resolve(&schema).map_err(|e| e.to_string())
 }

@@ -8,13 +8,14 @@ use clap::Args;
 use coordinator_core::kinds::model;
 use store::{Store, import_weights};
 
-use super::import::{name_after, staging};
+use super::import::staging;
 use super::models;
 use crate::args::Global;
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Context, Result};
-use crate::hub::Address;
+use crate::hub::{Address, name_after};
 use crate::output;
+use crate::reader::Reader;
 
 /// `cluster adapt`.
 #[derive(Debug, Args)]

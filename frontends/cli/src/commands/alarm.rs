@@ -16,9 +16,10 @@ use serde_json::json;
 
 use super::{starter, table};
 use crate::args::Global;
-use crate::context::{Reader, connect};
+use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// `cluster alarm …`.
 #[derive(Debug, Subcommand)]

@@ -10,9 +10,10 @@ use store::Store;
 
 use super::logs::{Until, parse_time};
 use crate::args::Global;
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// So many problems are printed.
 const PROBLEMS_MAX: usize = 20;

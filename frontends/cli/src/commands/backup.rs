@@ -22,9 +22,10 @@ use self::buckets::Details;
 use self::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
 use crate::args::Global;
 use crate::certificates::make_private_folder;
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// A listing is no snapshot: an object that moves meanwhile is only in the next one.
 const ROUNDS_MIN: u32 = 2;

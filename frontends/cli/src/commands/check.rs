@@ -1,27 +1,24 @@
 //! `cluster check gpu`: tests the GPUs of this host, and prints a report. This process never loads CUDA.
 
 mod measured;
+pub mod needs;
 mod part;
 mod report;
 mod training;
 
 use std::time::Duration;
 
-use api::job::{DeviceKind, Resources};
 use api::units::{ByteSize, Span};
 use clap::{Args, Subcommand, ValueEnum};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde::Deserialize;
 use trainer::check::{Finding, Host, Part};
 
-use self::part::Process;
+use self::part::{DRIVER_TIMEOUT, Process};
 use self::report::{Report, State, anonymous};
 use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
-/// Time in which the driver must start and name its GPUs.
-const DRIVER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longer times are of no use, and could not be added to the clock's.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -119,37 +116,6 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
         }
     }
     report.end()
-}
-
-/// Refuses work for this host alone if a job in it needs GPUs that the host lacks. It would wait for them for ever.
-/// `work` is a job, or whatever contains jobs, such as a search or the steps of a pipeline.
-pub async fn admit(work: &impl Serialize) -> Result<()> {
-    let mut needs = gpu_needs(&json!(work));
-    needs.dedup();
-    for resources in needs {
-        let said = Process::run(&Part::Admit(resources), None, DRIVER_TIMEOUT).await;
-        if let Some(why) = said.failure {
-            return Err(CliError::usage(format!("{why}; {}", trainer::ON_PROCESSOR)));
-        }
-    }
-    Ok(())
-}
-
-/// The resources of the jobs on GPUs, wherever they are in a document.
-fn gpu_needs(document: &Value) -> Vec<Resources> {
-    let (resources, device) = (&document["resources"], DeviceKind::Cuda);
-    match document {
-        // In a pipeline, their numbers can be placeholders.
-        _ if resources["device"] == json!(device) => {
-            vec![
-                Resources::deserialize(resources)
-                    .unwrap_or(Resources { device, ..Default::default() }),
-            ]
-        }
-        Value::Object(members) => members.values().flat_map(gpu_needs).collect(),
-        Value::Array(all) => all.iter().flat_map(gpu_needs).collect(),
-        _ => Vec::new(),
-    }
 }
 
 async fn describe() -> std::result::Result<Host, String> {

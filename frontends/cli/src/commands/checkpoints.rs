@@ -12,9 +12,10 @@ use store::{Store, StoreError};
 
 use super::export::check_folder;
 use crate::args::{CheckpointCommand, Global};
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// `cluster checkpoints JOB`.
 pub async fn list(global: &Global, job: &str) -> Result<()> {

@@ -12,9 +12,10 @@ use store::{Store, Tree, keys};
 
 use super::{import, models, versions};
 use crate::args::Global;
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// `cluster combine`.
 #[derive(Debug, Args)]

@@ -6,9 +6,10 @@ use serde_json::json;
 use store::{Store, read_packages};
 
 use crate::args::Global;
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::Result;
 use crate::output;
+use crate::reader::Reader;
 
 /// Longer values are cut in the table, unless they would then look equal.
 const CHARS_MAX: usize = 60;

@@ -13,8 +13,8 @@ use data::{
 };
 use indicatif::{ProgressBar, ProgressStyle};
 
+use super::job_file::{pack_progress, read_job};
 use super::library;
-use super::submit::{pack_progress, read_job};
 use crate::args::{Check, Global, JobFile, Pack};
 use crate::context::{Access, load_config};
 use crate::error::{CliError, Result};

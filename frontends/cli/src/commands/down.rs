@@ -9,8 +9,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::args::Global;
-use crate::context::{Access, DIR_DEFAULT};
-use crate::embedded::{Embedded, LOCK_FILE, STOPPING_FILE};
+use crate::context::{Access, DIR_DEFAULT, LOCK_FILE, is_running};
+use crate::embedded::STOPPING_FILE;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 
@@ -49,7 +49,7 @@ pub async fn down(global: &Global) -> Result<()> {
 async fn process(global: &Global, dir: &Path) -> Result<Option<Pid>> {
     for _ in 0..ATTEMPTS {
         let access = Access::read(dir);
-        if !Embedded::is_running(dir) {
+        if !is_running(dir) {
             let is_of_hosts =
                 access.as_ref().map_or(global.config.is_some(), |access| !access.is_here());
             if is_of_hosts {

@@ -33,7 +33,7 @@ use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::follow::sentence;
-use crate::{http, output};
+use crate::{http, hub, output};
 
 /// How long `cluster deploy` waits.
 const WAIT: Duration = Duration::from_secs(120);
@@ -107,7 +107,7 @@ fn name(args: &Deploy) -> Result<Name> {
             args.model
         ))),
         None => match crate::hub::Address::parse(&args.model)? {
-            Some(address) => super::import::name_after(address.stem()),
+            Some(address) => hub::name_after(address.stem()),
             None => Ok(model::name_in(&args.model)?),
         },
     }

@@ -15,9 +15,10 @@ use tokio_stream::StreamExt;
 
 use super::{models, named};
 use crate::args::{Download, Export, ExportFormat, Global};
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Attempts to copy files that a program still changes.
 const DOWNLOADS_MAX: u32 = 10;

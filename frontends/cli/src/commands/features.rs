@@ -21,9 +21,10 @@ use self::tables::{Join, Load, Reading, Sql};
 use super::delete::{self, Delete};
 use super::run::tag;
 use crate::args::Global;
-use crate::context::{Access, Reader, connect};
+use crate::context::{Access, connect};
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// `cluster features …`.
 #[derive(Debug, Subcommand)]

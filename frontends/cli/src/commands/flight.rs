@@ -8,9 +8,9 @@ use api::diagnosis::flight::{FlightEntry, FlightLog};
 use api::diagnosis::stacks::{StackDump, ThreadStack};
 
 use crate::args::{Flight, Global};
-use crate::context::Reader;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Number of operations that `--rank` shows. `--json` shows all.
 const ENTRIES_SHOWN: usize = 40;

@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 
 use super::monitor::analysis::check_exists;
 use super::run::{self, Started};
+use super::table;
 use super::transform::address;
-use super::{submit, table};
 use crate::args::{Global, Submit};
 use crate::context::{Access, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
-use crate::{follow, output};
+use crate::{context, follow, output};
 
 /// `cluster flow`.
 #[derive(Debug, Subcommand)]
@@ -210,7 +210,7 @@ pub async fn start(global: &Global, args: &FlowRun) -> Result<()> {
     let name = command.name.as_str();
     if args.local {
         command.channels.values().try_for_each(|uri| check_exists(uri))?;
-        let dir = global.dir.clone().unwrap_or_else(|| submit::free_run_folder(name));
+        let dir = global.dir.clone().unwrap_or_else(|| context::free_run_folder(name));
         let options = EmbeddedOptions::local(global, dir.clone(), load_config(global)?, 1);
         let work = async |access: Access, client: ClusterClient, signals: &mut Signals| {
             finish(global, &client, &sealed(&access).await?, signals).await

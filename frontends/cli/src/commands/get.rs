@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::listing::{Entry, Layout, Listing, title};
 use super::named;
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::{Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Arguments of `cluster get`.
 #[derive(Debug, Args)]

@@ -18,13 +18,12 @@ use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
 use store::{Store, import_weights};
 
 use crate::args::{Global, Import, Weights};
-use crate::context::{
-    Access, CLIENT_FILE, DIR_DEFAULT, KEY_VARIABLE, LOGIN_FILE, Reader, login_folder,
-};
+use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, KEY_VARIABLE, LOGIN_FILE, login_folder};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
-use crate::hub::{Address, Hub, RUN_VLLM};
+use crate::hub::{Address, Hub, RUN_VLLM, name_after};
 use crate::output;
+use crate::reader::Reader;
 use staging::Staging;
 
 /// The tag of a version that says which commit of the hub it has.
@@ -204,14 +203,4 @@ fn stem_of(path: &Path) -> Result<String> {
         (None, false) => absolute.file_stem(),
     };
     Ok(stem.unwrap_or_default().to_string_lossy().into_owned())
-}
-
-/// A name for a model: `smollm2-135m-instruct` for `SmolLM2-135M-Instruct`.
-pub(super) fn name_after(stem: &str) -> Result<Name> {
-    let legal = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
-    let name: String = stem.chars().take(63).map(legal).collect();
-    name.trim_matches('-').parse().map_err(|_| {
-        CliError::usage(format!("cannot name a model after `{stem}`"))
-            .with_hint("give it a name with `cluster import --name`")
-    })
 }

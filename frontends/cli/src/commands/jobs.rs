@@ -17,10 +17,11 @@ pub use self::list::{Jobs, list};
 use crate::args::Global;
 use crate::commands::listing::Entry;
 use crate::commands::{cost, named, runs};
-use crate::context::{Reader, connect};
+use crate::context::connect;
 use crate::error::{Context, Result};
 use crate::follow::{first_failure, follow, outcome, sentence};
 use crate::output;
+use crate::reader::Reader;
 
 /// Finds a job, an endpoint or a command by its name or id. Prefers one that is `wanted`, then a
 /// job, then an endpoint.

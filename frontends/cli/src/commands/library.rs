@@ -11,15 +11,15 @@ use api::{JobSpec, Spec};
 use python::{Library, SEED_VARIABLE};
 use serde_json::json;
 
+use super::cost;
 use super::run::{self, Started};
-use super::{cost, submit};
 use crate::args::{Global, Submit};
 use crate::context::{Access, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::follow::outcome;
-use crate::output;
 use crate::signals::Signals;
+use crate::{context, output};
 
 /// The schemas of all algorithms, sorted by name. Of two with one name, our own comes first.
 pub fn schemas() -> Vec<AlgorithmSchema> {
@@ -108,7 +108,7 @@ pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Resul
         Ok(status.unwrap_or_else(|error| output::end_unread(&error)))
     };
     if args.local {
-        let dir = global.dir.clone().unwrap_or_else(|| submit::free_run_folder(name));
+        let dir = global.dir.clone().unwrap_or_else(|| context::free_run_folder(name));
         let config = load_config(global)?;
         let options = EmbeddedOptions::local(global, dir.clone(), config, spec.ranks.max());
         let work = async |_, client, signals: &mut Signals| watch(client, signals).await;

@@ -11,9 +11,9 @@ use coordinator_core::kinds::links::Node;
 
 use super::named;
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::{CliError, Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Arguments of `cluster lineage`.
 #[derive(Debug, Args)]

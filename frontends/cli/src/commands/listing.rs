@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use tokio_stream::StreamExt;
 
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Most ids in one condition.
 pub const IDS_MAX: usize = 500;

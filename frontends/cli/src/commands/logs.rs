@@ -16,9 +16,9 @@ use serde_json::json;
 use tokio_stream::{StreamExt, StreamMap};
 
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -14,10 +14,10 @@ use history::curves::{Detail, Part, Run, Selection, THINNED_MIN, matches};
 
 use super::logs::{Until, parse_lines, parse_time};
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::plot::Target;
+use crate::reader::Reader;
 
 /// Most gaps of a run that are printed as text.
 const GAPS_MAX: usize = 10;

@@ -25,9 +25,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::import::published;
 use crate::args::{Global, Predict, Serve};
-use crate::context::{Access, Reader, load_config};
+use crate::context::{Access, load_config};
 use crate::error::{CliError, Context, Result};
 use crate::hub::Address;
+use crate::reader::Reader;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{http, output};
 

@@ -1,27 +1,30 @@
 //! `cluster monitor`: checks at regular times that a model still gets and answers what its baseline says.
 
 pub mod analysis;
-mod create;
+pub mod create;
 mod labels;
 mod program;
 
 use std::path::PathBuf;
 
 use api::ExitClass;
+use api::protocol::command::{Apply, Expected};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
 use clap::Subcommand;
-use client::ClusterClient;
+use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::analysis::Analysis;
 use coordinator_core::kinds::monitor::{Input, Monitor, MonitorSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 
-pub use self::create::step;
+use self::create::{Create, apply};
+use super::pipeline;
 use super::starter::{self, Named, say};
 use crate::args::Global;
-use crate::context::{Reader, connect};
+use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Runs that `show` lists.
 const RUNS_SHOWN: u32 = 10;
@@ -65,7 +68,7 @@ pub enum MonitorCommand {
 pub async fn execute(global: &Global, command: MonitorCommand) -> Result<()> {
     let pause = |paused| move |spec: &mut MonitorSpec, _| spec.paused = paused;
     match command {
-        MonitorCommand::Create(args) => create::create(global, &args).await,
+        MonitorCommand::Create(args) => create(global, &args).await,
         MonitorCommand::Run { name, detach } => run(global, &name, detach).await,
         MonitorCommand::Report(args) => analysis::report(global, &args).await,
         MonitorCommand::Labels { name, file } => labels::send(global, &name, &file).await,
@@ -167,5 +170,36 @@ async fn show(global: &Global, name: &str) -> Result<()> {
     });
     output::line("");
     output::table(&["analysis", "time", "outcome", "reason"], rows.collect(), "no runs yet");
+    Ok(())
+}
+
+async fn create(global: &Global, args: &Create) -> Result<()> {
+    // Before a pipeline is saved.
+    apply(global, args, None).await?;
+    analysis::check_exists(&args.baseline)?;
+    let run = match &args.on_violation {
+        Some(name) => Some(pipeline::child(global, name, &[], &[]).await?),
+        None => None,
+    };
+    let (wanted, client) = (apply(global, args, run).await?, connect(global).await?);
+    // One without a baseline must not be in the way of the corrected command.
+    let former = client.record::<Monitor>(wanted.name.as_str()).await;
+    let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
+    let expected = if args.update || has_failed { Expected::Any } else { Expected::Absent };
+    let mut record = match client.applied::<Monitor>(Apply { expected, ..wanted }).await {
+        Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) if !args.update => {
+            return Err(
+                CliError::from(error).with_hint("--update replaces the monitor of this name")
+            );
+        }
+        applied => applied?,
+    };
+    if !args.detach {
+        if !global.json {
+            eprintln!("computing the baseline");
+        }
+        record = wait(&client, &record.id, |it| it.status.phase == Phase::Running).await?;
+    }
+    starter::tell::<Monitor>(global, &record);
     Ok(())
 }

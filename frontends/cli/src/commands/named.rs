@@ -11,13 +11,14 @@ use coordinator_core::kinds::{KINDS, run};
 
 use super::listing::Entry;
 use crate::error::{CliError, Result};
+use crate::hub;
 
 /// A new name that begins with that of a model, or else with `otherwise`.
 pub fn after(model: &str, otherwise: &str) -> Result<api::Name> {
     let random = api::random::random_hex::<4>();
     let random = random.map_err(|error| CliError::internal(error.to_string()))?;
     let published = crate::hub::Address::parse(model)?;
-    let published = published.map(|it| super::import::name_after(it.stem())).transpose()?;
+    let published = published.map(|it| hub::name_after(it.stem())).transpose()?;
     let model = published.as_ref().map_or(model, api::Name::as_str);
     let model = model.split([':', '@']).next().unwrap_or_default();
     let named = format!("{}-{random}", format!("{model:.40}").trim_end_matches('-')).parse();

@@ -26,11 +26,13 @@ use serde_json::{Value, json};
 use self::file::Checked;
 pub use self::file::is_file;
 pub use self::report::watch;
+use super::check::needs;
 use crate::args::{Global, Submit};
-use crate::context::{Access, DIR_DEFAULT, Reader, connect, load_config};
+use crate::context::{Access, DIR_DEFAULT, connect, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// Runs that `cluster pipeline runs` lists.
@@ -286,7 +288,7 @@ async fn start(
     if args.local {
         let steps = pipeline.spec.definition.steps.iter();
         let steps = steps.filter(|step| args.only.is_empty() || args.only.contains(&step.name));
-        super::check::admit(&Vec::from_iter(steps)).await?;
+        needs::admit(&Vec::from_iter(steps)).await?;
     }
     let reuse = match &args.reuse {
         None if !args.only.is_empty() => {

@@ -4,8 +4,8 @@ use api::job::{Parallel, Precision};
 use trainer::plan::{Cluster, Device, Plan, Plans, Workload, parameters};
 use trainer::{Pipeline, Times, simulate};
 
+use super::job_file::resolve_job;
 use crate::args::{Global, Plan as Args};
-use crate::commands::submit::resolve_job;
 use crate::error::{CliError, Context, Result};
 use crate::output;
 

@@ -24,7 +24,7 @@ use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::{run, submit};
+use super::{job_file, run, submit};
 use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
@@ -163,9 +163,9 @@ async fn of_job(
     if is_same_model {
         check_base(client, &job).await?;
     }
-    submit::resolve(global, &mut changed, (!is_same_model).then_some(here)).await?;
+    job_file::resolve(global, &mut changed, (!is_same_model).then_some(here)).await?;
     changed.requested = requested.map(|it| Box::new(sagemaker::repeated(*it, &job, &changed)));
-    submit::check(changed)
+    job_file::check(changed)
 }
 
 /// An error if the model from which the job has started is gone.

@@ -20,11 +20,12 @@ use worker::{Worker, WorkerOptions};
 use crate::args::{CoordinatorArgs, Global, WorkerArgs};
 use crate::certificates::make_private_folder;
 use crate::context::load_config;
-use crate::embedded::{probe_data_plane, probe_store, validate_job};
+use crate::embedded::{probe_data_plane, probe_store};
 use crate::error::{CliError, Context, Result};
 use crate::fronts;
 use crate::processes::{die_with_replay, own_program};
 use crate::signals::{EXIT_INTERRUPTED, Signals};
+use crate::task_handlers::validate_job;
 
 fn required_config(global: &Global, role: &str) -> Result<ClusterConfig> {
     if global.config.is_none() {

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use super::jobs::list::{differing, hidden, values};
 use super::listing::{Entry, IDS_MAX, Layout, Listing, title};
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::{Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Longest name in a table.
 const NAME_CHARS_MAX: usize = 40;

@@ -14,10 +14,12 @@ use coordinator_core::kinds::schedule::{
 use coordinator_core::kinds::starter::Overlap;
 
 use super::starter::{self, Named, one_of, say};
+use super::template;
 use crate::args::{Global, JobFile, Run, Submit};
-use crate::context::{Reader, connect};
+use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 const UTC: &str = "UTC";
 
@@ -115,10 +117,10 @@ pub async fn execute(global: &Global, command: ScheduleCommand) -> Result<()> {
     match command {
         ScheduleCommand::Submit { job, experiment, param, name, when } => {
             let args = Submit { job, experiment, local: false, follow: false };
-            create(global, name, starter::of_file(global, &args, &param).await?, when).await
+            create(global, name, template::of_file(global, &args, &param).await?, when).await
         }
         ScheduleCommand::Run { when, run } => {
-            create(global, None, starter::of_command(global, &run).await?, when).await
+            create(global, None, template::of_command(global, &run).await?, when).await
         }
         ScheduleCommand::List => list(global).await,
         ScheduleCommand::Show(Named { name }) => show(global, &name).await,

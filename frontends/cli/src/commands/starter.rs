@@ -1,4 +1,4 @@
-//! What `cluster schedule` and `cluster trigger` share: the template of their runs, and the list of those.
+//! What `cluster schedule` and `cluster trigger` share: their changes, and the list of their runs.
 
 use api::protocol::command::{Command, Recorded};
 use api::protocol::query::{Condition, Operator, Query};
@@ -13,11 +13,11 @@ use coordinator_core::kinds::{Kind, RecordOf};
 
 use super::delete::Delete;
 pub use super::table::one_of;
-use super::{library, run, submit, transform, tune};
-use crate::args::{Global, Run, Submit};
-use crate::context::{Access, Reader, connect};
+use crate::args::Global;
+use crate::context::connect;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// Runs that `show` lists.
 const RUNS_SHOWN: u32 = 10;
@@ -42,50 +42,6 @@ pub fn pass(texts: &[String]) -> Result<Pass> {
         pair.ok_or_else(|| CliError::usage(format!("--pass {text}: expected NAME=FACT")))
     };
     texts.iter().map(pair).collect()
-}
-
-/// What a file runs, or a pipeline that is saved under this name. `parameters`: those of a pipeline.
-pub async fn of_file(global: &Global, args: &Submit, parameters: &[String]) -> Result<Child> {
-    let (path, text) = (&args.job.path, args.job.path.to_string_lossy());
-    let is_name = !path.is_file() && text.parse::<api::Name>().is_ok();
-    if is_name || super::pipeline::is_file(path) {
-        if args.experiment.is_some() {
-            return Err(CliError::usage("a pipeline takes no --experiment: name it in its steps"));
-        }
-        return super::pipeline::child(global, &text, &args.job.overrides, parameters).await;
-    }
-    if !parameters.is_empty() {
-        return Err(CliError::usage(format!(
-            "--param: `{text}` is no pipeline; --set changes a value of it"
-        )));
-    }
-    if let Some(flow) = super::flow::of_file(args) {
-        return super::flow::child(&flow);
-    }
-    if let Some(search) = tune::of_file(args)? {
-        return tune::child(global, &search).await;
-    }
-    if let Some(batch) = transform::of_file(args)? {
-        return transform::child(global, &batch).await;
-    }
-    if let Some(run) = run::of_file(args)? {
-        return of_command(global, &run).await;
-    }
-    let mut job = submit::load_job(global, &args.job).await?;
-    job.experiment = args.experiment.clone().or(job.experiment);
-    Ok(Child::Workload(library::workload(job)?))
-}
-
-/// A command that runs many times.
-pub async fn of_command(global: &Global, args: &Run) -> Result<Child> {
-    if args.local {
-        return Err(CliError::usage("a schedule needs a cluster: leave out --local"));
-    }
-    if args.name.is_none() {
-        return Err(CliError::usage("its runs need a name: add --name NAME, or `name` in [run]"));
-    }
-    let (command, (access, store)) = (run::read(args)?, Access::find(global)?);
-    Ok(Child::Workload(run::for_cluster(global, args, command, &access, &store).await?.into()))
 }
 
 /// Changes a specification, and prints the result. `edit` is told whether the record was stopped.

@@ -1,139 +1,29 @@
 //! `cluster submit` and `cluster resume`, with and without a running cluster.
 
-use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use algorithms::BASE_CHANNEL;
 use api::JobSpec;
-use api::job::Channel;
 use api::records::{JobStatus, KIND_JOB, Phase};
-use api::schema::Engine;
 use client::ClusterClient;
-use python::Library;
 
-use crate::args::{Global, JobFile, Resume, Submit};
-use crate::commands::{
-    cost, data, endpoints, jobs, library, models, registry, run, table, transform,
-};
-use crate::context::{Access, DIR_DEFAULT, load_config};
+use crate::args::{Global, Resume, Submit};
+use crate::commands::check::needs;
+use crate::commands::job_file::{CHECKED_BYTES_MAX, read_job};
+use crate::commands::{cost, data, endpoints, jobs, library, registry, run, table, transform};
+pub(super) use crate::context::free_run_folder;
+use crate::context::{Access, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::follow::{follow, outcome};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 
-/// Data up to this size are checked before a job is submitted. This takes well under a second.
-pub(super) const CHECKED_BYTES_MAX: u64 = 64 << 20;
-
 /// With --local, reading more than this twice would take longer than starting the job.
 const CHECKED_LOCAL_BYTES_MAX: u64 = 512 << 10;
 
 /// How often to look whether a job has stopped.
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Reads and checks a job file. Also checks the data if they are small.
-pub async fn load_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
-    let spec = read_job(global, file).await?;
-    data::read(&spec, Some(CHECKED_BYTES_MAX))?;
-    Ok(spec)
-}
-
-/// Like [`load_job`], but does not read the data.
-pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
-    let runner = match file.path.extension().and_then(OsStr::to_str) {
-        Some("py") => Some("python3"),
-        Some("sh") => Some("bash"),
-        _ => None,
-    };
-    if let Some(runner) = runner {
-        let path = file.path.display();
-        return Err(CliError::usage(format!("`{path}` is a program, not a job file"))
-            .with_hint(format!("`cluster run -- {runner} {path}` runs it")));
-    }
-    let mut spec = check(resolve_job(global, file).await?)?;
-    spec.origin.git = worker::git_state(&Path::new(".").join(folder_of(file))).await;
-    Ok(spec)
-}
-
-fn folder_of(file: &JobFile) -> &Path {
-    file.path.parent().unwrap_or(Path::new(""))
-}
-
-/// Divides a job among its ranks, and checks that its data exist.
-pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
-    if let Some(library) = library::of(&spec) {
-        library.command(&spec).map_err(CliError::usage)?;
-    } else if let Some(assumed) = trainer::plan::settle(&mut spec)? {
-        eprintln!("note: {assumed}");
-    }
-    spec.validate()?;
-    for (name, channel) in &spec.channels {
-        let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
-        // If a pack has a recipe beside it, it is created if it is missing. If it is out of date,
-        // this is an error.
-        if ::data::ensure_recipe(path, &mut pack_progress())? || path.exists() {
-            continue;
-        }
-        let text = format!("channels.{name}.uri: `{}` does not exist", path.display());
-        let hint = "relative paths start in the folder of the job file";
-        return Err(CliError::usage(text).with_hint(hint));
-    }
-    Ok(spec)
-}
-
-/// A job file with all defaults, and with the sizes of the model from which it starts.
-pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
-    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(|error| {
-        // Serde's words for a list or a table as the value of a hyperparameter.
-        let unclear = "data did not match any variant of untagged enum Value";
-        let clear = "a hyperparameter is a number, true, false or a text: write a list as one text, such as \"q_proj,v_proj\"";
-        CliError::from(error).reworded(|text| text.replace(unclear, clear))
-    })?;
-    crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
-    resolve(global, &mut spec, Some(folder_of(file))).await?;
-    Ok(spec)
-}
-
-/// Adds the defaults. `folder`: where the path of its model starts; absent: that model was found before.
-pub(super) async fn resolve(
-    global: &Global,
-    spec: &mut JobSpec,
-    folder: Option<&Path>,
-) -> Result<()> {
-    let schema = library::schema(spec)?;
-    if schema.engine == Engine::Library {
-        return Ok(spec.resolve(&schema)?);
-    }
-    // These say that it is not the library.
-    for name in Library::named(&spec.algorithm).iter().flat_map(|library| &library.chosen_by) {
-        spec.hyperparameters.remove(name);
-    }
-    let algorithm = algorithms::algorithm(&spec.algorithm)?;
-    if let Some((model, folder)) = spec.model.as_mut().zip(folder) {
-        let (uri, descriptor) = models::base(global, folder, model).await?;
-        algorithm.adopt(&descriptor, &mut spec.hyperparameters)?;
-        spec.channels.insert(BASE_CHANNEL.into(), Channel { uri, content_type: None });
-    }
-    let is_batch = |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
-    let has_batch = spec.hyperparameters.keys().any(is_batch);
-    spec.resolve(&schema).map_err(CliError::from).map_err(|error| match has_batch {
-        true => error.with_hint("the samples of a step are `global` in the table [batch]"),
-        false => error,
-    })
-}
-
-/// Shows a progress bar while a pack is created. It stays hidden if there is no terminal.
-pub fn pack_progress() -> impl FnMut(u64, u64) {
-    let bar = output::progress_bar("packing");
-    move |done, total| {
-        bar.set_length(total);
-        bar.set_position(done);
-        if done >= total {
-            bar.finish_and_clear();
-        }
-    }
-}
 
 /// `cluster submit`.
 pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
@@ -177,7 +67,7 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     let limit = if args.local { CHECKED_LOCAL_BYTES_MAX } else { CHECKED_BYTES_MAX };
     let found = data::read(&spec, (args.local || args.follow).then_some(limit))?;
     if args.local {
-        super::check::admit(&spec).await?;
+        needs::admit(&spec).await?;
         let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
         let slots = spec.resources.ranks.max();
         return run_local(global, dir, slots, What::Submit(&spec)).await;
@@ -284,7 +174,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
                 match changed(&client, name, overrides).await? {
                     // Only its result is printed.
                     None if found.status.phase == Phase::Succeeded => {}
-                    spec => super::check::admit(spec.as_ref().unwrap_or(&found.spec)).await?,
+                    spec => needs::admit(spec.as_ref().unwrap_or(&found.spec)).await?,
                 }
                 resume_unless_done(&client, name, overrides).await?;
                 if let Some(started) = run::Started::again(&found) {
@@ -430,12 +320,4 @@ pub(super) async fn conclude(
         output::line(&format!("serve it with: cluster {command}"));
     }
     outcome(name, status).map_err(CliError::told_by_result)
-}
-
-/// A new folder for a local run: `.cohort/runs/NAME`, with a number if that already exists.
-pub(super) fn free_run_folder(name: &str) -> PathBuf {
-    let runs = Path::new(DIR_DEFAULT).join("runs");
-    let numbered = (2u32..).map(|number| runs.join(format!("{name}-{number}")));
-    let mut folders = std::iter::once(runs.join(name)).chain(numbered);
-    folders.find(|folder| !folder.exists()).unwrap_or_else(|| runs.join(name))
 }

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::named;
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::Result;
 use crate::output;
+use crate::reader::Reader;
 
 /// Arguments of `cluster tag`.
 #[derive(Debug, Args)]

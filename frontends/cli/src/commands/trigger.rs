@@ -18,11 +18,12 @@ use coordinator_core::kinds::trigger::{
 use coordinator_core::kinds::{Kind, RecordOf};
 
 use super::starter::{self, Named, change, say};
-use super::{run, table};
+use super::{run, table, template};
 use crate::args::{Global, JobFile, Submit};
-use crate::context::{Access, Reader};
+use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::output;
+use crate::reader::Reader;
 
 /// `cluster trigger …`.
 #[derive(Debug, Subcommand)]
@@ -225,12 +226,12 @@ async fn target(global: &Global, args: &Create, pass: Pass, access: &Access) -> 
         Some(path) => {
             let job = JobFile { path, overrides: args.overrides.clone() };
             let file = Submit { job, experiment: None, local: false, follow: false };
-            starter::of_file(global, &file, &args.param).await?
+            template::of_file(global, &file, &args.param).await?
         }
         None => {
             let table = toml::Table::from_iter([("name".into(), args.name.as_str().into())]);
             let run = table::options("the command", "run", &table, args.command.clone())?;
-            starter::of_command(global, &run).await?
+            template::of_command(global, &run).await?
         }
     };
     Ok(Target::Start { run, pass, overlap: args.overlap.unwrap_or(Overlap::Wait) })

@@ -14,11 +14,11 @@ use coordinator_core::kinds::{Kind, RecordOf};
 pub use self::file::{of_file, of_table};
 pub use self::options::Tune;
 use self::search::Search;
-use super::submit::free_run_folder;
 use crate::args::Global;
-use crate::context::{Access, Reader, load_config};
+use crate::context::{Access, free_run_folder, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::Result;
+use crate::reader::Reader;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{follow, output};
 

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::{models, runs, tag};
 use crate::args::Global;
-use crate::context::Reader;
 use crate::error::Result;
 use crate::output;
+use crate::reader::Reader;
 
 type Version = RecordOf<Model>;
 type Group = RecordOf<ModelGroup>;

@@ -9,7 +9,7 @@ use super::checkpoint_training::{self, TrainingSample};
 use super::measure::{Spread, milliseconds};
 use super::on_cluster::on_cluster;
 use crate::args::{BenchCheckpoint, Global, JobFile};
-use crate::commands::submit::load_job;
+use crate::commands::job_file::load_job;
 use crate::context::load_config;
 use crate::error::{CliError, Context, Result};
 use crate::output;

@@ -9,7 +9,8 @@ use serde::Serialize;
 use tokio_stream::StreamExt;
 
 use crate::args::{Global, JobFile};
-use crate::commands::submit::load_job;
+use crate::commands::check::needs;
+use crate::commands::job_file::load_job;
 use crate::error::Result;
 use crate::follow::outcome;
 
@@ -55,7 +56,7 @@ pub async fn steps_only(global: &Global, mut file: JobFile, max_steps: u64) -> R
         "evaluate.every_steps=0".into(),
     ]);
     let mut spec = load_job(global, &file).await?;
-    crate::commands::check::admit(&spec).await?;
+    needs::admit(&spec).await?;
     spec.channels.remove("validation");
     Ok(spec)
 }

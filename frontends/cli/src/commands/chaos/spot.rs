@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::job::{self, Watch};
 use crate::args::{ChaosReplay, Global, JobFile};
 use crate::certificates::{ensure_token, make_private_folder};
-use crate::commands::submit::load_job;
+use crate::commands::job_file::load_job;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::follow::outcome;

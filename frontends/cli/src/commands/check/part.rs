@@ -128,3 +128,6 @@ fn name_of(gpu: u32) -> String {
     let name = list.split(',').nth(gpu as usize).map(str::trim).filter(|name| !name.is_empty());
     name.map_or(gpu.to_string(), Into::into)
 }
+
+/// Time in which the driver must start and name its GPUs.
+pub(crate) const DRIVER_TIMEOUT: Duration = Duration::from_secs(120);

@@ -16,7 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use super::report::{Report, State};
 use crate::args::{Global, JobFile};
 use crate::commands::bench::{View, on_cluster, train};
-use crate::commands::submit::load_job;
+use crate::commands::job_file::load_job;
 use crate::context::load_config;
 use crate::error::{CliError, Context, Result};
 use crate::output::count;

@@ -12,11 +12,11 @@ use coordinator_core::kinds::model::Model;
 use sagemaker::{TextModel, TextSource};
 use serve::DESCRIPTOR_FILE;
 
-use super::{Conversion, SOURCE_TAG, Staging, name_after, register, staging};
+use super::{Conversion, SOURCE_TAG, Staging, register, staging};
 use crate::args::Global;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
-use crate::hub::{self, Address, Fetched, Hub};
+use crate::hub::{self, Address, Fetched, Hub, name_after};
 
 /// Raise it when a conversion gives other files, so that those of earlier releases are made again.
 const CONVERTER: u32 = 1;

@@ -15,9 +15,9 @@ use serde_json::Value;
 
 use crate::args::Global;
 use crate::commands::listing::{Entry, IDS_MAX, Layout, Listing, title};
-use crate::context::Reader;
 use crate::error::{Context, Result};
 use crate::output;
+use crate::reader::Reader;
 
 const KINDS: [&str; 2] = [KIND_JOB, KIND_COMMAND];
 /// Longest command line in a table.

@@ -1,13 +1,12 @@
 //! `cluster predict --async`: sends a request to the queue of an endpoint, fetches a result, or lists the backlog.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use api::spec::model::TARGET_CONTAINER;
 use api::spec::serving::TARGET_MODEL;
 use api::units::Span;
 use api::{ExitClass, shown};
-use clap::Args;
 use queue::header::{TIMEOUT, TTL};
 use queue::{Accepted, Id, Listed, PAYLOAD_BYTES_MAX, Waiting};
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode, header};
@@ -16,7 +15,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::io::ReaderStream;
 
 use super::{content_type, endpoint_url, request_body};
-use crate::args::{Global, Predict};
+use crate::args::{Global, Predict, Queued};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::{http, output};
@@ -28,34 +27,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const READ_BYTES: usize = 256 << 10;
 /// So much of a failure is shown.
 const FAILURE_BYTES_MAX: usize = 16 << 10;
-
-/// The options of `cluster predict` for asynchronous endpoints.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Asynchronous requests")]
-#[command(group = clap::ArgGroup::new("queue").multiple(true))]
-pub struct Queued {
-    /// Put the request into the endpoint's queue, and print its id. The input can have 1 GiB.
-    #[arg(long = "async", conflicts_with_all = ["gpu", "stream"], group = "queue")]
-    is_async: bool,
-    /// Print the output of the request with this id.
-    #[arg(long, value_name = "ID", conflicts_with_all = ["input", "text", "chat", "gpu", "backlog", "ttl", "timeout"], group = "queue")]
-    result: Option<Id>,
-    /// List the requests that have not ended.
-    #[arg(long, conflicts_with_all = ["input", "text", "chat", "gpu", "wait", "output", "ttl", "timeout"], group = "queue")]
-    backlog: bool,
-    /// Wait until the request has ended, and print its output.
-    #[arg(long, requires = "queue")]
-    wait: bool,
-    /// Wait, and write the output to this file.
-    #[arg(long, short, value_name = "FILE", requires = "queue")]
-    output: Option<PathBuf>,
-    /// The request fails if no replica has taken it within this time [default and limit: 6h].
-    #[arg(long, value_name = "TIME", requires = "is_async")]
-    ttl: Option<Span>,
-    /// It fails if the model takes longer [default: 15m; limit: 1h].
-    #[arg(long, value_name = "TIME", requires = "is_async")]
-    timeout: Option<Span>,
-}
 
 impl Queued {
     /// Whether the command is about a queue.

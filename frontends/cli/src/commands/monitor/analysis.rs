@@ -18,8 +18,9 @@ use super::program::{Columns, Program};
 use crate::args::Global;
 use crate::commands::transform::address;
 use crate::commands::{console, models, table};
-use crate::context::{Access, Reader, connect};
+use crate::context::{Access, connect};
 use crate::error::{CliError, Context, Result};
+use crate::reader::Reader;
 use crate::{follow, output};
 
 /// The numbers that are printed without `--json`.

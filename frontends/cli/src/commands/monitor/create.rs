@@ -1,11 +1,9 @@
 //! `cluster monitor create`, and the table `monitor` of a pipeline's step.
 
 use api::Name;
-use api::protocol::command::{Apply, Expected};
-use api::records::Phase;
+use api::protocol::command::Apply;
 use api::units::Span;
 use clap::Args;
-use client::ClientError;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::monitor::{Alert, Input, Monitor, MonitorSpec, Subject};
@@ -15,8 +13,7 @@ use serde_json::json;
 use super::program::{self, Columns};
 use crate::args::Global;
 use crate::commands::table::{self, one_of};
-use crate::commands::{pipeline, starter};
-use crate::context::{connect, files};
+use crate::context::files;
 use crate::error::{CliError, Result};
 
 const PROBLEMS: [(&str, &str); 3] = [
@@ -33,7 +30,7 @@ pub struct Create {
     /// A table like the one on which the model was trained, as a path or as s3://bucket/key. For quality: one that it has
     /// not seen.
     #[arg(long, value_name = "URI")]
-    baseline: String,
+    pub(super) baseline: String,
     /// The drift of the requests, the quality of the answers, their bias, or the drift of the columns that decide them.
     #[arg(long, default_value = "data", value_parser = one_of::<Subject>(&["data", "quality", "bias", "attributions"]))]
     watch: Subject,
@@ -62,7 +59,7 @@ pub struct Create {
     alarm_after: Option<Alert>,
     /// Start this pipeline when the alarm is raised: the name of a saved one, or its file.
     #[arg(long, value_name = "PIPELINE")]
-    on_violation: Option<String>,
+    pub(super) on_violation: Option<String>,
     /// How long after its request a label can arrive [default: 7d].
     #[arg(long, value_name = "TIME")]
     labels_within: Option<Span>,
@@ -74,10 +71,10 @@ pub struct Create {
     output: Option<String>,
     /// Replace the monitor of this name, with a new baseline. It keeps its runs, and checks no request again.
     #[arg(long)]
-    update: bool,
+    pub(super) update: bool,
     /// Do not wait for the baseline.
     #[arg(long, short)]
-    detach: bool,
+    pub(super) detach: bool,
 }
 
 fn alert(text: &str) -> std::result::Result<Alert, &'static str> {
@@ -86,7 +83,11 @@ fn alert(text: &str) -> std::result::Result<Alert, &'static str> {
     Ok(Alert { violations, of_last })
 }
 
-async fn apply(global: &Global, args: &Create, on_violation: Option<Child>) -> Result<Apply> {
+pub(super) async fn apply(
+    global: &Global,
+    args: &Create,
+    on_violation: Option<Child>,
+) -> Result<Apply> {
     let files = files(global).await;
     let (subject, has_labels) = (args.watch, program::needs_labels(args.watch));
     let input = match args.endpoint.starts_with("s3://") {
@@ -126,37 +127,6 @@ async fn apply(global: &Global, args: &Create, on_violation: Option<Child>) -> R
     };
     spec.times().map_err(CliError::usage)?;
     Ok(Apply::new(Monitor::NAME, name, json!(spec)))
-}
-
-pub(super) async fn create(global: &Global, args: &Create) -> Result<()> {
-    // Before a pipeline is saved.
-    apply(global, args, None).await?;
-    super::analysis::check_exists(&args.baseline)?;
-    let run = match &args.on_violation {
-        Some(name) => Some(pipeline::child(global, name, &[], &[]).await?),
-        None => None,
-    };
-    let (wanted, client) = (apply(global, args, run).await?, connect(global).await?);
-    // One without a baseline must not be in the way of the corrected command.
-    let former = client.record::<Monitor>(wanted.name.as_str()).await;
-    let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
-    let expected = if args.update || has_failed { Expected::Any } else { Expected::Absent };
-    let mut record = match client.applied::<Monitor>(Apply { expected, ..wanted }).await {
-        Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) if !args.update => {
-            return Err(
-                CliError::from(error).with_hint("--update replaces the monitor of this name")
-            );
-        }
-        applied => applied?,
-    };
-    if !args.detach {
-        if !global.json {
-            eprintln!("computing the baseline");
-        }
-        record = super::wait(&client, &record.id, |it| it.status.phase == Phase::Running).await?;
-    }
-    starter::tell::<Monitor>(global, &record);
-    Ok(())
 }
 
 /// What creates or replaces the monitor in a table. Its pipeline need not be saved yet: it can be the one with this step.

@@ -10,8 +10,10 @@ use serde_json::{Value, json};
 
 use super::placeholders::Marks;
 use crate::args::{Global, Run};
+use crate::commands::job_file::CHECKED_BYTES_MAX;
+use crate::commands::monitor::{analysis, create};
 use crate::commands::{
-    data, endpoints, flow, library, monitor, registry, run, submit, table, transform, tune,
+    data, endpoints, flow, job_file, library, registry, run, table, transform, tune,
 };
 use crate::error::{CliError, Context, Result};
 
@@ -246,10 +248,10 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             transform::child(global, &transform::of_table(ORIGIN, &keys)?).await?
         }
         "optimize" => crate::commands::optimize::step(ORIGIN, &keys)?,
-        "monitor" => monitor::step(global, ORIGIN, keys).await?,
+        "monitor" => create::step(global, ORIGIN, keys).await?,
         "compare" | "clarify" => {
             keys.entry("output").or_insert(OWN_ADDRESS.into());
-            monitor::analysis::step(ORIGIN, kind, keys)?
+            analysis::step(ORIGIN, kind, keys)?
         }
         "register" => registry::step(&registry::of_table(ORIGIN, &keys)?),
         "approve" => {
@@ -285,8 +287,8 @@ async fn job(global: &Global, mut keys: toml::Table) -> Result<JobSpec> {
     // First without the text below, whose lines are not those of any file.
     api::document::from_table::<JobSpec>(all.clone(), "job")?;
     let mut job = JobSpec::parse(&toml::to_string(&all).or_usage("job")?, "job", &folder, &[])?;
-    submit::resolve(global, &mut job, Some(&folder)).await?;
-    let job = submit::check(job)?;
-    data::read(&job, Some(submit::CHECKED_BYTES_MAX))?;
+    job_file::resolve(global, &mut job, Some(&folder)).await?;
+    let job = job_file::check(job)?;
+    data::read(&job, Some(CHECKED_BYTES_MAX))?;
     Ok(job)
 }

@@ -7,7 +7,8 @@ use api::{JobSpec, document};
 
 use super::Tune;
 use crate::args::{Global, Submit};
-use crate::commands::{run, submit, table};
+use crate::commands::job_file::CHECKED_BYTES_MAX;
+use crate::commands::{job_file, run, table};
 use crate::error::{CliError, Context, Result};
 
 /// What `cluster submit` does with a file that has a table `[tune]`. `None` if it has none.
@@ -80,9 +81,9 @@ pub(super) async fn read(
     let text = toml::to_string(&file).or_usage(origin)?;
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut job = JobSpec::parse(&text, &name, folder, &[])?;
-    submit::resolve(global, &mut job, Some(folder)).await?;
-    let mut job = submit::check(job)?;
-    crate::commands::data::read(&job, Some(submit::CHECKED_BYTES_MAX))?;
+    job_file::resolve(global, &mut job, Some(folder)).await?;
+    let mut job = job_file::check(job)?;
+    crate::commands::data::read(&job, Some(CHECKED_BYTES_MAX))?;
     job.origin.git = worker::git_state(folder).await;
     Ok((tune, Some(job)))
 }

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use super::options::agreed;
 use super::{Tune, file};
 use crate::args::{Global, Run};
+use crate::commands::check::needs;
 use crate::commands::{library, run};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
@@ -128,7 +129,7 @@ impl Search {
 
     /// Refuses jobs that need GPUs which this host lacks.
     pub(super) async fn admit(&self) -> Result<()> {
-        crate::commands::check::admit(&self.spec).await
+        needs::admit(&self.spec).await
     }
 
     /// Encrypts the secrets of its commands, and sends their folder if the cluster is on other hosts.

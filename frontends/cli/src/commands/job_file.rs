@@ -1,0 +1,121 @@
+//! Reads a job file, adds its defaults and checks it.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use algorithms::BASE_CHANNEL;
+use api::JobSpec;
+use api::job::Channel;
+use api::schema::Engine;
+use python::Library;
+
+use super::{data, library, models};
+use crate::args::{Global, JobFile};
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// Data up to this size are checked before a job is submitted. This takes well under a second.
+pub(super) const CHECKED_BYTES_MAX: u64 = 64 << 20;
+
+/// Reads and checks a job file. Also checks the data if they are small.
+pub async fn load_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+    let spec = read_job(global, file).await?;
+    data::read(&spec, Some(CHECKED_BYTES_MAX))?;
+    Ok(spec)
+}
+
+/// Like [`load_job`], but does not read the data.
+pub async fn read_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+    let runner = match file.path.extension().and_then(OsStr::to_str) {
+        Some("py") => Some("python3"),
+        Some("sh") => Some("bash"),
+        _ => None,
+    };
+    if let Some(runner) = runner {
+        let path = file.path.display();
+        return Err(CliError::usage(format!("`{path}` is a program, not a job file"))
+            .with_hint(format!("`cluster run -- {runner} {path}` runs it")));
+    }
+    let mut spec = check(resolve_job(global, file).await?)?;
+    spec.origin.git = worker::git_state(&Path::new(".").join(folder_of(file))).await;
+    Ok(spec)
+}
+
+fn folder_of(file: &JobFile) -> &Path {
+    file.path.parent().unwrap_or(Path::new(""))
+}
+
+/// Divides a job among its ranks, and checks that its data exist.
+pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
+    if let Some(library) = library::of(&spec) {
+        library.command(&spec).map_err(CliError::usage)?;
+    } else if let Some(assumed) = trainer::plan::settle(&mut spec)? {
+        eprintln!("note: {assumed}");
+    }
+    spec.validate()?;
+    for (name, channel) in &spec.channels {
+        let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
+        // If a pack has a recipe beside it, it is created if it is missing. If it is out of date,
+        // this is an error.
+        if ::data::ensure_recipe(path, &mut pack_progress())? || path.exists() {
+            continue;
+        }
+        let text = format!("channels.{name}.uri: `{}` does not exist", path.display());
+        let hint = "relative paths start in the folder of the job file";
+        return Err(CliError::usage(text).with_hint(hint));
+    }
+    Ok(spec)
+}
+
+/// A job file with all defaults, and with the sizes of the model from which it starts.
+pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
+    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(|error| {
+        // Serde's words for a list or a table as the value of a hyperparameter.
+        let unclear = "data did not match any variant of untagged enum Value";
+        let clear = "a hyperparameter is a number, true, false or a text: write a list as one text, such as \"q_proj,v_proj\"";
+        CliError::from(error).reworded(|text| text.replace(unclear, clear))
+    })?;
+    crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
+    resolve(global, &mut spec, Some(folder_of(file))).await?;
+    Ok(spec)
+}
+
+/// Adds the defaults. `folder`: where the path of its model starts; absent: that model was found before.
+pub(super) async fn resolve(
+    global: &Global,
+    spec: &mut JobSpec,
+    folder: Option<&Path>,
+) -> Result<()> {
+    let schema = library::schema(spec)?;
+    if schema.engine == Engine::Library {
+        return Ok(spec.resolve(&schema)?);
+    }
+    // These say that it is not the library.
+    for name in Library::named(&spec.algorithm).iter().flat_map(|library| &library.chosen_by) {
+        spec.hyperparameters.remove(name);
+    }
+    let algorithm = algorithms::algorithm(&spec.algorithm)?;
+    if let Some((model, folder)) = spec.model.as_mut().zip(folder) {
+        let (uri, descriptor) = models::base(global, folder, model).await?;
+        algorithm.adopt(&descriptor, &mut spec.hyperparameters)?;
+        spec.channels.insert(BASE_CHANNEL.into(), Channel { uri, content_type: None });
+    }
+    let is_batch = |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
+    let has_batch = spec.hyperparameters.keys().any(is_batch);
+    spec.resolve(&schema).map_err(CliError::from).map_err(|error| match has_batch {
+        true => error.with_hint("the samples of a step are `global` in the table [batch]"),
+        false => error,
+    })
+}
+
+/// Shows a progress bar while a pack is created. It stays hidden if there is no terminal.
+pub fn pack_progress() -> impl FnMut(u64, u64) {
+    let bar = output::progress_bar("packing");
+    move |done, total| {
+        bar.set_length(total);
+        bar.set_position(done);
+        if done >= total {
+            bar.finish_and_clear();
+        }
+    }
+}
