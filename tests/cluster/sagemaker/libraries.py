@@ -17,6 +17,11 @@ from sagemaker_xgboost_container import checkpointing, data_utils, distributed, 
 
 env = environment.Environment()
 rows = data_utils.get_dmatrix(env.channel_input_dirs["train"], "csv")
+# XGBoost fails if another process deletes a file from the folder in which it reads.
+real, xgboost.DMatrix = xgboost.DMatrix, lambda path: os.listdir(os.path.dirname(path))
+beside = encoder.libsvm_to_dmatrix(b"0:1")
+assert beside == ["rows"], beside
+xgboost.DMatrix = real
 asked = [encoder.decode("1;", "text/csv"), encoder.libsvm_to_dmatrix(b"0:1 1:1")]
 
 def train(is_master):

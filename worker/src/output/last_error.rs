@@ -29,8 +29,7 @@ impl LastError {
             return;
         }
         let text = plain(text);
-        // Rust prints a hint about backtraces after the message of a panic.
-        if !text.trim().is_empty() && !text.starts_with("note: ") {
+        if !text.trim().is_empty() && !is_appendix(&text) {
             *self = Self { line: Some((text.into_owned(), now)), is_outdated: false };
         }
     }
@@ -58,9 +57,48 @@ impl LastError {
     }
 }
 
+/// Whether a line only follows the message of an error: a hint of Rust, or a native stack trace.
+fn is_appendix(line: &str) -> bool {
+    const BEGINNINGS: [&str; 7] = [
+        "note: ",
+        // XGBoost and MXNet
+        "Stack trace:",
+        "Stack trace returned ",
+        "[bt] (",
+        // PyTorch
+        "Exception raised from ",
+        "frame #",
+        "<omitting python frames>",
+    ];
+    BEGINNINGS.iter().any(|beginning| line.trim_start().starts_with(beginning))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_error_above_a_native_stack_trace_is_the_reason() {
+        for (error, trace) in [
+            (
+                "xgboost.core.XGBoostError: [17:53:02] Failed to initialize Rabit",
+                "Stack trace:\n  [bt] (0) libxgboost.so(+0x173e33) [0x7f34e5773e33]\n\n",
+            ),
+            (
+                "  what():  CUDA error: out of memory",
+                "Exception raised from check at a.cpp:43 (most recent call first):\n\
+                 frame #0: c10::Error::Error() + 0x96\n<omitting python frames>",
+            ),
+        ] {
+            let (mut last, now) = (LastError::default(), Instant::now());
+            for line in
+                ["Traceback (most recent call last):", error].into_iter().chain(trace.lines())
+            {
+                last.saw(LogStream::Stderr, line, now);
+            }
+            assert_eq!(last.reason(ExitStatus::from_raw(1 << 8), now).as_deref(), Some(error));
+        }
+    }
 
     #[test]
     fn a_line_is_quoted_only_if_it_can_be_the_reason() {

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import pathlib
-import shutil
-import tempfile
 from collections.abc import Sequence
 
 import numpy
 import pandas
 import xgboost
 
-from .encoder import delimiter_of
+from .encoder import delimiter_of, read_libsvm
 
 CSV, LIBSVM, PARQUET = "csv", "libsvm", "parquet"
 
@@ -52,16 +50,6 @@ def _read_csv(path: pathlib.Path) -> pandas.DataFrame:
         return pandas.read_csv(path, header=None, sep=delimiter_of(file.readline()))
 
 
-def _read_libsvm(files: list[pathlib.Path]) -> xgboost.DMatrix:
-    with tempfile.NamedTemporaryFile() as joined:
-        for path in files:
-            with path.open("rb") as file:
-                shutil.copyfileobj(file, joined)
-            joined.write(b"\n")
-        joined.flush()
-        return xgboost.DMatrix(f"{joined.name}?format=libsvm")
-
-
 def get_dmatrix(
     data_path: str | Sequence[str] | None,
     content_type: str,
@@ -77,7 +65,7 @@ def get_dmatrix(
     if not files:
         return None
     if kind == LIBSVM:
-        matrix = _read_libsvm(files)
+        matrix = read_libsvm(file.open("rb") for file in files)
         if not matrix.num_col():
             raise ValueError(f"{files[0]} has no features: expected `label index:value …`")
         return matrix

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import re
+import shutil
 import tempfile
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, BinaryIO
 
 import numpy
 import xgboost
@@ -39,11 +42,21 @@ def csv_to_dmatrix(input: str | bytes, dtype: Any = None) -> xgboost.DMatrix:
 def libsvm_to_dmatrix(string_like: str | bytes) -> xgboost.DMatrix:
     """Index 1 is column 1, as in training. A line may lack its label."""
     lines = [line.strip() for line in _text(string_like).splitlines() if line.strip()]
-    with tempfile.NamedTemporaryFile("w") as file:
-        # The library would take the first feature for `label:weight`.
-        file.writelines(f"0 {line}\n" if ":" in line.split()[0] else f"{line}\n" for line in lines)
-        file.flush()
-        return xgboost.DMatrix(f"{file.name}?format=libsvm")
+    # The library would take the first feature for `label:weight`.
+    text = "".join(f"0 {line}\n" if ":" in line.split()[0] else f"{line}\n" for line in lines)
+    return read_libsvm([io.BytesIO(text.encode())])
+
+
+def read_libsvm(parts: Iterable[BinaryIO]) -> xgboost.DMatrix:
+    """One matrix with the rows of all parts, which are closed then."""
+    # XGBoost looks at every file in the folder of its input, and fails if another process deletes one meanwhile.
+    with tempfile.TemporaryDirectory() as folder:
+        with open(f"{folder}/rows", "wb") as joined:
+            for part in parts:
+                with part:
+                    shutil.copyfileobj(part, joined)
+                joined.write(b"\n")
+        return xgboost.DMatrix(f"{folder}/rows?format=libsvm")
 
 
 def decode(obj: str | bytes, content_type: str) -> xgboost.DMatrix:
