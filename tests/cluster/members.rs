@@ -136,10 +136,10 @@ fn all_three_coordinators_and_their_certificates_are_replaced_while_a_job_trains
     let loading = runtime.spawn(load(client.clone(), over.clone()));
 
     let kept = renew_certificates(&hosts);
-    eventually("the new certificates", || (ask(&admin, &["workers"]).code == 0).then_some(()));
-    eventually("the former certificate to be refused", || {
-        (ask(&kept, &["status"]).code != 0).then_some(())
-    });
+    // Every coordinator has noticed them at once. One that had not would be cut off from the others.
+    let seen = ask_json(&admin, &["status"]).expect_code(0).last_json();
+    assert_eq!(seen["has_majority"], true, "{seen}");
+    assert_ne!(ask(&kept, &["status"]).code, 0, "the former certificate is refused");
 
     let mut present = Vec::new();
     for new in 4..=6 {

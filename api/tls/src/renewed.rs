@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::read_file;
 use crate::section::TlsSection;
 
-/// The files are read at most this often.
+/// The files are read this often even if their times of change are the same, since these can be coarse.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 type Make<T> = Box<dyn Fn(&TlsSection) -> Result<T, String> + Send + Sync>;
@@ -22,7 +22,12 @@ pub struct Renewed<T> {
 struct State<T> {
     value: T,
     files: [Vec<u8>; 3],
+    modified: [Option<SystemTime>; 3],
     read: Instant,
+}
+
+fn modified(tls: &TlsSection) -> [Option<SystemTime>; 3] {
+    [&tls.ca, &tls.certificate, &tls.key].map(|path| path.metadata().ok()?.modified().ok())
 }
 
 fn contents(tls: &TlsSection) -> [Vec<u8>; 3] {
@@ -36,8 +41,8 @@ impl<T: Clone> Renewed<T> {
         make: impl Fn(&TlsSection) -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
         // They are read first, so that a change in between is noticed.
-        let files = contents(tls);
-        let state = Mutex::new(State { value: make(tls)?, files, read: Instant::now() });
+        let (modified, files) = (modified(tls), contents(tls));
+        let state = Mutex::new(State { value: make(tls)?, files, modified, read: Instant::now() });
         let make = Box::new(move |tls: &TlsSection| make(tls).map_err(|error| error.to_string()));
         Ok(Self { tls: tls.clone(), make, state })
     }
@@ -45,7 +50,10 @@ impl<T: Clone> Renewed<T> {
     /// Files that do not fit together, such as a new key without its certificate, change nothing.
     pub fn get(&self) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.tls.is_enabled() && state.read.elapsed() >= INTERVAL {
+        // A change counts at once. Otherwise, after a renewal, this process would refuse peers that have noticed it.
+        if let Some(modified) = self.tls.is_enabled().then(|| modified(&self.tls))
+            && (modified != state.modified || state.read.elapsed() >= INTERVAL)
+        {
             let files = contents(&self.tls);
             if files != state.files {
                 match (self.make)(&self.tls) {
@@ -53,7 +61,7 @@ impl<T: Clone> Renewed<T> {
                     Err(error) => tracing::warn!("keeping the former certificates: {error}"),
                 }
             }
-            (state.files, state.read) = (files, Instant::now());
+            (state.files, state.modified, state.read) = (files, modified, Instant::now());
         }
         state.value.clone()
     }
