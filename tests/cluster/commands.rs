@@ -81,6 +81,32 @@ fn a_script_written_for_torchrun_runs_unchanged() {
 }
 
 #[test]
+fn lightning_starts_its_own_processes_and_the_script_has_its_local_rank() {
+    const SCRIPT: &str = "import os, torch, pytorch_lightning as lightning
+local = os.environ['LOCAL_RANK']
+class Model(lightning.LightningModule):
+    def __init__(self): super().__init__(); self.line = torch.nn.Linear(1, 1)
+    def training_step(self, batch): return self.line(batch).sum()
+    def configure_optimizers(self): return torch.optim.SGD(self.parameters(), 0.1)
+trainer = lightning.Trainer(accelerator='cpu', devices=2, max_epochs=1, barebones=True)
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(4, 1)))
+os.write(1, f'{local} of {trainer.world_size}: {trainer.global_step} steps\\n'.encode())
+trainer.strategy.barrier()";
+    let Ok(python) = std::env::var("COHORT_TEST_PYTHON") else {
+        return eprintln!("SKIPPED: a script for Lightning: COHORT_TEST_PYTHON is not set");
+    };
+    let folder = &*scratch();
+    let (dir, script) = (folder.join("c"), folder.join("train.py"));
+    std::fs::write(&script, SCRIPT).expect("written");
+    let _up = up_with_slots(&dir, 1, &[]);
+    let run = ["run", "--", &python, script.to_str().expect("UTF-8")];
+    let ended = common::ask(&dir, &run).expect_code(0);
+    for line in ["0 of 2: 2 steps", "1 of 2: 2 steps"] {
+        assert!(ended.stdout.contains(line), "{ended:?}");
+    }
+}
+
+#[test]
 fn a_command_is_listed_while_it_runs_and_stopped_by_its_name() {
     let folder = &*scratch();
     let dir = folder.join("c");

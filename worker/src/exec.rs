@@ -114,6 +114,9 @@ pub struct ExecPlan {
     /// The file in which it tells the worker what it has [`Prepared`].
     #[serde(default)]
     pub(crate) prepared: Option<PathBuf>,
+    /// The folder for its `sitecustomize.py`, if it needs one.
+    #[serde(default)]
+    pub(crate) site: Option<PathBuf>,
     /// How it gives up the rights of the worker, if roles are on.
     #[serde(default)]
     pub(crate) confinement: Option<Confinement>,
@@ -373,6 +376,13 @@ impl ExecPlan {
             module::search_first(&module.folder, &mut environment);
             // Nor must files in the working folder.
             environment.insert("PYTHONSAFEPATH".into(), "1".into());
+        }
+        if let Some(site) = self.site.as_ref().filter(|site| module::write_site(site)) {
+            if self.container.is_some() {
+                // The worker's folders are not in the image.
+                environment.entry(module::PATH.into()).or_default();
+            }
+            module::search_first(site, &mut environment);
         }
         let has_server = environment.contains_key(Identity::URI_VARIABLE);
         if !has_server {

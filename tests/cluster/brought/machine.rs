@@ -29,8 +29,13 @@ fn a_program_finds_the_variables_of_torchrun_and_the_environment_of_its_caller()
     ];
     assert_eq!(printed(&["--ranks", "4", "--name", "four"]), expected);
     let cores = std::thread::available_parallelism().expect("known");
-    assert_eq!(printed(&[]), [format!("no 0/1 0 0 no {cores}")]);
-    assert_eq!(printed(&["--env", "LOCAL_RANK=0"]), [format!("0 0/1 0 0 no {cores}")]);
+    assert_eq!(printed(&[]), [format!("0 0/1 0 0 no {cores}")]);
+    // Lightning would not start its other processes if it found the variable.
+    let asks = "import os; print(os.environ['LOCAL_RANK']); __name__ = 'lightning'; print('LOCAL_RANK' in os.environ)";
+    for (options, expected) in [(&[][..], "0\nFalse"), (&["--env", "LOCAL_RANK=0"], "0\nTrue")] {
+        let ended = ask(&dir, &[&["run"], options, &["--", "python3", "-c", asks]].concat());
+        assert_eq!(ended.expect_code(0).stdout, expected);
+    }
     let refused = ask(&dir, &["deploy", "four"]).expect_code(3).stderr;
     assert!(refused.contains("succeeded, but wrote no file to $CLUSTER_MODEL_DIR"), "{refused}");
 

@@ -46,6 +46,19 @@ pub(super) fn search_first(folder: &Path, variables: &mut BTreeMap<String, OsStr
     variables.insert(PATH.into(), all);
 }
 
+/// Puts `local_rank.py` into a folder as `sitecustomize.py`. Most programs do not need it, so a full disk does not stop them.
+pub(super) fn write_site(folder: &Path) -> bool {
+    // The processes of a replica share the folder.
+    let new = folder.join(std::process::id().to_string());
+    let written = fs::create_dir_all(folder)
+        .and_then(|()| fs::write(&new, python::file("local_rank.py").unwrap_or_default()))
+        .and_then(|()| fs::rename(&new, folder.join("sitecustomize.py")));
+    if let Err(error) = &written {
+        eprintln!("cluster: Lightning may hang: cannot write to `{}`: {error}", folder.display());
+    }
+    written.is_ok()
+}
+
 impl Module {
     pub(super) fn unpack(&self) -> Result<Unpacked, ExecError> {
         let mut hash = Sha256::new();

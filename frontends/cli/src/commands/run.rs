@@ -140,9 +140,6 @@ pub(super) fn conclude(
     };
     if !global.json {
         eprintln!("`{name}` {}", crate::follow::sentence(status.phase, &status.reason));
-        if status.reason.contains("LOCAL_RANK") {
-            eprintln!("hint: a single process has no LOCAL_RANK; `--env LOCAL_RANK=0` sets it");
-        }
     }
     std::process::exit(code)
 }

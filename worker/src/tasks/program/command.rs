@@ -179,6 +179,9 @@ pub(super) fn program(
         replica: None,
         former_packages,
         prepared,
+        site: environment
+            .contains_key(ranks::UNLAUNCHED)
+            .then(|| folders.changes(task).join("site")),
         confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),
         client,

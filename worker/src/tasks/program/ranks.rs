@@ -12,6 +12,8 @@ use crate::exec::{Start, is_mpi};
 
 const RUN_ID: &str = "TORCHELASTIC_RUN_ID";
 const NCCL_ERRORS: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
+/// Tells `local_rank.py` to hide `LOCAL_RANK` from frameworks while `WORLD_SIZE` has this value.
+pub(super) const UNLAUNCHED: &str = "COHORT_UNLAUNCHED";
 /// The number of Python processes of a replica.
 pub(super) const SERVER_PROCESSES: &str = "SAGEMAKER_MODEL_SERVER_WORKERS";
 /// The hyperparameters with which SageMaker starts a script once for each GPU.
@@ -99,8 +101,11 @@ pub(super) fn variables(
         all.insert("ACCELERATE_USE_CPU", "true".to_owned());
     }
     if (spec.ranks.max() == 1 || is_instance && machine.gpus > 1) && !is_distributed(spec) {
-        // Lightning starts no processes of its own if it finds one of these.
-        all.retain(|name, _| !["LOCAL_RANK", RUN_ID].contains(name));
+        // Lightning starts no processes of its own if it finds this or `LOCAL_RANK`, which scripts need.
+        all.remove(RUN_ID);
+        if !spec.environment.contains_key("LOCAL_RANK") {
+            all.insert(UNLAUNCHED, world_size.to_string());
+        }
     }
     if launcher == Some(Launcher::Mpi) && world_size > 1 {
         // They describe the processes that `mpirun` starts, which it numbers itself.
@@ -195,7 +200,14 @@ mod tests {
         let workload = assignment.spec.name.clone();
         let task = TaskId { workload, generation: assignment.generation, rank: assignment.rank };
         let all = variables(&task, &assignment, &machine);
-        let names = ["LOCAL_RANK", "GROUP_RANK", RUN_ID, "OMP_NUM_THREADS", "ACCELERATE_USE_CPU"];
+        let names = [
+            "LOCAL_RANK",
+            "GROUP_RANK",
+            RUN_ID,
+            "OMP_NUM_THREADS",
+            "ACCELERATE_USE_CPU",
+            UNLAUNCHED,
+        ];
         let values = names.map(|name| all.get(name).map_or("-", String::as_str));
         (argv(&assignment, &machine).join(" "), values.join(" "))
     }
@@ -203,16 +215,16 @@ mod tests {
     #[test]
     fn each_kind_of_program_finds_its_variables() {
         for (command, ranks, gpus, request, expected) in [
-            ("python a.py", 1, 0, Value::Null, "- 0 - 8 -"),
-            ("python a.py", 4, 0, Value::Null, "1 1 a 1 true"),
-            ("python a.py", 4, 1, Value::Null, "1 1 a 1 -"),
-            ("python a.py", 4, 1, json!({}), "0 3 a 1 -"),
-            ("python a.py", 4, 2, json!({}), "- 3 - 1 -"),
-            ("/x/torchrun a.py", 1, 0, Value::Null, "- 0 - - -"),
-            ("mpirun a", 1, 0, Value::Null, "- 0 - 1 -"),
-            ("mpirun a", 4, 1, Value::Null, "- - - 1 -"),
-            ("accelerate launch a.py", 1, 4, Value::Null, "- 0 - 2 -"),
-            ("accelerate launch a.py", 4, 1, Value::Null, "0 3 a 1 -"),
+            ("python a.py", 1, 0, Value::Null, "0 0 - 8 - 1"),
+            ("python a.py", 4, 0, Value::Null, "1 1 a 1 true -"),
+            ("python a.py", 4, 1, Value::Null, "1 1 a 1 - -"),
+            ("python a.py", 4, 1, json!({}), "0 3 a 1 - -"),
+            ("python a.py", 4, 2, json!({}), "0 3 - 1 - 4"),
+            ("/x/torchrun a.py", 1, 0, Value::Null, "0 0 - - - 1"),
+            ("mpirun a", 1, 0, Value::Null, "0 0 - 1 - 1"),
+            ("mpirun a", 4, 1, Value::Null, "- - - 1 - -"),
+            ("accelerate launch a.py", 1, 4, Value::Null, "0 0 - 2 - 1"),
+            ("accelerate launch a.py", 4, 1, Value::Null, "0 3 a 1 - -"),
         ] {
             assert_eq!(started(command, ranks, gpus, request).1, expected, "{ranks} × {command}");
         }
@@ -226,8 +238,8 @@ mod tests {
                     started("python a.py", 1, gpus, json!({ "HyperParameters": { name: "true" } }));
                 format!("{argv}: {variables}")
             };
-            assert_eq!(start(0), "python a.py: 0 0 a 8 -");
-            let expected = "python -m torch.distributed.run --nproc_per_node=4 a.py: 0 0 a 2 -";
+            assert_eq!(start(0), "python a.py: 0 0 a 8 - -");
+            let expected = "python -m torch.distributed.run --nproc_per_node=4 a.py: 0 0 a 2 - -";
             assert_eq!(start(4), expected);
         }
     }

@@ -1,0 +1,58 @@
+"""Lets a process have `LOCAL_RANK=0` although no launcher has started it. Python loads this file as `sitecustomize`.
+
+Scripts for torchrun read the variable. But Lightning, accelerate and Hugging Face's Trainer take it as a sign that a launcher
+has started a process for each device: Lightning would wait for processes that nobody starts, and Trainer would use one GPU.
+So when these packages ask whether it is set, the answer is no, until somebody has started further processes.
+
+It runs in any Python 3 of the user, so it needs no newer syntax and imports little.
+"""
+
+import os
+import sys
+
+FRAMEWORKS = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
+
+
+def _is_hidden() -> bool:
+    """Whether the variable is still the worker's, and a framework has called the method that calls this."""
+    variables = os.environ.copy()
+    if (
+        variables.get("LOCAL_RANK") != "0"
+        or variables.get("WORLD_SIZE", "") != variables.get("COHORT_UNLAUNCHED")
+        or "TORCHELASTIC_RUN_ID" in variables
+    ):
+        return False
+    caller = sys._getframe(2)
+    # `os.getenv` is in between.
+    if caller.f_globals is vars(os) and caller.f_back:
+        caller = caller.f_back
+    return caller.f_globals.get("__name__", "").partition(".")[0] in FRAMEWORKS
+
+
+class Environment(type(os.environ)):  # type: ignore[misc]
+    """`os.environ`. `os.environ["LOCAL_RANK"]` works for everybody."""
+
+    def __contains__(self, key: object) -> bool:
+        return not (key == "LOCAL_RANK" and _is_hidden()) and bool(super().__contains__(key))
+
+    def get(self, key: str, default: object = None) -> object:
+        return default if key == "LOCAL_RANK" and _is_hidden() else super().get(key, default)
+
+
+def _load_next() -> None:
+    """Python loads only one `sitecustomize`, and the user or the distribution may have one."""
+    here = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [folder for folder in sys.path if os.path.abspath(folder) != here]
+    own = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, own)
+
+
+if __name__ == "sitecustomize":
+    os.environ.__class__ = Environment
+    _load_next()

@@ -1,0 +1,41 @@
+"""A single process has `LOCAL_RANK`, and the frameworks that would take it for a launcher's do not see it."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+ASKS = "import os\nprint('LOCAL_RANK' in os.environ, os.getenv('LOCAL_RANK', '-'), os.environ['LOCAL_RANK'])\n"
+SINGLE = {"LOCAL_RANK": "0", "WORLD_SIZE": "1", "COHORT_UNLAUNCHED": "1"}
+
+
+def printed(folder, code, **variables):
+    (folder / "hook").mkdir()
+    shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "hook/sitecustomize.py")
+    for name in ("lightning", "mine"):
+        (folder / f"{name}.py").write_text(ASKS)
+    variables = SINGLE | variables | {"PYTHONPATH": f"{folder}/hook:{folder}"}
+    ended = subprocess.run(
+        [sys.executable, "-c", code], env=variables, capture_output=True, text=True, check=False
+    )
+    assert (ended.returncode, ended.stderr) == (0, "")
+    return ended.stdout.splitlines()
+
+
+def test_only_a_framework_does_not_find_it(tmp_path):
+    assert printed(tmp_path, "import lightning, mine") == ["False - 0", "True 0 0"]
+
+
+@pytest.mark.parametrize("set", [{"WORLD_SIZE": "2"}, {"TORCHELASTIC_RUN_ID": "a"}])
+def test_it_finds_that_of_a_launcher(tmp_path, set):
+    assert printed(tmp_path, "import lightning", **set) == ["True 0 0"]
+
+
+def test_another_sitecustomize_is_loaded_too(tmp_path):
+    # It looks for a further one itself, as after `cluster env`.
+    shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", tmp_path / "sitecustomize.py")
+    code = "import lightning, sitecustomize; print(sitecustomize.MODULE)"
+    assert printed(tmp_path, code) == ["False - 0", "botocore.session"]
