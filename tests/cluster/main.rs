@@ -24,6 +24,7 @@ mod cost;
 mod crates;
 mod crowd;
 mod cut;
+mod damaged;
 mod data;
 mod data_plane;
 mod determinism;
