@@ -73,6 +73,9 @@ OBSOLETE = ("silent", "single_precision_histogram")
 LIBRARY = (
     *("random_state", "n_jobs", "huber_slope", "feature_selector", "top_k", "num_pairsample"),
     *("seed_per_iteration", "disable_default_eval_metric", "device"),
+    *("gpu_id", "fail_on_invalid_gpu_id", "validate_parameters", "boost_from_average", "tolerance"),
+    *("default_direction", "opt_dense_col", "sketch_ratio", "sparse_threshold", "cache_opt"),
+    *("max_cat_threshold", "max_cat_to_onehot", "fix_list_weight"),
 )
 # The image lacks these, too.
 TABLES = ("label", "ignored_columns", "categorical_columns", "feature_dim")

@@ -25,6 +25,11 @@ def test_wrong_hyperparameters_are_refused(given, words):
         boosting.check({"num_round": "1"} | given)
 
 
+def test_parameters_that_only_the_library_knows_are_passed_on():
+    given = {"num_round": "1", "default_direction": "left", "max_cat_to_onehot": "8"}
+    assert boosting.check(given) == given
+
+
 def test_the_metric_of_a_tuner_stops_the_training():
     given = {"num_round": "1", "reg_lambda": "2", "sagemaker_region": '"x"'}
     given |= {"eval_metric": "auc,error@0.7", "_tuning_objective_metric": "validation:auc"}

@@ -152,7 +152,9 @@ pub(crate) fn check(api: &Api, request: &Value) -> Result<(), ApiError> {
 
 /// What `CreateModel` applies.
 async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
-    if request["PrimaryContainer"].is_object() && request["Containers"][0].is_object() {
+    // Release 2e51e9c accepted the same container in both places.
+    let (primary, all) = (&request["PrimaryContainer"], &request["Containers"]);
+    if primary.is_object() && all[0].is_object() && (all[0] != *primary || all[1].is_object()) {
         let text = "A model cannot have both a PrimaryContainer and Containers: give only one.";
         return Err(ApiError::validation(text));
     }

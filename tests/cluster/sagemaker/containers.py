@@ -87,6 +87,11 @@ a, b = container("a"), container("b")
 twins = [one | {"ContainerHostname": "twin"} for one in (a, b)]
 refused("ContainerHostname twin", sagemaker.create_model, ModelName="bad", Containers=twins)
 refused("less than or equal to 15", sagemaker.create_model, ModelName="bad", Containers=[a] * 16)
+refused(
+    "give only one", sagemaker.create_model, ModelName="bad", PrimaryContainer=a, Containers=[b]
+)
+sagemaker.create_model(ModelName="twice", PrimaryContainer=a, Containers=[a])
+sagemaker.delete_model(ModelName="twice")
 
 # In series, from a package. Only the last container gets the caller's Accept.
 sagemaker.create_model_package_group(ModelPackageGroupName="series")
