@@ -16,7 +16,9 @@ const DATABASE: &str = "raft/n1/raft.redb";
 /// Unpacks the archive of a release into `folder`, and returns its cluster folder.
 fn unpack(release: &str, folder: &Path) -> PathBuf {
     let archive = repository(&format!("tests/releases/{release}.tar.gz"));
-    run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder)).expect_code(0);
+    let mut tar = Command::new("tar");
+    run(tar.args(["--strip-components=1", "-xzf"]).arg(archive).arg("-C").arg(folder))
+        .expect_code(0);
     folder.join(".cohort")
 }
 
@@ -53,9 +55,58 @@ fn ended(dir: &Path, job: &str) -> Value {
     eventually("the end of the job", || Some(status(dir, job)).filter(|s| s["ended_ms"].is_u64()))
 }
 
-fn opens(release: &str) {
-    let home = unpack_and_move(release);
-    let (folder, dir) = (home.path(), &home.path().join(".cohort"));
+/// Fails unless everything that was answered `then` is answered `now`. Objects may have more fields.
+fn assert_kept(then: &Value, now: &Value, place: &str) {
+    match (then, now) {
+        (Value::Object(then), Value::Object(now)) => then.iter().for_each(|(key, then)| {
+            let now = now.get(key).unwrap_or_else(|| panic!("{place}.{key} is gone"));
+            assert_kept(then, now, &format!("{place}.{key}"));
+        }),
+        (Value::Array(then), Value::Array(now)) if then.len() == now.len() => {
+            then.iter().zip(now).for_each(|(then, now)| assert_kept(then, now, place));
+        }
+        _ => {
+            let is_near =
+                then.as_f64().zip(now.as_f64()).is_some_and(|(a, b)| (a - b).abs() < 1e-4);
+            assert!(is_near || then == now, "{place} is {now} instead of {then}");
+        }
+    }
+}
+
+/// What the command line says about the records beyond jobs and endpoints.
+fn keeps_the_lifecycle(folder: &Path, expected: &Value) {
+    let dir = &folder.join(".cohort");
+    let lines = |words: &[&str]| -> Vec<Value> {
+        let printed = ask_json(dir, words).expect_code(0).stdout;
+        printed.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    };
+    for (kind, names) in expected["names"].as_object().expect("kinds") {
+        let mut found: Vec<Value> =
+            lines(&["get", kind.as_str()]).iter().map(|it| it["name"].clone()).collect();
+        found.sort_by_key(Value::to_string);
+        assert_kept(names, &found.into(), kind);
+    }
+    let request = folder.join("request.csv");
+    for (model, answer) in expected["answers"].as_object().expect("models") {
+        let found =
+            lines(&["predict", model.as_str(), "--input", request.to_str().expect("UTF-8")]);
+        assert_kept(answer, &found.into(), model);
+    }
+    for (key, line) in [
+        ("version", "models approved@champion"),
+        ("search", "tune --show search"),
+        ("pipeline", "pipeline show report"),
+        ("audit", "audit --target user/member"),
+    ] {
+        assert_kept(&expected[key], &lines(&Vec::from_iter(line.split(' '))).into(), key);
+    }
+    let curve = ask(dir, &["metrics", "digits", "--csv"]).expect_code(0).stdout;
+    assert_eq!(Some(curve.trim_end()), expected["curve"].as_str().map(str::trim_end));
+    ask(dir, &["audit", "--verify"]).expect_code(0);
+}
+
+fn opens(folder: &Path) {
+    let dir = &folder.join(".cohort");
     let expected = std::fs::read(folder.join("expected.json")).expect("in the archive");
     let expected: Value = serde_json::from_slice(&expected).expect("JSON");
     let up = up_with_slots(dir, 4, &[]);
@@ -66,6 +117,10 @@ fn opens(release: &str) {
         assert_eq!(adder["endpoint"]["scaling"]["max"], 2, "{adder}");
         // It would install Python packages.
         ask(dir, &["stop", "adder"]).expect_code(0);
+    }
+
+    if expected["lifecycle"].is_object() {
+        keeps_the_lifecycle(folder, &expected["lifecycle"]);
     }
 
     assert_eq!(status(dir, "digits")["phase"], "succeeded");
@@ -103,12 +158,29 @@ fn opens(release: &str) {
 
 #[test]
 fn the_folder_of_ffd6ef9_opens_its_job_resumes_and_its_model_is_served() {
-    opens("ffd6ef9");
+    opens(unpack_and_move("ffd6ef9").path());
 }
 
 #[test]
 fn the_folder_of_2e51e9c_opens_its_job_resumes_and_its_model_is_served() {
-    opens("2e51e9c");
+    opens(unpack_and_move("2e51e9c").path());
+}
+
+#[test]
+fn the_folder_of_a4043d3_opens_with_its_archive_and_its_whole_lifecycle() {
+    let folder = &*scratch();
+    unpack("a4043d3", folder);
+    // Its jobs are in the archive, whose checksums cover the paths of their data. So the data go there, and stay for other runs.
+    let home = Path::new(std::str::from_utf8(HOME).expect("UTF-8"));
+    std::fs::create_dir_all(home).expect("a folder");
+    for name in ["train.csv.gz", "validation.csv.gz"] {
+        if !home.join(name).exists() {
+            let copy = tempfile::NamedTempFile::new_in(home).expect("a file");
+            std::fs::copy(folder.join(name), copy.path()).expect("copied");
+            copy.persist(home.join(name)).expect("renamed");
+        }
+    }
+    opens(folder);
 }
 
 #[test]
