@@ -380,7 +380,7 @@ fn a_peer_that_never_comes_is_named() {
     let two = listeners.remove(2);
     // The port is bound and never listens. A port that was given up could go to the listener of another process.
     let closed = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    closed.bind(&std::net::SocketAddr::new(peers[0].ip(), 0).into()).unwrap();
+    closed.bind(&SocketAddr::new(peers[0].ip(), 0).into()).unwrap();
     peers[0] = closed.local_addr().unwrap().as_socket().unwrap();
     let mut options = options(2, 3);
     options.connect_timeout = Duration::from_millis(300);
