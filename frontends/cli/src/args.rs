@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use ::queue::Id;
 use api::Name;
 use api::units::Span;
 use clap::{Args, Subcommand, ValueEnum};
-use queue::Id;
 
 mod bench;
 mod chaos;

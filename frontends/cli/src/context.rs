@@ -158,7 +158,7 @@ impl Access {
     }
 
     /// The same with the project and the key that the command line names.
-    fn chosen(mut self, global: &Global) -> Result<Self> {
+    pub fn chosen(mut self, global: &Global) -> Result<Self> {
         if let Some(text) = std::env::var_os(KEY_VARIABLE).filter(|text| !text.is_empty()) {
             let key = key(&text.to_string_lossy(), KEY_VARIABLE)?;
             (self.project, self.key) = (key.caller().project, Some(key.text()));

@@ -32,7 +32,7 @@ pub fn add_light(
 ) {
     handlers.add(&alarm::READ, client, metrics::read);
     handlers.add(&tuning::READ_OBJECTIVE, client, objective::read);
-    handlers.add(&CHECK_JOB, &(), async |(), job: api::JobSpec| {
+    handlers.add(&CHECK_JOB, &(), async |(), job: JobSpec| {
         validate_job(&job).map_err(TaskError::lasting)
     });
     handlers.add(&GATHER, options, analysis::gather);
@@ -74,7 +74,7 @@ async fn publish(options: ApiOptions, publication: Publication) -> Result<(), Ta
 
 /// Checks a job against the schema of its algorithm. The coordinator does not know the algorithms,
 /// so it gets this function.
-pub fn validate_job(spec: &JobSpec) -> std::result::Result<(), String> {
+pub fn validate_job(spec: &JobSpec) -> Result<(), String> {
     let schema = algorithms::algorithm(&spec.algorithm).map_err(|e| e.to_string())?.schema();
     spec.clone().resolve(&schema).map_err(|e| e.to_string())
 }

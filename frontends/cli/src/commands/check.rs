@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use api::units::{ByteSize, Span};
 use clap::{Args, Subcommand, ValueEnum};
-use serde::Deserialize;
 use trainer::check::{Finding, Host, Part};
 
 use self::part::{DRIVER_TIMEOUT, Process};

@@ -106,7 +106,7 @@ fn name(args: &Deploy) -> Result<Name> {
             "the name of the endpoint cannot be taken from the model `{}`: give a `name`",
             args.model
         ))),
-        None => match crate::hub::Address::parse(&args.model)? {
+        None => match hub::Address::parse(&args.model)? {
             Some(address) => hub::name_after(address.stem()),
             None => Ok(model::name_in(&args.model)?),
         },

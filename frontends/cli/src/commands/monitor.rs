@@ -33,7 +33,7 @@ const RUNS_SHOWN: u32 = 10;
 #[derive(Debug, Subcommand)]
 pub enum MonitorCommand {
     /// Watch an endpoint: compute a baseline, and compare the captured requests with it at regular times.
-    Create(Box<create::Create>),
+    Create(Box<Create>),
     /// Check what was captured since the last run now, and show the result.
     Run {
         /// The monitor.

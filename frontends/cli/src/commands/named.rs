@@ -17,7 +17,7 @@ use crate::hub;
 pub fn after(model: &str, otherwise: &str) -> Result<api::Name> {
     let random = api::random::random_hex::<4>();
     let random = random.map_err(|error| CliError::internal(error.to_string()))?;
-    let published = crate::hub::Address::parse(model)?;
+    let published = hub::Address::parse(model)?;
     let published = published.map(|it| hub::name_after(it.stem())).transpose()?;
     let model = published.as_ref().map_or(model, api::Name::as_str);
     let model = model.split([':', '@']).next().unwrap_or_default();

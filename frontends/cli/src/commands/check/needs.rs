@@ -1,7 +1,7 @@
 //! Refuses work that needs GPUs which this host lacks.
 
 use api::job::{DeviceKind, Resources};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use trainer::check::Part;
 
