@@ -5,6 +5,7 @@
 //! so it never outlives its parent.
 
 use std::io::{self, Read, Write};
+use std::mem::ManuallyDrop;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -68,6 +69,9 @@ impl Host {
         if task.store.trim_end_matches('/') != self.store.uri.trim_end_matches('/') {
             let text = format!("its store is `{}`, expected `{}`", self.store.uri, task.store);
             return Outcome::NotStarted(text);
+        }
+        if let Some(user) = task.user.filter(|it| *it != nix::unistd::geteuid().as_raw()) {
+            return Outcome::NotStarted(format!("its files would not belong to the user {user}"));
         }
         if task.memory.0 == 0 {
             task.memory = ByteSize((resources::memory(Path::new("/")).0 >> 21) << 20);
@@ -145,7 +149,8 @@ pub fn serve(handle: impl AsyncFnOnce(Order) -> Result<Value, TaskError>) -> io:
     // If the host itself runs out of memory, the kernel kills this process first. Not every sandbox has the file.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let runtime = runtime.worker_threads(THREADS).enable_all().build()?;
+    // Dropping it, as a panic would, waits for the end of the input. The parent would wait for ever.
+    let runtime = ManuallyDrop::new(runtime.worker_threads(THREADS).enable_all().build()?);
     let cancelled = runtime.spawn_blocking(|| io::stdin().read(&mut [0]));
     let scratch = order.scratch.clone();
     let result = runtime.block_on(async {
@@ -154,10 +159,40 @@ pub fn serve(handle: impl AsyncFnOnce(Order) -> Result<Value, TaskError>) -> io:
             _ = cancelled => None,
         }
     });
-    runtime.shutdown_background();
     // Its parent may be gone.
     let _ = std::fs::remove_dir_all(scratch);
     let Some(result) = result else { return Ok(()) };
     let outcome = serde_json::to_string(&result.map_or_else(Outcome::Failed, Outcome::Done))?;
     writeln!(io::stdout(), "\n{outcome}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_task_runs_only_with_the_store_and_the_user_of_the_leader() {
+        let config = ClusterConfig::default();
+        let host = Host::new(&config, Path::new("w"), "/absent".into(), Secret::new("token"));
+        let (own, uri) = (nix::unistd::geteuid().as_raw(), config.store_uri());
+        for (store, user, expected) in [
+            ("s3://other", None, "its store is"),
+            (uri.as_str(), Some(own + 1), "its files would not belong"),
+            (uri.as_str(), Some(own), "`/absent` did not start"),
+            (uri.as_str(), None, "`/absent` did not start"),
+        ] {
+            let task = Offload {
+                work: "publish".into(),
+                input: Value::Null,
+                memory: ByteSize(1),
+                store: store.into(),
+                user,
+                environment: Default::default(),
+            };
+            let outcome = host.clone().run(task).await;
+            let is_expected =
+                matches!(&outcome, Outcome::NotStarted(why) if why.starts_with(expected));
+            assert!(is_expected, "{expected}: {outcome:?}");
+        }
+    }
 }

@@ -18,6 +18,8 @@ pub struct Offload {
     pub memory: ByteSize,
     /// The address of the leader's store.
     pub store: String,
+    /// The leader's user, if the task writes files that must belong to it.
+    pub user: Option<u32>,
     /// Variables of the leader that its process gets.
     pub environment: BTreeMap<String, String>,
 }

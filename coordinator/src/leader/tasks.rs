@@ -170,11 +170,15 @@ impl Run {
         mut attempt: Attempt,
     ) -> Outcome {
         let variable = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
+        // The S3 server of the coordinators must be able to replace and delete what is in its buckets.
+        let has_files = self.task.work == PUBLISH.work
+            && (heavy.store.starts_with("file://") || *workers != Eligible::All);
         let task = Offload {
             work: self.task.work.to_owned(),
             input: self.task.input.clone(),
             memory: heavy.memory,
             store: heavy.store.clone(),
+            user: has_files.then(|| nix::unistd::geteuid().as_raw()),
             environment: HUB_VARIABLES.iter().filter_map(variable).collect(),
         };
         loop {
