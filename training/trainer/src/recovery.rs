@@ -32,6 +32,9 @@ pub struct Offer {
     /// Names its host.
     #[serde(default)]
     pub host: String,
+    /// Whether it tells the others if it could read its part of a checkpoint. Ranks up to release a4043d3 do not.
+    #[serde(default)]
+    pub reads_together: bool,
 }
 
 impl Offer {
@@ -164,7 +167,7 @@ mod tests {
         let offer = |(word, layouts): (&str, &Vec<Layout>)| {
             let step = word.trim_end_matches('+').parse().ok().map(Step);
             let layouts = if step.is_some() { parts_of(layouts) } else { Vec::new() };
-            Offer { step, is_ready: word.ends_with('+'), layouts, host: String::new() }
+            Offer { step, is_ready: word.ends_with('+'), layouts, ..Offer::default() }
         };
         text.split_whitespace().zip(layouts).map(offer).collect()
     }

@@ -47,6 +47,7 @@ pub fn settle(
         is_ready: held.update.is_ready,
         layouts: states.map(|state| state.map(|state| state.layout.clone())).collect(),
         host: this_host().unwrap_or_else(|| format!("rank {}", place.rank)),
+        reads_together: true,
     };
     let mine = serde_json::to_vec(&(offer, &held.progress)).map_err(unreadable)?;
     let mut offers: Vec<Offer> = Vec::new();
@@ -106,7 +107,7 @@ pub fn settle(
                 let parts = parts.map(|layout| restored(held, layout.clone(), &place, saved));
                 parts.collect::<Result<Vec<_>, _>>()
             };
-            let parts = match mesh.is_divided() {
+            let parts = match mesh.is_divided() && offers.iter().all(|it| it.reads_together) {
                 true => read_together(communicator, read)?,
                 false => read(place.rank)?,
             };
@@ -356,6 +357,12 @@ mod tests {
             };
             read_together(&mut group, read).map_err(|error| error.damaged().is_some())
         })
+    }
+
+    #[test]
+    fn a_rank_of_an_earlier_release_is_not_expected_to_read_together() {
+        let former = r#"{"step":null,"is_ready":false,"layouts":[null,null],"host":"a"}"#;
+        assert!(!serde_json::from_str::<Offer>(former).expect("an offer").reads_together);
     }
 
     #[test]
