@@ -49,6 +49,10 @@ impl Cluster {
         let hub = format!("http://{}", self.hub.local_addr().expect("bound"));
         let mut role = command(config, args);
         role.env("HF_ENDPOINT", hub).env("NO_PROXY", "127.0.0.1").env_remove("HF_HUB_OFFLINE");
+        if args[0] == "worker" {
+            // Only the leader's variables count, also those that it lacks.
+            role.env("HF_HUB_OFFLINE", "1");
+        }
         Running::start(&mut role)
     }
 

@@ -30,7 +30,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// After [`Place::Later`].
 const PAUSE_PLACE: Duration = Duration::from_millis(100);
-/// They say where models come from, which must not depend on the worker.
+/// They say where models come from, which must not depend on the worker. An empty one counts as absent.
 const HUB_VARIABLES: [&str; 4] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HOME", "HF_HUB_CACHE"];
 
 /// The tasks of this process that publish the results of workloads that have ended.
@@ -143,8 +143,10 @@ impl Run {
                 }
             };
             warn!(owner = %self.owner, error = error.message, "cannot {work}");
+            // Losses are counted instead, however long the task has run between them.
             if !error.is_temporary
-                || first_error.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
+                || next == Attempt::AfterError
+                    && first_error.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR
             {
                 return Err(error.message);
             }
@@ -169,7 +171,7 @@ impl Run {
         workers: &mut Eligible,
         mut attempt: Attempt,
     ) -> Outcome {
-        let variable = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
+        let variable = |name: &str| (name.to_owned(), std::env::var(name).unwrap_or_default());
         // The S3 server of the coordinators must be able to replace and delete what is in its buckets.
         let has_files = self.task.work == PUBLISH.work
             && (heavy.store.starts_with("file://") || *workers != Eligible::All);
@@ -179,7 +181,7 @@ impl Run {
             memory: heavy.memory,
             store: heavy.store.clone(),
             user: has_files.then(|| nix::unistd::geteuid().as_raw()),
-            environment: HUB_VARIABLES.iter().filter_map(variable).collect(),
+            environment: HUB_VARIABLES.map(variable).into(),
         };
         loop {
             let ticket = self.ticket;
