@@ -4,7 +4,7 @@ use api::audit::{Page, Request, Search};
 use api::protocol::command::Command;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::Result;
 
 impl ClusterClient {
     /// The newest entries that match, and what is wrong with those that were read. Without a search, the whole log is
@@ -12,7 +12,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Denied` unless the caller is an administrator.
-    pub async fn audit(&self, search: Option<Search>) -> Result<Page, ClientError> {
+    pub async fn audit(&self, search: Option<Search>) -> Result<Page> {
         let limit = search.as_ref().map_or(usize::MAX, |search| search.limit);
         let ask = |from| Command::Audit { request: Request { search: search.clone(), from } };
         let mut all: Page = self.execute(&ask(None)).await?;

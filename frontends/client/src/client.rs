@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::coordinators::{Coordinators, STATUS_WAIT};
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 use crate::points::Outbox;
 use crate::status::ClusterStatus;
 use crate::stream::{EventStream, LineStream, follow_events, follow_lines};
@@ -50,11 +50,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Unreachable` when none answers; `Denied` when the token is refused.
-    pub async fn connect(
-        addresses: &[Address],
-        tls: &TlsSection,
-        token: Secret,
-    ) -> Result<Self, ClientError> {
+    pub async fn connect(addresses: &[Address], tls: &TlsSection, token: Secret) -> Result<Self> {
         let client = Self::new(addresses, tls, &token)?;
         client.coordinators.learn().await?;
         Ok(client)
@@ -64,11 +60,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// If the addresses, the certificates or the token cannot be used.
-    pub fn new(
-        addresses: &[Address],
-        tls: &TlsSection,
-        token: &Secret,
-    ) -> Result<Self, ClientError> {
+    pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
         let coordinators = Coordinators::new(addresses, tls, token)?;
         let client = Self { coordinators, outbox: Arc::default() };
         Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
@@ -81,14 +73,14 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn execute<T: DeserializeOwned>(&self, command: &Command) -> Result<T, ClientError> {
+    pub async fn execute<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         serde_json::from_slice(&self.send(command).await?)
             .map_err(|error| ClientError::Protocol(error.to_string()))
     }
 
     /// Not generic and boxed, so that it is compiled once, not for each answer and each crate.
     #[inline(never)]
-    fn send<'a>(&'a self, command: &'a Command) -> BoxFuture<'a, Result<Vec<u8>, ClientError>> {
+    fn send<'a>(&'a self, command: &'a Command) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
             let command_json = serde_json::to_vec(command);
             let command_json =
@@ -110,7 +102,7 @@ impl ClusterClient {
     /// # Errors
     /// `Exists` if the name is taken, `NotFound` if the model does not exist, `Invalid` for a
     /// wrong specification.
-    pub async fn submit<S>(&self, spec: &S) -> Result<Workload<S>, ClientError>
+    pub async fn submit<S>(&self, spec: &S) -> Result<Workload<S>>
     where
         S: Clone + Into<Spec> + DeserializeOwned,
     {
@@ -121,7 +113,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
-    pub async fn workload(&self, kind: &str, name: &str) -> Result<Workload<Spec>, ClientError> {
+    pub async fn workload(&self, kind: &str, name: &str) -> Result<Workload<Spec>> {
         Ok(self.get(kind, name).await?.1)
     }
 
@@ -129,7 +121,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn jobs(&self) -> Result<Vec<(u64, JobRecord)>, ClientError> {
+    pub async fn jobs(&self) -> Result<Vec<(u64, JobRecord)>> {
         self.list(KIND_JOB, "").await
     }
 
@@ -137,7 +129,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
-    pub async fn job(&self, name: impl AsRef<str>) -> Result<(u64, JobRecord), ClientError> {
+    pub async fn job(&self, name: impl AsRef<str>) -> Result<(u64, JobRecord)> {
         self.get(KIND_JOB, name.as_ref()).await
     }
 
@@ -145,7 +137,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound` suggests a similar name.
-    pub async fn replicas(&self, name: impl AsRef<str>) -> Result<ReplicasRecord, ClientError> {
+    pub async fn replicas(&self, name: impl AsRef<str>) -> Result<ReplicasRecord> {
         Ok(self.get(KIND_REPLICAS, name.as_ref()).await?.1)
     }
 
@@ -153,7 +145,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn models(&self, name: Option<&Name>) -> Result<Vec<RecordOf<Model>>, ClientError> {
+    pub async fn models(&self, name: Option<&Name>) -> Result<Vec<RecordOf<Model>>> {
         let filter = name.map(|name| Condition::new("name", Operator::Equal, name.as_str()));
         let (kinds, filter) = (vec![KIND_MODEL.to_owned()], filter.into_iter().collect());
         let listed = self.query_all(Query { kinds, filter, ..Query::default() }).await?;
@@ -168,10 +160,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`]. A job that does not exist has no checkpoints.
-    pub async fn checkpoints(
-        &self,
-        job: &Name,
-    ) -> Result<Vec<(u64, CheckpointRecord)>, ClientError> {
+    pub async fn checkpoints(&self, job: &Name) -> Result<Vec<(u64, CheckpointRecord)>> {
         self.list(KIND_CHECKPOINT, &format!("{job}/")).await
     }
 
@@ -180,11 +169,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn stop<S: DeserializeOwned>(
-        &self,
-        kind: &str,
-        name: &str,
-    ) -> Result<Workload<S>, ClientError> {
+    pub async fn stop<S: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<Workload<S>> {
         self.change(&Command::Stop { kind: kind.to_owned(), name: name.to_owned() }).await
     }
 
@@ -196,7 +181,7 @@ impl ClusterClient {
         &self,
         name: impl AsRef<str>,
         spec: Option<Spec>,
-    ) -> Result<Workload<IgnoredAny>, ClientError> {
+    ) -> Result<Workload<IgnoredAny>> {
         self.change(&Command::Resume { name: name.as_ref().to_owned(), spec }).await
     }
 
@@ -205,7 +190,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound`, or `Conflict` while it runs or is served.
-    pub async fn delete(&self, kind: &str, name: &str) -> Result<String, ClientError> {
+    pub async fn delete(&self, kind: &str, name: &str) -> Result<String> {
         self.execute(&Command::Delete {
             kind: kind.to_owned(),
             name: name.to_owned(),
@@ -224,7 +209,7 @@ impl ClusterClient {
         name: Name,
         algorithm: &str,
         fact: ModelFact,
-    ) -> Result<RecordOf<Model>, ClientError> {
+    ) -> Result<RecordOf<Model>> {
         let (algorithm, fact) = (algorithm.to_owned(), Box::new(fact));
         self.change(&Command::Register { name, algorithm, fact }).await
     }
@@ -233,7 +218,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn workers(&self) -> Result<Vec<WorkerView>, ClientError> {
+    pub async fn workers(&self) -> Result<Vec<WorkerView>> {
         self.execute(&Command::Workers).await
     }
 
@@ -241,7 +226,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn queue(&self) -> Result<api::queue::QueueView, ClientError> {
+    pub async fn queue(&self) -> Result<api::queue::QueueView> {
         self.execute(&Command::Queue).await
     }
 
@@ -250,11 +235,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound` lists the workers. `Conflict` if it is not connected or is leaving anyway.
-    pub async fn drain(
-        &self,
-        worker: &Name,
-        deadline: Option<Span>,
-    ) -> Result<WorkerView, ClientError> {
+    pub async fn drain(&self, worker: &Name, deadline: Option<Span>) -> Result<WorkerView> {
         self.execute(&Command::Drain { worker: worker.clone(), deadline, if_idle: false }).await
     }
 
@@ -262,7 +243,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound` lists the workers. `Conflict` if no user has drained it.
-    pub async fn undrain(&self, worker: &Name) -> Result<WorkerView, ClientError> {
+    pub async fn undrain(&self, worker: &Name) -> Result<WorkerView> {
         self.execute(&Command::Undrain { worker: worker.clone() }).await
     }
 
@@ -270,7 +251,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Unreachable` when none answers.
-    pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
+    pub async fn status(&self) -> Result<ClusterStatus> {
         let request = pb::StatusRequest { ask_members: true };
         let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
         let replies = self.coordinators.call_all(request, ask, STATUS_WAIT).await?;
@@ -288,7 +269,7 @@ impl ClusterClient {
         job: impl AsRef<str>,
         rank: Option<u32>,
         follow: bool,
-    ) -> Result<LineStream, ClientError> {
+    ) -> Result<LineStream> {
         let job = job.as_ref().to_owned();
         self.read_logs(pb::LogsRequest { job, rank, follow, ..Default::default() }).await
     }
@@ -297,7 +278,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// As for [`logs`](Self::logs), and `Invalid`.
-    pub async fn read_logs(&self, mut request: pb::LogsRequest) -> Result<LineStream, ClientError> {
+    pub async fn read_logs(&self, mut request: pb::LogsRequest) -> Result<LineStream> {
         request.job = self.id_of(&request.job).await?;
         follow_lines(self.coordinators.clone(), request, false).await
     }
@@ -310,7 +291,7 @@ impl ClusterClient {
         &self,
         request: pb::LogsRequest,
         count: u64,
-    ) -> Result<(Vec<pb::LogPosition>, LineStream), ClientError> {
+    ) -> Result<(Vec<pb::LogPosition>, LineStream)> {
         let job = self.id_of(&request.job).await?;
         let request = pb::LogsRequest { job, tail: Some(count), ..request };
         let mut lines = follow_lines(self.coordinators.clone(), request, true).await?;
@@ -324,7 +305,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound`. A later error is the last item of the stream.
-    pub async fn watch(&self, job: impl AsRef<str>) -> Result<EventStream, ClientError> {
+    pub async fn watch(&self, job: impl AsRef<str>) -> Result<EventStream> {
         let request = pb::WatchRequest { job: self.id_of(job.as_ref()).await? };
         follow_events(self.coordinators.clone(), request).await
     }
@@ -339,23 +320,20 @@ impl ClusterClient {
         job: impl AsRef<str>,
         generation: Option<u64>,
         stacks: bool,
-    ) -> Result<FlightReport, ClientError> {
+    ) -> Result<FlightReport> {
         let generation = generation.map(Generation);
         self.execute(&Command::Flight { job: job.as_ref().to_owned(), generation, stacks }).await
     }
 
     /// The very workload that a name means now: a stream that reconnects must not go on with a later one
     /// of the same name.
-    async fn id_of(&self, name: &str) -> Result<String, ClientError> {
+    async fn id_of(&self, name: &str) -> Result<String> {
         let (_, found) = self.get::<Workload<IgnoredAny>>(KIND_WORKLOAD, name).await?;
         Ok(format!("@{}", found.id))
     }
 
     /// The record that a command has changed.
-    pub(crate) async fn change<T: DeserializeOwned>(
-        &self,
-        command: &Command,
-    ) -> Result<T, ClientError> {
+    pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         Ok(self.execute::<Recorded<T>>(command).await?.record)
     }
 
@@ -363,7 +341,7 @@ impl ClusterClient {
         &self,
         kind: &str,
         id_prefix: &str,
-    ) -> Result<Vec<(u64, T)>, ClientError> {
+    ) -> Result<Vec<(u64, T)>> {
         let command = Command::List { kind: kind.to_owned(), id_prefix: id_prefix.to_owned() };
         let listed: Vec<Recorded<T>> = self.execute(&command).await?;
         Ok(listed.into_iter().map(|found| (found.version, found.record)).collect())
@@ -373,11 +351,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn get<T: DeserializeOwned>(
-        &self,
-        kind: &str,
-        id: &str,
-    ) -> Result<(u64, T), ClientError> {
+    pub async fn get<T: DeserializeOwned>(&self, kind: &str, id: &str) -> Result<(u64, T)> {
         let command = Command::Get { kind: kind.to_owned(), id: id.to_owned() };
         let found: Recorded<T> = self.execute(&command).await?;
         Ok((found.version, found.record))

@@ -19,7 +19,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::error::{ClientError, is_no_majority, is_retryable, most_telling};
+use crate::error::{ClientError, Result, is_no_majority, is_retryable, most_telling};
 
 /// If there is no answer after this time, the next coordinator is asked, too. Most answers take
 /// less.
@@ -47,7 +47,7 @@ struct Known {
 }
 
 impl Known {
-    fn add(&mut self, addresses: &[Address]) -> Result<(), ClientError> {
+    fn add(&mut self, addresses: &[Address]) -> Result<()> {
         for address in addresses {
             if self.links.iter().all(|(known, _)| known != address) {
                 self.links.push((address.clone(), Link::new(address, &self.tls)?));
@@ -69,11 +69,7 @@ pub(crate) struct Coordinators {
 
 impl Coordinators {
     /// Does not connect yet.
-    pub(crate) fn new(
-        addresses: &[Address],
-        tls: &TlsSection,
-        token: &Secret,
-    ) -> Result<Self, ClientError> {
+    pub(crate) fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
         if addresses.is_empty() {
             return Err(ClientError::NoAddress);
         }
@@ -93,7 +89,7 @@ impl Coordinators {
     }
 
     /// Asks a coordinator for the members. From then on they are asked, too.
-    pub(crate) async fn learn(&self) -> Result<(), ClientError> {
+    pub(crate) async fn learn(&self) -> Result<()> {
         let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
         let reply = self.call_once(pb::StatusRequest::default(), ask, STATUS_WAIT).await?;
         let present: Vec<Address> =
@@ -127,7 +123,7 @@ impl Coordinators {
 
     /// The first answer. Coordinators that fail are asked again for a while, as there may be an
     /// election.
-    pub(crate) async fn call<Q, A, F, Fut>(&self, request: Q, ask: F) -> Result<A, ClientError>
+    pub(crate) async fn call<Q, A, F, Fut>(&self, request: Q, ask: F) -> Result<A>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
@@ -142,7 +138,7 @@ impl Coordinators {
         request: Q,
         ask: F,
         wait: Duration,
-    ) -> Result<A, ClientError>
+    ) -> Result<A>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
@@ -159,7 +155,7 @@ impl Coordinators {
         ask: F,
         wait: Duration,
         retries: bool,
-    ) -> Result<A, ClientError>
+    ) -> Result<A>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
@@ -229,7 +225,7 @@ impl Coordinators {
         request: Q,
         ask: F,
         wait: Duration,
-    ) -> Result<Vec<A>, ClientError>
+    ) -> Result<Vec<A>>
     where
         Q: Clone,
         F: Fn(Rpc<Channel>, Request<Q>) -> Fut,

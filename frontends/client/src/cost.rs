@@ -7,14 +7,14 @@ use api::records::WorkerView;
 use api::spending::{Report, Request};
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::Result;
 
 impl ClusterClient {
     /// What the caller's projects have spent, their budgets, and what is idle.
     ///
     /// # Errors
     /// `Invalid` for a wrong day or group.
-    pub async fn cost(&self, request: Request) -> Result<Report, ClientError> {
+    pub async fn cost(&self, request: Request) -> Result<Report> {
         self.execute(&Command::Cost { request }).await
     }
 
@@ -22,7 +22,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Invalid` for wrong rules.
-    pub async fn cleanup(&self, rules: Rules) -> Result<Vec<Item>, ClientError> {
+    pub async fn cleanup(&self, rules: Rules) -> Result<Vec<Item>> {
         self.execute(&Command::Cleanup { rules }).await
     }
 
@@ -30,7 +30,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// `Conflict` if it has one.
-    pub async fn drain_if_idle(&self, worker: &Name) -> Result<WorkerView, ClientError> {
+    pub async fn drain_if_idle(&self, worker: &Name) -> Result<WorkerView> {
         self.execute(&Command::Drain { worker: worker.clone(), deadline: None, if_idle: true })
             .await
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// A record in a list.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Entry {
     ///
     /// # Errors
     /// `Protocol` if this release does not know its kind, or cannot read it.
-    pub fn new(kind: String, json: Box<RawValue>) -> Result<Self, ClientError> {
+    pub fn new(kind: String, json: Box<RawValue>) -> Result<Self> {
         let unknown = || ClientError::Protocol(format!("unknown kind `{kind}`"));
         let listed = kinds::named(&kind).ok_or_else(unknown)?.listed(json.get().as_bytes());
         let (envelope, row) = listed.map_err(|error| ClientError::Protocol(error.to_string()))?;
@@ -68,10 +68,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn entries(
-        &self,
-        query: &Query,
-    ) -> Result<(Vec<Entry>, Option<String>), ClientError> {
+    pub async fn entries(&self, query: &Query) -> Result<(Vec<Entry>, Option<String>)> {
         let Page { records, cursor, .. } = self.query(query).await?;
         let entries = records.into_iter().map(|one| Entry::new(one.kind, one.record));
         Ok((entries.collect::<Result<_, _>>()?, cursor))

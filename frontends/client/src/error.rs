@@ -54,6 +54,23 @@ pub enum ClientError {
     Protocol(String),
 }
 
+pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
+
+/// For requests whose record may be absent.
+pub trait Optional<T> {
+    /// Turns [`ClientError::NotFound`] into `None`.
+    fn optional(self) -> Result<Option<T>>;
+}
+
+impl<T> Optional<T> for Result<T> {
+    fn optional(self) -> Result<Option<T>> {
+        match self {
+            Err(ClientError::NotFound(_)) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+}
+
 impl ClientError {
     /// The class of the exit code.
     pub fn exit_class(&self) -> ExitClass {

@@ -9,16 +9,12 @@ use coordinator_core::kinds::feature_group::{
 use serde::de::DeserializeOwned;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// Makes all changes or none. They are durable when this returns, and every read sees them.
-    pub async fn write_features(
-        &self,
-        group: &str,
-        mut writes: Writes,
-    ) -> Result<Written, ClientError> {
+    pub async fn write_features(&self, group: &str, mut writes: Writes) -> Result<Written> {
         if writes.key.is_none() {
             writes.key = Some(random_hex::<16>()?);
         }
@@ -31,7 +27,7 @@ impl ClusterClient {
         group: &str,
         ids: Vec<String>,
         features: Vec<String>,
-    ) -> Result<Vec<Option<Found>>, ClientError> {
+    ) -> Result<Vec<Option<Found>>> {
         self.ask_features(group, &Request::Read { ids, features }).await
     }
 
@@ -42,12 +38,12 @@ impl ClusterClient {
         cursor: Option<String>,
         limit: usize,
         with_deleted: bool,
-    ) -> Result<Ids, ClientError> {
+    ) -> Result<Ids> {
         self.ask_features(group, &Request::List { cursor, limit, with_deleted }).await
     }
 
     /// Returns when all writes that were acknowledged before are in the files of the offline store.
-    pub async fn flush_features(&self, group: &str) -> Result<(), ClientError> {
+    pub async fn flush_features(&self, group: &str) -> Result<()> {
         let mut through = None;
         loop {
             let flushed: Flushed = self.ask_features(group, &Request::Flush { through }).await?;
@@ -59,15 +55,11 @@ impl ClusterClient {
     }
 
     /// What is not in these files yet.
-    pub async fn feature_backlog(&self, group: &str) -> Result<Backlog, ClientError> {
+    pub async fn feature_backlog(&self, group: &str) -> Result<Backlog> {
         self.ask_features(group, &Request::Backlog).await
     }
 
-    async fn ask_features<T: DeserializeOwned>(
-        &self,
-        group: &str,
-        request: &Request,
-    ) -> Result<T, ClientError> {
+    async fn ask_features<T: DeserializeOwned>(&self, group: &str, request: &Request) -> Result<T> {
         let json = serde_json::to_vec(request).map_err(|e| ClientError::Invalid(e.to_string()))?;
         if json.len() > WRITES_BYTES_MAX {
             return Err(ClientError::Invalid(format!(

@@ -7,16 +7,13 @@ use api::protocol::connect::endpoint;
 use api::protocol::invitation::{Invitation, WorkerSettings};
 use tonic::Status;
 
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// Asks the coordinators for what a worker needs, one after another. `tls`: files with the invitation's certificates.
 ///
 /// # Errors
 /// `Denied` if the invitation has expired, and `Unreachable` if no coordinator answers.
-pub async fn join(
-    invitation: &Invitation,
-    tls: &TlsSection,
-) -> Result<WorkerSettings, ClientError> {
+pub async fn join(invitation: &Invitation, tls: &TlsSection) -> Result<WorkerSettings> {
     let mut last = ClientError::NoAddress;
     for address in &invitation.coordinators {
         let endpoint = endpoint(address, tls)?;

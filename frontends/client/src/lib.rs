@@ -27,7 +27,7 @@ mod team;
 pub use client::ClusterClient;
 pub use coordinator_core::kinds::experiment::Experiment;
 pub use entry::Entry;
-pub use error::ClientError;
+pub use error::{ClientError, Optional};
 pub use join::join;
 pub use status::{ClusterStatus, CoordinatorState, CoordinatorView};
 pub use stream::{ChangeStream, EventStream, LineStream};

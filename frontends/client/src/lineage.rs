@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::client::ClusterClient;
 use crate::entry::Entry;
-use crate::error::ClientError;
+use crate::error::{Optional, Result};
 
 /// A walk ends when it has found so many nodes.
 pub const VERTICES_MAX: usize = 300;
@@ -163,7 +163,7 @@ impl Walk<'_> {
         field: &str,
         needle: &str,
         query: &Query,
-    ) -> Result<(Vec<Linked>, bool), ClientError> {
+    ) -> Result<(Vec<Linked>, bool)> {
         let mut query = query.clone();
         query.kinds = KINDS.iter().map(|kind| kind.name().to_owned()).collect();
         query.filter.push(Condition::new(field, Operator::Contains, needle));
@@ -171,17 +171,15 @@ impl Walk<'_> {
         Ok((entries.into_iter().map(Linked::of).collect(), more.is_some()))
     }
 
-    async fn record(&self, node: &Node) -> Result<Option<Linked>, ClientError> {
+    async fn record(&self, node: &Node) -> Result<Option<Linked>> {
         let Node::Record(Reference { kind, id }) = node else { return Ok(None) };
         let (kinds, name) = match kind == KIND_RUN {
             true => (RUN_KINDS.to_vec(), format!("@{id}")),
             false => (vec![kind.as_str()], id.clone()),
         };
         for kind in kinds {
-            match self.client.get(kind, &name).await {
-                Ok((_, json)) => return Ok(Some(Linked::of(Entry::new(kind.to_owned(), json)?))),
-                Err(ClientError::NotFound(_)) => {}
-                Err(error) => return Err(error),
+            if let Some((_, json)) = self.client.get(kind, &name).await.optional()? {
+                return Ok(Some(Linked::of(Entry::new(kind.to_owned(), json)?)));
             }
         }
         Ok(None)
@@ -193,7 +191,7 @@ impl Walk<'_> {
         node: &Node,
         direction: Direction,
         time: Option<u64>,
-    ) -> Result<Vec<(Linked, Vec<Link>)>, ClientError> {
+    ) -> Result<Vec<(Linked, Vec<Link>)>> {
         let (is_data, is_up) = (matches!(node, Node::Data(_)), direction == Direction::Up);
         let time = time.filter(|_| is_data);
         let mut query = Query { descending: true, limit: Some(NEIGHBOURS_MAX), ..Query::default() };
@@ -257,12 +255,7 @@ impl Walk<'_> {
         has_room
     }
 
-    async fn follow(
-        &mut self,
-        start: &Node,
-        direction: Direction,
-        depth: u32,
-    ) -> Result<(), ClientError> {
+    async fn follow(&mut self, start: &Node, direction: Direction, depth: u32) -> Result<()> {
         let mut queue = VecDeque::from([(start.clone(), self.record(start).await?, None, 0)]);
         let mut seen = BTreeSet::from([(start.clone(), None)]);
         while let Some((node, own, time, distance)) = queue.pop_front() {
@@ -319,7 +312,7 @@ impl ClusterClient {
         start: &Node,
         directions: &[Direction],
         depth: u32,
-    ) -> Result<Lineage, ClientError> {
+    ) -> Result<Lineage> {
         let mut walk = Walk { client: self, found: Lineage::default() };
         let own = walk.record(start).await?.map(|own| own.vertex);
         walk.add(&own.unwrap_or_else(|| Vertex::bare(start.clone(), 0)));
@@ -344,7 +337,7 @@ impl ClusterClient {
     }
 
     /// The data or the image with this [`Node::hash`], if a record names it.
-    pub async fn node_of_hash(&self, hash: &str) -> Result<Option<Vertex>, ClientError> {
+    pub async fn node_of_hash(&self, hash: &str) -> Result<Option<Vertex>> {
         let walk = Walk { client: self, found: Lineage::default() };
         let oldest = Query { limit: Some(1), ..Query::default() };
         for field in [OUTPUTS, INPUTS] {
@@ -359,7 +352,7 @@ impl ClusterClient {
     }
 
     /// The newest `count` records with inputs and with outputs, and the nodes that they name.
-    pub async fn newest_nodes(&self, count: u32) -> Result<Vec<Vertex>, ClientError> {
+    pub async fn newest_nodes(&self, count: u32) -> Result<Vec<Vertex>> {
         let walk = Walk { client: self, found: Lineage::default() };
         let newest = Query { descending: true, limit: Some(count), ..Query::default() };
         let mut all = BTreeMap::new();

@@ -9,7 +9,7 @@ use api::{NodeId, pb};
 use tokio::time::{Instant, sleep};
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// How often a client that follows the members asks for them.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ impl ClusterClient {
         add: Option<&Member>,
         remove: Option<NodeId>,
         mut tell: impl FnMut(&str),
-    ) -> Result<(), ClientError> {
+    ) -> Result<()> {
         let add = add.map(|new| pb::Member {
             node: new.node.0,
             address: new.address.to_string(),
@@ -77,7 +77,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn backup(&self) -> Result<pb::BackupReply, ClientError> {
+    pub async fn backup(&self) -> Result<pb::BackupReply> {
         let ask = async |mut rpc: Rpc<_>, request| rpc.backup(request).await;
         self.coordinators.call(pb::BackupRequest {}, ask).await
     }

@@ -5,7 +5,7 @@ use api::pb::cluster_client::ClusterClient as Rpc;
 use history::curves::{Part, Run, Selection, Unpacker};
 
 use crate::client::ClusterClient;
-use crate::error::{ClientError, is_retryable};
+use crate::error::{ClientError, Result, is_retryable};
 
 /// How often an answer is asked for that breaks off.
 const ATTEMPTS_MAX: u32 = 3;
@@ -13,7 +13,7 @@ const ATTEMPTS_MAX: u32 = 3;
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// The selected runs with their curves, in the order of the selection.
-    pub async fn metrics(&self, selection: &Selection) -> Result<Vec<Run>, ClientError> {
+    pub async fn metrics(&self, selection: &Selection) -> Result<Vec<Run>> {
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -31,7 +31,7 @@ impl ClusterClient {
         &self,
         selection: &Selection,
         mut each: impl FnMut(Part),
-    ) -> Result<(), ClientError> {
+    ) -> Result<()> {
         let json =
             serde_json::to_vec(selection).map_err(|e| ClientError::Invalid(e.to_string()))?;
         let ask = async |mut rpc: Rpc<_>, request| rpc.metrics(request).await;

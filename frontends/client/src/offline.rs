@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use store::{Buckets, Store, StoreError, Tree, save_source};
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 const MODULE: &str = "features";
 const TASK: &str = "task.json";
@@ -143,12 +143,12 @@ pub async fn summary_of(store: &Store, saved: &Tree) -> Result<Option<Summary>, 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// A feature group by its title or its name.
-    pub async fn feature_group(&self, group: &str) -> Result<FeatureGroupRecord, ClientError> {
+    pub async fn feature_group(&self, group: &str) -> Result<FeatureGroupRecord> {
         self.record::<FeatureGroup>(name_of(group).as_str()).await
     }
 
     /// All feature groups, the oldest first.
-    pub async fn feature_groups(&self) -> Result<Vec<FeatureGroupRecord>, ClientError> {
+    pub async fn feature_groups(&self) -> Result<Vec<FeatureGroupRecord>> {
         let query = Query { kinds: vec![FeatureGroup::NAME.to_owned()], ..Query::default() };
         Ok(self.query_all(query).await?.into_iter().map(|found| found.record).collect())
     }

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::client::ClusterClient;
 use crate::coordinators::Coordinators;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// Largest size of one call. A request ends when it has reached this size, so it has less than twice as much.
 const BYTES_MAX: usize = 3 << 19;
@@ -31,14 +31,14 @@ pub(crate) type Outbox = HashMap<Arc<Caller>, VecDeque<Call>>;
 pub(crate) struct Call {
     points: pb::RunPoints,
     bytes: usize,
-    reply: oneshot::Sender<Result<(), ClientError>>,
+    reply: oneshot::Sender<Result<()>>,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// Adds points to the run with this id, all or none. They are durable when this returns, and every read sees them.
     /// A point that the run has already changes nothing. `Conflict` if the run is discarded.
-    pub async fn log_points(&self, run: &str, points: Vec<LoggedPoint>) -> Result<(), ClientError> {
+    pub async fn log_points(&self, run: &str, points: Vec<LoggedPoint>) -> Result<()> {
         let names: usize = points.iter().map(|point| point.metric.len()).sum();
         let bytes = run.len() + names + (points.len() + 1) * OVERHEAD_BYTES;
         if bytes > BYTES_MAX {
@@ -65,11 +65,7 @@ impl ClusterClient {
 
     /// All points that were logged for a metric of the run with this id, sorted by step, time and value. If there are
     /// none, those that the worker has captured of the first rank.
-    pub async fn logged_points(
-        &self,
-        run: &str,
-        metric: &str,
-    ) -> Result<Vec<Measured>, ClientError> {
+    pub async fn logged_points(&self, run: &str, metric: &str) -> Result<Vec<Measured>> {
         let selection = Selection {
             runs: vec![format!("@{run}")],
             metrics: vec![metric.to_owned()],

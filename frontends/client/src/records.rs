@@ -12,13 +12,13 @@ use serde::de::DeserializeOwned;
 use tokio_stream::StreamExt;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 use crate::stream::{ChangeStream, follow_changes};
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// One record by its name or id.
-    pub async fn record<K: Kind>(&self, name: &str) -> Result<RecordOf<K>, ClientError> {
+    pub async fn record<K: Kind>(&self, name: &str) -> Result<RecordOf<K>> {
         Ok(self.get(K::NAME, name).await?.1)
     }
 
@@ -29,14 +29,14 @@ impl ClusterClient {
         spec: &K::Spec,
         tags: BTreeMap<String, String>,
         expected: Expected,
-    ) -> Result<RecordOf<K>, ClientError> {
+    ) -> Result<RecordOf<K>> {
         let spec = serde_json::to_value(spec).map_err(|e| ClientError::Invalid(e.to_string()))?;
         let apply = Apply { tags, expected, ..Apply::new(K::NAME, name, spec) };
         self.applied::<K>(apply).await
     }
 
     /// The same with a whole request.
-    pub async fn applied<K: Kind>(&self, apply: Apply) -> Result<RecordOf<K>, ClientError> {
+    pub async fn applied<K: Kind>(&self, apply: Apply) -> Result<RecordOf<K>> {
         self.change(&Command::Apply(apply)).await
     }
 
@@ -66,7 +66,7 @@ impl ClusterClient {
     }
 
     /// All trials of a search, by their numbers.
-    pub async fn trials(&self, search: &RecordOf<Tuning>) -> Result<Vec<Trial>, ClientError> {
+    pub async fn trials(&self, search: &RecordOf<Tuning>) -> Result<Vec<Trial>> {
         let mut pages = Vec::new();
         for id in tuning::page_ids(search) {
             pages.push(self.record::<tuning::Page>(&id).await?);
@@ -81,13 +81,13 @@ impl ClusterClient {
         name: &str,
         set: BTreeMap<String, String>,
         remove: Vec<String>,
-    ) -> Result<AnyRecord, ClientError> {
+    ) -> Result<AnyRecord> {
         self.change(&Command::Tag { kind: kind.to_owned(), name: name.to_owned(), set, remove })
             .await
     }
 
     /// One page of a list.
-    pub async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<Page<T>, ClientError> {
+    pub async fn query<T: DeserializeOwned>(&self, query: &Query) -> Result<Page<T>> {
         self.execute(&Command::Query(query.clone())).await
     }
 
@@ -96,7 +96,7 @@ impl ClusterClient {
     pub async fn changes<T: DeserializeOwned + Send + 'static>(
         &self,
         watch: Watch,
-    ) -> Result<ChangeStream<T>, ClientError> {
+    ) -> Result<ChangeStream<T>> {
         follow_changes(self.coordinators.clone(), watch).await
     }
 
@@ -106,7 +106,7 @@ impl ClusterClient {
         kind: &str,
         id: &str,
         mut is_wanted: impl FnMut(&T) -> bool,
-    ) -> Result<Option<T>, ClientError> {
+    ) -> Result<Option<T>> {
         let watch = Watch { kinds: vec![kind.to_owned()], id: Some(id.to_owned()), after: 0 };
         let mut stream = self.changes(watch).await?;
         while let Some(changes) = stream.next().await {
@@ -120,10 +120,7 @@ impl ClusterClient {
     }
 
     /// All pages of a list.
-    pub async fn query_all<T: DeserializeOwned>(
-        &self,
-        mut query: Query,
-    ) -> Result<Vec<Listed<T>>, ClientError> {
+    pub async fn query_all<T: DeserializeOwned>(&self, mut query: Query) -> Result<Vec<Listed<T>>> {
         let mut all = Vec::new();
         loop {
             let page = self.query(&query).await?;

@@ -11,33 +11,30 @@ use coordinator_core::kinds::model_group::{self, ModelGroup, ModelGroupSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Optional, Result};
 
 type Group = RecordOf<ModelGroup>;
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// All groups, the oldest first.
-    pub async fn groups(&self) -> Result<Vec<Group>, ClientError> {
+    pub async fn groups(&self) -> Result<Vec<Group>> {
         self.groups_with(Vec::new()).await
     }
 
     /// The group with this title.
-    pub async fn group(&self, title: &str) -> Result<Option<Group>, ClientError> {
+    pub async fn group(&self, title: &str) -> Result<Option<Group>> {
         let found = self.groups_with(vec![Condition::new("title", Operator::Equal, title)]).await?;
         // A filter compares titles such as `1` and `01` as numbers.
         Ok(found.into_iter().find(|group| group.spec.title == title))
     }
 
     /// The group of the versions with this name.
-    pub async fn group_of(&self, name: &Name) -> Result<Option<Group>, ClientError> {
-        match self.record::<ModelGroup>(name.as_str()).await {
-            Err(ClientError::NotFound(_)) => Ok(None),
-            found => found.map(Some),
-        }
+    pub async fn group_of(&self, name: &Name) -> Result<Option<Group>> {
+        self.record::<ModelGroup>(name.as_str()).await.optional()
     }
 
-    async fn groups_with(&self, filter: Vec<Condition>) -> Result<Vec<Group>, ClientError> {
+    async fn groups_with(&self, filter: Vec<Condition>) -> Result<Vec<Group>> {
         let query = Query { kinds: vec![ModelGroup::NAME.into()], filter, ..Query::default() };
         Ok(self.query_all(query).await?.into_iter().map(|found| found.record).collect())
     }
@@ -47,7 +44,7 @@ impl ClusterClient {
         &self,
         spec: ModelGroupSpec,
         tags: BTreeMap<String, String>,
-    ) -> Result<Group, ClientError> {
+    ) -> Result<Group> {
         let first = model_group::name_for(&spec.title);
         // Only a title that is a name takes over the models that have it.
         let is_name = first.as_str().eq_ignore_ascii_case(&spec.title);
@@ -62,7 +59,7 @@ impl ClusterClient {
     }
 
     /// Deletes a group with all its versions, unless an endpoint serves one.
-    pub async fn delete_group(&self, name: &Name) -> Result<(), ClientError> {
+    pub async fn delete_group(&self, name: &Name) -> Result<()> {
         let mut versions = self.models(Some(name)).await?;
         versions.retain(model::is_in_registry);
         // The leader refuses these, and then nothing is deleted.
@@ -74,7 +71,7 @@ impl ClusterClient {
     }
 
     /// Changes the version that `NAME`, `NAME:VERSION` or `NAME@ALIAS` means.
-    pub async fn edit_model(&self, text: &str, edit: Edit) -> Result<RecordOf<Model>, ClientError> {
+    pub async fn edit_model(&self, text: &str, edit: Edit) -> Result<RecordOf<Model>> {
         let name = model::name_in(text).map_err(|e| ClientError::Invalid(e.to_string()))?;
         self.applied::<Model>(edit.of(name, text)).await
     }

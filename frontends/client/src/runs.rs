@@ -13,15 +13,15 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// The records of a page, and the cursor of the next one.
-type Paged<T> = Result<(Vec<T>, Option<String>), ClientError>;
+type Paged<T> = Result<(Vec<T>, Option<String>)>;
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// The run with this name or id, or else the only one with this title. `@ID` is only an id.
-    pub async fn run(&self, name: &str) -> Result<Run, ClientError> {
+    pub async fn run(&self, name: &str) -> Result<Run> {
         let command = Command::Get { kind: KIND_ANY_RUN.to_owned(), id: name.to_owned() };
         let missing = match self.execute(&command).await {
             Err(missing @ ClientError::NotFound(_)) if !name.starts_with('@') => missing,
@@ -54,12 +54,12 @@ impl ClusterClient {
     }
 
     /// The sorted names of the fields of the records on a page. Without a limit: of all records of the kinds.
-    pub async fn fields(&self, query: &Query) -> Result<Vec<String>, ClientError> {
+    pub async fn fields(&self, query: &Query) -> Result<Vec<String>> {
         self.execute(&Command::Query(of_runs(query, Wanted::Names))).await
     }
 
     /// Creates or changes a run. A new one without an id gets one.
-    pub async fn log(&self, mut log: Log) -> Result<Run, ClientError> {
+    pub async fn log(&self, mut log: Log) -> Result<Run> {
         if log.creates && log.run.is_empty() {
             log.run = random_hex::<16>()?;
         }
@@ -67,7 +67,7 @@ impl ClusterClient {
     }
 
     /// All experiments, also the discarded ones, the newest first.
-    pub async fn experiments(&self) -> Result<Vec<Experiment>, ClientError> {
+    pub async fn experiments(&self) -> Result<Vec<Experiment>> {
         let query =
             Query { kinds: vec![KIND_EXPERIMENT.into()], descending: true, ..Query::default() };
         let all = self.query_all::<RecordOf<Experiments>>(query).await?;
@@ -82,7 +82,7 @@ impl ClusterClient {
     }
 
     /// The experiment with this id.
-    pub async fn experiment(&self, id: &str) -> Result<Experiment, ClientError> {
+    pub async fn experiment(&self, id: &str) -> Result<Experiment> {
         match self.record::<Experiments>(id).await? {
             found if found.id == id => Ok(found.into()),
             _ => Err(no_experiment("has the id", id)),
@@ -90,7 +90,7 @@ impl ClusterClient {
     }
 
     /// The experiment with this title.
-    pub async fn experiment_named(&self, title: &str) -> Result<Experiment, ClientError> {
+    pub async fn experiment_named(&self, title: &str) -> Result<Experiment> {
         let found = self.record::<Experiments>(title).await?;
         if found.spec.title == title {
             return Ok(found.into());
@@ -102,7 +102,7 @@ impl ClusterClient {
     }
 
     /// Creates or changes an experiment.
-    pub async fn edit_experiment(&self, edit: ExperimentEdit) -> Result<Experiment, ClientError> {
+    pub async fn edit_experiment(&self, edit: ExperimentEdit) -> Result<Experiment> {
         Ok(self.change::<RecordOf<Experiments>>(&Command::Experiment(edit)).await?.into())
     }
 }
@@ -115,7 +115,7 @@ fn of_runs(query: &Query, wanted: Wanted) -> Query {
     query
 }
 
-fn read(found: Listed<Box<RawValue>>) -> Result<Run, ClientError> {
+fn read(found: Listed<Box<RawValue>>) -> Result<Run> {
     let run = Run::read(&found.kind, found.record.get().as_bytes());
     let mut run = run.map_err(|error| ClientError::Protocol(error.to_string()))?;
     run.tracking.is_discarded |= found.is_discarded;

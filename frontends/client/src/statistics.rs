@@ -16,7 +16,7 @@ use history::curves::{Curve, Detail, Run, Selection, matches};
 pub use self::periods::{Period, Periods};
 pub use self::shadow::{Latency, ShadowReport};
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Optional, Result};
 
 /// The metrics of an instance. Each is the sum of the metrics of a process that fit a pattern.
 const USAGE: [(&str, &str); 4] = [
@@ -32,7 +32,7 @@ type Reports<'a> = BTreeMap<(u32, u32, u64), BTreeMap<&'a str, f64>>;
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// Adds the samples of a metric. One that does not exist has none, as at AWS.
-    pub async fn read_metric(&self, metric: &Metric, to: &mut Periods) -> Result<(), ClientError> {
+    pub async fn read_metric(&self, metric: &Metric, to: &mut Periods) -> Result<()> {
         metric.check().map_err(ClientError::Invalid)?;
         let (name, owner) = (metric.name.as_str(), metric.owner());
         to.unit = unit(metric).to_owned();
@@ -66,21 +66,21 @@ impl ClusterClient {
     }
 
     /// The periods that an alarm judges, the oldest first.
-    pub async fn datapoints(&self, of: &Reading) -> Result<Vec<Option<Datapoint>>, ClientError> {
+    pub async fn datapoints(&self, of: &Reading) -> Result<Vec<Option<Datapoint>>> {
         let mut periods = Periods::ending(of.end_ms, of.period_seconds, of.periods);
         self.read_metric(&of.metric, &mut periods).await?;
         Ok(periods.datapoints(of.statistic).into_iter().map(|(_, point)| point).collect())
     }
 
     /// The names of the curves of a run, if there is such a run.
-    pub async fn curve_names(&self, job: &str) -> Result<Vec<String>, ClientError> {
+    pub async fn curve_names(&self, job: &str) -> Result<Vec<String>> {
         // No metric has an empty name, so no points are read.
         let selection = Selection { metrics: vec![String::new()], ..Selection::default() };
         Ok(self.job_run(job, selection).await?.names)
     }
 
     /// The curves of a run. One that a request of SageMaker has created comes before later ones of its name.
-    async fn job_run(&self, name: &str, selection: Selection) -> Result<Run, ClientError> {
+    async fn job_run(&self, name: &str, selection: Selection) -> Result<Run> {
         let filter = vec![
             Condition::new("name", Operator::Equal, name.to_lowercase()),
             Condition::new("request", Operator::In, vec!["training", "processing"]),
@@ -107,11 +107,8 @@ impl ClusterClient {
         Ok(Run::default())
     }
 
-    async fn curves(&self, selection: &Selection) -> Result<Vec<Run>, ClientError> {
-        match self.metrics(selection).await {
-            Err(ClientError::NotFound(_)) => Ok(Vec::new()),
-            runs => runs,
-        }
+    async fn curves(&self, selection: &Selection) -> Result<Vec<Run>> {
+        Ok(self.metrics(selection).await.optional()?.unwrap_or_default())
     }
 }
 

@@ -17,14 +17,14 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::coordinators::Coordinators;
-use crate::error::{ClientError, is_retryable};
+use crate::error::{ClientError, Result, is_retryable};
 
 /// A job's log lines.
-pub type LineStream = ReceiverStream<Result<pb::LogLine, ClientError>>;
+pub type LineStream = ReceiverStream<Result<pb::LogLine>>;
 /// A job's events.
-pub type EventStream = ReceiverStream<Result<JobEvent, ClientError>>;
+pub type EventStream = ReceiverStream<Result<JobEvent>>;
 /// The changes of records.
-pub type ChangeStream<T> = ReceiverStream<Result<Changes<T>, ClientError>>;
+pub type ChangeStream<T> = ReceiverStream<Result<Changes<T>>>;
 
 /// Items read ahead of the caller.
 const AHEAD_MAX: usize = 64;
@@ -42,7 +42,7 @@ pub(crate) async fn follow_lines(
     coordinators: Coordinators,
     request: pb::LogsRequest,
     tells_starts: bool,
-) -> Result<LineStream, ClientError> {
+) -> Result<LineStream> {
     // The number of the next line of each generation and rank.
     let mut next = HashMap::new();
     let is_new = move |line: &pb::LogLine, again: &mut pb::LogsRequest, _| {
@@ -63,7 +63,7 @@ pub(crate) async fn follow_lines(
 pub(crate) async fn follow_events(
     coordinators: Coordinators,
     request: pb::WatchRequest,
-) -> Result<EventStream, ClientError> {
+) -> Result<EventStream> {
     // Events have no number, so they are compared by their hashes. Only a new connection repeats
     // events; equal ones on the same connection have both happened.
     let (hasher, mut hashes) = (RandomState::new(), VecDeque::new());
@@ -87,7 +87,7 @@ pub(crate) async fn follow_events(
 pub(crate) async fn follow_changes<T: DeserializeOwned + Send + 'static>(
     coordinators: Coordinators,
     Watch { kinds, id, after }: Watch,
-) -> Result<ChangeStream<T>, ClientError> {
+) -> Result<ChangeStream<T>> {
     let is_new = |reply: &pb::ChangesReply, request: &mut pb::ChangesRequest, _| {
         request.after = reply.version;
         true
@@ -110,8 +110,8 @@ async fn follow<Q, W, T, F, Fut>(
     mut request: Q,
     open: F,
     mut is_new: impl FnMut(&W, &mut Q, bool) -> bool + Send + 'static,
-    convert: fn(W) -> Result<T, ClientError>,
-) -> Result<ReceiverStream<Result<T, ClientError>>, ClientError>
+    convert: fn(W) -> Result<T>,
+) -> Result<ReceiverStream<Result<T>>>
 where
     Q: Clone + Send + Sync + 'static,
     W: Send + 'static,

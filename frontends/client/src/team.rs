@@ -10,7 +10,7 @@ use coordinator_core::rights::Rights;
 use serde::Deserialize;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::Result;
 
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
@@ -41,12 +41,12 @@ impl ClusterClient {
     }
 
     /// What it may do.
-    pub async fn whoami(&self) -> Result<Rights, ClientError> {
+    pub async fn whoami(&self) -> Result<Rights> {
         self.execute(&Command::Whoami).await
     }
 
     /// The project of its new records.
-    pub async fn project(&self) -> Result<String, ClientError> {
+    pub async fn project(&self) -> Result<String> {
         match self.caller() {
             Caller { proof: Proof::Token | Proof::Named | Proof::Leader, project, .. } => {
                 Ok(project_name(project).to_owned())
@@ -56,11 +56,7 @@ impl ClusterClient {
     }
 
     /// Creates a key. Its text cannot be read again.
-    pub async fn create_key(
-        &self,
-        label: Name,
-        spec: &KeySpec,
-    ) -> Result<(RecordOf<Key>, Secret), ClientError> {
+    pub async fn create_key(&self, label: Name, spec: &KeySpec) -> Result<(RecordOf<Key>, Secret)> {
         #[derive(Deserialize)]
         struct Created {
             record: RecordOf<Key>,
@@ -72,7 +68,7 @@ impl ClusterClient {
     }
 
     /// Has a secret of a command or a webhook encrypted.
-    pub async fn seal(&self, name: &str, value: &Secret) -> Result<String, ClientError> {
+    pub async fn seal(&self, name: &str, value: &Secret) -> Result<String> {
         self.execute(&Command::Seal { name: name.to_owned(), value: value.clone() }).await
     }
 }

@@ -18,7 +18,7 @@ use axum::extract::{Path, Request};
 use axum::http::header;
 use axum::{Extension, Json, Router};
 use client::statistics::Periods;
-use client::{ClientError, Entry};
+use client::{ClientError, Entry, Optional};
 use coordinator_core::kinds::alarm::Statistic::{Percentile, Sum};
 use coordinator_core::kinds::alarm::{Metric, Statistic};
 use coordinator_core::kinds::endpoint::EndpointRecord;
@@ -63,10 +63,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     let mut rows = Vec::new();
     for variant in status.all_variants() {
         let spec = &variant.spec;
-        let replicas = match visit.client.replicas(&variant.workload).await {
-            Err(ClientError::NotFound(_)) => None,
-            found => Some(found?),
-        };
+        let replicas = visit.client.replicas(&variant.workload).await.optional()?;
         let serves = |rank| {
             replicas
                 .iter()

@@ -6,7 +6,7 @@ use api::tracking::Measured;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use client::ClientError;
+use client::Optional;
 
 use crate::auth::Caller;
 use crate::entities::{Each, Paged, Point};
@@ -32,10 +32,7 @@ fn sort_by_time(points: &mut [Measured]) {
 
 /// Sorted by step, time and value. An unknown run has none.
 async fn points(caller: &Caller, id: &str, key: &str) -> Result<Vec<Measured>> {
-    match caller.client.logged_points(id, key).await {
-        Err(ClientError::NotFound(_)) => Ok(Vec::new()),
-        points => Ok(points?),
-    }
+    Ok(caller.client.logged_points(id, key).await.optional()?.unwrap_or_default())
 }
 
 async fn history(caller: Caller, fields: Fields) -> Result<Response> {

@@ -6,7 +6,7 @@ use api::tracking::ExperimentEdit;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use client::{ClientError, ClusterClient, Experiment};
+use client::{ClientError, ClusterClient, Experiment, Optional};
 use serde::Serialize;
 use serde_json::json;
 
@@ -59,10 +59,7 @@ pub(crate) async fn find(client: &ClusterClient, id: &str) -> Result<Experiment>
             "Invalid experiment ID '{id}'. Experiment ID must be a valid integer."
         )));
     };
-    match client.experiment(&number.to_string()).await {
-        Err(ClientError::NotFound(_)) => Err(absent(id)),
-        found => Ok(found?),
-    }
+    client.experiment(&number.to_string()).await.optional()?.ok_or_else(|| absent(id))
 }
 
 /// An experiment that is not deleted.

@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::{delete, get, patch, post};
 use axum::{Json, Router};
-use client::{ClientError, ClusterClient};
+use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::experiment::Experiments;
 use coordinator_core::kinds::logged_model::{LoggedModel, LoggedModelSpec, ModelMetric, Upload};
@@ -53,10 +53,7 @@ fn absent(id: &str) -> Error {
 /// Also finds one that is deleted.
 pub(crate) async fn find(client: &ClusterClient, id: &str) -> Result<Model> {
     id.parse::<Name>().map_err(|_| absent(id))?;
-    match client.record::<LoggedModel>(id).await {
-        Err(ClientError::NotFound(_)) => Err(absent(id)),
-        found => Ok(found?),
-    }
+    client.record::<LoggedModel>(id).await.optional()?.ok_or_else(|| absent(id))
 }
 
 async fn change(
@@ -69,10 +66,7 @@ async fn change(
         edit(&mut model.spec);
         Ok(())
     };
-    match client.update::<LoggedModel, ClientError>(id, edit).await {
-        Err(ClientError::NotFound(_)) => Err(absent(id)),
-        changed => Ok(changed?),
-    }
+    client.update::<LoggedModel, ClientError>(id, edit).await.optional()?.ok_or_else(|| absent(id))
 }
 
 pub(crate) fn artifact_uri(model: &Model) -> String {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 pub(crate) use self::image_classification::{defined, last_value};
 use crate::channels::Channels;
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::images::schema;
 use crate::training::rules;
 use crate::values::{OWN, refuse, tags, text};
@@ -53,7 +53,7 @@ pub(crate) async fn job(
     schema: &AlgorithmSchema,
     name: Name,
     request: &Value,
-) -> Result<JobSpec, ApiError> {
+) -> Result<JobSpec> {
     refuse_missing(schema, request)?;
     let mut spec: JobSpec =
         api::json::convert(&json!({ "name": name, "algorithm": schema.name })).map_err(invalid)?;
@@ -126,7 +126,7 @@ fn invalid(error: impl ToString) -> ApiError {
 }
 
 /// Refuses what would silently be something else.
-fn refuse_missing(schema: &AlgorithmSchema, request: &Value) -> Result<(), ApiError> {
+fn refuse_missing(schema: &AlgorithmSchema, request: &Value) -> Result<()> {
     if has_program(request) {
         let name = &schema.name;
         return Err(invalid(format!(

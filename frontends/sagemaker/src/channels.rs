@@ -9,7 +9,7 @@ use store::{check_selection, off_runtime};
 
 use crate::buckets::{Buckets, path_of};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::text;
 
 /// The `S3DataType` of a file whose lines are the records.
@@ -26,7 +26,7 @@ pub(crate) fn manifest_type(channel: &Value) -> Option<String> {
 }
 
 /// Refuses an augmented manifest whose attributes are not an image and its label.
-pub(crate) fn check_image_attributes(channel: &Value) -> Result<(), ApiError> {
+pub(crate) fn check_image_attributes(channel: &Value) -> Result<()> {
     match attributes(&channel["DataSource"]["S3DataSource"])[..] {
         [image, _] if image.ends_with(REFERENCE_SUFFIX) => Ok(()),
         ref names => Err(ApiError::validation(format!(
@@ -50,12 +50,7 @@ pub(crate) struct Channels {
 
 impl Channels {
     /// `source`: the part of a request with `S3Uri` and `S3DataType`.
-    pub(crate) async fn add(
-        &mut self,
-        api: &Api,
-        name: &str,
-        source: &Value,
-    ) -> Result<(), ApiError> {
+    pub(crate) async fn add(&mut self, api: &Api, name: &str, source: &Value) -> Result<()> {
         let uri = text(source, "S3Uri").to_owned();
         if uri.split('/').any(|part| part == "..") {
             return Err(ApiError::validation(format!("{uri}: `..` is not allowed")));

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::channels::Channels;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::{IN_USE, NOT_FOUND, Resource, without_tags};
 use crate::values::{self, Listing, present, seconds, text};
 use crate::{hosting, jobs};
@@ -70,12 +70,8 @@ struct Options {
     speedup: Option<f64>,
 }
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     match operation {
         "CreateCompilationJob" => {
             JOB.create(api, caller, request, &spec(api, request).await?).await
@@ -94,11 +90,11 @@ pub(crate) async fn answer(
             }
             Ok(api.client.delete(KIND_OPTIMIZATION, &job.id).await.map(|_| json!({}))?)
         }
-        _ => JOB.answer(api, caller, (operation, request), listed, description).await,
+        _ => JOB.answer(call, listed, description).await,
     }
 }
 
-async fn spec(api: &Api, request: &Value) -> Result<OptimizationSpec, ApiError> {
+async fn spec(api: &Api, request: &Value) -> Result<OptimizationSpec> {
     let (input, output) = (&request["InputConfig"], &request["OutputConfig"]);
     let (device, platform) = (text(output, "TargetDevice"), &output["TargetPlatform"]);
     let is_known = device.is_empty() || TARGETS.iter().any(|start| device.starts_with(start));
@@ -160,7 +156,7 @@ async fn spec(api: &Api, request: &Value) -> Result<OptimizationSpec, ApiError> 
     Ok(spec)
 }
 
-fn image(input: &Value) -> Result<String, ApiError> {
+fn image(input: &Value) -> Result<String> {
     let framework = text(input, "Framework");
     let Some((_, name, usual)) = IMAGES.iter().find(|(known, ..)| *known == framework) else {
         let (found, known) = (input["Framework"].to_string(), IMAGES.map(|it| it.0).join(", "));
@@ -179,7 +175,7 @@ fn image(input: &Value) -> Result<String, ApiError> {
 }
 
 /// The shapes in `{"a": [1, 3], "b": [1]}` or `[[1, 3], [1]]`, in their order.
-fn shapes(config: &str, is_needed: bool) -> Result<Vec<Vec<u64>>, ApiError> {
+fn shapes(config: &str, is_needed: bool) -> Result<Vec<Vec<u64>>> {
     let wrong = || {
         ApiError::validation(format!(
             "InputConfig.DataInputConfig is `{config:.80}`, expected shapes such as {{\"input0\": [1, 3, 224, 224]}}"

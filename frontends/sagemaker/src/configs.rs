@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use api::protocol::command::Apply;
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::endpoint::{Endpoint, Variant};
 use coordinator_core::kinds::endpoint_config::{EndpointConfig, EndpointConfigSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::{self, INVALID, Resource, Tagged, without_tags};
 use crate::values::{self, name_of, text};
 use crate::{endpoints, models};
@@ -30,12 +30,7 @@ const CONFIG: Resource<EndpointConfig> = Resource {
 
 type Config = RecordOf<EndpointConfig>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let name = text(request, "EndpointConfigName");
     let summary = |config: &Config| {
         let name = config.spec.request["EndpointConfigName"].as_str();
@@ -47,10 +42,8 @@ pub(crate) async fn answer(
         }
         "DeleteEndpointConfig" => {
             let id = find(api, caller, name).await?.id;
-            match api.client.delete(EndpointConfig::NAME, &id).await {
-                Ok(_) | Err(ClientError::NotFound(_)) => Ok(json!({})),
-                Err(error) => Err(error.into()),
-            }
+            api.client.delete(EndpointConfig::NAME, &id).await.optional()?;
+            Ok(json!({}))
         }
         "DescribeEndpointConfig" => {
             let config = find(api, caller, name).await?;
@@ -63,7 +56,7 @@ pub(crate) async fn answer(
 }
 
 /// What `CreateEndpointConfig` applies.
-pub(crate) async fn config(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn config(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     check(request)?;
     endpoints::rollout::check_shadow(request)?;
     for variant in endpoints::rollout::variants(request) {
@@ -85,17 +78,14 @@ pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) ->
 }
 
 /// An endpoint of `cluster deploy` stands for a configuration of its name, because the SDK reads and deletes one.
-pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Config, ApiError> {
+pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Config> {
     let id = name_of(name)?;
-    match api.client.record::<EndpointConfig>(id.as_str()).await {
-        Err(ClientError::NotFound(_)) => {}
-        found => return Ok(found?),
+    if let Some(found) = api.client.record::<EndpointConfig>(id.as_str()).await.optional()? {
+        return Ok(found);
     }
-    let endpoint = match api.client.record::<Endpoint>(id.as_str()).await {
-        Ok(found) if endpoints::config(&found).is_none() => found,
-        Ok(_) | Err(ClientError::NotFound(_)) => return Err(CONFIG.missing(caller, name)),
-        Err(error) => return Err(error.into()),
-    };
+    let endpoint = api.client.record::<Endpoint>(id.as_str()).await.optional()?;
+    let endpoint = endpoint.filter(|it| endpoints::config(it).is_none());
+    let endpoint = endpoint.ok_or_else(|| CONFIG.missing(caller, name))?;
     let variants = endpoint.status.routes().iter().map(|Variant { spec, .. }| {
         json!({
             "VariantName": spec.name, "ModelName": spec.model.name,
@@ -108,7 +98,7 @@ pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Confi
 }
 
 /// Checks what the service model leaves open.
-fn check(request: &Value) -> Result<(), ApiError> {
+fn check(request: &Value) -> Result<()> {
     let variants = || request["ProductionVariants"].as_array().into_iter().flatten();
     let mut names = BTreeSet::new();
     if let Some(name) =

@@ -14,9 +14,10 @@ use coordinator_core::kinds::child::Sender;
 use coordinator_core::rights::Action;
 use futures::future::LocalBoxFuture;
 use gate::Pass;
+use serde_json::Value;
 use store::{Buckets, Store, StoreError};
 
-use crate::error::ApiError;
+use crate::error::Result;
 
 /// Account number in the names of resources.
 pub(crate) const ACCOUNT: &str = "000000000000";
@@ -80,14 +81,14 @@ impl Api {
     }
 
     /// The same for the request of a record.
-    pub(crate) async fn of_sender(options: ApiOptions, sender: &Sender) -> Result<Self, ApiError> {
+    pub(crate) async fn of_sender(options: ApiOptions, sender: &Sender) -> Result<Self> {
         let api = Self::new(options)?;
         let client = api.client.as_caller(sender.caller());
         Ok(Self { are_roles_on: client.whoami().await?.are_roles_on, client, ..api })
     }
 
     /// Decides about what the leader is not asked for.
-    pub(crate) async fn allow(&self, action: Action<'_>) -> Result<(), ApiError> {
+    pub(crate) async fn allow(&self, action: Action<'_>) -> Result<()> {
         match &self.pass {
             Some(pass) => Ok(pass.allow(action).await?),
             None => Ok(()),
@@ -96,6 +97,26 @@ impl Api {
 
     pub(crate) fn store(&self) -> Result<Store, StoreError> {
         Store::open(&self.options.store, &self.options.store.uri)
+    }
+}
+
+/// An operation that is to be answered.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    pub(crate) api: &'a Api,
+    pub(crate) caller: &'a Caller,
+    pub(crate) operation: &'a str,
+    pub(crate) request: &'a Value,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn new(
+        api: &'a Api,
+        caller: &'a Caller,
+        operation: &'a str,
+        request: &'a Value,
+    ) -> Self {
+        Self { api, caller, operation, request }
     }
 }
 

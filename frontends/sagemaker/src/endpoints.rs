@@ -9,7 +9,7 @@ pub(crate) mod serverless;
 
 use api::protocol::command::{Apply, Command};
 use api::records::{Desired, KIND_ENDPOINT, Phase};
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::endpoint::{
     Deployment, Edit, Endpoint, EndpointRecord, EndpointSpec, VariantSpec,
 };
@@ -17,8 +17,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
-use crate::context::{Api, Asks, Caller, HOLD};
-use crate::error::ApiError;
+use crate::context::{Api, Asks, Call, Caller, HOLD};
+use crate::error::{ApiError, Result};
 use crate::jobs::REASON_CHARS_MAX;
 use crate::resources::{INVALID, Resource};
 use crate::values::{self, name_of, seconds, text};
@@ -53,12 +53,7 @@ pub(crate) const ENDPOINT: Resource<Endpoint> = Resource {
     ..Resource::new("Endpoint", "endpoint", "Endpoints")
 };
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let name = text(request, "EndpointName");
     match operation {
         "CreateEndpoint" => {
@@ -94,10 +89,7 @@ pub(crate) async fn answer(
         "DeleteEndpoint" => {
             let id = ENDPOINT.find(api, caller, name).await?.id;
             let stop = Command::Stop { kind: KIND_ENDPOINT.into(), name: id.clone() };
-            match api.client.execute::<IgnoredAny>(&stop).await {
-                Ok(_) | Err(ClientError::NotFound(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
+            api.client.execute::<IgnoredAny>(&stop).await.optional()?;
             // So that an endpoint of this name can be created at once.
             wait(api, &id, |newer| newer.desired == Desired::Running).await.map(|()| json!({}))
         }
@@ -110,7 +102,7 @@ pub(crate) async fn answer(
 }
 
 /// What a step of a pipeline applies: it creates the endpoint, or updates it.
-pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     let name = text(request, "EndpointName");
     let edit = Some(Edit::Replace(deployment(api, caller, request).await?));
     let spec = EndpointSpec { title: Some(name.to_owned()), edit, ..EndpointSpec::default() };
@@ -121,13 +113,13 @@ pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<
 }
 
 /// Waits for some time until an endpoint is in a state, or gone.
-async fn wait(api: &Api, id: &str, is_done: fn(&EndpointRecord) -> bool) -> Result<(), ApiError> {
+async fn wait(api: &Api, id: &str, is_done: fn(&EndpointRecord) -> bool) -> Result<()> {
     let waited = timeout(HOLD, api.client.wait_until(KIND_ENDPOINT, id, is_done)).await;
     Ok(waited.unwrap_or(Ok(None)).map(drop)?)
 }
 
 /// The variants of the configuration that a request names.
-async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deployment, ApiError> {
+async fn deployment(api: &Api, caller: &Caller, request: &Value) -> Result<Deployment> {
     let name = text(request, "EndpointConfigName");
     let config = configs::find(api, caller, name).await?.spec.request;
     let (mut variants, mut allowed) = (Vec::new(), 0);
@@ -180,7 +172,7 @@ fn is_retained(request: &Value, property: &str) -> bool {
         && !excluded.any(|one| one["VariantPropertyType"] == property)
 }
 
-fn reweigh(endpoint: &mut EndpointRecord, request: &Value) -> Result<(), ApiError> {
+fn reweigh(endpoint: &mut EndpointRecord, request: &Value) -> Result<()> {
     let scaling = endpoint.spec.scaling.clone();
     let next = endpoint.spec.next_deployment(&endpoint.status);
     next.limit_seconds.get_or_insert(CHANGE_SECONDS_MAX);
@@ -218,8 +210,8 @@ async fn change(
     api: &Api,
     caller: &Caller,
     name: &str,
-    edit: impl Fn(&mut EndpointRecord) -> Result<(), ApiError>,
-) -> Result<Value, ApiError> {
+    edit: impl Fn(&mut EndpointRecord) -> Result<()>,
+) -> Result<Value> {
     let id = ENDPOINT.find(api, caller, name).await?.id;
     let edit =
         |endpoint: &mut EndpointRecord| check_settled(endpoint).and_then(|()| edit(endpoint));
@@ -231,7 +223,7 @@ fn is_settled(endpoint: &EndpointRecord) -> bool {
     matches!(status(endpoint), "InService" | "Failed")
 }
 
-fn check_settled(endpoint: &EndpointRecord) -> Result<(), ApiError> {
+fn check_settled(endpoint: &EndpointRecord) -> Result<()> {
     let text = || format!("Cannot update in-progress endpoint \"{}\".", title(endpoint));
     is_settled(endpoint).then_some(()).ok_or_else(|| ApiError::validation(text()))
 }
@@ -262,7 +254,7 @@ fn summary(caller: &Caller, endpoint: &EndpointRecord) -> Map<String, Value> {
     members
 }
 
-async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
     let mut endpoint = ENDPOINT.find(api, caller, name).await?;
     if caller.asks != Asks::Once && !is_settled(&endpoint) {
         wait(api, &endpoint.id, is_settled).await?;

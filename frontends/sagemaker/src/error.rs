@@ -14,6 +14,8 @@ pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
 }
 
+pub(crate) type Result<T, E = ApiError> = std::result::Result<T, E>;
+
 impl ApiError {
     pub(crate) fn new(kind: &'static str, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), status: StatusCode::BAD_REQUEST }

@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 use self::catalog::Catalog;
 use self::documents::{COMPONENT, DISPLAY_NAME, EXPERIMENT, TRIAL, document, taken};
 use self::reserved::DESCRIPTION;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::Tagged;
 use crate::search::{self, Resource};
 use crate::values::{self, text};
@@ -54,21 +54,17 @@ pub(crate) const OPERATIONS: [&str; 23] = [
     "ListAssociations",
 ];
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     if operation.contains("Artifact") || operation.contains("Association") {
-        return artifacts::answer(api, caller, operation, request).await;
+        return artifacts::answer(call).await;
     }
     let catalog = Catalog::read(api).await?;
     if operation.contains("TrialComponent") {
-        return components::answer(api, caller, &catalog, operation, request).await;
+        return components::answer(call, &catalog).await;
     }
     if operation.contains("Trial") {
-        return trial_operations::answer(api, caller, &catalog, operation, request).await;
+        return trial_operations::answer(call, &catalog).await;
     }
     let name = text(request, "ExperimentName");
     match operation {
@@ -99,7 +95,7 @@ pub(crate) async fn answer(
     Ok(json!({ "ExperimentArn": caller.arn(EXPERIMENT, name) }))
 }
 
-async fn create(api: &Api, name: &str, request: &Value) -> Result<(), ApiError> {
+async fn create(api: &Api, name: &str, request: &Value) -> Result<()> {
     let edit = ExperimentEdit { title: Some(name.to_owned()), ..edit(request) };
     match api.client.edit_experiment(edit).await {
         Err(ClientError::Exists(_) | ClientError::Conflict(_))

@@ -15,8 +15,8 @@ use coordinator_core::kinds::feature_group::{
 };
 use serde_json::{Value, json};
 
-use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::Tagged;
 use crate::tags;
 use crate::values::{self, cut, items, seconds, text, time};
@@ -43,12 +43,7 @@ const TYPES: [(&str, FeatureType); 3] = [
 const UNITS: [(&str, u64); 5] =
     [("Weeks", 604_800), ("Days", 86_400), ("Hours", 3_600), ("Minutes", 60), ("Seconds", 1)];
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     match operation {
         "CreateFeatureGroup" => return create(api, caller, request).await,
         "ListFeatureGroups" => return list(api, caller, request).await,
@@ -90,7 +85,7 @@ fn name_in(name: &str) -> &str {
     name.rsplit_once(":feature-group/").map_or(name, |(_, name)| name)
 }
 
-pub(crate) async fn find(api: &Api, name: &str) -> Result<FeatureGroupRecord, ApiError> {
+pub(crate) async fn find(api: &Api, name: &str) -> Result<FeatureGroupRecord> {
     let name = name_in(name);
     api.client.feature_group(name).await.map_err(|error| match error {
         ClientError::NotFound(_) => ApiError::new(
@@ -101,14 +96,14 @@ pub(crate) async fn find(api: &Api, name: &str) -> Result<FeatureGroupRecord, Ap
     })
 }
 
-fn position(group: &FeatureGroupRecord, name: &str) -> Result<usize, ApiError> {
+fn position(group: &FeatureGroupRecord, name: &str) -> Result<usize> {
     group.spec.features.iter().position(|it| it.name == name).ok_or_else(|| {
         let text = format!("The feature group '{}' has no feature '{name}'.", title(group));
         ApiError::new("ResourceNotFound", text)
     })
 }
 
-fn feature(definition: &Value) -> Result<Feature, ApiError> {
+fn feature(definition: &Value) -> Result<Feature> {
     let kind = TYPES.iter().find(|(name, _)| definition["FeatureType"] == *name);
     let name = text(definition, "FeatureName");
     let dimension = definition["CollectionConfig"]["VectorConfig"]["Dimension"].as_u64();
@@ -140,7 +135,7 @@ fn definition(feature: &Feature) -> Value {
 }
 
 /// The seconds of a `TtlDuration`.
-fn ttl(duration: &Value) -> Result<Option<u64>, ApiError> {
+fn ttl(duration: &Value) -> Result<Option<u64>> {
     let unit = UNITS.iter().find(|(name, _)| duration["Unit"] == *name);
     match (unit, duration["Value"].as_u64().filter(|value| *value > 0)) {
         (Some((_, unit)), Some(value)) => Ok(Some(value.saturating_mul(*unit))),
@@ -151,7 +146,7 @@ fn ttl(duration: &Value) -> Result<Option<u64>, ApiError> {
     }
 }
 
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let (name, config) = (text(request, "FeatureGroupName"), &request["OfflineStoreConfig"]);
     if config["TableFormat"] == "Iceberg" {
         let text = "TableFormat Iceberg is not available here: the offline store is Parquet (Glue)";
@@ -181,7 +176,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, Ap
     Ok(json!({ "FeatureGroupArn": caller.arn(ARN, name) }))
 }
 
-fn update(spec: &mut FeatureGroupSpec, request: &Value) -> Result<(), ApiError> {
+fn update(spec: &mut FeatureGroupSpec, request: &Value) -> Result<()> {
     for added in items(&request["FeatureAdditions"]) {
         spec.features.push(feature(added)?);
     }
@@ -198,7 +193,7 @@ fn update(spec: &mut FeatureGroupSpec, request: &Value) -> Result<(), ApiError> 
     Ok(())
 }
 
-fn update_metadata(group: &mut FeatureGroupRecord, request: &Value) -> Result<(), ApiError> {
+fn update_metadata(group: &mut FeatureGroupRecord, request: &Value) -> Result<()> {
     let at = position(group, text(request, "FeatureName"))?;
     let feature = &mut group.spec.features[at];
     if let Some(description) = request["Description"].as_str() {
@@ -306,7 +301,7 @@ pub(crate) async fn searched(
     api: &Api,
     caller: &Caller,
     are_groups: bool,
-) -> Result<Vec<(String, Value)>, ApiError> {
+) -> Result<Vec<(String, Value)>> {
     let mut all = Vec::new();
     for group in api.client.feature_groups().await? {
         if are_groups {
@@ -322,7 +317,7 @@ pub(crate) async fn searched(
     Ok(all)
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let (after, before) =
         (time(request, "CreationTimeAfter")?, time(request, "CreationTimeBefore")?);
     let (part, mut all) = (text(request, "NameContains").to_lowercase(), Vec::new());

@@ -4,10 +4,10 @@ use sha2::{Digest, Sha256};
 use store::Object;
 
 use crate::buckets::Buckets;
-use crate::error::ApiError;
+use crate::error::Result;
 
 /// A text that changes with the objects at these addresses. `None` if there is nothing at one of them.
-pub(crate) async fn of(buckets: &Buckets, uris: &[&str]) -> Result<Option<String>, ApiError> {
+pub(crate) async fn of(buckets: &Buckets, uris: &[&str]) -> Result<Option<String>> {
     let mut hash = Sha256::new();
     for uri in uris {
         let objects = buckets.objects(uri).await?;

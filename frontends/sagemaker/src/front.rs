@@ -9,9 +9,9 @@ use gateway::RequestId;
 use serde_json::Value;
 
 use crate::buckets::{Buckets, S3Front};
-use crate::context::{Api, ApiOptions, Asks, Caller};
+use crate::context::{Api, ApiOptions, Asks, Call, Caller};
 use crate::endpoints::asynchronous;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::experiments::points;
 use crate::features::{athena, records};
 use crate::signature::Scope;
@@ -73,7 +73,9 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         }
         if scope.service == "athena" {
             let (operation, request) = athena::routed(&head, parse(&head.headers, &body)?);
-            return Ok(json(&athena::answer(&api, &caller, &operation, &request).await?));
+            return Ok(json(
+                &athena::answer(Call::new(&api, &caller, &operation, &request)).await?,
+            ));
         }
         if scope.service == "scheduler" {
             return Ok(json(&crate::scheduler::answer(&api, &caller, &head, &body).await?));
@@ -97,11 +99,11 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
             "monitoring" => {
                 let (operation, request) =
                     parse(&head.headers, &metrics::unpacked(&head.headers, body)?)?;
-                Ok(json(&metrics::answer(&api, &caller, &operation, &request).await?))
+                Ok(json(&metrics::answer(Call::new(&api, &caller, &operation, &request)).await?))
             }
             "application-autoscaling" => {
                 let (operation, request) = parse(&head.headers, &body)?;
-                Ok(json(&scaling::answer(&api, &caller, &operation, &request).await?))
+                Ok(json(&scaling::answer(Call::new(&api, &caller, &operation, &request)).await?))
             }
             "sns" => Ok(crate::topics::answer(&caller, &body)),
             "sts" | "iam" if body.len() > sizes::TEXT_BYTES_MAX => {
@@ -136,7 +138,7 @@ fn asks(headers: &HeaderMap) -> Asks {
 }
 
 /// The operation and the request of a service with the JSON protocol.
-fn parse(headers: &HeaderMap, body: &[u8]) -> Result<(String, Value), ApiError> {
+fn parse(headers: &HeaderMap, body: &[u8]) -> Result<(String, Value)> {
     let target = headers.get("x-amz-target").and_then(|target| target.to_str().ok());
     let operation = target.and_then(|target| target.rsplit('.').next()).unwrap_or_default();
     let request = match body {

@@ -17,7 +17,7 @@ use store::{Store, Tree, import_weights, keys};
 
 use crate::buckets::Buckets;
 use crate::context::ApiOptions;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::images::Algorithm;
 use crate::values::{name_of, refuse, text};
 use crate::{images, packages};
@@ -48,18 +48,12 @@ pub async fn import_model(options: ApiOptions, input: Import) -> Result<Imported
 }
 
 /// A text that changes with the data and the code that a request `CreateModel` names. `None`: they are not there.
-pub(crate) async fn fingerprint(
-    buckets: &Buckets,
-    request: &Value,
-) -> Result<Option<String>, ApiError> {
+pub(crate) async fn fingerprint(buckets: &Buckets, request: &Value) -> Result<Option<String>> {
     crate::fingerprint::of(buckets, &all_sources(request)?).await
 }
 
 /// The same for data that must be there.
-pub(crate) async fn present_fingerprint(
-    buckets: &Buckets,
-    request: &Value,
-) -> Result<String, ApiError> {
+pub(crate) async fn present_fingerprint(buckets: &Buckets, request: &Value) -> Result<String> {
     let uris = all_sources(request)?;
     let missing =
         || ApiError::validation(format!("Could not find model data at {}.", uris.join(" or ")));
@@ -67,7 +61,7 @@ pub(crate) async fn present_fingerprint(
 }
 
 /// Where the data and the code of all containers are in S3.
-fn all_sources(request: &Value) -> Result<Vec<&str>, ApiError> {
+fn all_sources(request: &Value) -> Result<Vec<&str>> {
     let all = |container| sources(container).into_iter().chain([text::in_s3(container)]);
     Ok(containers(request)?.into_iter().flat_map(all).flatten().collect())
 }
@@ -85,7 +79,7 @@ fn prefix(container: &Value) -> Option<&str> {
 }
 
 /// Refuses a container with many models that cannot work.
-fn check_many(container: &Value) -> Result<(), ApiError> {
+fn check_many(container: &Value) -> Result<()> {
     let Some(prefix) = prefix(container) else { return Ok(()) };
     if crate::buckets::split(prefix).is_none() {
         return Err(ApiError::validation(format!(
@@ -103,10 +97,7 @@ fn sources(container: &Value) -> [Option<&str>; 2] {
     [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| uri.starts_with("s3://"))]
 }
 
-async fn import(
-    options: &ApiOptions,
-    Import { source, key }: Import,
-) -> Result<Imported, ApiError> {
+async fn import(options: &ApiOptions, Import { source, key }: Import) -> Result<Imported> {
     let Source { request, has_plain_handlers, .. } = source;
     // Before they are read, so that a change meanwhile is noticed later.
     let fingerprint = fingerprint(&options.buckets, &request).await?.unwrap_or_default();
@@ -141,7 +132,7 @@ async fn import_container(
     (container, network_isolation): (&Value, bool),
     has_plain_handlers: bool,
     key: String,
-) -> Result<Files, ApiError> {
+) -> Result<Files> {
     let image = text(container, "Image");
     let mut environment: BTreeMap<String, String> =
         serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
@@ -240,7 +231,7 @@ async fn import_own(
     key: String,
     folder: &Path,
     algorithm: &str,
-) -> Result<ModelFact, ApiError> {
+) -> Result<ModelFact> {
     let [weights, descriptor] =
         [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR].map(|name| folder.join(name));
     for path in [&weights, &descriptor] {
@@ -270,7 +261,7 @@ async fn import_own(
 }
 
 /// The containers of a model: at least one.
-pub(crate) fn containers(request: &Value) -> Result<Vec<&Value>, ApiError> {
+pub(crate) fn containers(request: &Value) -> Result<Vec<&Value>> {
     let all: Vec<&Value> = match request["Containers"].as_array() {
         Some(all) if !all.is_empty() => all.iter().collect(),
         _ => vec![&request["PrimaryContainer"]],
@@ -299,7 +290,7 @@ pub(crate) fn hostname(container: &Value, index: usize) -> String {
 }
 
 /// Unpacks an archive in S3, or copies a folder of S3.
-pub(crate) async fn unpack(options: &ApiOptions, uri: &str, to: &Path) -> Result<(), ApiError> {
+pub(crate) async fn unpack(options: &ApiOptions, uri: &str, to: &Path) -> Result<()> {
     let copy = tempfile::tempdir_in(&options.staging)?;
     let found = options.buckets.read(uri, copy.path()).await?;
     let found = found

@@ -7,12 +7,12 @@ use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 
 use crate::context::{ACCOUNT, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 
 /// The role that every user has.
 const ROLE: &str = "cohort";
 
-pub(crate) fn answer(caller: &Caller, body: &[u8]) -> Result<Response, ApiError> {
+pub(crate) fn answer(caller: &Caller, body: &[u8]) -> Result<Response> {
     let text = String::from_utf8_lossy(body);
     let decode =
         |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();

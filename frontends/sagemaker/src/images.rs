@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::context::ApiOptions;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::packages::REQUIREMENTS;
 
 static TABLE: LazyLock<Table> =
@@ -93,7 +93,7 @@ pub(crate) fn built_in_name(image: &str) -> Option<&str> {
 }
 
 /// Refuses the images of built-in algorithms that are not available.
-pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<(), ApiError> {
+pub(crate) fn check(options: &ApiOptions, image: &str) -> Result<()> {
     let is_available = |image: &str| schema(options, image).is_some() || find(image).is_some();
     let name = built_in_name(image).filter(|name| TABLE.built_in.iter().any(|it| it == name));
     let Some(name) = name.filter(|_| !is_available(image)) else { return Ok(()) };

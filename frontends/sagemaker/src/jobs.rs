@@ -9,13 +9,13 @@ use api::records::{KIND_JOB, Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use api::{JobSpec, Name, Secret};
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::publish;
 use serde_json::{Map, Value};
 use store::{Tree, save_source, seal_secret};
 
 use crate::context::{Api, Asks, Caller, left};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::experiments::trials::Assignment;
 use crate::images::Environment;
 use crate::keys::{place, variables};
@@ -40,7 +40,7 @@ pub(crate) const STATUSES: &[(&str, &[Phase])] = &[
 
 /// A job by the member with its name, such as `TrainingJobName`, and its name. The jobs and commands that were made with
 /// `cluster` are training jobs, too. They are known by their ids, and the newest of a name also by that.
-pub(crate) async fn find(api: &Api, member: &str, name: &str) -> Result<Workload<Spec>, ApiError> {
+pub(crate) async fn find(api: &Api, member: &str, name: &str) -> Result<Workload<Spec>> {
     let missing = || ApiError::validation("Requested resource not found.");
     let name = name_of(name)?;
     let is_meant = |job: &Workload<Spec>| request_of(job).is_some_and(|of| of[member].is_string());
@@ -74,7 +74,7 @@ pub(crate) fn of_training() -> Condition {
 }
 
 /// The job or command with this name that a request has created.
-async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>, ApiError> {
+async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>> {
     for kind in KINDS {
         let newest = get(api, kind, name.as_str()).await?;
         if let Some(job) = newest.filter(|job| job.name == *name && request_of(job).is_some()) {
@@ -91,11 +91,8 @@ async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>, Api
     Ok(found.map(|found| found.record).rfind(|job| job.name == *name))
 }
 
-async fn get(api: &Api, kind: &str, name: &str) -> Result<Option<Workload<Spec>>, ApiError> {
-    match api.client.workload(kind, name).await {
-        Err(ClientError::NotFound(_)) => Ok(None),
-        found => Ok(Some(found?)),
-    }
+async fn get(api: &Api, kind: &str, name: &str) -> Result<Option<Workload<Spec>>> {
+    Ok(api.client.workload(kind, name).await.optional()?)
 }
 
 /// The request that has created a job.
@@ -165,7 +162,7 @@ pub(crate) fn description(job: &Workload<Spec>) -> Map<String, Value> {
 }
 
 /// Submits a job. `noun`: such as "Training".
-pub(crate) async fn submit(api: &Api, mut spec: Spec, noun: &str) -> Result<(), ApiError> {
+pub(crate) async fn submit(api: &Api, mut spec: Spec, noun: &str) -> Result<()> {
     let name = spec.name().clone();
     // The leader refuses the name, too, unless a later workload has hidden it.
     if requested(api, &name).await?.is_none() {
@@ -190,7 +187,7 @@ pub(crate) async fn submit(api: &Api, mut spec: Spec, noun: &str) -> Result<(), 
 }
 
 /// Stops a job.
-pub(crate) async fn stop(api: &Api, job: &Workload<Spec>) -> Result<(), ApiError> {
+pub(crate) async fn stop(api: &Api, job: &Workload<Spec>) -> Result<()> {
     Ok(api.client.stop::<Spec>(job.spec.kind(), &format!("@{}", job.id)).await.map(drop)?)
 }
 
@@ -200,7 +197,7 @@ pub(crate) async fn wait_for_end(
     caller: &Caller,
     member: &str,
     name: &str,
-) -> Result<Workload<Spec>, ApiError> {
+) -> Result<Workload<Spec>> {
     let job = find(api, member, name).await?;
     let hold = match job.status.ended_ms.filter(|_| caller.asks != Asks::Waiter) {
         Some(end) => left(end, PUBLISH_HOLD_MS),
@@ -233,11 +230,7 @@ pub(crate) fn access(api: &Api, caller: &Caller) -> BTreeMap<String, String> {
 }
 
 /// Stores the source folder with the packages that it needs.
-pub(crate) async fn source(
-    api: &Api,
-    folder: &Path,
-    runtime: &Environment,
-) -> Result<SourceId, ApiError> {
+pub(crate) async fn source(api: &Api, folder: &Path, runtime: &Environment) -> Result<SourceId> {
     packages::write_environment(folder, runtime, folder)?;
     let store = api.store()?;
     let tree = Tree::of_folder(folder)?;

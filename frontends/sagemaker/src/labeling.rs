@@ -8,8 +8,8 @@ use coordinator_core::kinds::labeling::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::{NOT_FOUND, Resource, without_tags};
 use crate::values::{seconds, text};
 use crate::{jobs, values};
@@ -45,19 +45,15 @@ const STATUSES: &[(&str, &[Phase])] = &[
 
 type Job = RecordOf<Labeling>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     if operation == "CreateLabelingJob" {
         return JOB.create(api, caller, request, &spec(api, request).await?).await;
     }
-    JOB.answer(api, caller, (operation, request), summary, description).await
+    JOB.answer(call, summary, description).await
 }
 
-async fn spec(api: &Api, request: &Value) -> Result<LabelingSpec, ApiError> {
+async fn spec(api: &Api, request: &Value) -> Result<LabelingSpec> {
     let (human, source) = (&request["HumanTaskConfig"], &request["InputConfig"]["DataSource"]);
     let (model, stops) = (&request["LabelingJobAlgorithmsConfig"], &request["StoppingConditions"]);
     let team = text(human, "WorkteamArn");
@@ -92,7 +88,7 @@ async fn spec(api: &Api, request: &Value) -> Result<LabelingSpec, ApiError> {
     Ok(spec)
 }
 
-fn task_type(human: &Value) -> Result<TaskType, ApiError> {
+fn task_type(human: &Value) -> Result<TaskType> {
     let first = text(human, "PreHumanTaskLambdaArn");
     let named = |(name, _): &(&str, TaskType)| first.ends_with(&format!(":function:PRE-{name}"));
     let Some((name, task)) = FUNCTIONS.into_iter().find(named) else {
@@ -111,7 +107,7 @@ fn task_type(human: &Value) -> Result<TaskType, ApiError> {
 }
 
 /// The names in a label category configuration file.
-async fn classes(api: &Api, uri: &str) -> Result<Vec<String>, ApiError> {
+async fn classes(api: &Api, uri: &str) -> Result<Vec<String>> {
     let wrong =
         |what: &str| ApiError::validation(format!("LabelCategoryConfigS3Uri `{uri}` {what}"));
     let copy = tempfile::tempdir_in(&api.options.staging)?;

@@ -51,8 +51,8 @@ pub use prepare::prepare;
 pub use rerun::{is_reserved, renamed, repeated, set_hyperparameter};
 use serde_json::Value;
 
-use self::context::{Api, Caller};
-use self::error::ApiError;
+use self::context::{Api, Call, Caller};
+use self::error::Result;
 
 /// Declares the modules with operations. Each has `OPERATIONS` and `answer`. After a colon follows what finds the
 /// records of its resource names, for their tags.
@@ -64,9 +64,9 @@ macro_rules! kinds {
             $($module::OPERATIONS.contains(&operation))||*
         }
 
-        async fn dispatch(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Option<Result<Value, ApiError>> {
-            $(if $module::OPERATIONS.contains(&operation) {
-                return Some($module::answer(api, caller, operation, request).await);
+        async fn dispatch(call: Call<'_>) -> Option<Result<Value>> {
+            $(if $module::OPERATIONS.contains(&call.operation) {
+                return Some($module::answer(call).await);
             })*
             None
         }

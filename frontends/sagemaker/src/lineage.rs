@@ -9,8 +9,8 @@ use client::lineage::{Direction, Lineage, Vertex};
 use coordinator_core::kinds::links::Node;
 use serde_json::{Map, Value, json};
 
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::experiments::documents::{object, optional};
 use crate::experiments::{artifacts, runs};
 use crate::values::{cut, seconds, text, time};
@@ -38,7 +38,7 @@ struct Entity {
 }
 
 impl Entity {
-    async fn of(api: &Api, caller: &Caller, vertex: &Vertex) -> Result<Self, ApiError> {
+    async fn of(api: &Api, caller: &Caller, vertex: &Vertex) -> Result<Self> {
         let (kind, id) = (vertex.kind.as_str(), vertex.id.as_str());
         let (class, sort, name, source) = match &vertex.node {
             Node::Image(_) => ("Artifact", "Image", None, id.to_owned()),
@@ -91,7 +91,7 @@ impl Entity {
 }
 
 /// The node that the name of a resource or an address means.
-async fn node(api: &Api, name: &str) -> Result<Option<Node>, ApiError> {
+async fn node(api: &Api, name: &str) -> Result<Option<Node>> {
     if !name.starts_with("arn:") {
         let is_data = name.contains("://") || name.starts_with('/');
         return Ok(Some(if is_data { Node::data(name) } else { Node::Image(name.to_owned()) }));
@@ -136,7 +136,7 @@ impl Found {
         name: &str,
         directions: &[Direction],
         depth: u32,
-    ) -> Result<Option<Self>, ApiError> {
+    ) -> Result<Option<Self>> {
         let Some(start) = node(api, name).await? else { return Ok(None) };
         let mut lineage = api.client.lineage(&start, directions, depth).await?;
         if lineage.edges.is_empty() && lineage.vertices.iter().all(|it| it.state.is_none()) {
@@ -181,17 +181,13 @@ pub(crate) async fn describe(
     api: &Api,
     caller: &Caller,
     name: &str,
-) -> Result<Option<Map<String, Value>>, ApiError> {
+) -> Result<Option<Map<String, Value>>> {
     let found = Found::from(api, caller, name, &[], 0).await?;
     Ok(found.as_ref().and_then(Found::start).map(Entity::summary))
 }
 
 /// The component of a transform, which is no run, and is only known to the lineage.
-pub(crate) async fn of_transform(
-    api: &Api,
-    caller: &Caller,
-    arn: &str,
-) -> Result<Option<Value>, ApiError> {
+pub(crate) async fn of_transform(api: &Api, caller: &Caller, arn: &str) -> Result<Option<Value>> {
     if !arn.contains(":transform-job/") {
         return Ok(None);
     }
@@ -209,7 +205,7 @@ pub(crate) async fn associations(
     caller: &Caller,
     arn: &str,
     direction: Direction,
-) -> Result<Option<Vec<Value>>, ApiError> {
+) -> Result<Option<Vec<Value>>> {
     let summary = |(from, to, sort): (&Entity, &Entity, &str)| {
         Value::from(object(json!({
             "SourceArn": from.arn, "SourceName": from.name, "SourceType": from.sort,
@@ -223,17 +219,12 @@ pub(crate) async fn associations(
 }
 
 /// Whether a time in seconds is within the limits `{prefix}After` and `{prefix}Before` of a request.
-pub(crate) fn is_within(request: &Value, prefix: &str, at: f64) -> Result<bool, ApiError> {
+pub(crate) fn is_within(request: &Value, prefix: &str, at: f64) -> Result<bool> {
     let limit = |side: &str| time(request, &format!("{prefix}{side}"));
     Ok(limit("After")?.is_none_or(|it| at > it) && limit("Before")?.is_none_or(|it| at < it))
 }
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     match operation {
         "QueryLineage" => query(api, caller, request).await,
         "ListArtifacts" => list(api, caller, request, "Artifact").await,
@@ -251,7 +242,7 @@ fn missing(name: &str) -> ApiError {
     ApiError::new("ResourceNotFound", format!("The lineage has nothing with the name '{name}'."))
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value, class: &str) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value, class: &str) -> Result<Value> {
     let (source, arn) = (request["SourceUri"].as_str(), format!("{class}Arn"));
     let mut summaries = Vec::new();
     match source {
@@ -281,7 +272,7 @@ async fn list(api: &Api, caller: &Caller, request: &Value, class: &str) -> Resul
     cut(request, &format!("{class}Summaries"), all, request["SortOrder"] == "Ascending", 10)
 }
 
-async fn query(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn query(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let Some(start) = request["StartArns"][0].as_str() else {
         return Err(ApiError::validation("QueryLineage needs one name in StartArns"));
     };

@@ -12,7 +12,7 @@ use tokio_stream::StreamExt;
 
 use self::streams::{Stream, missing, streams};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 
 /// Most lines in an answer.
 const EVENTS_MAX: usize = 10_000;
@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// Most streams in an answer.
 const STREAMS_MAX: usize = 50;
 
-pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Result<Value, ApiError> {
+pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Result<Value> {
     match operation {
         "DescribeLogStreams" => describe(api, request).await,
         "GetLogEvents" => get(api, request).await,
@@ -33,7 +33,7 @@ pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Resul
     }
 }
 
-async fn describe(api: &Api, request: &Value) -> Result<Value, ApiError> {
+async fn describe(api: &Api, request: &Value) -> Result<Value> {
     let mut all = streams(api, request, text(request, "logStreamNamePrefix")).await?;
     let time_of = |stream: &Stream, is_last: bool| {
         let lines = LogsRequest { tail: is_last.then_some(1), ..stream.lines(Default::default()) };
@@ -75,7 +75,7 @@ async fn describe(api: &Api, request: &Value) -> Result<Value, ApiError> {
 }
 
 /// A token is a direction, a generation and the number of a line in it. Clients stop when they get their own back.
-async fn get(api: &Api, request: &Value) -> Result<Value, ApiError> {
+async fn get(api: &Api, request: &Value) -> Result<Value> {
     let name = text(request, "logStreamName").to_lowercase();
     let found = streams(api, request, &name).await?.into_iter().find(|stream| stream.name == name);
     let (since_ms, until_ms) = (time(request, "startTime"), time(request, "endTime"));
@@ -112,7 +112,7 @@ async fn get(api: &Api, request: &Value) -> Result<Value, ApiError> {
 /// The order of the events of several streams: time, stream, generation and line. A token is that of the last event.
 type Key = (u64, String, (u64, u64));
 
-async fn filter(api: &Api, request: &Value) -> Result<Value, ApiError> {
+async fn filter(api: &Api, request: &Value) -> Result<Value> {
     if request["startFromHead"] == false {
         return Err(invalid("startFromHead = false is not available here: use GetLogEvents"));
     }
@@ -177,7 +177,7 @@ async fn filter(api: &Api, request: &Value) -> Result<Value, ApiError> {
 }
 
 /// As many lines as fit into an answer: the last ones of a tail, or else the first ones.
-async fn page(api: &Api, wanted: LogsRequest, limit: usize) -> Result<VecDeque<LogLine>, ApiError> {
+async fn page(api: &Api, wanted: LogsRequest, limit: usize) -> Result<VecDeque<LogLine>> {
     let is_tail = wanted.tail.is_some();
     let end = (wanted.end_generation.unwrap_or(u64::MAX), wanted.end_sequence);
     let mut lines = api.client.read_logs(wanted).await?;
@@ -215,7 +215,7 @@ fn position(line: &LogLine) -> (u64, u64) {
     (line.generation, line.sequence)
 }
 
-fn pair(text: &str) -> Result<(u64, u64), ApiError> {
+fn pair(text: &str) -> Result<(u64, u64)> {
     let (first, second) = text.split_once('/').ok_or_else(bad_token)?;
     first.parse().ok().zip(second.parse().ok()).ok_or_else(bad_token)
 }

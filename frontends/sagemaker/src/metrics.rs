@@ -13,8 +13,8 @@ use coordinator_core::kinds::alarm::{Metric, Owner, Statistic};
 use serde_json::{Value, json};
 
 pub(crate) use self::put::unpacked;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call};
+use crate::error::{ApiError, Result};
 use crate::values::{items, text};
 
 /// Most queries in one `GetMetricData`, as at AWS.
@@ -22,12 +22,8 @@ const QUERIES_MAX: usize = 500;
 /// A page of `ListMetrics` has the metrics of so many jobs and endpoints.
 const OWNERS_PER_PAGE: u32 = 25;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, operation, request, .. } = call;
     match operation {
         "GetMetricStatistics" => statistics(api, request).await,
         "GetMetricData" => {
@@ -44,7 +40,7 @@ pub(crate) async fn answer(
         }
         "ListMetrics" => list(api, request).await,
         "PutMetricData" => put::answer(api, request).await,
-        other => alarms::answer(api, caller, other, request).await,
+        _ => alarms::answer(call).await,
     }
 }
 
@@ -69,12 +65,12 @@ fn shown(metric: &Metric) -> Value {
     json!({ "Namespace": metric.namespace, "MetricName": metric.name, "Dimensions": each.collect::<Value>() })
 }
 
-fn statistic(name: &str) -> Result<Statistic, ApiError> {
+fn statistic(name: &str) -> Result<Statistic> {
     name.parse().map_err(|why: String| ApiError::validation(why))
 }
 
 /// `times` has `StartTime` and `EndTime`; `how` has `Period` and `Unit`.
-async fn read(api: &Api, metric: &Value, times: &Value, how: &Value) -> Result<Periods, ApiError> {
+async fn read(api: &Api, metric: &Value, times: &Value, how: &Value) -> Result<Periods> {
     let ms = |name: &str| times[name].as_f64().map(|seconds| (seconds * 1e3) as u64);
     let (start, end) = (ms("StartTime").unwrap_or(0), ms("EndTime").unwrap_or(u64::MAX));
     if start > end {
@@ -90,8 +86,8 @@ async fn read(api: &Api, metric: &Value, times: &Value, how: &Value) -> Result<P
     Ok(periods)
 }
 
-async fn statistics(api: &Api, request: &Value) -> Result<Value, ApiError> {
-    let wanted = |member: &str| -> Result<Vec<_>, ApiError> {
+async fn statistics(api: &Api, request: &Value) -> Result<Value> {
+    let wanted = |member: &str| -> Result<Vec<_>> {
         let names = items(&request[member]).iter().filter_map(Value::as_str);
         names.map(|name| Ok((name, statistic(name)?))).collect()
     };
@@ -111,7 +107,7 @@ async fn statistics(api: &Api, request: &Value) -> Result<Value, ApiError> {
     Ok(json!({ "Label": request["MetricName"], "Datapoints": points }))
 }
 
-async fn data(api: &Api, request: &Value, query: &Value) -> Result<Value, ApiError> {
+async fn data(api: &Api, request: &Value, query: &Value) -> Result<Value> {
     let wanted = &query["MetricStat"];
     if !wanted.is_object() {
         let text = "expressions are not available here: expected a MetricStat in each query";
@@ -136,7 +132,7 @@ async fn data(api: &Api, request: &Value, query: &Value) -> Result<Value, ApiErr
     }))
 }
 
-async fn list(api: &Api, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, request: &Value) -> Result<Value> {
     let host =
         dimension(request, Metric::HOST).map(|host| host.split('/').next().unwrap_or_default());
     let (mut owners, mut reply) = (BTreeSet::new(), json!({}));

@@ -13,7 +13,7 @@ use fancy_regex::Regex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::sizes::shown;
 
 static MODEL: LazyLock<ServiceModel> = LazyLock::new(|| {
@@ -126,7 +126,7 @@ pub(crate) fn convert(operation: &str, request: &mut Value) {
 }
 
 /// Checks a request.
-pub(crate) fn check(operation: &str, request: &Value) -> Result<(), ApiError> {
+pub(crate) fn check(operation: &str, request: &Value) -> Result<()> {
     check_except(operation, request, |_| false)
 }
 
@@ -135,7 +135,7 @@ pub(crate) fn check_except(
     operation: &str,
     request: &Value,
     is_open: fn(&Value) -> bool,
-) -> Result<(), ApiError> {
+) -> Result<()> {
     let Some(input) = input(operation) else { return Ok(()) };
     let mut violations = Vec::new();
     MODEL.check(input, request, "", is_open, &mut violations)?;
@@ -185,7 +185,7 @@ impl ServiceModel {
         path: &str,
         is_open: fn(&Value) -> bool,
         violations: &mut Vec<String>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<()> {
         let shape = self.shapes.get(&reference.shape).filter(|_| !is_open(value));
         let Some(shape) = shape else { return Ok(()) };
         let kind = shape.kind;

@@ -7,15 +7,15 @@ use api::ids::ModelId;
 use api::protocol::command::{Apply, Command, Expected};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{Desired, KIND_MODEL};
-use client::{ClientError, ClusterClient};
+use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Approval, Edit, Model, ModelSpec, Source, State};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
 use crate::buckets::Buckets;
-use crate::context::{Api, Caller, HOLD};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller, HOLD};
+use crate::error::{ApiError, Result};
 use crate::resources::{self, INVALID, Resource, Tagged, without_tags};
 use crate::values::{self, Listing, name_of, text};
 use crate::{hosting, images, registry};
@@ -31,12 +31,7 @@ const MODEL: Resource<Model> = Resource {
 
 type Version = RecordOf<Model>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let name = text(request, "ModelName");
     match operation {
         "CreateModel" => MODEL.send(api, caller, name, model(api, caller, request).await?).await,
@@ -54,13 +49,13 @@ pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) ->
 }
 
 /// The version that a name means.
-pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Version, ApiError> {
+pub(crate) async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Version> {
     let versions = api.client.models(Some(&name_of(name)?)).await?;
     model::of_sagemaker(&versions).cloned().ok_or_else(|| MODEL.missing(caller, name))
 }
 
 /// The version for a deployment. It may still be being imported.
-pub(crate) async fn version(api: &Api, caller: &Caller, name: &str) -> Result<ModelId, ApiError> {
+pub(crate) async fn version(api: &Api, caller: &Caller, name: &str) -> Result<ModelId> {
     let found = find(api, caller, name).await?;
     if let Some(package) = found.spec.source.as_ref().and(found.spec.from.as_ref()) {
         // The package itself, unless it is gone, or the model has added variables or was rejected.
@@ -131,7 +126,7 @@ async fn renew(
 }
 
 /// Whether the containers of a request `CreateModel` can be served.
-pub(crate) fn check(api: &Api, request: &Value) -> Result<(), ApiError> {
+pub(crate) fn check(api: &Api, request: &Value) -> Result<()> {
     let mut names = BTreeSet::new();
     for (index, container) in hosting::containers(request)?.into_iter().enumerate() {
         let is_package = container["ModelPackageName"].is_string();
@@ -151,7 +146,7 @@ pub(crate) fn check(api: &Api, request: &Value) -> Result<(), ApiError> {
 }
 
 /// What `CreateModel` applies.
-async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     // Release 2e51e9c accepted the same container in both places.
     let (primary, all) = (&request["PrimaryContainer"], &request["Containers"]);
     if primary.is_object() && all[0].is_object() && (all[0] != *primary || all[1].is_object()) {
@@ -175,7 +170,7 @@ async fn model(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, Api
 }
 
 /// The same for a step of a pipeline, which would wait for missing data for ever.
-pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn step(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     hosting::present_fingerprint(&api.options.buckets, request).await?;
     model(api, caller, request).await
 }
@@ -187,7 +182,7 @@ pub(crate) async fn imported(api: &Api, id: &str) -> Option<Result<Option<Versio
 }
 
 /// A model that shares the files of a package. The leader checks its approval.
-async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<ModelSpec, ApiError> {
+async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<ModelSpec> {
     if !container["Image"].is_null() || !container["ModelDataUrl"].is_null() {
         let text = "A container with a ModelPackageName cannot have an Image or a ModelDataUrl.";
         return Err(ApiError::validation(text));
@@ -227,7 +222,7 @@ async fn of_package(api: &Api, caller: &Caller, container: &Value) -> Result<Mod
 
 /// Deletes what `CreateModel` has made; endpoints keep what they serve. Other models may be the only copy of a job's
 /// result, and scripts delete names that they want to use. So these only leave this API.
-async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<(), ApiError> {
+async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<()> {
     let mut all = api.client.models(Some(&name_of(name)?)).await?;
     model::of_sagemaker(&all).ok_or_else(|| MODEL.missing(caller, name))?;
     all.retain(|one| {
@@ -240,10 +235,7 @@ async fn delete(api: &Api, caller: &Caller, name: &str) -> Result<(), ApiError> 
     }
     for one in created {
         let delete = Command::Delete { kind: KIND_MODEL.into(), name: one.id, when_unused: true };
-        match api.client.execute::<String>(&delete).await {
-            Ok(_) | Err(ClientError::NotFound(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        api.client.execute::<String>(&delete).await.optional()?;
     }
     Ok(())
 }
@@ -277,7 +269,7 @@ fn describe(api: &Api, caller: &Caller, model: &Version) -> Value {
     reply
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let listing = Listing::plain("Model", &[KIND_MODEL], "Models");
     let summaries = |page: Vec<Version>| async move {
         let names: Value = page.iter().map(|one| one.name.as_str()).collect();

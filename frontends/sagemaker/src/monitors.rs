@@ -10,15 +10,15 @@ mod request;
 use api::protocol::command::{Command, Expected};
 use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::analysis::Analysis;
 use coordinator_core::kinds::monitor::{Monitor, MonitorDefinition, MonitorSpec, Subject};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use crate::context::{Api, Caller, HOLD};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller, HOLD};
+use crate::error::{ApiError, Result};
 use crate::resources::Tagged;
 use crate::values::{self, Listing, name_of, present, seconds, text};
 
@@ -72,12 +72,8 @@ const STATUSES: &[(&str, &[Phase])] = &[
 
 type Schedule = RecordOf<Monitor>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     if let Some((_, _, subject)) = TYPES.iter().find(|(name, ..)| operation.contains(name)) {
         return definitions::answer(api, caller, (operation, *subject), request).await;
     }
@@ -132,7 +128,7 @@ pub(crate) async fn answer(
         "DescribeMonitoringSchedule" => describe(api, caller, &find(api, name).await?).await,
         "ListMonitoringSchedules" => list(api, caller, request).await,
         "ListMonitoringExecutions" => executions::list(api, caller, request).await,
-        _ => alerts::answer(api, caller, operation, request).await,
+        _ => alerts::answer(call).await,
     }
 }
 
@@ -159,14 +155,12 @@ fn in_use(error: ClientError, noun: &str, name: &str) -> ApiError {
     }
 }
 
-async fn find(api: &Api, name: &str) -> Result<Schedule, ApiError> {
-    match api.client.record::<Monitor>(name_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => Err(not_found("Monitoring Schedule", name)),
-        found => Ok(found?),
-    }
+async fn find(api: &Api, name: &str) -> Result<Schedule> {
+    let found = api.client.record::<Monitor>(name_of(name)?.as_str()).await.optional()?;
+    found.ok_or_else(|| not_found("Monitoring Schedule", name))
 }
 
-async fn change(api: &Api, name: &str, edit: impl Fn(&mut MonitorSpec)) -> Result<(), ApiError> {
+async fn change(api: &Api, name: &str, edit: impl Fn(&mut MonitorSpec)) -> Result<()> {
     let edit = |record: &mut Schedule| {
         record.spec.paused |= record.status.ended_ms.is_some();
         edit(&mut record.spec);
@@ -236,7 +230,7 @@ fn summary(caller: &Caller, schedule: &Schedule) -> Map<String, Value> {
     members
 }
 
-async fn describe(api: &Api, caller: &Caller, schedule: &Schedule) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, schedule: &Schedule) -> Result<Value> {
     let (spec, status) = (&schedule.spec, &schedule.status);
     let of_cluster = || {
         let expression = spec.cron.clone().unwrap_or_else(|| spec.when());
@@ -263,7 +257,7 @@ async fn describe(api: &Api, caller: &Caller, schedule: &Schedule) -> Result<Val
     Ok(reply.into())
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let endpoint = request["EndpointName"].as_str().map(str::to_lowercase);
     let listing = Listing {
         filter: Vec::from_iter(endpoint.map(|it| Condition::new("endpoint", Operator::Equal, it))),

@@ -11,8 +11,8 @@ use coordinator_core::rights::Action;
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::lifecycle::CONFIG;
-use crate::context::{Api, Asks, Caller, HOLD};
-use crate::error::ApiError;
+use crate::context::{Api, Asks, Call, Caller, HOLD};
+use crate::error::{ApiError, Result};
 use crate::resources::{INVALID, Resource, stop, without_tags};
 use crate::values::{self, Listing, name_of, seconds, text};
 use crate::{instances, jobs};
@@ -57,17 +57,11 @@ const ENDED: [&str; 2] = ["Stopped", "Failed"];
 
 type Instance = RecordOf<Notebook>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, NAME);
     match operation {
-        _ if operation.contains("LifecycleConfig") => {
-            lifecycle::answer(api, caller, operation, request).await
-        }
+        _ if operation.contains("LifecycleConfig") => lifecycle::answer(call).await,
         "CreateNotebookInstance" => {
             let mut spec = NotebookSpec::default();
             configure(api, &mut spec, without_tags(request))?;
@@ -98,12 +92,12 @@ pub(crate) async fn answer(
                 store::app_link(&api.options.token, &found.id, api.client.caller(), until_ms);
             Ok(json!({ "AuthorizedUrl": format!("{}{link}", caller.url) }))
         }
-        _ => change(api, caller, operation, request).await.map(|()| json!({})),
+        _ => change(call).await.map(|()| json!({})),
     }
 }
 
 /// Sets what a request for a new instance says.
-fn configure(api: &Api, spec: &mut NotebookSpec, request: Value) -> Result<(), ApiError> {
+fn configure(api: &Api, spec: &mut NotebookSpec, request: Value) -> Result<()> {
     let has = |member: &str| request[member].as_array().is_some_and(|all| !all.is_empty());
     values::refuse(&[
         ("AcceleratorTypes", has("AcceleratorTypes")),
@@ -122,12 +116,7 @@ fn configure(api: &Api, spec: &mut NotebookSpec, request: Value) -> Result<(), A
 }
 
 /// Starts, stops, updates or deletes an instance.
-async fn change(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<(), ApiError> {
+async fn change(Call { api, caller, operation, request }: Call<'_>) -> Result<()> {
     let (name, client) = (text(request, NAME), &api.client);
     let expect = |found: &Instance, allowed: [&str; 2], next: &str| {
         let (now, arn) = (status(found), caller.arn(INSTANCE.arn, name));
@@ -180,7 +169,7 @@ fn updated(former: Option<&Value>, update: &Value) -> Value {
     all.into()
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let repositories = ["DefaultCodeRepositoryContains", "AdditionalCodeRepositoryEquals"];
     if repositories.iter().any(|member| request[member].is_string()) {
         return Ok(json!({ INSTANCE.list: [] }));

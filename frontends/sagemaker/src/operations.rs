@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::{is_available, model};
 
 /// Checks a request against the service model, and gives its addresses one form.
-pub(crate) fn check(api: &Api, operation: &str, request: &mut Value) -> Result<(), ApiError> {
+pub(crate) fn check(api: &Api, operation: &str, request: &mut Value) -> Result<()> {
     if is_available(operation) {
         let added = &api.options.instance_types;
         model::check(operation, &crate::instances::for_check(added, request))?;
@@ -22,8 +22,8 @@ pub(crate) async fn answer(
     caller: &Caller,
     operation: &str,
     request: &Value,
-) -> Result<Value, ApiError> {
-    crate::dispatch(api, caller, operation, request).await.unwrap_or_else(|| {
+) -> Result<Value> {
+    crate::dispatch(Call { api, caller, operation, request }).await.unwrap_or_else(|| {
         let is_known = model::is_operation(operation);
         let what = if is_known { "is not available here yet" } else { "does not exist" };
         let text = format!(

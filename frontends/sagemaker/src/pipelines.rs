@@ -12,7 +12,7 @@ use std::io::{Read, Write};
 use api::protocol::command::Expected;
 use api::protocol::query::{Condition, Operator, Query};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_RUN, Pipeline, PipelineSpec};
 use flate2::Compression;
@@ -23,8 +23,8 @@ use serde_json::{Map, Value, json};
 use self::executions::Run;
 pub(crate) use self::executions::start;
 pub use self::properties::describe_step;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::experiments::documents::history;
 use crate::resources::Tagged;
 use crate::values::{self, Listing, id_of, present, seconds, text};
@@ -57,12 +57,8 @@ const PACKED: &str = "PackedDefinition";
 
 type Saved = RecordOf<Pipeline>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "PipelineName");
     match operation {
         "CreatePipeline" => create(api, caller, request).await,
@@ -88,7 +84,7 @@ pub(crate) async fn answer(
         }
         "DescribePipeline" => describe(api, caller, request).await,
         "ListPipelines" => list(api, caller, request).await,
-        _ => executions::answer(api, caller, operation, request).await,
+        _ => executions::answer(call).await,
     }
 }
 
@@ -105,12 +101,10 @@ pub(crate) async fn tagged(api: &Api, caller: &Caller, arn: &str, name: &str) ->
 }
 
 /// A pipeline by its name or resource name.
-async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Saved, ApiError> {
+async fn find(api: &Api, caller: &Caller, name: &str) -> Result<Saved> {
     let name = name.split_once(":pipeline/").map_or(name, |(_, name)| name);
-    match api.client.record::<Pipeline>(id_of(name)?.as_str()).await {
-        Err(ClientError::NotFound(_)) => Err(missing("Pipeline", &caller.arn("pipeline", name))),
-        found => Ok(found?),
-    }
+    let found = api.client.record::<Pipeline>(id_of(name)?.as_str()).await.optional()?;
+    found.ok_or_else(|| missing("Pipeline", &caller.arn("pipeline", name)))
 }
 
 fn missing(noun: &str, arn: &str) -> ApiError {
@@ -144,7 +138,7 @@ fn parallel(request: &Value) -> Option<u32> {
     Some(u32::try_from(steps).unwrap_or(u32::MAX))
 }
 
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let name = text(request, "PipelineName");
     let given = read(api, request).await?.ok_or_else(|| {
         ApiError::validation("expected PipelineDefinition or PipelineDefinitionS3Location")
@@ -181,7 +175,7 @@ fn edit(
     name: &str,
     request: &Value,
     given: Option<&str>,
-) -> Result<(), ApiError> {
+) -> Result<()> {
     refuse_aliases(request)?;
     keep(&mut spec.request, request, &["PipelineDisplayName", "RoleArn"]);
     if let Some(description) = request["PipelineDescription"].as_str() {
@@ -210,7 +204,7 @@ fn edit(
 }
 
 /// The text of the definition that a request has or names.
-async fn read(api: &Api, request: &Value) -> Result<Option<String>, ApiError> {
+async fn read(api: &Api, request: &Value) -> Result<Option<String>> {
     let (inline, place) =
         (&request["PipelineDefinition"], &request["PipelineDefinitionS3Location"]);
     if place.is_null() {
@@ -240,7 +234,7 @@ fn original(spec: &PipelineSpec) -> Option<String> {
     std::io::read_to_string(DeflateDecoder::new(&packed[..]).take(4 * DEFINITION_BYTES_MAX)).ok()
 }
 
-fn refuse_aliases(request: &Value) -> Result<(), ApiError> {
+fn refuse_aliases(request: &Value) -> Result<()> {
     values::refuse(&[
         ("PipelineVersionAlias", request["PipelineVersionAlias"].is_string()),
         ("PipelineVersionAliases", request["PipelineVersionAliases"][0].is_string()),
@@ -248,7 +242,7 @@ fn refuse_aliases(request: &Value) -> Result<(), ApiError> {
 }
 
 /// Refuses a request for another version than the newest.
-fn check_version(saved: &Saved, request: &Value) -> Result<(), ApiError> {
+fn check_version(saved: &Saved, request: &Value) -> Result<()> {
     refuse_aliases(request)?;
     match request["PipelineVersionId"].as_u64().filter(|wanted| *wanted != saved.revision) {
         Some(wanted) => Err(ApiError::validation(format!(
@@ -267,11 +261,7 @@ fn runs_of(saved: &Saved) -> Vec<Condition> {
     ]
 }
 
-async fn newest_run(
-    api: &Api,
-    saved: &Saved,
-    condition: Option<Condition>,
-) -> Result<Option<Run>, ApiError> {
+async fn newest_run(api: &Api, saved: &Saved, condition: Option<Condition>) -> Result<Option<Run>> {
     let query = Query {
         kinds: vec![KIND_PIPELINE_RUN.into()],
         filter: runs_of(saved).into_iter().chain(condition).collect(),
@@ -288,7 +278,7 @@ async fn summary(
     caller: &Caller,
     saved: &Saved,
     last_run: &str,
-) -> Result<Map<String, Value>, ApiError> {
+) -> Result<Map<String, Value>> {
     let (kept, name) = (kept(saved.spec.request.as_ref()), title(&saved.spec, &saved.id));
     Ok(present(json!({
         "PipelineArn": arn(caller, saved),
@@ -302,7 +292,7 @@ async fn summary(
     })))
 }
 
-async fn describe(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let saved = find(api, caller, text(request, "PipelineName")).await?;
     check_version(&saved, request)?;
     let mut reply = history(&saved.owner, saved.created_ms, saved.status.changed_ms);
@@ -334,7 +324,7 @@ fn for_listing(request: &Value) -> Value {
     })
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let prefix = &text(request, "PipelineNamePrefix").to_lowercase();
     let summaries = |page: Vec<Saved>| async move {
         let mut all = Vec::new();

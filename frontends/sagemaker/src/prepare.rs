@@ -6,7 +6,7 @@ use coordinator_core::kinds::child::{Child, Request};
 use serde_json::Value;
 
 use crate::context::{Api, ApiOptions, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::monitors::checks;
 use crate::values::{name_of, text};
 use crate::{
@@ -25,12 +25,7 @@ pub async fn prepare(options: ApiOptions, request: Request) -> Result<Child, Tas
     Ok(child(&api, &Caller::of(sender), &operation, &arguments).await?)
 }
 
-async fn child(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Child, ApiError> {
+async fn child(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Result<Child> {
     let spec = match operation {
         "CreateTrainingJob" => {
             let name = name_of(text(request, "TrainingJobName"))?;

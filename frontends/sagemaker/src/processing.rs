@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use store::{EXIT_MESSAGE, Tree};
 
 use crate::channels::Channels;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::values::{self, Listing, name_of, text};
 use crate::{images, jobs};
 
@@ -25,12 +25,7 @@ pub(crate) const OPERATIONS: [&str; 4] =
 const NAME: &str = "ProcessingJobName";
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let name = text(request, NAME);
     match operation {
         "CreateProcessingJob" => {
@@ -60,7 +55,7 @@ pub(crate) async fn command(
     caller: &Caller,
     id: Name,
     request: &Value,
-) -> Result<CommandSpec, ApiError> {
+) -> Result<CommandSpec> {
     let app = &request["AppSpecification"];
     let argv = jobs::argv(app);
     let folder = tempfile::tempdir()?;
@@ -143,7 +138,7 @@ pub(crate) async fn command(
 }
 
 /// Whether a job of Clarify may need the large packages for explanations.
-async fn explains(api: &Api, request: &Value) -> Result<bool, ApiError> {
+async fn explains(api: &Api, request: &Value) -> Result<bool> {
     let mut inputs = request["ProcessingInputs"].as_array().into_iter().flatten();
     let Some(input) = inputs.find(|it| it["InputName"] == "analysis_config") else {
         return Ok(true);
@@ -156,7 +151,7 @@ async fn explains(api: &Api, request: &Value) -> Result<bool, ApiError> {
 }
 
 /// A path below `/opt/ml`, where SageMaker wants it.
-pub(crate) fn inside(path: &str) -> Result<PathBuf, ApiError> {
+pub(crate) fn inside(path: &str) -> Result<PathBuf> {
     let rest = path.strip_prefix("/opt/ml/").filter(|rest| {
         rest.starts_with("processing") && rest.split('/').all(|part| !matches!(part, "." | ".."))
     });
@@ -165,7 +160,7 @@ pub(crate) fn inside(path: &str) -> Result<PathBuf, ApiError> {
     })
 }
 
-async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, name: &str) -> Result<Value> {
     let job = jobs::wait_for_end(api, caller, NAME, name).await?;
     let mut reply = jobs::description(&job);
     reply.extend(jobs::summary(caller, &job, "Processing"));

@@ -12,8 +12,8 @@ use coordinator_core::kinds::recommendation::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::{Resource, without_tags};
 use crate::values::{self, Listing, items, seconds, text};
 use crate::{hosting, instances, models, registry};
@@ -44,12 +44,8 @@ const THREADS: &str = "OMP_NUM_THREADS";
 
 type Job = RecordOf<Recommendation>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     match operation {
         "CreateInferenceRecommendationsJob" => {
             JOB.create(api, caller, request, &spec(api, caller, request).await?).await
@@ -83,11 +79,11 @@ pub(crate) async fn answer(
                 json!({ "Steps": Value::from_iter(steps.filter(|it| wanted.is_null() || it["Status"] == *wanted)) }),
             )
         }
-        _ => JOB.answer(api, caller, (operation, request), summary, description).await,
+        _ => JOB.answer(call, summary, description).await,
     }
 }
 
-async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<RecommendationSpec, ApiError> {
+async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<RecommendationSpec> {
     let (input, limits) = (&request["InputConfig"], &request["StoppingConditions"]);
     let mut container = input["ContainerConfig"].clone();
     let model = match text(input, "ModelPackageVersionArn") {
@@ -136,7 +132,7 @@ async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<Recommendat
 }
 
 /// One replica on each type, with each number of threads.
-fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>, ApiError> {
+fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>> {
     let mut asked = Vec::from_iter(items(&input["EndpointConfigurations"]).iter().cloned());
     if asked.is_empty() {
         let named = items(&container["SupportedInstanceTypes"]).iter().cloned();
@@ -186,7 +182,7 @@ fn settings(api: &Api, input: &Value, container: &Value) -> Result<Vec<Setting>,
 }
 
 /// The files of an archive, as far as they fit.
-async fn samples(api: &Api, payload: &Value) -> Result<Samples, ApiError> {
+async fn samples(api: &Api, payload: &Value) -> Result<Samples> {
     let (uri, content_type) =
         (text(payload, "SamplePayloadUrl"), payload["SupportedContentTypes"][0].as_str());
     let Some(content_type) = content_type.filter(|_| !uri.is_empty()) else {

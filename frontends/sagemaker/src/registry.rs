@@ -9,15 +9,15 @@ use std::future::ready;
 use api::protocol::command::Command;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::KIND_MODEL;
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Approval, Model, is_in_registry};
 use serde_json::{Map, Value, json};
 
 use self::request::{DETAIL, TOKEN};
 pub(crate) use self::request::{package, servable};
-use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::models;
 use crate::resources::Tagged;
 use crate::values::{self, Listing, name_of, seconds, text};
@@ -62,12 +62,8 @@ const LISTED: [&str; 10] = [
 
 type Version = RecordOf<Model>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "ModelPackageName");
     let named = |version: Version| json!({ "ModelPackageArn": arn(caller, &version) });
     match operation {
@@ -91,7 +87,7 @@ pub(crate) async fn answer(
             let delete = Command::Delete { kind: KIND_MODEL.into(), name, when_unused: true };
             Ok(api.client.execute::<String>(&delete).await.map(|_| json!({}))?)
         }
-        _ => groups::answer(api, caller, operation, request).await,
+        _ => groups::answer(call).await,
     }
 }
 
@@ -120,14 +116,13 @@ fn arn(caller: &Caller, version: &Version) -> String {
 }
 
 /// A package by its ARN, its name, `GROUP/VERSION`, or the id of its record.
-pub(crate) async fn find(api: &Api, caller: &Caller, text: &str) -> Result<Version, ApiError> {
+pub(crate) async fn find(api: &Api, caller: &Caller, text: &str) -> Result<Version> {
     let name = name_in(text).to_lowercase();
     let found = match name.split_once(['/', ':']) {
         Some((group, number)) => {
-            match api.client.record::<Model>(&format!("{group}:{number}")).await {
-                Err(ClientError::NotFound(_)) => None,
-                found => Some(found?).filter(is_in_registry),
-            }
+            let found =
+                api.client.record::<Model>(&format!("{group}:{number}")).await.optional()?;
+            found.filter(is_in_registry)
         }
         None => {
             let all = api.client.models(Some(&name_of(&name)?)).await?;
@@ -138,7 +133,7 @@ pub(crate) async fn find(api: &Api, caller: &Caller, text: &str) -> Result<Versi
     found.ok_or_else(|| ApiError::validation(format!("ModelPackage {arn} does not exist.")))
 }
 
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Version, ApiError> {
+async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Version> {
     let apply = package(api, request).await?;
     if request["ModelPackageName"].is_null() && api.client.group_of(&apply.name).await?.is_none() {
         let arn = caller.arn("model-package-group", apply.name.as_str());
@@ -179,7 +174,7 @@ fn user(name: &str) -> Value {
 }
 
 /// The answer to `DescribeModelPackage`, see [`find`].
-pub(crate) async fn describe(api: &Api, caller: &Caller, text: &str) -> Result<Value, ApiError> {
+pub(crate) async fn describe(api: &Api, caller: &Caller, text: &str) -> Result<Value> {
     let version = find(api, caller, text).await?;
     let group = api.client.group_of(&version.name).await?;
     let group = group.as_ref().map_or(version.name.as_str(), groups::shown_name);
@@ -238,7 +233,7 @@ fn document(api: &Api, caller: &Caller, version: &Version, group: &str) -> Map<S
     document
 }
 
-async fn describe_all(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn describe_all(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let (mut found, mut errors) = (Map::new(), Map::new());
     let arns = request["ModelPackageArnList"].as_array().into_iter().flatten();
     for arn in arns.filter_map(Value::as_str) {
@@ -257,7 +252,7 @@ async fn describe_all(api: &Api, caller: &Caller, request: &Value) -> Result<Val
     Ok(json!({ "ModelPackageSummaries": found, "BatchDescribeModelPackageErrorMap": errors }))
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let group = request["ModelPackageGroupName"].as_str().map(|it| name_of(name_in(it)));
     let group = group.transpose()?;
     let usual = if group.is_some() { "Versioned" } else { "Unversioned" };

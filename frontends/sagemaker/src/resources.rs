@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use api::protocol::command::{Apply, Command, Expected};
 use api::records::Phase;
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::{self, Kind, RecordOf};
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::values::{self, Listing, name_of, seconds, text};
 
 pub(crate) const INVALID: &str = "ValidationException";
@@ -19,7 +19,7 @@ pub(crate) const NOT_FOUND: &str = "ResourceNotFound";
 pub(crate) const IN_USE: &str = "ResourceInUse";
 
 /// The kind, the id and the tags of the record that a resource name means. `None`: it is of another type.
-pub(crate) type Tagged = Result<Option<(&'static str, String, BTreeMap<String, String>)>, ApiError>;
+pub(crate) type Tagged = Result<Option<(&'static str, String, BTreeMap<String, String>)>>;
 /// The kind of an error, and its message with `{name}` and `{arn}`. Clients compare them with those of AWS.
 type Message = (&'static str, &'static str);
 
@@ -73,17 +73,9 @@ impl<K: Kind> Resource<K> {
         text(request, &format!("{}Name", self.noun))
     }
 
-    pub(crate) async fn find(
-        &self,
-        api: &Api,
-        caller: &Caller,
-        name: &str,
-    ) -> Result<RecordOf<K>, ApiError> {
-        match api.client.record::<K>(name_of(name)?.as_str()).await {
-            Ok(found) if (self.is_shown)(&found) => Ok(found),
-            Ok(_) | Err(ClientError::NotFound(_)) => Err(self.missing(caller, name)),
-            Err(error) => Err(error.into()),
-        }
+    pub(crate) async fn find(&self, api: &Api, caller: &Caller, name: &str) -> Result<RecordOf<K>> {
+        let found = api.client.record::<K>(name_of(name)?.as_str()).await.optional()?;
+        found.filter(self.is_shown).ok_or_else(|| self.missing(caller, name))
     }
 
     pub(crate) async fn tagged(&self, api: &Api, caller: &Caller, arn: &str, name: &str) -> Tagged {
@@ -100,7 +92,7 @@ impl<K: Kind> Resource<K> {
         caller: &Caller,
         request: &Value,
         spec: &K::Spec,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<Value> {
         let name = self.name(request);
         self.send(api, caller, name, new::<K>(name, spec, values::tags(request))?).await
     }
@@ -112,7 +104,7 @@ impl<K: Kind> Resource<K> {
         caller: &Caller,
         name: &str,
         apply: Apply,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<Value> {
         match (api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await, self.taken) {
             (Ok(_), _) => Ok(json!({ format!("{}Arn", self.noun): caller.arn(self.arn, name) })),
             (Err(ClientError::Exists(_)), Some(taken)) => Err(self.error(taken, caller, name)),
@@ -123,12 +115,11 @@ impl<K: Kind> Resource<K> {
     /// Answers `List…`, `Stop…` and `Describe…` for a job.
     pub(crate) async fn answer(
         &self,
-        api: &Api,
-        caller: &Caller,
-        (operation, request): (&str, &Value),
+        call: Call<'_>,
         summary: fn(&Caller, &RecordOf<K>) -> Map<String, Value>,
         description: fn(&Caller, &RecordOf<K>) -> Value,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<Value> {
+        let Call { api, caller, operation, request } = call;
         if operation.starts_with("List") {
             return values::list(api, request, &self.listing(), |it| summary(caller, &it)).await;
         }
@@ -175,7 +166,7 @@ impl<K: Kind> Resource<K> {
 }
 
 /// Stops a record.
-pub(crate) async fn stop(api: &Api, kind: &str, id: &str) -> Result<Value, ApiError> {
+pub(crate) async fn stop(api: &Api, kind: &str, id: &str) -> Result<Value> {
     let stop = Command::Stop { kind: kind.to_owned(), name: id.to_owned() };
     Ok(api.client.execute::<IgnoredAny>(&stop).await.map(|_| json!({}))?)
 }
@@ -192,7 +183,7 @@ pub(crate) fn new<K: Kind>(
     name: &str,
     spec: &K::Spec,
     tags: BTreeMap<String, String>,
-) -> Result<Apply, ApiError> {
+) -> Result<Apply> {
     Ok(Apply {
         tags,
         expected: Expected::Absent,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::buckets::allow_reading;
 use crate::context::ApiOptions;
 use crate::endpoints::asynchronous;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::runtime;
 use crate::signature::Scope;
 use crate::values::{name_of, text};
@@ -23,7 +23,7 @@ pub(crate) async fn admit<'a>(
     options: &ApiOptions,
     head: &'a Parts,
     body: &[u8],
-) -> Result<(Scope<'a>, Pass), ApiError> {
+) -> Result<(Scope<'a>, Pass)> {
     let (gate, path) = (Gate::of(&head.extensions)?, head.uri.path());
     let (direct, queued) = (runtime::endpoint_of(path), asynchronous::endpoint_of(path));
     let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok());
@@ -72,7 +72,7 @@ pub(crate) async fn allow_addresses(
     pass: &Pass,
     operation: &str,
     request: &Value,
-) -> Result<(), ApiError> {
+) -> Result<()> {
     if pass.rights().is_administrator || READS.iter().any(|verb| operation.starts_with(verb)) {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt;
 
 use crate::context::{ACCOUNT, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::name_of;
 
 /// The gateway names the replica in its answers, but not in its own errors.
@@ -41,7 +41,7 @@ pub(crate) fn endpoint_of(path: &str) -> Option<&str> {
 }
 
 /// Reads the body of a request for an endpoint.
-pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
+pub(crate) async fn read(body: Body) -> Result<Bytes> {
     let (mut chunks, mut all) = (body.into_data_stream(), Vec::new());
     while let Some(chunk) = chunks.next().await {
         let unread = |error| invalid(format!("cannot read the request: {error}"));
@@ -62,7 +62,7 @@ pub(crate) async fn invoke(
     name: &str,
     head: Parts,
     body: Bytes,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let gateway = head.extensions.get::<Router>().cloned();
     let gateway = gateway.ok_or_else(|| ApiError::validation("there is no gateway"))?;
     let path = format!("/endpoints/{}/invocations", name_of(name).map_err(|_| missing(name))?);

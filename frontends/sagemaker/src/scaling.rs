@@ -12,9 +12,9 @@ use coordinator_core::kinds::endpoint::{Endpoint, EndpointRecord, Scaling, Varia
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::context::{ACCOUNT, Api, Caller};
+use crate::context::{ACCOUNT, Api, Call, Caller};
 use crate::endpoints::title;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{cut, refuse, seconds, text};
 
 /// The only value that this member of a request can have here.
@@ -60,12 +60,8 @@ fn missing(id: &str, what: &str) -> ApiError {
     ApiError::new("ObjectNotFoundException", format!("{id} has no {what}"))
 }
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     match operation {
         "DescribeScalableTargets"
         | "DescribeScalingPolicies"
@@ -78,7 +74,7 @@ pub(crate) async fn answer(
         | "PutScalingPolicy"
         | "DeleteScalingPolicy"
         | "PutScheduledAction"
-        | "DeleteScheduledAction" => change(api, caller, operation, request).await,
+        | "DeleteScheduledAction" => change(call).await,
         other => Err(ApiError::new(
             "UnknownOperationException",
             format!("the operation `{other}` of Application Auto Scaling is not available here"),
@@ -86,12 +82,7 @@ pub(crate) async fn answer(
     }
 }
 
-async fn change(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+async fn change(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     require(request, NAMESPACE)?;
     if request[DIMENSION] != PROVISIONED {
         require(request, (DIMENSION, INSTANCES))?;
@@ -143,11 +134,7 @@ async fn change(
 }
 
 /// What the request leaves out stays as it is.
-fn register(
-    target: &Target<'_>,
-    known: Option<Scaling>,
-    request: &Value,
-) -> Result<Scaling, ApiError> {
+fn register(target: &Target<'_>, known: Option<Scaling>, request: &Value) -> Result<Scaling> {
     refuse(&[("Tags of a scalable target", !request["Tags"].is_null())])?;
     let (min, max) = (member(request, "MinCapacity")?, member(request, "MaxCapacity")?);
     let former = known.as_ref().map(|known| known.limits(&target.variant.trend));
@@ -167,12 +154,12 @@ fn register(
     Ok(scaling)
 }
 
-fn member<T: DeserializeOwned>(request: &Value, name: &str) -> Result<Option<T>, ApiError> {
+fn member<T: DeserializeOwned>(request: &Value, name: &str) -> Result<Option<T>> {
     let read = serde_json::from_value(request[name].clone());
     read.map_err(|error| ApiError::validation(format!("{name}: {error}")))
 }
 
-fn require(request: &Value, (name, only): (&str, &str)) -> Result<(), ApiError> {
+fn require(request: &Value, (name, only): (&str, &str)) -> Result<()> {
     match &request[name] {
         found if found == only => Ok(()),
         found => Err(ApiError::validation(format!(
@@ -188,12 +175,7 @@ fn present(mut object: Value) -> Value {
 }
 
 /// `list`: the name of the list in the answer.
-async fn describe(
-    api: &Api,
-    caller: &Caller,
-    list: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, list: &str, request: &Value) -> Result<Value> {
     require(request, NAMESPACE)?;
     let (mut all, mut alarms) = (Vec::new(), Vec::new());
     let query = |kind: &str| Query { kinds: vec![kind.into()], ..Query::default() };

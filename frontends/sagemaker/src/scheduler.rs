@@ -11,7 +11,7 @@ use api::units::Span;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use chrono::{DateTime, SecondsFormat};
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::model_group::name_for;
 use coordinator_core::kinds::schedule::{Missed, Schedule, ScheduleSpec};
@@ -20,7 +20,7 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
 use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{seconds, text, time};
 use crate::{pipelines, sizes};
 
@@ -42,7 +42,7 @@ const KEPT: [&str; 9] = [
 ];
 const PAGE_MAX: usize = 100;
 
-type Answer = Result<Value, ApiError>;
+type Answer = Result<Value>;
 
 /// Answers a request of the REST protocol.
 pub(crate) async fn answer(api: &Api, caller: &Caller, head: &Parts, body: &[u8]) -> Answer {
@@ -123,17 +123,13 @@ fn name_in(schedule: &RecordOf<Schedule>) -> Option<&str> {
         .as_str()
 }
 
-async fn find(api: &Api, name: &str) -> Result<RecordOf<Schedule>, ApiError> {
-    match api.client.record::<Schedule>(name_for(name).as_str()).await {
-        Ok(found) if name_in(&found) == Some(name) => Ok(found),
-        Ok(_) | Err(ClientError::NotFound(_)) => {
-            Err(absent(format!("Schedule {name} does not exist.")))
-        }
-        Err(error) => Err(error.into()),
-    }
+async fn find(api: &Api, name: &str) -> Result<RecordOf<Schedule>> {
+    let found = api.client.record::<Schedule>(name_for(name).as_str()).await.optional()?;
+    let found = found.filter(|it| name_in(it) == Some(name));
+    found.ok_or_else(|| absent(format!("Schedule {name} does not exist.")))
 }
 
-async fn create(api: &Api, caller: &Caller, name: &str, request: &Value) -> Result<(), ApiError> {
+async fn create(api: &Api, caller: &Caller, name: &str, request: &Value) -> Result<()> {
     let spec = spec(api, caller, name, request).await?;
     let created =
         api.client.apply::<Schedule>(name_for(name), &spec, BTreeMap::new(), Expected::Absent);
@@ -147,12 +143,7 @@ async fn create(api: &Api, caller: &Caller, name: &str, request: &Value) -> Resu
     }
 }
 
-async fn spec(
-    api: &Api,
-    caller: &Caller,
-    name: &str,
-    request: &Value,
-) -> Result<ScheduleSpec, ApiError> {
+async fn spec(api: &Api, caller: &Caller, name: &str, request: &Value) -> Result<ScheduleSpec> {
     let choice = |member: &str, choices: [&'static str; 2]| match request[member].as_str() {
         None => Ok(choices[0]),
         Some(found) => choices.into_iter().find(|it| *it == found).ok_or_else(|| {
@@ -222,7 +213,7 @@ fn span(rate: &str) -> Option<Span> {
 }
 
 /// The template of the runs, and their parameters that get the time.
-async fn run(api: &Api, caller: &Caller, target: &Value) -> Result<(Child, Pass), ApiError> {
+async fn run(api: &Api, caller: &Caller, target: &Value) -> Result<(Child, Pass)> {
     let arn = text(target, "Arn");
     if !arn.contains(":sagemaker:") || !arn.contains(":pipeline/") {
         return Err(ApiError::validation(format!(

@@ -17,8 +17,8 @@ use serde_json::{Map, Value, json};
 use self::candidates::Candidates;
 use self::expression::{Expression, Operand};
 use self::property::Property;
-use crate::context::{Api, Asks, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Asks, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::experiments::catalog::Catalog;
 use crate::experiments::documents::optional;
 use crate::experiments::{component, documents, trials};
@@ -83,12 +83,7 @@ impl Resource {
     }
 }
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    _operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, request, .. }: Call<'_>) -> Result<Value> {
     let Some((_, resource)) = RESOURCES.into_iter().find(|(name, _)| request["Resource"] == *name)
     else {
         return Err(ApiError::validation(format!(
@@ -145,7 +140,7 @@ pub(crate) async fn list(
     resource: Resource,
     request: &Value,
     mut filters: Vec<Value>,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     for (member, operator) in [("CreatedAfter", "GreaterThan"), ("CreatedBefore", "LessThan")] {
         let filter = |time: f64| json!({ "Name": "CreationTime", "Operator": operator, "Value": time.to_string() });
         filters.extend(time(request, member)?.map(filter));
@@ -212,7 +207,7 @@ impl<'a> Search<'a> {
         order: &str,
         request: &Value,
         count: u64,
-    ) -> Result<Self, ApiError> {
+    ) -> Result<Self> {
         let pager = Pager::new(request, request["SortOrder"] == "Ascending", count)?;
         let prefix = format!("{} {order} {} ", resource.noun(), pager.is_ascending);
         if pager.after.as_ref().is_some_and(|key| !key.starts_with(&prefix)) {
@@ -236,7 +231,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    async fn run(&mut self) -> Result<(), ApiError> {
+    async fn run(&mut self) -> Result<()> {
         let (api, caller, catalog) = (self.api, self.caller, self.catalog);
         let candidates = match self.resource {
             Resource::TrainingJob => candidates::training_jobs(api, &self.expression).await?,
@@ -270,7 +265,7 @@ impl<'a> Search<'a> {
     }
 
     /// In the order of creation, only the runs between the token and the end of the page are read.
-    async fn offer_listed(&mut self, mut query: Query) -> Result<(), ApiError> {
+    async fn offer_listed(&mut self, mut query: Query) -> Result<()> {
         let (is_ordered, is_ascending) =
             (self.order.is(&["CreationTime"]), self.pager.is_ascending);
         query.descending = !is_ascending;
@@ -298,7 +293,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn offer_runs(&mut self, runs: Vec<Run>) -> Result<(), ApiError> {
+    async fn offer_runs(&mut self, runs: Vec<Run>) -> Result<()> {
         let found = runs.into_iter().filter_map(|run| {
             let document = match self.resource {
                 Resource::Component => {
@@ -315,7 +310,7 @@ impl<'a> Search<'a> {
         self.offer(found.collect()).await
     }
 
-    async fn offer_trials(&mut self) -> Result<(), ApiError> {
+    async fn offer_trials(&mut self) -> Result<()> {
         let (api, catalog, mut all) = (self.api, self.catalog, Vec::new());
         if let Some(names) = self.expression.choices(&["TrialName"]) {
             for name in names {
@@ -334,7 +329,7 @@ impl<'a> Search<'a> {
     }
 
     /// Endpoints, models and tuning jobs are few, so each is asked for as a client would.
-    async fn offer_described(&mut self) -> Result<(), ApiError> {
+    async fn offer_described(&mut self) -> Result<()> {
         let (api, noun) = (self.api, self.resource.noun());
         let caller = &Caller { asks: Asks::Once, ..self.caller.clone() };
         let mut request = json!({ "MaxResults": 100 });
@@ -347,7 +342,8 @@ impl<'a> Search<'a> {
             for summary in list.and_then(Value::as_array).map_or(&[][..], Vec::as_slice) {
                 let tagged = json!({ "ResourceArn": summary[format!("{noun}Arn")] });
                 let described = ask(api, caller, &format!("Describe{noun}"), summary).await;
-                match (described, tags::answer(api, caller, "ListTags", &tagged).await) {
+                let list_tags = Call { api, caller, operation: "ListTags", request: &tagged };
+                match (described, tags::answer(list_tags).await) {
                     (Ok(mut document), Ok(mut tags)) => {
                         document["Tags"] = tags["Tags"].take();
                         all.push(self.named(document));
@@ -370,7 +366,7 @@ impl<'a> Search<'a> {
     }
 
     /// Keeps the candidates that match and can be on the page.
-    async fn offer(&mut self, mut all: Vec<Found>) -> Result<(), ApiError> {
+    async fn offer(&mut self, mut all: Vec<Found>) -> Result<()> {
         if self.begun.elapsed() > TIME_MAX {
             return Err(ApiError::validation(format!(
                 "The search takes more than {} seconds: name an experiment, a tag or a CreationTime in it.",
@@ -391,7 +387,7 @@ impl<'a> Search<'a> {
     }
 
     /// Adds what is costly to find out.
-    async fn complete(&self, all: &mut [Found]) -> Result<(), ApiError> {
+    async fn complete(&self, all: &mut [Found]) -> Result<()> {
         let (api, catalog) = (self.api, self.catalog);
         if self.resource == Resource::Component {
             let documents = all.iter_mut().map(|it| (it.id.as_str(), &mut it.document)).collect();
@@ -430,20 +426,12 @@ impl<'a> Search<'a> {
     }
 }
 
-async fn ask(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+async fn ask(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Result<Value> {
+    let call = Call { api, caller, operation, request };
     match operation.contains("Model") {
-        _ if operation.contains(tuning::NOUN) => {
-            tuning::answer(api, caller, operation, request).await
-        }
-        true if operation.contains("Package") => {
-            registry::answer(api, caller, operation, request).await
-        }
-        true => models::answer(api, caller, operation, request).await,
-        false => endpoints::answer(api, caller, operation, request).await,
+        _ if operation.contains(tuning::NOUN) => tuning::answer(call).await,
+        true if operation.contains("Package") => registry::answer(call).await,
+        true => models::answer(call).await,
+        false => endpoints::answer(call).await,
     }
 }

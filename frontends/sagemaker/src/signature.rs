@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use store::Credential;
 use subtle::ConstantTimeEq;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::keys::{own_key, secret_key, user_of};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -62,7 +62,7 @@ impl<'a> Scope<'a> {
         head: &Parts,
         body: &[u8],
         now: DateTime<Utc>,
-    ) -> Result<Caller, ApiError> {
+    ) -> Result<Caller> {
         let own = own_key(store).filter(|(key, _)| *key == self.access_key);
         let named = |user: String| (Caller::named(&user), secret_key(token, self.access_key));
         let signer = match (own, Credential::of(token, self.access_key)) {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 
 /// Members of all lists, maps and structures in a request. The largest valid ones have a few thousand.
 const VALUES_MAX: usize = 20_000;
@@ -20,7 +20,7 @@ const LISTS: [(&str, usize); 5] = [
 const SHOWN_MAX: usize = 300;
 
 /// Parses a request.
-pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
+pub(crate) fn parse(body: &[u8]) -> Result<Value> {
     scan(body)?;
     let request: Value = serde_json::from_slice(body)
         .map_err(|error| ApiError::new("SerializationException", error.to_string()))?;
@@ -36,7 +36,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
 }
 
 /// Counts without building anything, and stops at the first excess.
-fn scan(body: &[u8]) -> Result<(), ApiError> {
+fn scan(body: &[u8]) -> Result<()> {
     let (mut at, mut depth, mut values) = (0, 0_i64, 0);
     // The last text, and the member of the request that is being read.
     let (mut text, mut member): (&[u8], &[u8]) = (&[], &[]);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::Call;
+use crate::error::{ApiError, Result};
 use crate::experiments::reserved;
 use crate::values::{self, text};
 
@@ -14,12 +14,7 @@ const TAGS_MAX: usize = 50;
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 3] = ["AddTags", "DeleteTags", "ListTags"];
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let (kind, name) = parse(text(request, "ResourceArn"))?;
     let missing = || ApiError::validation(format!("Requested resource not found: {kind}/{name}"));
     let found = crate::tagged(api, caller, kind, name).await;
@@ -52,7 +47,7 @@ pub(crate) fn listed(tags: &BTreeMap<String, String>) -> Value {
 }
 
 /// The kind and the name in the name of a resource.
-fn parse(arn: &str) -> Result<(&str, &str), ApiError> {
+fn parse(arn: &str) -> Result<(&str, &str)> {
     let is_plain = |text: &str| {
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_/".contains(c))
     };

@@ -13,8 +13,8 @@ use serde_json::{Map, Value, json};
 use store::SAVED_MODEL;
 
 pub(crate) use self::request::script::argument;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::values::{self, Listing, name_of, seconds, text};
 use crate::{built_in, images, jobs};
 
@@ -26,12 +26,7 @@ const INTERRUPTED: &str = "Interrupted";
 pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateTrainingJob", "DescribeTrainingJob", "ListTrainingJobs", "StopTrainingJob"];
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     match operation {
         "CreateTrainingJob" => {
             let name = text(request, NAME);
@@ -72,7 +67,7 @@ pub(crate) async fn workload(
     caller: &Caller,
     name: Name,
     request: &Value,
-) -> Result<Spec, ApiError> {
+) -> Result<Spec> {
     let output = text(&request["OutputDataConfig"], "S3OutputPath");
     if !api.options.buckets.accepts(output) {
         let text = format!(

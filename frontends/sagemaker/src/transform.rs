@@ -13,8 +13,8 @@ use coordinator_core::kinds::transform::{Transform, TransformSpec};
 use serde_json::{Map, Value, json};
 
 use crate::channels::Channels;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::{self, IN_USE, INVALID, Resource, without_tags};
 use crate::values::{self, seconds, text};
 use crate::{instances, jobs, models};
@@ -34,20 +34,16 @@ pub(crate) const JOB: Resource<Transform> = Resource {
 
 type Job = RecordOf<Transform>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     if operation == "CreateTransformJob" {
         return JOB.send(api, caller, JOB.name(request), apply(api, caller, request).await?).await;
     }
-    JOB.answer(api, caller, (operation, request), summary, description).await
+    JOB.answer(call, summary, description).await
 }
 
 /// The record that does what a request asks for.
-pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     let (input, output) = (&request["TransformInput"], &request["TransformOutput"]);
     let (source, processing) = (&input["DataSource"]["S3DataSource"], &request["DataProcessing"]);
     let kind = text(source, "S3DataType");

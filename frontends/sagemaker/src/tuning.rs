@@ -10,8 +10,8 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
 pub(crate) use self::request::{apply, of_trial};
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::jobs;
 use crate::resources::{IN_USE, NOT_FOUND, Resource, stop};
 use crate::values::{self, Listing, text};
@@ -45,12 +45,7 @@ pub(crate) const JOB: Resource<Tuning> = Resource {
 
 type Search = RecordOf<Tuning>;
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let name = text(request, NAME);
     match operation {
         "CreateHyperParameterTuningJob" => {
@@ -98,7 +93,7 @@ async fn list_trials(
     caller: &Caller,
     search: &Search,
     request: &Value,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     let entry = |trial: &Trial| {
         let status = jobs::status_of(trial.phase);
         // Names and times of creation are in the order of the numbers.

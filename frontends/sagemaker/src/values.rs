@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 
 /// After this time, a page is sent although it is not full.
 const PAGE_WAIT: Duration = Duration::from_secs(20);
@@ -43,7 +43,7 @@ pub(crate) fn seconds(time_ms: u64) -> Value {
 }
 
 /// A member of a request that is a time, in seconds.
-pub(crate) fn time(request: &Value, name: &str) -> Result<Option<f64>, ApiError> {
+pub(crate) fn time(request: &Value, name: &str) -> Result<Option<f64>> {
     let Some(text) = request[name].as_str() else { return Ok(request[name].as_f64()) };
     let wrong = || ApiError::validation(format!("`{name}` is `{text:.80}`, expected a time"));
     parse_time(text).map(Some).ok_or_else(wrong)
@@ -72,13 +72,13 @@ pub(crate) fn sortable(number: f64) -> String {
 }
 
 /// The name of something in the cluster. Those of SageMaker can have capitals.
-pub(crate) fn name_of(name: &str) -> Result<Name, ApiError> {
+pub(crate) fn name_of(name: &str) -> Result<Name> {
     let name = name.to_lowercase().parse::<Name>();
     name.map_err(|error| ApiError::validation(error.to_string()))
 }
 
 /// The same for trials and pipelines, whose names can be longer than those in the cluster.
-pub(crate) fn id_of(name: &str) -> Result<Name, ApiError> {
+pub(crate) fn id_of(name: &str) -> Result<Name> {
     let name = name.to_lowercase();
     let digest = api::hex(&Sha256::digest(&name)[..8]);
     name_of(&name).or_else(|_| name_of(&format!("{name:.46}-{digest}")))
@@ -157,7 +157,7 @@ pub(crate) async fn list<T: DeserializeOwned>(
     request: &Value,
     listing: &Listing<'_>,
     summary: impl Fn(T) -> Map<String, Value>,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     let summaries = |page: Vec<T>| ready(Ok(page.into_iter().map(&summary).collect()));
     list_pages(api, request, listing, summaries).await
 }
@@ -168,10 +168,10 @@ pub(crate) async fn list_pages<T, Summaries>(
     request: &Value,
     listing: &Listing<'_>,
     summaries: impl Fn(Vec<T>) -> Summaries,
-) -> Result<Value, ApiError>
+) -> Result<Value>
 where
     T: DeserializeOwned,
-    Summaries: Future<Output = Result<Vec<Map<String, Value>>, ApiError>>,
+    Summaries: Future<Output = Result<Vec<Map<String, Value>>>>,
 {
     // The number of a query, and the cursor in it.
     let (mut number, mut cursor) = match text(request, "NextToken") {
@@ -230,7 +230,7 @@ pub(crate) struct Pager<T> {
 
 impl<T> Pager<T> {
     /// `count`: the length of a page unless the request names one.
-    pub(crate) fn new(request: &Value, is_ascending: bool, count: u64) -> Result<Self, ApiError> {
+    pub(crate) fn new(request: &Value, is_ascending: bool, count: u64) -> Result<Self> {
         let token = request["NextToken"].as_str().filter(|token| !token.is_empty());
         let key =
             |token| serde_json::from_slice(&BASE64_STANDARD.decode(token).unwrap_or_default());
@@ -278,7 +278,7 @@ pub(crate) fn cut(
     all: Vec<(String, Value)>,
     is_ascending: bool,
     count: u64,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     let mut pager = Pager::new(request, is_ascending, count)?;
     all.into_iter().for_each(|(key, entry)| pager.add(key, entry));
     let (page, token) = pager.finish();
@@ -288,7 +288,7 @@ pub(crate) fn cut(
 }
 
 /// Refuses what would silently be something else. `missing`: what is not there, and whether it is used.
-pub(crate) fn refuse(missing: &[(&str, bool)]) -> Result<(), ApiError> {
+pub(crate) fn refuse(missing: &[(&str, bool)]) -> Result<()> {
     match missing.iter().find(|(_, is_used)| *is_used) {
         Some((what, _)) => Err(ApiError::validation(format!(
             "{what} is not available here yet; see docs/guides/sagemaker.md"

@@ -17,7 +17,7 @@ use api::records::{
 };
 use api::{ExitClass, Name};
 use clap::Args;
-use client::{ClientError, ClusterClient};
+use client::{ClusterClient, Optional};
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::endpoint::{
     Count, Edit, Endpoint, EndpointRecord, GIVEN_UP, Usage, Variant, percent,
@@ -200,9 +200,8 @@ async fn conclude(
     }
     let (served, first) =
         (&first.spec.model, shadow.as_ref().filter(|_| is_shadow).unwrap_or(first));
-    let replicas = match client.replicas(&first.workload).await {
-        Err(ClientError::NotFound(_)) => return waits(status.reason.clone()),
-        found => found?,
+    let Some(replicas) = client.replicas(&first.workload).await.optional()? else {
+        return waits(status.reason.clone());
     };
     // The others may still be starting, one after another.
     let mut ready =

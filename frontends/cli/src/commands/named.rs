@@ -5,7 +5,7 @@ use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_EXPERIMENT, KIND_RUN};
 use clap::builder::PossibleValuesParser;
-use client::{ClientError, ClusterClient};
+use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::{KINDS, run};
 
@@ -108,10 +108,7 @@ pub async fn listed_run(client: &ClusterClient, name: &str, missing: ClientError
     if !matches!(missing, ClientError::NotFound(_) | ClientError::Invalid(_)) {
         return Err(missing.into());
     }
-    match client.run(name).await {
-        Err(ClientError::NotFound(_)) => Err(missing.into()),
-        found => Ok(found?),
-    }
+    client.run(name).await.optional()?.ok_or_else(|| missing.into())
 }
 
 /// A record with this name whose kind is not among `tried`, for a hint.

@@ -6,7 +6,7 @@ use api::Name;
 use api::shown::ago;
 use api::units::Span;
 use clap::{ArgGroup, Args};
-use client::{ClientError, ClusterClient, statistics};
+use client::{ClusterClient, Optional, statistics};
 use coordinator_core::kinds::alarm::{self, Alarm, Comparison, Statistic};
 use coordinator_core::kinds::endpoint::{
     Adjustment, Count, CustomMetric, Endpoint, EndpointRecord, Metric, Policy, Scaling, Scheduled,
@@ -284,10 +284,12 @@ async fn show(
     endpoint: &EndpointRecord,
     variant: &Variant,
 ) -> Result<()> {
-    let status = match client.replicas(&variant.workload).await {
-        Err(ClientError::NotFound(_)) => Default::default(),
-        found => found?.status,
-    };
+    let status = client
+        .replicas(&variant.workload)
+        .await
+        .optional()?
+        .map(|it| it.status)
+        .unwrap_or_default();
     let (spec, usage) = (&variant.spec, Usage::of(&status));
     let scaling = endpoint.spec.scaling.get(&spec.name);
     if global.json {

@@ -14,7 +14,7 @@ use history::curves::Selection;
 
 use super::periods::Periods;
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// The tag of the run of a namespace, which names it.
 const NAMESPACE_TAG: &str = "metrics-namespace";
@@ -72,7 +72,7 @@ fn metric_of(namespace: &str, curve: &str) -> Option<Metric> {
 impl ClusterClient {
     /// Adds values to metrics, each with its time in milliseconds and the number of samples for which it stands. One without samples counts
     /// only as a minimum or maximum.
-    pub async fn put_metrics(&self, values: &[(Metric, u64, f64, f64)]) -> Result<(), ClientError> {
+    pub async fn put_metrics(&self, values: &[(Metric, u64, f64, f64)]) -> Result<()> {
         let (mut runs, project) = (BTreeMap::<_, Vec<LoggedPoint>>::new(), self.project().await?);
         for (metric, time_ms, value, count) in values {
             metric.check().map_err(ClientError::Invalid)?;
@@ -110,7 +110,7 @@ impl ClusterClient {
         Ok(())
     }
 
-    async fn create_namespace(&self, run: &str, namespace: &str) -> Result<(), ClientError> {
+    async fn create_namespace(&self, run: &str, namespace: &str) -> Result<()> {
         let log = Log {
             run: run.to_owned(),
             creates: true,
@@ -126,21 +126,14 @@ impl ClusterClient {
     }
 
     /// Adds values that were measured just now to the curves of the workload of replicas with this id.
-    pub async fn report(
-        &self,
-        workload: &str,
-        values: BTreeMap<String, f64>,
-    ) -> Result<(), ClientError> {
+    pub async fn report(&self, workload: &str, values: BTreeMap<String, f64>) -> Result<()> {
         let now = api::now_ms();
         let points = values.into_iter().map(|(curve, value)| point(curve, now, value));
         self.log_points(workload, points.collect()).await
     }
 
     /// The metrics that were sent to a namespace, or to any.
-    pub async fn custom_metrics(
-        &self,
-        namespace: Option<&str>,
-    ) -> Result<BTreeSet<Metric>, ClientError> {
+    pub async fn custom_metrics(&self, namespace: Option<&str>) -> Result<BTreeSet<Metric>> {
         let field = format!("tags.{NAMESPACE_TAG}");
         let condition = match namespace {
             Some(namespace) => Condition::new(&field, Operator::Equal, namespace),
@@ -158,11 +151,7 @@ impl ClusterClient {
         Ok(all)
     }
 
-    pub(super) async fn read_custom(
-        &self,
-        metric: &Metric,
-        to: &mut Periods,
-    ) -> Result<(), ClientError> {
+    pub(super) async fn read_custom(&self, metric: &Metric, to: &mut Periods) -> Result<()> {
         let name = curve_of(&Metric { unit: None, ..metric.clone() });
         let selection = Selection {
             runs: vec![format!("@{}", metric.run_id(&self.project().await?))],

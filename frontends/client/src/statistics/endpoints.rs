@@ -13,7 +13,7 @@ use self::Formula::{Gauge, Mean, PerInstance, Share, Timing};
 use super::periods::Periods;
 use super::{add_usage, reports, usage_among, usage_pattern};
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{Optional, Result};
 
 /// How the samples of a metric follow from curves.
 #[derive(Clone, Copy, Debug)]
@@ -171,7 +171,7 @@ impl ClusterClient {
         name: &str,
         metric: &Metric,
         to: &mut Periods,
-    ) -> Result<(), ClientError> {
+    ) -> Result<()> {
         let (formula, usage) = (row(&metric.name).map(|row| row.3), usage_pattern(&metric.name));
         let Some(curves) = formula.map(Formula::curves).or(usage.map(|it| vec![it.into()])) else {
             return Ok(());
@@ -206,7 +206,7 @@ impl ClusterClient {
     }
 
     /// The metrics that an endpoint has values of.
-    pub async fn endpoint_metrics(&self, name: &str) -> Result<BTreeSet<Metric>, ClientError> {
+    pub async fn endpoint_metrics(&self, name: &str) -> Result<BTreeSet<Metric>> {
         let (status, workloads) = self.replicas_of(name).await?;
         // No metric has an empty name, so no points are read.
         let selection = Selection { metrics: vec![String::new()], ..Selection::default() };
@@ -231,26 +231,22 @@ impl ClusterClient {
     }
 
     /// An endpoint and its workloads, which outlive it.
-    async fn replicas_of(
-        &self,
-        name: &str,
-    ) -> Result<(EndpointStatus, Vec<ReplicasRecord>), ClientError> {
+    async fn replicas_of(&self, name: &str) -> Result<(EndpointStatus, Vec<ReplicasRecord>)> {
         let name = name.to_lowercase();
         let filter =
             vec![Condition::new("parent", Operator::Equal, format!("{KIND_ENDPOINT}/{name}"))];
         let query = Query { kinds: vec![KIND_REPLICAS.into()], filter, ..Query::default() };
         let mut workloads: Vec<_> =
             self.query_all(query).await?.into_iter().map(|it| it.record).collect();
-        let status = match self.record::<Endpoint>(&name).await {
-            Err(ClientError::NotFound(_)) => EndpointStatus::default(),
-            found => found?.status,
-        };
+        let status = self
+            .record::<Endpoint>(&name)
+            .await
+            .optional()?
+            .map(|it| it.status)
+            .unwrap_or_default();
         // The first release had no record of the endpoint.
         if workloads.is_empty() {
-            match self.replicas(&name).await {
-                Err(ClientError::NotFound(_)) => {}
-                found => workloads.push(found?),
-            }
+            workloads.extend(self.replicas(&name).await.optional()?);
         }
         Ok((status, workloads))
     }
@@ -260,7 +256,7 @@ impl ClusterClient {
         &self,
         workloads: &[ReplicasRecord],
         selection: Selection,
-    ) -> Result<Vec<Run>, ClientError> {
+    ) -> Result<Vec<Run>> {
         let mut all = Vec::new();
         for some in workloads.chunks(WORKLOADS_AT_ONCE) {
             let (runs, kind) =

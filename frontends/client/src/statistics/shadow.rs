@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::endpoints::points;
 use super::periods::Periods;
 use crate::client::ClusterClient;
-use crate::error::ClientError;
+use crate::error::{ClientError, Result};
 
 /// The comparison since the shadow or the models beside it have last changed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -57,10 +57,7 @@ impl ShadowReport {
 #[allow(clippy::missing_errors_doc, reason = "see `ClientError`")]
 impl ClusterClient {
     /// The comparison of an endpoint, if it has a shadow.
-    pub async fn shadow_report(
-        &self,
-        endpoint: &EndpointRecord,
-    ) -> Result<Option<ShadowReport>, ClientError> {
+    pub async fn shadow_report(&self, endpoint: &EndpointRecord) -> Result<Option<ShadowReport>> {
         let (Some(shadow), Some(since_ms)) = (&endpoint.status.shadow, endpoint.status.compared_ms)
         else {
             return Ok(None);

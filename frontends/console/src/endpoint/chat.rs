@@ -7,7 +7,7 @@ use axum::extract::{Path, Request};
 use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
 use maud::{Markup, html};
@@ -22,10 +22,10 @@ use crate::visit::Visit;
 /// The way to the page, if the endpoint serves a language model.
 pub(super) async fn link(visit: &Visit, endpoint: &EndpointRecord) -> Result<Markup> {
     for variant in endpoint.status.all_variants() {
-        let version = match visit.client.record::<Model>(&variant.spec.model.to_string()).await {
-            Err(ClientError::NotFound(_)) => continue,
-            version => model::flat(&version?),
-        };
+        let found =
+            visit.client.record::<Model>(&variant.spec.model.to_string()).await.optional()?;
+        let Some(version) = found else { continue };
+        let version = model::flat(&version);
         if version.algorithm == "transformer" {
             return Ok(html! { a.button href={ "/chat/" (segment(&endpoint.id)) } { "Chat" } });
         }

@@ -3,7 +3,7 @@
 use api::records::KIND_MODEL;
 use api::shown;
 use api::spec::model::{Chain, Member};
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
 use maud::{Markup, html};
@@ -17,10 +17,8 @@ pub(super) async fn of(visit: &Visit, endpoint: &EndpointRecord) -> Result<Vec<(
     let mut found: Vec<(String, Chain)> = Vec::new();
     for variant in endpoint.status.all_variants() {
         let id = variant.spec.model.to_string();
-        let chain = match visit.client.record::<Model>(&id).await {
-            Err(ClientError::NotFound(_)) => None,
-            version => model::flat(&version?).fact.chain,
-        };
+        let version = visit.client.record::<Model>(&id).await.optional()?;
+        let chain = version.and_then(|it| model::flat(&it).fact.chain);
         if found.iter().all(|(known, _)| *known != id) {
             found.extend(chain.map(|chain| (id, *chain)));
         }

@@ -2,7 +2,7 @@
 
 use api::records::KIND_ENDPOINT;
 use api::shown;
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
 use history::curves::{Curve, Detail, Selection};
@@ -19,10 +19,9 @@ const REPORT_AGE_MS: u64 = 10_000;
 pub(super) async fn of(visit: &Visit, endpoint: &EndpointRecord) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for variant in endpoint.status.all_variants() {
-        let fact = match visit.client.record::<Model>(&variant.spec.model.to_string()).await {
-            Err(ClientError::NotFound(_)) => continue,
-            version => model::flat(&version?).fact,
-        };
+        let version =
+            visit.client.record::<Model>(&variant.spec.model.to_string()).await.optional()?;
+        let Some(fact) = version.map(|it| model::flat(&it).fact) else { continue };
         found.extend(fact.places().map(|it| it.trim_start_matches("file://").to_owned()));
     }
     found.dedup();

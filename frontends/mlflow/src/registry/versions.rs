@@ -6,7 +6,7 @@ use api::protocol::command::Apply;
 use api::records::KIND_MODEL;
 use axum::routing::{delete, get, patch, post};
 use axum::{Json, Router};
-use client::{ClientError, ClusterClient};
+use client::{ClusterClient, Optional};
 use coordinator_core::kinds::model::{self, About, Edit, Model, ModelSpec};
 use coordinator_core::kinds::model_group::check_alias;
 use serde_json::{Value, json};
@@ -114,10 +114,8 @@ pub(super) async fn numbered(
         ))
     };
     let group = super::look_up(client, title).await?.ok_or_else(absent)?;
-    match client.record::<Model>(&format!("{}:{number}", group.name)).await {
-        Err(ClientError::NotFound(_)) => Err(absent()),
-        found => Ok((group, Some(found?).filter(model::is_in_registry).ok_or_else(absent)?)),
-    }
+    let found = client.record::<Model>(&format!("{}:{number}", group.name)).await.optional()?;
+    Ok((group, found.filter(model::is_in_registry).ok_or_else(absent)?))
 }
 
 /// A version by an alias, or by `latest`.

@@ -22,7 +22,7 @@ use store::{Buckets, Credential, STORE_BUCKET};
 use super::objects::failed;
 use super::{layout, split};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::{jumpstart, keys};
 
 /// Why a request is refused before its caller is known.
@@ -284,7 +284,7 @@ impl Visit {
     }
 
     /// Notes what the request has changed.
-    pub(super) async fn succeeded(&self) -> Result<(), ApiError> {
+    pub(super) async fn succeeded(&self) -> Result<()> {
         let Some(Some(Allowed { pass, operation, bucket, key })) = self.decided.get() else {
             return Ok(());
         };

@@ -21,7 +21,7 @@ use super::objects::Objects;
 use super::server::Unquoted;
 use super::stored::Stored;
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::keys;
 use crate::signature::Scope;
 
@@ -71,7 +71,7 @@ impl S3Front {
         answered.map_or_else(ApiError::into_response, finish)
     }
 
-    async fn answer(self, mut request: Request) -> Result<Response<s3s::Body>, ApiError> {
+    async fn answer(self, mut request: Request) -> Result<Response<s3s::Body>> {
         let visit = Arc::new(Visit::new(self.api.clone(), request.extensions())?);
         let service = match &self.folders {
             _ if is_for_store(request.uri().path()) => &self.others,

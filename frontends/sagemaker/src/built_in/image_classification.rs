@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::{channels, invalid, positive, values};
 use crate::channels::{check_image_attributes, manifest_type};
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::images::IMAGE_CLASSIFICATION;
 
 /// SageMaker's hyperparameters that the network has, too, with their names there.
@@ -66,7 +66,7 @@ fn schema() -> AlgorithmSchema {
 }
 
 /// Sets the hyperparameters, the batch and the end of a job that has the channels of a request. Returns notes for its log.
-pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String>, ApiError> {
+pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String>> {
     let schema = schema();
     // Earlier releases only name unknown ones in the log, and their programs must keep working.
     let (known, unknown): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -111,7 +111,7 @@ pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String
 }
 
 /// Of a shape such as `3,224,224`; 0 without one.
-fn longest_side(shape: &str) -> Result<i64, ApiError> {
+fn longest_side(shape: &str) -> Result<i64> {
     let numbers: Result<Vec<i64>, _> = shape.split(',').map(|it| it.trim().parse()).collect();
     match numbers.as_deref() {
         _ if shape.is_empty() => Ok(0),
@@ -122,7 +122,7 @@ fn longest_side(shape: &str) -> Result<i64, ApiError> {
     }
 }
 
-fn arrange_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>, ApiError> {
+fn arrange_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>> {
     let mut manifests = Vec::new();
     for channel in channels(request).filter(|it| manifest_type(it).is_some()) {
         check_image_attributes(channel)?;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt;
 
 use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{name_of, text};
 use crate::{runtime, topics};
 
@@ -96,7 +96,7 @@ pub(crate) async fn invoke(
     name: &str,
     head: Parts,
     body: Bytes,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let invalid = |text: String| ApiError::new("ValidationError", text);
     let ttl = head.headers.get(TTL).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     if let Some(seconds @ ..60) = ttl {

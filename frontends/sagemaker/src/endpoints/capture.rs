@@ -5,11 +5,11 @@ use coordinator_core::kinds::endpoint::EndpointRecord;
 use serde_json::{Value, json};
 
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::text;
 
 /// What an endpoint configuration asks for.
-pub(crate) fn of(api: &Api, config: &Value) -> Result<Option<Capture>, ApiError> {
+pub(crate) fn of(api: &Api, config: &Value) -> Result<Option<Capture>> {
     let asked = &config["DataCaptureConfig"];
     if !asked.is_object() || asked["EnableCapture"] == false {
         return Ok(None);

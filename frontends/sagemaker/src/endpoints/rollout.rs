@@ -1,12 +1,12 @@
 //! `DeploymentConfig` and `ShadowProductionVariants`.
 
 use api::records::KIND_REPLICAS;
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::endpoint::{EndpointRecord, Shift, Size, Strategy, Variant};
 use serde_json::{Map, Value, json};
 
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{seconds, text};
 
 const SHADOWS: &str = "ShadowProductionVariants";
@@ -21,7 +21,7 @@ pub(crate) fn variants(config: &Value) -> Vec<&Value> {
 }
 
 /// Checks what the service model leaves open.
-pub(crate) fn check_shadow(config: &Value) -> Result<(), ApiError> {
+pub(crate) fn check_shadow(config: &Value) -> Result<()> {
     let Some(shadow) = config[SHADOWS].get(0) else { return Ok(()) };
     let why = match variants(config)[..] {
         [one, _] if one["VariantName"] == shadow["VariantName"] => {
@@ -47,7 +47,7 @@ pub(crate) fn check_shadow(config: &Value) -> Result<(), ApiError> {
 }
 
 /// The strategy that a request asks for.
-pub(super) fn strategy(request: &Value) -> Result<Option<Strategy>, ApiError> {
+pub(super) fn strategy(request: &Value) -> Result<Option<Strategy>> {
     let Some(config) = request.get("DeploymentConfig") else { return Ok(None) };
     let wrong = |why: &str| ApiError::validation(format!("DeploymentConfig: {why}"));
     if request["RetainDeploymentConfig"] == true {
@@ -90,15 +90,13 @@ pub(super) fn strategy(request: &Value) -> Result<Option<Strategy>, ApiError> {
 }
 
 /// The replicas of a variant that accept requests.
-pub(super) async fn ready(api: &Api, variant: &Variant) -> Result<usize, ApiError> {
-    match api.client.workload(KIND_REPLICAS, variant.workload.as_str()).await {
-        Err(ClientError::NotFound(_)) => Ok(0),
-        found => Ok(found?.status.replicas.len()),
-    }
+pub(super) async fn ready(api: &Api, variant: &Variant) -> Result<usize> {
+    let found = api.client.workload(KIND_REPLICAS, variant.workload.as_str()).await.optional()?;
+    Ok(found.map_or(0, |it| it.status.replicas.len()))
 }
 
 /// `moved`: the part of its weight that counts already.
-async fn shown(api: &Api, variant: &Variant, moved: f64) -> Result<Value, ApiError> {
+async fn shown(api: &Api, variant: &Variant, moved: f64) -> Result<Value> {
     Ok(json!({
         "VariantName": variant.spec.name,
         "CurrentWeight": variant.spec.weight * moved,
@@ -109,10 +107,7 @@ async fn shown(api: &Api, variant: &Variant, moved: f64) -> Result<Value, ApiErr
 }
 
 /// The members of `DescribeEndpoint`.
-pub(super) async fn summary(
-    api: &Api,
-    endpoint: &EndpointRecord,
-) -> Result<Map<String, Value>, ApiError> {
+pub(super) async fn summary(api: &Api, endpoint: &EndpointRecord) -> Result<Map<String, Value>> {
     let (status, mut members) = (&endpoint.status, Map::new());
     if let Some(config) = status.strategy.as_ref().and_then(|strategy| strategy.request.clone()) {
         members.insert("LastDeploymentConfig".into(), config);

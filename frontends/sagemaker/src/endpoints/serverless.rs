@@ -8,14 +8,14 @@ use coordinator_core::kinds::endpoint::{EndpointSpec, Variant, VariantSpec};
 use serde_json::{Value, json};
 
 use super::count;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::text;
 
 const CONFIG: &str = "ServerlessConfig";
 const MANAGED: &str = "ManagedInstanceScaling";
 
 /// Checks a variant of a configuration.
-pub(crate) fn check(asked: &Value) -> Result<(), ApiError> {
+pub(crate) fn check(asked: &Value) -> Result<()> {
     let wrong = |text: String| Err(ApiError::validation(text));
     let name = text(asked, "VariantName");
     if let Some((min, max)) = limits_of(asked).filter(|(min, max)| min > max) {
@@ -65,7 +65,7 @@ fn limits_of(asked: &Value) -> Option<(u32, u32)> {
 }
 
 /// Applies an entry of `UpdateEndpointWeightsAndCapacities`.
-pub(super) fn update(variant: &mut VariantSpec, desired: &Value) -> Result<(), ApiError> {
+pub(super) fn update(variant: &mut VariantSpec, desired: &Value) -> Result<()> {
     let (name, update) = (&variant.name, &desired["ServerlessUpdateConfig"]);
     match &mut variant.serving.serverless {
         Some(_) if !desired["DesiredInstanceCount"].is_null() => Err(ApiError::validation(

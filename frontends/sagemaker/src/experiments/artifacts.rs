@@ -16,8 +16,8 @@ use serde_json::{Map, Value, json};
 use super::documents::{COMPONENT, history, missing, object, optional};
 use super::reserved::TAG;
 use super::runs;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::lineage;
 use crate::resources::without_tags;
 use crate::values::{self, cut, name_of, seconds, text};
@@ -25,12 +25,7 @@ use crate::values::{self, cut, name_of, seconds, text};
 /// With the id of an artifact, the detail of a run that describes their association, as JSON text for the index.
 const LINK: &str = "sagemaker.association.";
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     // As on SageMaker, an address has one artifact.
     let of_source =
         Node::Data(text(&request["Source"], "SourceUri").into()).hash().unwrap_or_default();
@@ -76,7 +71,7 @@ pub(crate) async fn created(
     api: &Api,
     caller: &Caller,
     address: Option<&str>,
-) -> Result<Vec<Map<String, Value>>, ApiError> {
+) -> Result<Vec<Map<String, Value>>> {
     let filter =
         address.map(|it| Condition::new("title", Operator::Equal, it)).into_iter().collect();
     let query = Query { kinds: vec![Artifact::NAME.into()], filter, ..Query::default() };
@@ -88,13 +83,13 @@ fn id_in(arn: &str) -> Option<&str> {
     arn.split_once(":artifact/").map(|(_, id)| id)
 }
 
-async fn find(api: &Api, id: &str) -> Result<RecordOf<Artifact>, ApiError> {
+async fn find(api: &Api, id: &str) -> Result<RecordOf<Artifact>> {
     let found = optional(api.client.record::<Artifact>(id).await)?;
     found.ok_or_else(|| missing(Artifact::NAME, id))
 }
 
 /// The runs that are associated with an artifact.
-async fn users(api: &Api, id: &str) -> Result<Vec<Run>, ApiError> {
+async fn users(api: &Api, id: &str) -> Result<Vec<Run>> {
     let is_linked = Condition::new(&format!("details.{LINK}{id}"), Operator::NotEqual, Value::Null);
     let (mut query, mut all) = (runs::query(vec![is_linked]), Vec::new());
     loop {
@@ -107,7 +102,7 @@ async fn users(api: &Api, id: &str) -> Result<Vec<Run>, ApiError> {
     }
 }
 
-async fn associate(api: &Api, request: &Value, adds: bool) -> Result<Value, ApiError> {
+async fn associate(api: &Api, request: &Value, adds: bool) -> Result<Value> {
     let (source, destination) = (text(request, "SourceArn"), text(request, "DestinationArn"));
     let is_output = id_in(destination).is_some();
     let (run, artifact) = if is_output { (source, destination) } else { (destination, source) };
@@ -151,7 +146,7 @@ fn links(run: &Run) -> BTreeMap<&str, Vec<Value>> {
     links.collect()
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let Some(arn) = request["SourceArn"].as_str().or(request["DestinationArn"].as_str()) else {
         return Err(ApiError::validation(
             "ListAssociations needs a SourceArn or a DestinationArn here",

@@ -7,7 +7,7 @@ use client::Experiment;
 
 use super::documents::{EXPERIMENT, missing};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::Result;
 
 /// Longest name.
 const NAME_MAX: usize = 120;
@@ -19,7 +19,7 @@ const STEM_MAX: usize = 100;
 pub(crate) struct Catalog(BTreeMap<String, (String, Experiment)>);
 
 impl Catalog {
-    pub(crate) async fn read(api: &Api) -> Result<Self, ApiError> {
+    pub(crate) async fn read(api: &Api) -> Result<Self> {
         let mut all = api.client.experiments().await?;
         all.retain(|one| !one.is_discarded);
         // A title that is a name keeps it. Among equal ones, the oldest does.
@@ -42,7 +42,7 @@ impl Catalog {
         self.0.values().map(|(name, experiment)| (name.as_str(), experiment))
     }
 
-    pub(crate) fn named(&self, name: &str) -> Result<(&str, &Experiment), ApiError> {
+    pub(crate) fn named(&self, name: &str) -> Result<(&str, &Experiment)> {
         let found = self.all().find(|(known, _)| known.eq_ignore_ascii_case(name));
         found.ok_or_else(|| missing(EXPERIMENT, name))
     }

@@ -14,7 +14,7 @@ use super::reserved::{CHANGED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
 use super::runs::{job_kind, name, request};
 use super::trials;
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{name_of, number, seconds, text};
 use crate::{jobs, training};
 
@@ -150,10 +150,7 @@ fn add_artifacts(run: &Run, document: &mut Value) {
 }
 
 /// Adds what is in the store: the summaries of metrics, and MLflow's artifacts. The keys are the ids of the runs.
-pub(crate) async fn complete(
-    api: &Api,
-    mut documents: BTreeMap<&str, &mut Value>,
-) -> Result<(), ApiError> {
+pub(crate) async fn complete(api: &Api, mut documents: BTreeMap<&str, &mut Value>) -> Result<()> {
     super::points::add_summaries(api, &mut documents).await?;
     let store = api.store()?;
     let mut listings = tokio::task::JoinSet::new();

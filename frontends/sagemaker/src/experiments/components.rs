@@ -11,8 +11,8 @@ use super::catalog::Catalog;
 use super::documents::{COMPONENT, TRIAL, optional, taken};
 use super::reserved::{CHANGED, DELETED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
 use super::{component, runs, trials};
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::jobs;
 use crate::search::{self, Resource};
 use crate::values::{self, text, time};
@@ -20,13 +20,8 @@ use crate::values::{self, text, time};
 /// Clients send times in whole seconds, by their own clocks.
 const CLOCK_MS: u64 = 2_000;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    catalog: &Catalog,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "TrialComponentName");
     let run = match operation {
         "ListTrialComponents" => return list(api, caller, catalog, request).await,
@@ -55,7 +50,7 @@ pub(super) async fn answer(
     Ok(reply)
 }
 
-async fn create(api: &Api, name: &str, request: &Value) -> Result<Run, ApiError> {
+async fn create(api: &Api, name: &str, request: &Value) -> Result<Run> {
     if optional(runs::find(api, name).await)?.is_some() {
         return Err(taken(COMPONENT, name));
     }
@@ -80,7 +75,7 @@ async fn create(api: &Api, name: &str, request: &Value) -> Result<Run, ApiError>
 }
 
 /// A job stays, as on SageMaker. Only its component goes.
-async fn delete(api: &Api, catalog: &Catalog, name: &str, run: Run) -> Result<(), ApiError> {
+async fn delete(api: &Api, catalog: &Catalog, name: &str, run: Run) -> Result<()> {
     if let Some((_, trial)) = trials::associated(&run).find(|(id, _)| catalog.get(id).is_some()) {
         return Err(ApiError::validation(format!(
             "TrialComponent '{name}' is linked to the trial '{trial}': disassociate it first."
@@ -98,12 +93,7 @@ async fn delete(api: &Api, catalog: &Catalog, name: &str, run: Run) -> Result<()
     Ok(api.client.log(log).await.map(drop)?)
 }
 
-async fn list(
-    api: &Api,
-    caller: &Caller,
-    catalog: &Catalog,
-    request: &Value,
-) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, catalog: &Catalog, request: &Value) -> Result<Value> {
     let mut filters = Vec::new();
     if let Some(name) = request["ExperimentName"].as_str() {
         filters.push(json!({ "Name": "Parents.ExperimentName", "Value": catalog.named(name)?.0 }));
@@ -122,7 +112,7 @@ async fn list(
 }
 
 /// What a request changes. The SDK sends back all that it was `shown`, which must not become a part of the record.
-fn changes(request: &Value, shown: &Value, run: Option<&Run>) -> Result<Log, ApiError> {
+fn changes(request: &Value, shown: &Value, run: Option<&Run>) -> Result<Log> {
     let id = run.map_or("", |run| &run.id);
     let title = request["DisplayName"].as_str().filter(|title| shown["DisplayName"] != *title);
     let mut log = Log {
@@ -177,7 +167,7 @@ fn changes(request: &Value, shown: &Value, run: Option<&Run>) -> Result<Log, Api
     Ok(log)
 }
 
-fn change_state(request: &Value, run: Option<&Run>, log: &mut Log) -> Result<(), ApiError> {
+fn change_state(request: &Value, run: Option<&Run>, log: &mut Log) -> Result<()> {
     let (start, end) = (time(request, "StartTime")?, time(request, "EndTime")?);
     let kept = [start.into(), end.into(), request["MetadataProperties"].clone()];
     let kept = KEPT.iter().zip(kept).filter(|(_, value)| !value.is_null());

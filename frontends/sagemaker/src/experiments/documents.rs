@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::catalog::usable;
 use super::reserved::DESCRIPTION;
 use crate::context::Caller;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::seconds;
 
 /// What the three are called in names of resources.
@@ -72,7 +72,7 @@ pub(crate) fn taken(kind: &str, name: &str) -> ApiError {
 }
 
 /// `None` if there is no such thing.
-pub(crate) fn optional<T>(found: Result<T, impl Into<ApiError>>) -> Result<Option<T>, ApiError> {
+pub(crate) fn optional<T>(found: Result<T, impl Into<ApiError>>) -> Result<Option<T>> {
     match found.map_err(Into::into) {
         Err(error) if error.kind == "ResourceNotFound" => Ok(None),
         found => found.map(Some),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::documents::{object, optional};
 use super::runs;
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{seconds, text, time};
 
 /// AWS takes 10.
@@ -28,7 +28,7 @@ pub(crate) fn operation_at(path: &str) -> Option<&str> {
     path.strip_prefix('/').filter(|name| ["BatchPutMetrics", "BatchGetMetrics"].contains(name))
 }
 
-pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Result<Value, ApiError> {
+pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Result<Value> {
     if operation == "BatchPutMetrics" {
         return put(api, request).await;
     }
@@ -41,7 +41,7 @@ pub(crate) async fn answer(api: &Api, operation: &str, request: &Value) -> Resul
     Ok(json!({ "MetricQueryResults": results }))
 }
 
-fn list<'a>(request: &'a Value, member: &str, most: usize) -> Result<&'a [Value], ApiError> {
+fn list<'a>(request: &'a Value, member: &str, most: usize) -> Result<&'a [Value]> {
     let all = request[member].as_array().map_or(&[][..], Vec::as_slice);
     if !(1..=most).contains(&all.len()) {
         let text = format!("`{member}` has {} members, expected 1 to {most}", all.len());
@@ -50,7 +50,7 @@ fn list<'a>(request: &'a Value, member: &str, most: usize) -> Result<&'a [Value]
     Ok(all)
 }
 
-async fn put(api: &Api, request: &Value) -> Result<Value, ApiError> {
+async fn put(api: &Api, request: &Value) -> Result<Value> {
     let data = list(request, "MetricData", POINTS_MAX)?;
     let run = runs::find(api, text(request, "TrialComponentName")).await?;
     let last = run.tracking.metrics.iter().map(|(name, last)| (name.as_str(), last.step));
@@ -118,7 +118,7 @@ enum Axis {
     Timestamp,
 }
 
-async fn get(api: &Api, query: &MetricQuery) -> Result<Value, ApiError> {
+async fn get(api: &Api, query: &MetricQuery) -> Result<Value> {
     let name = runs::name_in(&query.resource_arn).unwrap_or_default();
     let Some(run) = optional(runs::find(api, &name).await)? else {
         let text = format!("{:.300} is no trial component or job", query.resource_arn);
@@ -190,7 +190,7 @@ impl Summary {
 pub(super) async fn add_summaries(
     api: &Api,
     documents: &mut BTreeMap<&str, &mut Value>,
-) -> Result<(), ApiError> {
+) -> Result<()> {
     let measured = documents.iter().filter(|(_, document)| !document["Metrics"][0].is_null());
     let runs: Vec<String> = measured.map(|(id, _)| format!("@{id}")).collect();
     if runs.is_empty() {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::documents::{COMPONENT, missing, optional};
 use super::reserved::{DELETED, NAME};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::jobs;
 use crate::values::{name_of, text};
 
@@ -22,7 +22,7 @@ pub(super) fn alias(name: &str) -> String {
 }
 
 /// The run that a component's name means.
-pub(crate) async fn find(api: &Api, name: &str) -> Result<Run, ApiError> {
+pub(crate) async fn find(api: &Api, name: &str) -> Result<Run> {
     let lower = name.to_lowercase();
     let is_meant = |run: &Run| {
         self::name(run).eq_ignore_ascii_case(name)
@@ -45,7 +45,7 @@ pub(crate) async fn find(api: &Api, name: &str) -> Result<Run, ApiError> {
 }
 
 /// The id of a job. `noun`: such as "Training".
-pub(crate) async fn job_id(api: &Api, noun: &str, name: &str) -> Result<Option<String>, ApiError> {
+pub(crate) async fn job_id(api: &Api, noun: &str, name: &str) -> Result<Option<String>> {
     match jobs::find(api, &format!("{noun}JobName"), name).await {
         Err(error) if !error.is_temporary() => Ok(None),
         found => Ok(Some(found?.id.to_string())),

@@ -11,18 +11,13 @@ use super::catalog::Catalog;
 use super::documents::TRIAL;
 use super::runs;
 use super::trials::{create, document, find, find_even_empty, is_stored, members, parents, title};
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::search::{self, Resource};
 use crate::values::text;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    catalog: &Catalog,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "TrialName");
     let trial = match operation {
         "ListTrials" => return list(api, caller, catalog, request).await,
@@ -60,7 +55,7 @@ pub(super) async fn list(
     caller: &Caller,
     catalog: &Catalog,
     request: &Value,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     let mut filters = Vec::new();
     if let Some(name) = request["ExperimentName"].as_str() {
         filters.push(json!({ "Name": "ExperimentName", "Value": catalog.named(name)?.0 }));

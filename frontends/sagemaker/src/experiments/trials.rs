@@ -19,7 +19,7 @@ use super::catalog::{Catalog, default_group};
 use super::documents::{EXPERIMENT, TRIAL, history, missing, object, optional, taken};
 use super::runs;
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::resources::without_tags;
 use crate::values::{self, id_of, text};
 
@@ -30,11 +30,7 @@ const TRIALS_MAX: usize = 500;
 
 pub(crate) type TrialRecord = RecordOf<Trial>;
 
-pub(super) async fn create(
-    api: &Api,
-    experiment: &str,
-    request: &Value,
-) -> Result<TrialRecord, ApiError> {
+pub(super) async fn create(api: &Api, experiment: &str, request: &Value) -> Result<TrialRecord> {
     let name = text(request, "TrialName");
     let spec = TrialSpec { experiment: experiment.to_owned(), request: without_tags(request) };
     match api
@@ -55,11 +51,7 @@ pub(super) fn is_stored(trial: &TrialRecord) -> bool {
     trial.status != 0
 }
 
-pub(crate) async fn find(
-    api: &Api,
-    catalog: &Catalog,
-    name: &str,
-) -> Result<TrialRecord, ApiError> {
+pub(crate) async fn find(api: &Api, catalog: &Catalog, name: &str) -> Result<TrialRecord> {
     let trial = find_even_empty(api, catalog, name).await?;
     match is_stored(&trial) || !members(api, catalog, &trial, 1).await?.is_empty() {
         true => Ok(trial),
@@ -72,7 +64,7 @@ pub(super) async fn find_even_empty(
     api: &Api,
     catalog: &Catalog,
     name: &str,
-) -> Result<TrialRecord, ApiError> {
+) -> Result<TrialRecord> {
     let Ok(id) = id_of(name) else { return Err(missing(TRIAL, name)) };
     let stored = optional(api.client.record::<Trial>(id.as_str()).await)?;
     let stored = stored.filter(|trial| catalog.get(&trial.spec.experiment).is_some());
@@ -91,7 +83,7 @@ pub(crate) async fn all(
     api: &Api,
     catalog: &Catalog,
     experiment: Option<&str>,
-) -> Result<Vec<TrialRecord>, ApiError> {
+) -> Result<Vec<TrialRecord>> {
     let filter = experiment.map(|id| Condition::new("experiment", Operator::Equal, id));
     let (kinds, filter) = (vec![Trial::NAME.to_owned()], filter.into_iter().collect());
     let stored = api.client.query_all::<TrialRecord>(Query { kinds, filter, ..Query::default() });
@@ -176,7 +168,7 @@ pub(crate) async fn members(
     catalog: &Catalog,
     trial: &TrialRecord,
     enough: usize,
-) -> Result<Vec<Run>, ApiError> {
+) -> Result<Vec<Run>> {
     let is_member = |run: &Run| {
         parents(catalog, run).iter().any(|(_, name)| name.eq_ignore_ascii_case(title(trial)))
     };
@@ -200,7 +192,7 @@ pub(super) async fn associate(
     mut run: Run,
     trial: &TrialRecord,
     joins: bool,
-) -> Result<(), ApiError> {
+) -> Result<()> {
     let (name, id) = (title(trial), trial.spec.experiment.as_str());
     let key = format!("{TRIALS}{id}");
     loop {
@@ -256,7 +248,7 @@ pub(crate) struct Assignment {
 
 impl Assignment {
     /// Creates an experiment or trial that is missing, because earlier releases accepted any names.
-    pub(crate) async fn of(api: &Api, config: &Value) -> Result<Self, ApiError> {
+    pub(crate) async fn of(api: &Api, config: &Value) -> Result<Self> {
         if config.is_null() {
             return Ok(Self::default());
         }
@@ -300,7 +292,7 @@ impl Assignment {
     }
 
     /// Puts the job with this id into the trial.
-    pub(crate) async fn complete(self, api: &Api, job: &str) -> Result<(), ApiError> {
+    pub(crate) async fn complete(self, api: &Api, job: &str) -> Result<()> {
         let Some(trial) = self.trial else { return Ok(()) };
         let run = api.client.run(&format!("@{job}")).await?;
         associate(api, &Catalog::default(), run, &trial, true).await

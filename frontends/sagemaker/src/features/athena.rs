@@ -13,16 +13,16 @@ use api::records::{Phase, Workload};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use axum::http::request::Parts;
-use client::ClientError;
 use client::offline::{self, RESULT, SQL_BYTES_MAX, Work, WorkError, named_in};
+use client::{ClientError, Optional};
 use regex::Regex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use store::Tree;
 
 use super::rows;
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::jobs;
 use crate::values::{name_of, seconds, text};
 
@@ -74,12 +74,7 @@ pub(crate) fn routed(head: &Parts, (operation, request): (String, Value)) -> (St
     (operation.into(), request)
 }
 
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let id = text(request, "QueryExecutionId");
     let answer = match operation {
         "StartQueryExecution" => start(api, caller, request).await,
@@ -103,7 +98,7 @@ pub(crate) async fn answer(
 }
 
 /// The id of a query. A repeated request has the same token, and gets the same id.
-fn id_of(caller: &Caller, request: &Value) -> Result<String, ApiError> {
+fn id_of(caller: &Caller, request: &Value) -> Result<String> {
     let id = match request["ClientRequestToken"].as_str() {
         Some(_) => api::hex(&Sha256::digest(format!("{} {request}", caller.user))[..16]),
         None => random_hex::<16>().map_err(|error| ApiError::unavailable(&error))?,
@@ -111,7 +106,7 @@ fn id_of(caller: &Caller, request: &Value) -> Result<String, ApiError> {
     Ok([&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-"))
 }
 
-async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let (sql, id) = (text(request, "QueryString"), id_of(caller, request)?);
     let output = text(&request["ResultConfiguration"], "OutputLocation").trim_end_matches('/');
     let refusal = match sql.len() {
@@ -161,7 +156,7 @@ async fn defined(
     api: &Api,
     sql: &str,
     channels: &mut BTreeMap<String, String>,
-) -> Result<BTreeMap<String, Value>, ApiError> {
+) -> Result<BTreeMap<String, Value>> {
     let (mut names, mut found) = (tables_in(sql), BTreeMap::new());
     if names.is_empty() {
         return Ok(found);
@@ -185,16 +180,13 @@ async fn defined(
     Ok(found)
 }
 
-async fn find(api: &Api, id: &str) -> Result<Workload<Spec>, ApiError> {
+async fn find(api: &Api, id: &str) -> Result<Workload<Spec>> {
     let missing = || ApiError::validation(format!("QueryExecution {id:.80} was not found"));
     let name = name_of(&format!("query-{id}")).map_err(|_| missing())?;
-    match api.client.workload(KIND_COMMAND, name.as_str()).await {
-        Err(ClientError::NotFound(_)) => Err(missing()),
-        found => Ok(found?),
-    }
+    api.client.workload(KIND_COMMAND, name.as_str()).await.optional()?.ok_or_else(missing)
 }
 
-async fn stop(api: &Api, id: &str) -> Result<Value, ApiError> {
+async fn stop(api: &Api, id: &str) -> Result<Value> {
     let query = find(api, id).await?;
     if !query.status.phase.is_terminal() {
         jobs::stop(api, &query).await?;
@@ -213,7 +205,7 @@ fn state_of(query: &Workload<Spec>) -> &'static str {
 }
 
 /// A page of the command's own copy of the result. The first row has the names, and a token is a place in the file.
-async fn results(api: &Api, id: &str, request: &Value) -> Result<Value, ApiError> {
+async fn results(api: &Api, id: &str, request: &Value) -> Result<Value> {
     let query = find(api, id).await?;
     let state = state_of(&query);
     if state != "SUCCEEDED" {
@@ -259,7 +251,7 @@ async fn results(api: &Api, id: &str, request: &Value) -> Result<Value, ApiError
     Ok(reply)
 }
 
-async fn describe(api: &Api, id: &str) -> Result<Value, ApiError> {
+async fn describe(api: &Api, id: &str) -> Result<Value> {
     let mut query = find(api, id).await?;
     let has_ended = |query: &Workload<Spec>| jobs::phase(query).is_terminal();
     if !has_ended(&query) {

@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 
 use super::{find, items, name_in, ttl};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::text;
 
 /// Records of one `BatchGetRecord`, and of one `BatchWriteRecord`, as in SageMaker.
 const READS_MAX: usize = 100;
 const WRITES_MAX: usize = 25;
 
-type Answer = Result<Value, ApiError>;
+type Answer = Result<Value>;
 
 /// Whether a path is one of this service.
 pub(crate) fn has_path(path: &str) -> bool {
@@ -101,7 +101,7 @@ fn unexpected(member: &str, found: &str, expected: &str) -> ApiError {
 }
 
 /// Writes without records, for the stores and with the expiry that a request names.
-fn options(request: &Value) -> Result<Writes, ApiError> {
+fn options(request: &Value) -> Result<Writes> {
     let stores = items(&request["TargetStores"]);
     if let Some(other) = stores.iter().find(|it| *it != "OnlineStore" && *it != "OfflineStore") {
         let other = other.as_str().unwrap_or_default();
@@ -115,11 +115,11 @@ fn options(request: &Value) -> Result<Writes, ApiError> {
     Ok(Writes { only, ttl_seconds: ttl(&request["TtlDuration"])?, ..Writes::default() })
 }
 
-fn put(request: &Value) -> Result<Writes, ApiError> {
+fn put(request: &Value) -> Result<Writes> {
     Ok(Writes { put: vec![values(&request["Record"])?], ..options(request)? })
 }
 
-fn values(record: &Value) -> Result<Values, ApiError> {
+fn values(record: &Value) -> Result<Values> {
     let mut values = Values::new();
     for feature in items(record) {
         let name = text(feature, "FeatureName");
@@ -164,7 +164,7 @@ async fn read(
     ids: Vec<String>,
     names: Vec<String>,
     with_expiry: bool,
-) -> Result<Vec<Option<Value>>, ApiError> {
+) -> Result<Vec<Option<Value>>> {
     let group = find(api, group).await?;
     let all = api.client.read_features(title(&group), ids, names).await?;
     Ok(all.iter().map(|found| Some(record(&group, found.as_ref()?, with_expiry))).collect())
@@ -174,7 +174,7 @@ fn texts(list: &Value) -> Vec<String> {
     items(list).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn check_count(what: &str, count: usize, max: usize) -> Result<(), ApiError> {
+fn check_count(what: &str, count: usize, max: usize) -> Result<()> {
     match (1..=max).contains(&count) {
         true => Ok(()),
         false => Err(ApiError::validation(format!(

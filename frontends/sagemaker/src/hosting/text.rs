@@ -14,7 +14,7 @@ use store::keys;
 
 use super::{import_own, prefix, unpack};
 use crate::context::{ApiOptions, TextModel, TextSource};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{self, text};
 
 const ALGORITHM: &str = "transformer";
@@ -87,7 +87,7 @@ impl Settings {
     }
 
     /// Refuses what is not available. Returns the type of the weights.
-    fn check(&self) -> Result<Option<&'static str>, ApiError> {
+    fn check(&self) -> Result<Option<&'static str>> {
         let refuse = |name: &str, value: &str| {
             // Any other value may be a secret, and messages reach logs.
             let is_shown = [&CHOICES[..], &QUANTIZE, &DTYPE].concat().contains(&name);
@@ -132,7 +132,7 @@ impl Settings {
     }
 
     /// Adds what DJL finds in the model data. Those settings come before the variables.
-    fn add_files(&mut self, folder: &Path) -> Result<(), ApiError> {
+    fn add_files(&mut self, folder: &Path) -> Result<()> {
         if let Some(own) = ["model.py", "adapters"].into_iter().find(|it| folder.join(it).exists())
         {
             return Err(ApiError::validation(format!(
@@ -164,7 +164,7 @@ impl Settings {
 }
 
 /// Refuses a container whose variables ask for what is not available.
-pub(crate) fn check(container: &Value) -> Result<(), ApiError> {
+pub(crate) fn check(container: &Value) -> Result<()> {
     let Some(settings) = Settings::of(container) else { return Ok(()) };
     values::refuse(&[(
         "Mode MultiModel with an image for text generation",
@@ -174,7 +174,7 @@ pub(crate) fn check(container: &Value) -> Result<(), ApiError> {
 }
 
 /// Refuses a variable that is added to a package of this container, if it needs another conversion.
-pub(crate) fn check_added(container: &Value, name: &str, value: &str) -> Result<(), ApiError> {
+pub(crate) fn check_added(container: &Value, name: &str, value: &str) -> Result<()> {
     let Some(mut settings) = Settings::of(container) else { return Ok(()) };
     if [&MODEL[..], &REVISION, &QUANTIZE, &DTYPE].concat().contains(&name) {
         let text =
@@ -197,7 +197,7 @@ pub(super) async fn import(
     (name, key): (&Name, String),
     mut settings: Settings,
     data: &Path,
-) -> Result<Files, ApiError> {
+) -> Result<Files> {
     check_links(data, &data.canonicalize()?)?;
     let mut data = data.to_owned();
     // An archive often has one folder around its files.
@@ -280,7 +280,7 @@ fn visible(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// Refuses a link to a file of this host.
-fn check_links(folder: &Path, root: &Path) -> Result<(), ApiError> {
+fn check_links(folder: &Path, root: &Path) -> Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {

@@ -5,13 +5,13 @@ use api::pb::LogsRequest;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, KIND_REPLICAS, Workload};
 use api::spec::command::KIND_COMMAND;
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::endpoint::Endpoint;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 
 /// The group of an endpoint begins with this. All jobs share their groups.
 const ENDPOINTS: &str = "/aws/sagemaker/Endpoints/";
@@ -33,11 +33,7 @@ impl Stream {
 }
 
 /// The streams of a request's group whose names begin with a text, sorted by name.
-pub(super) async fn streams(
-    api: &Api,
-    request: &Value,
-    prefix: &str,
-) -> Result<Vec<Stream>, ApiError> {
+pub(super) async fn streams(api: &Api, request: &Value, prefix: &str) -> Result<Vec<Stream>> {
     let group = request["logGroupName"].as_str().or(request["logGroupIdentifier"].as_str());
     let (prefix, mut all) = (prefix.to_lowercase(), Vec::new());
     let mut add = |start: String, found: Workload<IgnoredAny>| {
@@ -51,10 +47,8 @@ pub(super) async fn streams(
         }
     };
     if let Some((_, name)) = group.and_then(|group| group.split_once(ENDPOINTS)) {
-        let endpoint = match api.client.record::<Endpoint>(&name.to_lowercase()).await {
-            Err(ClientError::NotFound(_)) => return Err(missing()),
-            endpoint => endpoint?,
-        };
+        let endpoint = api.client.record::<Endpoint>(&name.to_lowercase()).await.optional()?;
+        let endpoint = endpoint.ok_or_else(missing)?;
         for variant in endpoint.status.all_variants() {
             match api.client.get(KIND_REPLICAS, variant.workload.as_str()).await {
                 Err(ClientError::NotFound(_)) => {}

@@ -2,7 +2,7 @@
 
 use api::protocol::command::Expected;
 use api::protocol::query::Query;
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::alarm::{
     Actions, Alarm, AlarmRecord, AlarmSpec, Comparison, Missing, Rule, Statistic, Verdict, name_of,
@@ -11,8 +11,8 @@ use coordinator_core::kinds::alarm::{
 use serde_json::{Value, json};
 
 use super::{items, metric_of, shown, statistic};
-use crate::context::{ACCOUNT, Api, Caller};
-use crate::error::ApiError;
+use crate::context::{ACCOUNT, Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::sizes;
 use crate::values::{self, refuse, seconds, text};
 
@@ -42,12 +42,7 @@ const UNAVAILABLE: [&str; 7] = [
 /// As in CloudWatch.
 const NAMES_MAX: usize = 100;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let (name, names) = (text(request, "AlarmName"), texts(&request["AlarmNames"]));
     if names.len() > NAMES_MAX {
         return Err(ApiError::validation(format!(
@@ -71,10 +66,7 @@ pub(super) async fn answer(
         "DeleteAlarms" => {
             for name in &names {
                 let Some(alarm) = find(api, name).await? else { continue };
-                match api.client.delete(Alarm::NAME, &alarm.id).await {
-                    Ok(_) | Err(ClientError::NotFound(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
+                api.client.delete(Alarm::NAME, &alarm.id).await.optional()?;
             }
         }
         "EnableAlarmActions" | "DisableAlarmActions" => {
@@ -115,15 +107,12 @@ fn missing(name: &str) -> ApiError {
     ApiError { status: axum::http::StatusCode::NOT_FOUND, ..error }
 }
 
-async fn find(api: &Api, name: &str) -> Result<Option<AlarmRecord>, ApiError> {
-    match api.client.record::<Alarm>(name_of(name).as_str()).await {
-        Err(ClientError::NotFound(_)) => Ok(None),
-        found => Ok(Some(found?)),
-    }
+async fn find(api: &Api, name: &str) -> Result<Option<AlarmRecord>> {
+    Ok(api.client.record::<Alarm>(name_of(name).as_str()).await.optional()?)
 }
 
 /// By their names. There are no composite alarms.
-async fn all(api: &Api, request: &Value) -> Result<Vec<AlarmRecord>, ApiError> {
+async fn all(api: &Api, request: &Value) -> Result<Vec<AlarmRecord>> {
     let types = items(&request["AlarmTypes"]);
     let is_related =
         !(request["ChildrenOfAlarmName"].is_null() && request["ParentsOfAlarmName"].is_null());
@@ -136,12 +125,7 @@ async fn all(api: &Api, request: &Value) -> Result<Vec<AlarmRecord>, ApiError> {
 }
 
 /// The value that a member chooses in a table. `default`: its name if the member is absent.
-fn chosen<T: Copy>(
-    request: &Value,
-    member: &str,
-    default: &str,
-    table: &[(&str, T)],
-) -> Result<T, ApiError> {
+fn chosen<T: Copy>(request: &Value, member: &str, default: &str, table: &[(&str, T)]) -> Result<T> {
     let found = request[member].as_str().unwrap_or(default);
     table.iter().find(|(name, _)| *name == found).map(|(_, value)| *value).ok_or_else(|| {
         let names = Vec::from_iter(table.iter().map(|(name, _)| *name)).join(", ");
@@ -156,7 +140,7 @@ fn named<T: PartialEq>(table: &[(&'static str, T)], value: &T) -> Value {
     json!(table.iter().find(|(_, one)| one == value).map(|(name, _)| name))
 }
 
-fn spec(request: &Value) -> Result<AlarmSpec, ApiError> {
+fn spec(request: &Value) -> Result<AlarmSpec> {
     refuse(&UNAVAILABLE.map(|member| (member, !request[member].is_null())))?;
     let lacks =
         |member: &str| ApiError::validation(format!("the alarm needs a number as its {member}"));
@@ -280,7 +264,7 @@ fn summary(caller: &Caller, alarm: &AlarmRecord) -> Value {
     all
 }
 
-fn history(request: &Value, alarms: &[AlarmRecord]) -> Result<Value, ApiError> {
+fn history(request: &Value, alarms: &[AlarmRecord]) -> Result<Value> {
     let mut found = Vec::new();
     for alarm in alarms
         .iter()
@@ -328,7 +312,7 @@ fn history(request: &Value, alarms: &[AlarmRecord]) -> Result<Value, ApiError> {
 }
 
 /// The token is a place in the list.
-fn page(request: &Value, member: &str, all: Vec<Value>) -> Result<Value, ApiError> {
+fn page(request: &Value, member: &str, all: Vec<Value>) -> Result<Value> {
     let first = request["NextToken"].as_str().map_or(Ok(0), str::parse::<usize>);
     let first =
         first.map_err(|_| ApiError::new("InvalidNextToken", "the NextToken is not valid"))?;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{items, metric_of};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{self, text};
 
 /// The limits of CloudWatch.
@@ -20,7 +20,7 @@ const LEAD_MS_MAX: u64 = 2 * 3_600_000;
 const UNPACKED_BYTES_MAX: u64 = 8 << 20;
 
 /// boto3 compresses large requests.
-pub(crate) fn unpacked(headers: &HeaderMap, body: Bytes) -> Result<Bytes, ApiError> {
+pub(crate) fn unpacked(headers: &HeaderMap, body: Bytes) -> Result<Bytes> {
     if headers.get(header::CONTENT_ENCODING).is_none_or(|encoding| encoding != "gzip") {
         return Ok(body);
     }
@@ -37,7 +37,7 @@ fn invalid(text: String) -> ApiError {
     ApiError::new("InvalidParameterValue", text)
 }
 
-pub(super) async fn answer(api: &Api, request: &Value) -> Result<Value, ApiError> {
+pub(super) async fn answer(api: &Api, request: &Value) -> Result<Value> {
     let (namespace, data, now) =
         (text(request, "Namespace"), items(&request["MetricData"]), api::now_ms());
     values::refuse(&[("EntityMetricData", !request["EntityMetricData"].is_null())])?;

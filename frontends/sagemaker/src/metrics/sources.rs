@@ -10,12 +10,12 @@ use regex::Regex;
 use tokio_stream::StreamExt;
 
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::jobs::{self, request_of};
 use crate::values::text;
 use crate::{built_in, images};
 
-async fn find_job(api: &Api, member: &str, name: &str) -> Result<Option<Workload<Spec>>, ApiError> {
+async fn find_job(api: &Api, member: &str, name: &str) -> Result<Option<Workload<Spec>>> {
     match jobs::find(api, member, name).await {
         Err(error) if error.is_temporary() => Err(error),
         found => Ok(found.ok()),
@@ -38,12 +38,7 @@ fn pattern(api: &Api, job: &Workload<Spec>, name: &str) -> Option<Regex> {
 }
 
 /// Takes the values from the log of a job instead, if its curves cannot have them.
-pub(super) async fn amend(
-    api: &Api,
-    job: &str,
-    metric: &str,
-    to: &mut Periods,
-) -> Result<(), ApiError> {
+pub(super) async fn amend(api: &Api, job: &str, metric: &str, to: &mut Periods) -> Result<()> {
     // Jobs of older releases have no points, and `step` is no metric of the cluster.
     let is_older = to.gaps.iter().any(|gap| gap.rank.is_none() && gap.generation == 1);
     let job = find_job(api, Metric::JOB, job).await?;
@@ -84,7 +79,7 @@ pub(super) fn kinds_in(namespace: Option<&str>) -> &'static [&'static str] {
 }
 
 /// The metrics of a job.
-pub(super) async fn of_job(api: &Api, name: &str) -> Result<Vec<Metric>, ApiError> {
+pub(super) async fn of_job(api: &Api, name: &str) -> Result<Vec<Metric>> {
     let (job, namespace) = match find_job(api, Metric::JOB, name).await? {
         Some(job) => (Some(job), Metric::TRAINING),
         None => (find_job(api, "ProcessingJobName", name).await?, Metric::PROCESSING),

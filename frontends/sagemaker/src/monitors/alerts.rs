@@ -8,8 +8,8 @@ use coordinator_core::kinds::monitor::{Alert, Monitor};
 use serde_json::{Value, json};
 
 use super::{ARN, NAME, Schedule, change, find, not_found, title, type_of};
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call};
+use crate::error::Result;
 use crate::values::{self, seconds, text};
 
 const ALERT: &str = "MonitoringAlertName";
@@ -22,12 +22,7 @@ fn status_of(state: State) -> &'static str {
     if state == State::Alarm { "InAlert" } else { "OK" }
 }
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     if operation == "ListMonitoringAlertHistory" {
         return history(api, request).await;
     }
@@ -54,7 +49,7 @@ pub(super) async fn answer(
 }
 
 /// When alarms were raised, and when that ended.
-async fn history(api: &Api, request: &Value) -> Result<Value, ApiError> {
+async fn history(api: &Api, request: &Value) -> Result<Value> {
     let schedules = match request[NAME].as_str() {
         Some(name) => vec![find(api, name).await?],
         None => {

@@ -1,6 +1,7 @@
 //! The steps `QualityCheck` and `ClarifyCheck` of pipelines. Each is an analysis whose command is the processing job of the step.
 
 use api::protocol::command::Apply;
+use client::Optional;
 use coordinator_core::kinds::analysis::{Analysis, AnalysisSpec};
 use coordinator_core::kinds::{model, pipeline};
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 use super::present;
 use super::request::{BASELINES, add_file};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{name_of, text};
 use crate::{models, processing, registry, resources};
 
@@ -56,18 +57,15 @@ fn is_clarify(check: &Value) -> bool {
 }
 
 /// A parameter of a pipeline can be a text.
-fn flag(check: &Value, member: &str, usual: bool) -> Result<bool, ApiError> {
+fn flag(check: &Value, member: &str, usual: bool) -> Result<bool> {
     let given = check.get(member).map(|it| pipeline::text(it).to_lowercase().parse());
     let wrong = |_| ApiError::validation(format!("`{member}` must be true or false"));
     given.unwrap_or(Ok(usual)).map_err(wrong)
 }
 
 /// The baselines of the newest approved version in a group.
-async fn registered(api: &Api, caller: &Caller, group: &str) -> Result<Value, ApiError> {
-    let versions = match api.client.models(Some(&name_of(group)?)).await {
-        Err(client::ClientError::NotFound(_)) => Vec::new(),
-        found => found?,
-    };
+async fn registered(api: &Api, caller: &Caller, group: &str) -> Result<Value> {
+    let versions = api.client.models(Some(&name_of(group)?)).await.optional()?.unwrap_or_default();
     let approved = versions.iter().filter(|it| model::approval(it) == model::Approval::Approved);
     match approved.max_by_key(|it| model::id(it).version) {
         Some(newest) => {
@@ -78,7 +76,7 @@ async fn registered(api: &Api, caller: &Caller, group: &str) -> Result<Value, Ap
 }
 
 /// The analysis of a step. Its `request` has the properties and the metadata of the step.
-pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     let mut job = request.clone();
     let check = &job.as_object_mut().and_then(|it| it.remove(CHECK)).unwrap_or_default();
     let (skips, renews) =
@@ -142,7 +140,7 @@ pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result
 }
 
 /// The properties of the step with this analysis.
-pub(crate) async fn describe(api: &Api, id: &str) -> Result<Value, ApiError> {
+pub(crate) async fn describe(api: &Api, id: &str) -> Result<Value> {
     let spec = api.client.record::<Analysis>(id).await?.spec;
     let mut properties = spec.request.unwrap_or_default();
     // So that the cache notices if its files are gone.

@@ -1,7 +1,7 @@
 //! The job definitions of the four types. Their records keep the request, which is also the answer to `Describe…`.
 
 use api::protocol::command::Expected;
-use client::ClientError;
+use client::Optional;
 use coordinator_core::kinds::endpoint_config::EndpointConfigSpec;
 use coordinator_core::kinds::monitor::{MonitorDefinition, Subject};
 use coordinator_core::kinds::{Kind, RecordOf};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::request::Job;
 use super::{in_use, is_wanted, not_found, present, type_of};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::resources::without_tags;
 use crate::values::{self, Listing, name_of, seconds, text};
 
@@ -24,7 +24,7 @@ pub(super) async fn answer(
     caller: &Caller,
     (operation, subject): (&str, Subject),
     request: &Value,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     let (name, (_, kind)) = (text(request, NAME), type_of(subject));
     if operation.starts_with("Create") {
         Job::of_definition(subject, request).check()?;
@@ -71,10 +71,7 @@ fn is_of(subject: Subject, definition: &Definition) -> bool {
     Job::of_definition(subject, &definition.spec.request).app.is_object()
 }
 
-pub(super) async fn find(api: &Api, subject: Subject, name: &str) -> Result<Definition, ApiError> {
-    match api.client.record::<MonitorDefinition>(name_of(name)?.as_str()).await {
-        Ok(found) if is_of(subject, &found) => Ok(found),
-        Ok(_) | Err(ClientError::NotFound(_)) => Err(not_found(NOUN, name)),
-        Err(error) => Err(error.into()),
-    }
+pub(super) async fn find(api: &Api, subject: Subject, name: &str) -> Result<Definition> {
+    let found = api.client.record::<MonitorDefinition>(name_of(name)?.as_str()).await.optional()?;
+    found.filter(|it| is_of(subject, it)).ok_or_else(|| not_found(NOUN, name))
 }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::{NAME, Schedule, find, identity, is_wanted, present};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::jobs::REASON_CHARS_MAX;
 use crate::values::{self, Listing, seconds};
 
@@ -56,7 +56,7 @@ pub(super) fn summary(
     Some(members)
 }
 
-pub(super) async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+pub(super) async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let (schedules, filter) = match request[NAME].as_str() {
         Some(name) => {
             let found = find(api, name).await?;

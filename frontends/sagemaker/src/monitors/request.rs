@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{NAME, definitions, present, subject_of, type_of};
 use crate::buckets::Buckets;
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::resources::without_tags;
 use crate::values::{duration_ms, name_of, text};
 use crate::{images, jobs, processing, values};
@@ -79,7 +79,7 @@ impl<'a> Job<'a> {
     }
 
     /// The endpoint or the batch transforms. Refuses what cannot work.
-    pub(super) fn check(&self) -> Result<&'a Value, ApiError> {
+    pub(super) fn check(&self) -> Result<&'a Value> {
         let source = match (&self.input["EndpointInput"], &self.input["BatchTransformInput"]) {
             (source @ Value::Object(_), Value::Null) | (Value::Null, source @ Value::Object(_)) => {
                 source
@@ -106,7 +106,7 @@ impl<'a> Job<'a> {
 }
 
 /// The window that two members such as `-PT1H` describe.
-fn offsets(of: &Value, members: [&str; 2]) -> Result<Option<Offsets>, ApiError> {
+fn offsets(of: &Value, members: [&str; 2]) -> Result<Option<Offsets>> {
     let [start, end] = members.map(|member| {
         let back = |given: &str| match given.strip_prefix('-') {
             Some(rest) => duration_ms(rest),
@@ -147,11 +147,7 @@ pub(super) fn add_file(job: &mut Value, uri: &str, variable: &str, folder: &str)
 }
 
 /// What `CreateMonitoringSchedule` and `UpdateMonitoringSchedule` ask for.
-pub(super) async fn spec(
-    api: &Api,
-    caller: &Caller,
-    request: &Value,
-) -> Result<MonitorSpec, ApiError> {
+pub(super) async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<MonitorSpec> {
     let config = &request["MonitoringScheduleConfig"];
     let (named, inline) =
         (config["MonitoringJobDefinitionName"].as_str(), &config["MonitoringJobDefinition"]);
@@ -202,7 +198,7 @@ async fn command(
     name: &str,
     job: &Job<'_>,
     source: &Value,
-) -> Result<CommandSpec, ApiError> {
+) -> Result<CommandSpec> {
     let Job { app, whole, .. } = *job;
     let (mut output, is_ours) = (
         job.output["MonitoringOutputs"][0]["S3Output"].clone(),

@@ -5,8 +5,8 @@ use coordinator_core::kinds::notebook::{Lifecycle, LifecycleSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
 
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::resources::{INVALID, Resource};
 use crate::values::{self, seconds};
 
@@ -27,12 +27,7 @@ pub(crate) const CONFIG: Resource<Lifecycle> = Resource {
 
 type Config = RecordOf<Lifecycle>;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let name = CONFIG.name(request);
     match operation.split_once(NOUN).map_or("", |(verb, _)| verb) {
         "Create" => {
@@ -66,7 +61,7 @@ pub(super) async fn answer(
 }
 
 /// Replaces the scripts that a request names.
-fn set_scripts(spec: &mut LifecycleSpec, request: &Value) -> Result<(), ApiError> {
+fn set_scripts(spec: &mut LifecycleSpec, request: &Value) -> Result<()> {
     for (member, script) in [("OnCreate", &mut spec.on_create), ("OnStart", &mut spec.on_start)] {
         let decode = |content: &str| {
             // The program `base64` writes several lines.

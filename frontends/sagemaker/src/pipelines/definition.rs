@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::properties;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::monitors::checks;
 use crate::sizes::shown;
 use crate::values::{duration_ms, text};
@@ -52,10 +52,7 @@ pub(super) struct Translated {
 }
 
 /// `added`: the instance types of cluster.toml.
-pub(super) fn translate(
-    added: &BTreeMap<String, InstanceSize>,
-    given: &str,
-) -> Result<Translated, ApiError> {
+pub(super) fn translate(added: &BTreeMap<String, InstanceSize>, given: &str) -> Result<Translated> {
     let translate = || {
         let mut whole: Value = serde_json::from_str(given).map_err(|error| error.to_string())?;
         if whole["Version"] != VERSION {

@@ -3,7 +3,7 @@
 use api::Name;
 use api::protocol::command::{Apply, Command};
 use api::records::{AnyRecord, Desired, Phase};
-use client::ClientError;
+use client::{ClientError, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{
     Context, KIND_PIPELINE_RUN, PipelineCopy, PipelineRun, PipelineSpec, RunSpec,
@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{for_listing, keep, kept, missing, parallel, parallelism, present, steps, title};
-use crate::context::{Api, Asks, Caller, HOLD};
-use crate::error::ApiError;
+use crate::context::{Api, Asks, Call, Caller, HOLD};
+use crate::error::{ApiError, Result};
 use crate::experiments::documents::history;
 use crate::jobs::REASON_CHARS_MAX;
 use crate::values::{self, Listing, id_of, name_of, seconds, text};
@@ -26,12 +26,7 @@ const LABELS: [&str; 2] = ["PipelineExecutionDisplayName", "PipelineExecutionDes
 /// The length of the ids of executions, as on AWS.
 const ID_CHARS: usize = 12;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     let run = match operation {
         "ListPipelineExecutions" => return list(api, caller, request).await,
         "StartPipelineExecution" => create(api, caller, request).await?,
@@ -78,7 +73,7 @@ pub(super) fn arn(caller: &Caller, pipeline: &str, id: &str) -> String {
 }
 
 /// A run by its resource name.
-pub(super) async fn find(api: &Api, arn: &str) -> Result<Run, ApiError> {
+pub(super) async fn find(api: &Api, arn: &str) -> Result<Run> {
     let missing = || missing("Pipeline execution", arn);
     let names = arn.split_once(":pipeline/").and_then(|(_, rest)| rest.split_once("/execution/"));
     let (pipeline, id) = names.ok_or_else(missing)?;
@@ -93,7 +88,7 @@ pub(super) async fn find(api: &Api, arn: &str) -> Result<Run, ApiError> {
 }
 
 /// What starts a run as `StartPipelineExecution` asks for it. Without a `ClientRequestToken` it starts another one each time.
-pub(crate) async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn start(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     let saved = super::find(api, caller, text(request, "PipelineName")).await?;
     super::check_version(&saved, request)?;
     let mut spec = RunSpec {
@@ -118,21 +113,19 @@ pub(crate) async fn start(api: &Api, caller: &Caller, request: &Value) -> Result
     Ok(apply)
 }
 
-fn id(seed: &str) -> Result<Name, ApiError> {
+fn id(seed: &str) -> Result<Name> {
     let digest = Sha256::digest(seed);
     let digits = digest.iter().filter_map(|byte| char::from_digit(u32::from(*byte) % 36, 36));
     name_of(&digits.take(ID_CHARS).collect::<String>())
 }
 
-async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Run, ApiError> {
+async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Run> {
     let apply = start(api, caller, request).await?;
     let id = apply.name.clone();
     match api.client.applied::<PipelineRun>(apply).await {
         Err(conflict @ (ClientError::Exists(_) | ClientError::Conflict(_))) => {
-            match api.client.record::<PipelineRun>(id.as_str()).await {
-                Err(ClientError::NotFound(_)) => Err(refusal(conflict)),
-                found => Ok(found?),
-            }
+            let found = api.client.record::<PipelineRun>(id.as_str()).await.optional()?;
+            found.ok_or_else(|| refusal(conflict))
         }
         started => started.map_err(refusal),
     }
@@ -146,7 +139,7 @@ pub(super) fn refusal(error: ClientError) -> ApiError {
     }
 }
 
-async fn stop(api: &Api, run: &Run) -> Result<(), ApiError> {
+async fn stop(api: &Api, run: &Run) -> Result<()> {
     match status(run) {
         "Executing" => {
             let stop = Command::Stop { kind: KIND_PIPELINE_RUN.into(), name: run.id.clone() };
@@ -159,7 +152,7 @@ async fn stop(api: &Api, run: &Run) -> Result<(), ApiError> {
     }
 }
 
-async fn retry(api: &Api, caller: &Caller, request: &Value, run: &Run) -> Result<(), ApiError> {
+async fn retry(api: &Api, caller: &Caller, request: &Value, run: &Run) -> Result<()> {
     if kept(run.spec.request.as_ref())["ClientRequestToken"] == request["ClientRequestToken"] {
         return Ok(());
     }
@@ -199,12 +192,7 @@ fn summary(caller: &Caller, pipeline: &str, run: &Run, reason: &str) -> Map<Stri
     }))
 }
 
-async fn describe(
-    api: &Api,
-    caller: &Caller,
-    mut run: Run,
-    copy: &PipelineSpec,
-) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, mut run: Run, copy: &PipelineSpec) -> Result<Value> {
     // The SDK's `wait` is a waiter, too.
     if caller.asks == Asks::Waiter && !run.status.phase.is_terminal() {
         let has_ended = |run: &AnyRecord| !run.status["ended_ms"].is_null();
@@ -234,7 +222,7 @@ async fn describe(
     Ok(reply.into())
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let saved = super::find(api, caller, text(request, "PipelineName")).await?;
     super::refuse_aliases(request)?;
     let listing = Listing {

@@ -10,7 +10,7 @@ use coordinator_core::kinds::pipeline::{Describe, FILES, Root, Step, StepAction,
 use serde_json::{Value, json};
 
 use crate::context::{Api, ApiOptions, Caller};
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::experiments::trials::Assignment;
 use crate::model::{self, Form};
 use crate::monitors::checks;
@@ -39,7 +39,7 @@ fn noun(operation: &str) -> &str {
 
 /// The name under which the record of a step was requested. The id of a model adds its version, and that of a job can add a
 /// number.
-pub(super) async fn name_of(api: &Api, record: &Reference) -> Result<String, ApiError> {
+pub(super) async fn name_of(api: &Api, record: &Reference) -> Result<String> {
     let id = &record.id;
     let is_numbered = id.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with('-');
     if jobs::KINDS.contains(&record.kind.as_str()) && is_numbered {
@@ -51,12 +51,7 @@ pub(super) async fn name_of(api: &Api, record: &Reference) -> Result<String, Api
     Ok(id.split(':').take(1).collect())
 }
 
-async fn describe(
-    api: &Api,
-    caller: &Caller,
-    noun: &str,
-    record: &Reference,
-) -> Result<Value, ApiError> {
+async fn describe(api: &Api, caller: &Caller, noun: &str, record: &Reference) -> Result<Value> {
     let id = record.id.as_str();
     if record.kind == Analysis::NAME {
         return checks::describe(api, id).await;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::executions::{self, Run, refusal, shortened};
 use super::{kept, present, properties, title};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::monitors::checks;
 use crate::values::{self, name_of, seconds, text};
 
@@ -34,7 +34,7 @@ pub(super) fn named((name, value): (&String, &Value)) -> Value {
 }
 
 /// The parameters in a member of a request.
-pub(super) fn by_name(list: &Value) -> Result<BTreeMap<String, Value>, ApiError> {
+pub(super) fn by_name(list: &Value) -> Result<BTreeMap<String, Value>> {
     let mut all = BTreeMap::new();
     for one in list.as_array().into_iter().flatten() {
         let name = text(one, "Name");
@@ -46,11 +46,7 @@ pub(super) fn by_name(list: &Value) -> Result<BTreeMap<String, Value>, ApiError>
 }
 
 /// Answers a callback, and returns its run.
-pub(super) async fn answer(
-    api: &Api,
-    request: &Value,
-    failure: Option<&str>,
-) -> Result<Run, ApiError> {
+pub(super) async fn answer(api: &Api, request: &Value, failure: Option<&str>) -> Result<Run> {
     let answer = Answer {
         failure: failure.map(str::to_owned),
         outputs: by_name(&request["OutputParameters"])?,
@@ -68,7 +64,7 @@ pub(super) async fn list(
     request: &Value,
     run: &Run,
     copy: &PipelineSpec,
-) -> Result<Value, ApiError> {
+) -> Result<Value> {
     let (pipeline, steps) = (title(copy, run.spec.pipeline.as_str()), &copy.definition.steps);
     let known: BTreeMap<&str, _> =
         steps.iter().zip(0..).map(|(step, number)| (step.name.as_str(), (step, number))).collect();

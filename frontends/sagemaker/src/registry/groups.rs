@@ -7,8 +7,8 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
 
 use super::{name_in, user};
-use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::context::{Api, Call, Caller};
+use crate::error::{ApiError, Result};
 use crate::values::{self, Listing, name_of, seconds, text};
 
 const ARN: &str = "model-package-group";
@@ -17,12 +17,7 @@ const POLICY: &str = "sagemaker:ResourcePolicy";
 
 type Group = RecordOf<ModelGroup>;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
     if operation == "ListModelPackageGroups" {
         return list(api, caller, request).await;
     }
@@ -75,7 +70,7 @@ pub(super) fn new(title: &str) -> ModelGroupSpec {
 }
 
 /// A group by its name or ARN.
-pub(crate) async fn find(api: &Api, caller: &Caller, text: &str) -> Result<Group, ApiError> {
+pub(crate) async fn find(api: &Api, caller: &Caller, text: &str) -> Result<Group> {
     let name = name_of(name_in(text))?;
     let arn = caller.arn(ARN, name.as_str());
     let missing = || ApiError::validation(format!("ModelPackageGroup {arn} does not exist."));
@@ -98,7 +93,7 @@ fn summary(caller: &Caller, group: &Group) -> Map<String, Value> {
     members.into_iter().filter(|(_, it)| it != "").map(|(name, it)| (name.into(), it)).collect()
 }
 
-async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value, ApiError> {
+async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     const MEMBER: &str = "ModelPackageGroupSummaryList";
     if request["CrossAccountFilterOption"] == "CrossAccount" {
         return Ok(json!({ MEMBER: [] }));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{APPROVALS, Version, groups, name_in};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{self, name_of, text};
 use crate::{hosting, models};
 
@@ -40,7 +40,7 @@ pub(super) fn member<'a>(version: &'a Version, name: &str) -> &'a Value {
 }
 
 /// What `CreateModelPackage` applies. It creates the group if there is none.
-pub(crate) async fn package(api: &Api, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn package(api: &Api, request: &Value) -> Result<Apply> {
     let names = (request["ModelPackageName"].as_str(), request["ModelPackageGroupName"].as_str());
     let (title, is_unversioned) = match names {
         (Some(name), None) => (name, true),
@@ -72,11 +72,7 @@ pub(crate) async fn package(api: &Api, request: &Value) -> Result<Apply, ApiErro
 }
 
 /// What `UpdateModelPackage` changes.
-pub(super) async fn update(
-    api: &Api,
-    version: &Version,
-    request: &Value,
-) -> Result<Edit, ApiError> {
+pub(super) async fn update(api: &Api, version: &Version, request: &Value) -> Result<Edit> {
     let mut edit = edit(request);
     edit.details.remove(&format!("{DETAIL}{TOKEN}"));
     if !edit.reason.is_empty() {
@@ -119,13 +115,13 @@ fn edit(request: &Value) -> Edit {
 }
 
 /// The request `CreateModel` for the containers of a package, or why they cannot be served.
-fn model_request(api: &Api, name: &Name, inference: &Value) -> Result<Value, ApiError> {
+fn model_request(api: &Api, name: &Name, inference: &Value) -> Result<Value> {
     let request = json!({ "ModelName": name, "Containers": inference["Containers"] });
     models::check(api, &request).map(|()| request)
 }
 
 /// Says why the containers of a package cannot be served, if it has some.
-pub(crate) fn servable(api: &Api, version: &Version) -> Result<(), ApiError> {
+pub(crate) fn servable(api: &Api, version: &Version) -> Result<()> {
     match member(version, INFERENCE) {
         Value::Null => Ok(()),
         inference => model_request(api, &version.name, inference).map(drop),
@@ -133,14 +129,14 @@ pub(crate) fn servable(api: &Api, version: &Version) -> Result<(), ApiError> {
 }
 
 /// The data to import. A package that cannot be served here is registered all the same.
-async fn source(api: &Api, name: &Name, inference: &Value) -> Result<Option<Source>, ApiError> {
+async fn source(api: &Api, name: &Name, inference: &Value) -> Result<Option<Source>> {
     let Ok(request) = model_request(api, name, inference) else { return Ok(None) };
     let fingerprint = Some(hosting::present_fingerprint(&api.options.buckets, &request).await?);
     Ok(Some(Source { request, fingerprint, ..Source::default() }))
 }
 
 /// The numbers in a report such as `{"regression_metrics": {"mse": {"value": 4.9}}}`. It need not exist, or be JSON.
-async fn metrics(api: &Api, uri: &str) -> Result<BTreeMap<String, Value>, ApiError> {
+async fn metrics(api: &Api, uri: &str) -> Result<BTreeMap<String, Value>> {
     let buckets = &api.options.buckets;
     let objects = buckets.objects(uri).await.map_err(ApiError::from);
     let objects = objects.or_else(|e| if e.is_temporary() { Err(e) } else { Ok(Vec::new()) })?;

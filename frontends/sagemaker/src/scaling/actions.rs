@@ -6,14 +6,14 @@ use coordinator_core::kinds::endpoint::{Scaling, Scheduled};
 use serde_json::{Value, json};
 
 use super::{Target, member, present};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{seconds, text, time};
 
 const NAME: &str = "ScheduledActionName";
 const LIMITS: &str = "ScalableTargetAction";
 
 /// An action that exists keeps what the request leaves out, but not its start and its end.
-pub(super) fn put(scaling: &mut Scaling, request: &Value) -> Result<(), ApiError> {
+pub(super) fn put(scaling: &mut Scaling, request: &Value) -> Result<()> {
     let name = text(request, NAME);
     let known = scaling.schedule.extract_if(.., |it| it.name == name).next();
     let mut action = Scheduled { name: name.into(), created_ms: None, ..known.unwrap_or_default() };
@@ -35,7 +35,7 @@ pub(super) fn put(scaling: &mut Scaling, request: &Value) -> Result<(), ApiError
     Ok(())
 }
 
-fn set_times(action: &mut Scheduled, schedule: &str) -> Result<(), ApiError> {
+fn set_times(action: &mut Scheduled, schedule: &str) -> Result<()> {
     let wrong = || {
         ApiError::validation(format!(
             "Schedule is `{schedule:.80}`: expected at(2027-03-30T08:00:00), rate(2 hours) or cron(0 8 ? * MON-FRI *)"
@@ -65,11 +65,7 @@ fn expression(action: &Scheduled) -> String {
     given.or(at).or(action.cron.clone()).unwrap_or_default()
 }
 
-pub(super) fn delete(
-    target: &Target<'_>,
-    scaling: &mut Scaling,
-    request: &Value,
-) -> Result<(), ApiError> {
+pub(super) fn delete(target: &Target<'_>, scaling: &mut Scaling, request: &Value) -> Result<()> {
     let name = text(request, NAME);
     let deleted = scaling.schedule.extract_if(.., |it| it.name == name).next();
     deleted.map(drop).ok_or_else(|| target.missing(&format!("scheduled action `{name}`")))

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Target, member, present};
 use crate::context::ACCOUNT;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{refuse, seconds, text};
 
 /// The types of policies, and the members with their settings.
@@ -51,11 +51,7 @@ fn arn(target: &Target<'_>, name: &str) -> String {
     target.arn_of("scalingPolicy", &format!("policyName/{name}"))
 }
 
-pub(super) fn put(
-    target: &Target<'_>,
-    scaling: &mut Scaling,
-    request: &Value,
-) -> Result<Value, ApiError> {
+pub(super) fn put(target: &Target<'_>, scaling: &mut Scaling, request: &Value) -> Result<Value> {
     let name = text(request, "PolicyName");
     let is_stepped = request[STEPS.1].is_object();
     match request["PolicyType"].as_str().unwrap_or(if is_stepped { STEPS.0 } else { TRACKING.0 }) {
@@ -87,11 +83,7 @@ pub(super) fn put(
     Ok(json!({ "PolicyARN": arn(target, name), "Alarms": [] }))
 }
 
-pub(super) fn delete(
-    target: &Target<'_>,
-    scaling: &mut Scaling,
-    request: &Value,
-) -> Result<(), ApiError> {
+pub(super) fn delete(target: &Target<'_>, scaling: &mut Scaling, request: &Value) -> Result<()> {
     let name = text(request, "PolicyName");
     scaling
         .remove_policy(name)
@@ -99,7 +91,7 @@ pub(super) fn delete(
         .ok_or_else(|| target.missing(&format!("policy `{name}`")))
 }
 
-fn tracking(target: &Target<'_>, name: &str, settings: &Value) -> Result<Policy, ApiError> {
+fn tracking(target: &Target<'_>, name: &str, settings: &Value) -> Result<Policy> {
     let value = member(settings, "TargetValue")?.filter(|target: &f64| *target > 0.0);
     let (kind, metric) = match (&settings[PREDEFINED], &settings[CUSTOMIZED]) {
         (asked @ Value::Object(_), Value::Null) => (PREDEFINED, predefined(asked)?),
@@ -123,7 +115,7 @@ fn tracking(target: &Target<'_>, name: &str, settings: &Value) -> Result<Policy,
     })
 }
 
-fn predefined(asked: &Value) -> Result<Metric, ApiError> {
+fn predefined(asked: &Value) -> Result<Metric> {
     let name = text(asked, "PredefinedMetricType");
     let found = OWN.into_iter().find(|(_, predefined, ..)| *predefined == Some(name));
     found.map(|(metric, ..)| metric).ok_or_else(|| {
@@ -135,7 +127,7 @@ fn predefined(asked: &Value) -> Result<Metric, ApiError> {
     })
 }
 
-fn customized(target: &Target<'_>, asked: &Value) -> Result<Metric, ApiError> {
+fn customized(target: &Target<'_>, asked: &Value) -> Result<Metric> {
     refuse(&[("metric math in a policy", !asked["Metrics"].is_null())])?;
     let dimensions = asked["Dimensions"].as_array().into_iter().flatten();
     let dimensions: Vec<_> = dimensions.map(|it| (text(it, "Name"), text(it, "Value"))).collect();
@@ -158,7 +150,7 @@ fn customized(target: &Target<'_>, asked: &Value) -> Result<Metric, ApiError> {
     Ok(own.map_or(Metric::Custom(CustomMetric { metric, statistic }), |(own, ..)| own))
 }
 
-fn steps(name: &str, settings: &Value) -> Result<StepPolicy, ApiError> {
+fn steps(name: &str, settings: &Value) -> Result<StepPolicy> {
     let adjustment = ADJUSTMENTS.into_iter().find(|(name, _)| settings["AdjustmentType"] == *name);
     let (_, adjustment) = adjustment.ok_or_else(|| {
         let all = ADJUSTMENTS.map(|(name, _)| name).join(", ");
@@ -176,7 +168,7 @@ fn steps(name: &str, settings: &Value) -> Result<StepPolicy, ApiError> {
     Ok(StepPolicy {
         name: name.to_owned(),
         adjustment,
-        steps: all.map(step).collect::<Result<_, ApiError>>()?,
+        steps: all.map(step).collect::<Result<_>>()?,
         least: member(settings, "MinAdjustmentMagnitude")?,
         cooldown: member(settings, "Cooldown")?.unwrap_or(COOLDOWN),
         aggregation: member(settings, "MetricAggregationType")?,

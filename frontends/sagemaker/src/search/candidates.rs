@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::expression::{Expression, Filter, Operator};
 use super::property::Step::{Entry, Member, Where};
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::experiments::catalog::Catalog;
 use crate::experiments::documents::optional;
 use crate::experiments::{runs, trials};
@@ -24,10 +24,7 @@ pub(super) enum Candidates {
     Listed(Vec<Query>),
 }
 
-pub(super) async fn training_jobs(
-    api: &Api,
-    expression: &Expression,
-) -> Result<Candidates, ApiError> {
+pub(super) async fn training_jobs(api: &Api, expression: &Expression) -> Result<Candidates> {
     if let Some(names) = expression.choices(&["TrainingJobName"]) {
         let mut runs = Vec::new();
         for name in names {
@@ -46,7 +43,7 @@ pub(super) async fn components(
     api: &Api,
     catalog: &Catalog,
     expression: &Expression,
-) -> Result<Candidates, ApiError> {
+) -> Result<Candidates> {
     let own = expression.choices(&["TrialComponentName"]);
     let of_sources = expression.choices(&["Source", "SourceArn"]);
     let names: Option<Vec<String>> = match own {

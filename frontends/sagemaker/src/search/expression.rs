@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::property::{Property, Type};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{number, parse_time, text};
 
 /// Filters in an expression with all its parts. AWS allows 20 in each list.
@@ -50,11 +50,11 @@ pub(super) enum Operator {
 
 impl Expression {
     /// `root`: the shape of the documents.
-    pub(super) fn new(root: &'static str, expression: &Value) -> Result<Self, ApiError> {
+    pub(super) fn new(root: &'static str, expression: &Value) -> Result<Self> {
         Self::read(root, expression, &mut 0)
     }
 
-    fn read(root: &'static str, expression: &Value, count: &mut usize) -> Result<Self, ApiError> {
+    fn read(root: &'static str, expression: &Value, count: &mut usize) -> Result<Self> {
         let each = |of: &Value, member: &str| of[member].as_array().cloned().unwrap_or_default();
         let mut filter = |filter: &Value| {
             *count += 1;
@@ -135,7 +135,7 @@ impl Expression {
 }
 
 impl Filter {
-    fn new(root: &'static str, filter: &Value) -> Result<Self, ApiError> {
+    fn new(root: &'static str, filter: &Value) -> Result<Self> {
         let name = text(filter, "Name");
         let property = Property::new(root, name)?;
         let operator = Operator::deserialize(&filter["Operator"]).unwrap_or(Operator::Equals);

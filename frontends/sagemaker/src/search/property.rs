@@ -4,7 +4,7 @@
 use api::document::nearest;
 use serde_json::Value;
 
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::model::{Form, form};
 
 /// The members that are read from the store, or need further queries.
@@ -52,7 +52,7 @@ pub(super) struct Property {
 
 impl Property {
     /// `root`: the shape of the documents.
-    pub(super) fn new(root: &'static str, name: &str) -> Result<Self, ApiError> {
+    pub(super) fn new(root: &'static str, name: &str) -> Result<Self> {
         let mut rest = name.strip_prefix(root).and_then(|it| it.strip_prefix('.')).unwrap_or(name);
         let (mut shape, mut steps) = (root, Vec::new());
         let kind = loop {

@@ -16,7 +16,7 @@ use store::{Tree, save_source};
 use super::rules;
 use crate::channels::{Channels, check_image_attributes, manifest_type};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::jobs::{ignored, note_ignored};
 use crate::values::{OWN, text};
 use crate::{built_in, images, jobs, jumpstart, packages, values};
@@ -27,7 +27,7 @@ pub(crate) async fn command(
     caller: &Caller,
     id: Name,
     request: &Value,
-) -> Result<CommandSpec, ApiError> {
+) -> Result<CommandSpec> {
     refuse_missing(request)?;
     let hyperparameters: BTreeMap<String, String> =
         serde_json::from_value(request["HyperParameters"].clone()).unwrap_or_default();
@@ -127,7 +127,7 @@ pub(crate) async fn command(
 }
 
 /// The checkpoints that are in S3 already.
-async fn checkpoints(api: &Api, request: &Value) -> Result<Option<SourceId>, ApiError> {
+async fn checkpoints(api: &Api, request: &Value) -> Result<Option<SourceId>> {
     let uri = text(&request["CheckpointConfig"], "S3Uri");
     if uri.is_empty() {
         return Ok(None);
@@ -142,7 +142,7 @@ async fn checkpoints(api: &Api, request: &Value) -> Result<Option<SourceId>, Api
     Ok(Some(store(api, &folder).await?))
 }
 
-async fn store(api: &Api, folder: &Path) -> Result<SourceId, ApiError> {
+async fn store(api: &Api, folder: &Path) -> Result<SourceId> {
     let store = api.store()?;
     let tree = Tree::of_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
@@ -168,7 +168,7 @@ fn sharded(request: &Value) -> BTreeSet<String> {
 }
 
 /// Refuses what would silently be something else.
-fn refuse_missing(request: &Value) -> Result<(), ApiError> {
+fn refuse_missing(request: &Value) -> Result<()> {
     let channels = request["InputDataConfig"].as_array().map(Vec::as_slice).unwrap_or_default();
     let any = |is: &dyn Fn(&Value) -> bool| channels.iter().any(is);
     let has_type = |it: &Value, kind: &str| it["DataSource"]["S3DataSource"]["S3DataType"] == kind;
@@ -224,7 +224,7 @@ fn refuse_missing(request: &Value) -> Result<(), ApiError> {
     values::refuse(&missing)
 }
 
-fn metrics(algorithm: &Value) -> Result<BTreeMap<String, String>, ApiError> {
+fn metrics(algorithm: &Value) -> Result<BTreeMap<String, String>> {
     let definitions = algorithm["MetricDefinitions"].as_array().into_iter().flatten();
     let read = |definition: &Value| {
         let (name, pattern) = (text(definition, "Name"), text(definition, "Regex"));

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::request::{CONFIG, OBJECTIVE, STRATEGIES};
 use super::{ARN, NAME, NOUN, Search, ranges};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::Result;
 use crate::images;
 use crate::jobs::{REASON_CHARS_MAX, status_of};
 use crate::values::{OBJECTIVE_PARAMETER, present, seconds, text};
@@ -48,11 +48,7 @@ pub(super) fn summary(caller: &Caller, search: &Search) -> Map<String, Value> {
     }))
 }
 
-pub(super) async fn document(
-    api: &Api,
-    caller: &Caller,
-    search: &Search,
-) -> Result<Value, ApiError> {
+pub(super) async fn document(api: &Api, caller: &Caller, search: &Search) -> Result<Value> {
     let (spec, status) = (&search.spec, &search.status);
     let mut reply = settings(api, spec);
     for (member, value) in summary(caller, search) {

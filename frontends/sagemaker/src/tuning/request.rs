@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{ARN, JOB, NAME, ranges};
 use crate::context::{Api, Caller};
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::values::{self, OBJECTIVE_PARAMETER, OWN, name_of, text};
 use crate::{built_in, images, operations, resources, training};
 
@@ -28,7 +28,7 @@ pub(super) const STRATEGIES: [(&str, Strategy); 4] = [
 const CREATE_TRIAL: &str = "CreateTrainingJob";
 
 /// The record that a request asks for.
-pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply, ApiError> {
+pub(crate) async fn apply(api: &Api, caller: &Caller, request: &Value) -> Result<Apply> {
     let (name, config) = (name_of(text(request, NAME))?, &request[CONFIG]);
     let (mut definitions, mut direction) = (Vec::new(), None);
     for given in given_definitions(request)? {
@@ -70,7 +70,7 @@ pub(crate) fn of_trial(request: &Value) -> Value {
     trial
 }
 
-fn given_definitions(request: &Value) -> Result<&[Value], ApiError> {
+fn given_definitions(request: &Value) -> Result<&[Value]> {
     match (&request["TrainingJobDefinition"], request["TrainingJobDefinitions"].as_array()) {
         (one @ Value::Object(_), None) => Ok(std::slice::from_ref(one)),
         (Value::Null, Some(all)) => Ok(all),
@@ -87,7 +87,7 @@ fn definition(
     given: &Value,
     objective: &Value,
     ranges: &Value,
-) -> Result<Definition, ApiError> {
+) -> Result<Definition> {
     let (name, metric) = (text(given, "DefinitionName"), text(objective, "MetricName"));
     let refuse = |why: String| match name {
         "" => ApiError::validation(why),
@@ -156,7 +156,7 @@ fn define_objective(api: &Api, trial: &mut Value, metric: &str) -> Result<(), St
 }
 
 /// Adds the strategy, the limits and the criteria of completion.
-fn settings(request: &Value, spec: TuningSpec) -> Result<TuningSpec, ApiError> {
+fn settings(request: &Value, spec: TuningSpec) -> Result<TuningSpec> {
     let (config, is_autotune) = (&request[CONFIG], request["Autotune"].is_object());
     let (limits, criteria) = (&config["ResourceLimits"], &config["TuningJobCompletionCriteria"]);
     let count = |value: &Value| value.as_u64().map(|it| u32::try_from(it).unwrap_or(u32::MAX));
@@ -199,11 +199,7 @@ fn settings(request: &Value, spec: TuningSpec) -> Result<TuningSpec, ApiError> {
     })
 }
 
-async fn warm_start(
-    api: &Api,
-    caller: &Caller,
-    config: &Value,
-) -> Result<Option<WarmStart>, ApiError> {
+async fn warm_start(api: &Api, caller: &Caller, config: &Value) -> Result<Option<WarmStart>> {
     let Some(given) = config["ParentHyperParameterTuningJobs"].as_array() else { return Ok(None) };
     let mut parents = Vec::new();
     for parent in given {
@@ -218,7 +214,7 @@ async fn warm_start(
 }
 
 /// Prepares a trial without starting it, so that a wrong image, script or channel is refused at once.
-async fn check_trial(api: &Api, caller: &Caller, definition: &Definition) -> Result<(), ApiError> {
+async fn check_trial(api: &Api, caller: &Caller, definition: &Definition) -> Result<()> {
     let Template::Request(template) = &definition.template else { return Ok(()) };
     let mut trial = of_trial(&template.arguments);
     for (name, range) in definition.space.ranges() {

@@ -8,7 +8,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::context::Api;
-use crate::error::ApiError;
+use crate::error::{ApiError, Result};
 use crate::packages::SETUP;
 use crate::values::{OWN, text};
 
@@ -24,7 +24,7 @@ pub(super) async fn unpack(
     request: &Value,
     folder: &Path,
     is_of_aws: bool,
-) -> Result<Option<Script>, ApiError> {
+) -> Result<Option<Script>> {
     let hyperparameters = &request["HyperParameters"];
     let own = |name: &str| {
         let value = hyperparameters[format!("{OWN}{name}")].as_str()?;
