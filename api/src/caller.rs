@@ -1,6 +1,5 @@
 //! Who calls the cluster. `coordinator/core/src/rights.rs` decides what a caller may do.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -122,21 +121,9 @@ impl Caller {
     }
 }
 
-fn written(value: &impl Serialize, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    f.pad(serde_json::json!(value).as_str().unwrap_or_default())
-}
+api_job::displayed_as_written!(Front);
 
-impl fmt::Display for Front {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        written(self, f)
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        written(self, f)
-    }
-}
+api_job::displayed_as_written!(Role);
 
 impl FromStr for Role {
     type Err = String;

@@ -289,19 +289,7 @@ impl fmt::Display for JsonPath {
     }
 }
 
-impl TryFrom<String> for JsonPath {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<JsonPath> for String {
-    fn from(path: JsonPath) -> Self {
-        path.text
-    }
-}
+api_job::written_as_text!(JsonPath);
 
 #[cfg(test)]
 mod tests {

@@ -3,8 +3,6 @@
 //! Prices are for one hour of the whole host, in any currency that is the same on all workers. The price of
 //! a slot is the price of the host divided by its slots.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// How a host is paid for.
@@ -18,14 +16,7 @@ pub enum Market {
     Spot,
 }
 
-impl fmt::Display for Market {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::OnDemand => "on-demand",
-            Self::Spot => "spot",
-        })
-    }
-}
+api_job::displayed_as_written!(Market);
 
 /// The market and the prices of a host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]

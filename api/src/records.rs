@@ -8,7 +8,6 @@ pub(crate) mod phase;
 mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -584,20 +583,7 @@ pub enum WorkerState {
     Unhealthy,
 }
 
-impl fmt::Display for WorkerState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Attached => "attached",
-            Self::Away => "away",
-            Self::Leaving => "leaving",
-            Self::Draining => "draining",
-            Self::Drained => "drained",
-            Self::Avoided => "avoided",
-            Self::Checking => "checking",
-            Self::Unhealthy => "unhealthy",
-        })
-    }
-}
+api_job::displayed_as_written!(WorkerState);
 
 /// The state of a worker. It is not stored in the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::diagnosis::finding::{FlightReport, FlightSource, RankFlight};
 use api::diagnosis::flight::{FLIGHT_ENTRIES_MAX, FLIGHT_LOG_BYTES_MAX, FlightLog};
 use api::diagnosis::stacks::{STACKS_BYTES_MAX, StackDump};
 use api::job::LANES_MAX;
+use api::lock;
 use api::protocol::session::FLIGHT_LAST;
 use api::records::JobRecord;
 use api::{Generation, Name, Rank, TaskId};
@@ -86,21 +87,17 @@ impl Default for Questions {
 }
 
 impl Questions {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Opens a question to at most `ranks` ranks.
     fn ask(self: &Arc<Self>, job: &Name, ranks: usize) -> Question {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (answers, inbox) = mpsc::channel(ranks.max(1));
-        self.lock().insert(number, Open { job: job.clone(), answers });
+        lock(&self.open).insert(number, Open { job: job.clone(), answers });
         Question { number, questions: Arc::clone(self), inbox }
     }
 
     /// A worker answers; an answer to no open question is dropped.
     pub(crate) fn answer(&self, number: u64, task: &TaskId, told: Told) {
-        let open = self.lock();
+        let open = lock(&self.open);
         let Some(question) = open.get(&number) else { return };
         if question.job == task.workload {
             // Full only when somebody answers more often than it was asked.
@@ -132,7 +129,7 @@ impl Question {
 
 impl Drop for Question {
     fn drop(&mut self) {
-        self.questions.lock().remove(&self.number);
+        lock(&self.questions.open).remove(&self.number);
     }
 }
 
@@ -487,7 +484,7 @@ mod tests {
         let told: Vec<_> = answers.iter().map(|(task, log)| (task.rank.0, log.is_ok())).collect();
         assert_eq!(told, [(0, true), (2, false)]);
         drop(question);
-        assert!(questions.lock().is_empty());
+        assert!(lock(&questions.open).is_empty());
         questions.answer(number, &task(2, 1), log(1));
         let mut question = questions.ask(&job, 1);
         questions.answer(question.number, &task(2, 0), log(0));

@@ -15,9 +15,10 @@ pub(crate) mod tasks;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use api::protocol::command::Command;
 use api::tracking::{KIND_RUN, Measured, RUN_KINDS};
 use coordinator_core::{RecordKey, Versioned};
@@ -89,7 +90,7 @@ impl Journal {
     pub(crate) async fn get(&self, key: &RecordKey) -> Result<Versioned, Status> {
         let is_run = self.prepare_read(&[&key.kind]).await?;
         // Before the record, to which they may move meanwhile.
-        let latest = if is_run { self.pending().latest_of(&key.id) } else { Latest::new() };
+        let latest = if is_run { lock(&self.pending).latest_of(&key.id) } else { Latest::new() };
         let mut found = get(&self.raft.records(), key)?;
         if !latest.is_empty() {
             let json = runs::with_latest(&found.json, latest);
@@ -114,12 +115,12 @@ impl Journal {
     /// The points of a run that may not be in its segments yet. Ask for them before the segments are listed, and after
     /// [`Self::replayed`].
     pub(crate) fn unwritten(&self, run: &str) -> Points {
-        self.pending().points_of(run)
+        lock(&self.pending).points_of(run)
     }
 
     /// What readers of curves must know while an object is damaged. Nobody knows whose points it had.
     pub(crate) fn warning(&self) -> Option<String> {
-        let key = self.damaged().first()?.clone();
+        let key = lock(&self.damaged).first()?.clone();
         Some(format!(
             "logged points of this or other runs may be missing: `{key}` in the store is damaged, or a newer release \
              wrote it; restore or delete it"
@@ -153,7 +154,7 @@ impl Journal {
     /// Commits the latest values to the records. False if some must wait, because the archive cannot be read.
     async fn commit_latest(&self, leadership: &Leadership) -> Result<bool, Status> {
         let _committing = self.committing.lock().await;
-        let mut all = self.pending().latest();
+        let mut all = lock(&self.pending).latest();
         if all.is_empty() {
             return Ok(true);
         }
@@ -186,15 +187,7 @@ impl Journal {
                 _ => {}
             }
         }
-        self.pending().committed(&all);
+        lock(&self.pending).committed(&all);
         Ok(all.len() == count)
-    }
-
-    fn damaged(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

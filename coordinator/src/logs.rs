@@ -11,8 +11,9 @@ mod selection;
 mod task_lines;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use api::lock;
 use api::protocol::session::LogLine;
 use api::{Generation, Name, Rank, TaskId};
 use tokio::sync::watch;
@@ -109,18 +110,14 @@ impl State {
 /// The newest lines of all jobs.
 #[derive(Default)]
 pub(crate) struct LogWindow {
+    /// The state is always valid, also after a panic.
     state: Mutex<State>,
 }
 
 impl LogWindow {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The state is always valid, also after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds lines of a task.
     pub(crate) fn push(&self, task: &TaskId, lines: Vec<LogLine>) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let window = state.window(&task.workload);
         let before = window.bytes;
         window.push(task, lines);
@@ -131,7 +128,7 @@ impl LogWindow {
 
     /// All lines of a job in order of arrival, and a reader for the lines after them.
     pub(crate) fn snapshot(self: &Arc<Self>, job: &Name) -> (Vec<WindowLine>, LogReader) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let window = state.window(job);
         let lines = window.lines.iter().cloned().collect();
         let (cursor, changed) = (window.end(), window.changed.subscribe());
@@ -153,7 +150,7 @@ impl LogReader {
     /// dropped, which shows in their numbers.
     pub(crate) fn read(&mut self) -> Vec<WindowLine> {
         self.changed.mark_unchanged();
-        let mut state = self.window.lock();
+        let mut state = lock(&self.window.state);
         let window = state.window(&self.job);
         if self.changed.has_changed().is_err() {
             // The lines of this job were dropped, so the reader starts again with the new ones.
@@ -212,14 +209,14 @@ mod tests {
         let text = "x".repeat(8 << 10);
         let lines = |count: u64| (0..count).map(|n| line(n, &text)).collect::<Vec<_>>();
         window.push(&task("loud", 0), lines(1_000));
-        let kept = window.lock().jobs.values().map(|job| job.bytes).sum::<usize>();
+        let kept = lock(&window.state).jobs.values().map(|job| job.bytes).sum::<usize>();
         assert!(kept <= JOB_BYTES_MAX && kept > JOB_BYTES_MAX / 2, "{kept}");
         let (kept, _) = window.snapshot(&"loud".parse().expect("a name"));
         assert_eq!(kept.last().map(|entry| entry.line.sequence), Some(999));
         for number in 0..40 {
             window.push(&task(&format!("job-{number}"), 0), lines(300));
         }
-        let state = window.lock();
+        let state = lock(&window.state);
         let total: usize = state.jobs.values().map(|job| job.bytes).sum();
         assert_eq!(total, state.bytes);
         assert!(total <= TOTAL_BYTES_MAX, "{total}");

@@ -197,17 +197,7 @@ impl FlightEntry {
     }
 }
 
-impl fmt::Display for FlightState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Queued => "queued",
-            Self::Started => "started",
-            Self::Moving => "moving",
-            Self::Completed => "completed",
-            Self::Failed => "failed",
-        })
-    }
-}
+crate::displayed_as_written!(FlightState);
 
 impl fmt::Display for FlightCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -52,6 +52,18 @@ macro_rules! written_as_text {
     };
 }
 
+/// Displays the variants of an enum without fields by the names that serde gives them.
+#[macro_export]
+macro_rules! displayed_as_written {
+    ($name:ty) => {
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                serde::Serialize::serialize(self, f)
+            }
+        }
+    };
+}
+
 counter!(
     /// Number of a workload's group of processes. It grows whenever the group changes. All messages
     /// and files of the processes carry it, so that those of an older group can be refused.

@@ -54,27 +54,24 @@ impl Span {
 const SPAN_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-fn split_unit(text: &str) -> Option<(u64, &str)> {
+/// A number with one of these units, in the smallest of them.
+fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    Some((number.parse().ok()?, unit.trim()))
+    let (_, scale) = units.iter().find(|(name, _)| *name == unit.trim())?;
+    number.parse::<u64>().ok()?.checked_mul(*scale)
 }
 
 impl FromStr for Span {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        split_unit(text)
-            .and_then(|(n, unit)| {
-                let (_, scale) = SPAN_UNITS.iter().find(|(name, _)| *name == unit)?;
-                Some(Self::millis(n.checked_mul(*scale)?))
-            })
-            .ok_or_else(|| UnitError {
-                found: text.to_owned(),
-                what: "duration",
-                example: "\"250ms\", \"30s\", \"10m\" or \"2h\"",
-            })
+        scaled(text, &SPAN_UNITS).map(Self::millis).ok_or_else(|| UnitError {
+            found: text.to_owned(),
+            what: "duration",
+            example: "\"250ms\", \"30s\", \"10m\" or \"2h\"",
+        })
     }
 }
 
@@ -112,16 +109,11 @@ impl FromStr for ByteSize {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        split_unit(text)
-            .and_then(|(n, unit)| {
-                let (_, scale) = SIZE_UNITS.iter().find(|(name, _)| *name == unit)?;
-                Some(Self(n.checked_mul(*scale)?))
-            })
-            .ok_or_else(|| UnitError {
-                found: text.to_owned(),
-                what: "size",
-                example: "\"64KiB\", \"8MiB\" or \"2GiB\"",
-            })
+        scaled(text, &SIZE_UNITS).map(Self).ok_or_else(|| UnitError {
+            found: text.to_owned(),
+            what: "size",
+            example: "\"64KiB\", \"8MiB\" or \"2GiB\"",
+        })
     }
 }
 

@@ -2,9 +2,10 @@
 //! refusals adds to the log: events that get no entry of their own are counted.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::{Event, Outcome, Who};
+use crate::lock;
 
 /// So many refusals in a row get their own entries. After that, one a second does.
 const BURST: u64 = 20_000;
@@ -29,29 +30,29 @@ impl Sink {
     /// A caller had no valid credentials, lacked a right, or exceeded a limit.
     pub fn refused(&self, who: impl Into<Who>, action: &str, target: &str, reason: &str) {
         let event = Event::new(who.into(), Outcome::Refused, action, target, reason);
-        self.lock().add(event);
+        lock(&self.0).add(event);
     }
 
     /// A change that is no command of the leader.
     pub fn changed(&self, who: impl Into<Who>, action: &str, target: &str) {
         let event = Event::new(who.into(), Outcome::Changed, action, target, "");
-        self.lock().add(event);
+        lock(&self.0).add(event);
     }
 
     /// A frequent change. Equal ones get one entry a minute.
     pub fn counted(&self, who: impl Into<Who>, action: &str, target: &str) {
         let event = Event::new(who.into(), Outcome::Changed, action, target, "");
-        self.lock().count(event);
+        lock(&self.0).count(event);
     }
 
     /// Ends the counts before their time.
     pub fn end_counts(&self) {
-        self.lock().end_counts();
+        lock(&self.0).end_counts();
     }
 
     /// Removes the oldest events, with about so many bytes of JSON.
     pub fn take(&self, now_ms: u64, bytes_max: usize) -> Vec<Event> {
-        let mut buffer = self.lock();
+        let mut buffer = lock(&self.0);
         // The clock may have been set back.
         if now_ms.abs_diff(buffer.counting_since_ms) >= COUNT_MS {
             buffer.end_counts();
@@ -64,10 +65,6 @@ impl Sink {
             taken.push(event);
         }
         taken
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Buffer> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -153,7 +150,7 @@ mod tests {
         let first = Event::new(Who::default(), Outcome::Refused, "get", "", "no key");
         for number in 0..requests {
             let who = Who::unknown("s3", number / 2);
-            sink.lock().add(Event { who, target: number.to_string(), ..first.clone() });
+            lock(&sink.0).add(Event { who, target: number.to_string(), ..first.clone() });
         }
         sink.changed(Who::default(), "PutObject", "s3://a/b");
         (0..3).for_each(|_| sink.counted(Who::default(), "log-points", "run/a"));
@@ -168,7 +165,7 @@ mod tests {
         // A second later there is room for one, and its repetitions.
         for target in ["a", "a", "b"] {
             let time_ms = first.time_ms + 1_000;
-            sink.lock().add(Event { time_ms, target: target.into(), ..first.clone() });
+            lock(&sink.0).add(Event { time_ms, target: target.into(), ..first.clone() });
         }
         let later = sink.take(first.time_ms, usize::MAX);
         assert_eq!(Vec::from_iter(later.iter().map(|it| (&*it.target, it.count))), [("a", 2)]);

@@ -1,7 +1,5 @@
 //! The phases of a workload.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// The state of a workload.
@@ -37,16 +35,4 @@ impl Phase {
     }
 }
 
-impl fmt::Display for Phase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Queued => "queued",
-            Self::Starting => "starting",
-            Self::Running => "running",
-            Self::Stopping => "stopping",
-            Self::Stopped => "stopped",
-            Self::Succeeded => "succeeded",
-            Self::Failed => "failed",
-        })
-    }
-}
+api_job::displayed_as_written!(Phase);

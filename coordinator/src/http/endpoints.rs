@@ -2,9 +2,10 @@
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, Phase, ReplicasRecord};
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -34,7 +35,7 @@ struct Parsed<T>(Mutex<HashMap<String, (u64, Arc<T>)>>);
 
 impl<T: DeserializeOwned> Parsed<T> {
     fn get(&self, id: &str, found: &Versioned) -> Result<Arc<T>, Lookup> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.0);
         if let Some((_, record)) = known.get(id).filter(|(version, _)| *version == found.version) {
             return Ok(Arc::clone(record));
         }
@@ -55,12 +56,12 @@ struct Recent<T>(Mutex<(u64, HashMap<String, Arc<T>>)>);
 
 impl<T> Recent<T> {
     fn get(&self, index: u64, name: &str) -> Option<Arc<T>> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = lock(&self.0);
         known.1.get(name).filter(|_| known.0 == index).cloned()
     }
 
     fn keep(&self, index: u64, name: &str, record: &Arc<T>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.0);
         if known.0 != index || known.1.len() >= KNOWN_MAX {
             *known = (index, HashMap::new());
         }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use api::lock;
 use api::pb;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ impl Journal {
         self.replayed().await?;
         let busy =
             || Status::unavailable("points are logged faster than the store takes them: try again");
-        if self.pending().bytes() >= BYTES_MAX {
+        if lock(&self.pending).bytes() >= BYTES_MAX {
             return Err(busy());
         }
         let (reply, answer) = oneshot::channel();
@@ -56,7 +57,7 @@ impl Journal {
     ) -> Result<(), Status> {
         let run = &points.run;
         // Before the record, to which the latest values may move meanwhile.
-        let new = || Admission::new(self.pending().latest_of(run));
+        let new = || Admission::new(lock(&self.pending).latest_of(run));
         let admission = known.entry(run.clone()).or_insert_with(new);
         admission.follow(&self.raft.records(), run)?;
         admission.admit(points)
@@ -77,7 +78,7 @@ impl Journal {
         let written = in_time(WRITE_WAIT, self.store.put(&key, object.into())).await;
         written
             .map_err(|error| Status::unavailable(format!("cannot store the points: {error}")))?;
-        let mut pending = self.pending();
+        let mut pending = lock(&self.pending);
         pending.add(key, bytes, points.runs);
         if pending.bytes() >= FLUSH_BYTES {
             self.is_large.notify_one();

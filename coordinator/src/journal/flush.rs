@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::Name;
+use api::lock;
 use futures::{StreamExt, TryStreamExt, stream};
 use history::metrics::logged;
 use store::{ObjectInfo, keys};
@@ -67,7 +68,7 @@ impl Journal {
         // Those of later terms are about runs that this leader may not know.
         listed.retain(|ObjectInfo { key, .. }| {
             objects::term(key).is_some_and(|term| term <= self.term)
-                && !self.pending().has_object(key)
+                && !lock(&self.pending).has_object(key)
         });
         let read = async |ObjectInfo { key, bytes }| {
             match in_time(STORE_WAIT, self.store.get_bounded(&key, bytes)).await {
@@ -81,11 +82,11 @@ impl Journal {
         while let Some(found) = reads.try_next().await? {
             let Some((key, object)) = found else { continue };
             match objects::decode(&object) {
-                Some(points) => self.pending().add(key, object.len(), points.runs),
+                Some(points) => lock(&self.pending).add(key, object.len(), points.runs),
                 None => drop(damaged.insert(key)),
             }
         }
-        let mut known = self.damaged();
+        let mut known = lock(&self.damaged);
         for key in damaged.difference(&known) {
             error!("logged points are missing: `{key}` is damaged, or a newer release wrote it");
         }
@@ -94,7 +95,7 @@ impl Journal {
     }
 
     async fn flush(&self, leadership: &Leadership) -> Result<(), String> {
-        let (objects, runs) = self.pending().due();
+        let (objects, runs) = lock(&self.pending).due();
         // A run that fails does not stop the others.
         let writes = stream::iter(runs).map(|run| self.write_segment(run));
         let written: Vec<_> = writes.buffer_unordered(AT_ONCE).collect().await;
@@ -106,7 +107,7 @@ impl Journal {
         }
         let delete = async |key: String| {
             in_time(STORE_WAIT, self.store.delete(&key)).await?;
-            self.pending().deleted(&key);
+            lock(&self.pending).deleted(&key);
             Ok::<(), AttemptError>(())
         };
         let deletions = stream::iter(objects).map(delete).buffer_unordered(AT_ONCE);
@@ -125,13 +126,13 @@ impl Journal {
             let folder = keys::logged_metrics(&run);
             in_time(STORE_WAIT, self.store.delete_below(&folder, |_| false)).await?;
         }
-        self.pending().written(&run, &counts);
+        lock(&self.pending).written(&run, &counts);
         Ok(())
     }
 
     /// Waits until the journal should be flushed before its time.
     async fn large(&self) {
-        while self.pending().bytes() < super::append::FLUSH_BYTES {
+        while lock(&self.pending).bytes() < super::append::FLUSH_BYTES {
             self.is_large.notified().await;
         }
     }

@@ -8,9 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use api::records::{JobRecord, KIND_JOB, KIND_MODEL};
 use api::{Generation, Name};
 use checkpoint::{References, Stays, StoredCheckpoint, delete_checkpoint, list_checkpoints};
@@ -96,7 +97,7 @@ impl GarbageCollector {
     /// tokio runtime, after the commit that calls for it.
     pub(crate) fn ask(&self, job: Name, ended: Option<Generation>) {
         {
-            let mut jobs = self.0.lock();
+            let mut jobs = lock(&self.0.jobs);
             if let Some(asked) = jobs.get_mut(&job) {
                 asked.is_waiting = true;
                 asked.ended = asked.ended.max(ended);
@@ -107,7 +108,7 @@ impl GarbageCollector {
         let shared = Arc::clone(&self.0);
         self.0.tasks.spawn(async move {
             tokio::select! {
-                () = shared.over.cancelled() => shared.lock().clear(),
+                () = shared.over.cancelled() => lock(&shared.jobs).clear(),
                 () = shared.run(&job) => {}
             }
         });
@@ -166,7 +167,7 @@ impl GarbageCollector {
         self.0.closing.cancel();
         self.0.tasks.close();
         if tokio::time::timeout(wait, self.0.tasks.wait()).await.is_err() {
-            let jobs: Vec<String> = self.0.lock().keys().map(ToString::to_string).collect();
+            let jobs: Vec<String> = lock(&self.0.jobs).keys().map(ToString::to_string).collect();
             warn!(jobs = jobs.join(", "), "stopping before all old checkpoints are deleted");
             self.0.over.cancel();
         }
@@ -174,10 +175,6 @@ impl GarbageCollector {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, Asked>> {
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Collects garbage until nothing more is asked.
     async fn run(&self, job: &Name) {
         while let Some(ended) = self.next(job) {
@@ -249,7 +246,7 @@ impl Shared {
 
     /// What is asked for the job, taken; when nothing is, its task ends.
     fn next(&self, job: &Name) -> Option<Option<Generation>> {
-        let mut jobs = self.lock();
+        let mut jobs = lock(&self.jobs);
         match jobs.get_mut(job) {
             Some(asked) if asked.is_waiting => {
                 asked.is_waiting = false;
@@ -322,9 +319,9 @@ impl Shared {
         needed.extend(
             recorded.map(|(key, digest)| Stays { manifest_key: key, digest: Some(digest) }),
         );
-        let mut references = self.references().remove(job).unwrap_or_default();
+        let mut references = lock(&self.references).remove(job).unwrap_or_default();
         let done = self.delete_by(&mut references, job, go, &needed).await;
-        let mut known = self.references();
+        let mut known = lock(&self.references);
         if known.len() >= REFERENCES_MAX {
             known.clear();
         }
@@ -358,10 +355,6 @@ impl Shared {
             info!(%job, deleted, "deleted checkpoints that are no longer needed");
         }
         Ok(refused)
-    }
-
-    fn references(&self) -> MutexGuard<'_, BTreeMap<Name, References>> {
-        self.references.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -110,9 +110,8 @@ impl Leadership {
         command: Command,
         request_id: String,
     ) -> Result<Vec<u8>, Status> {
-        let (reply, answer) = oneshot::channel();
-        let request = Box::new(ClientRequest { caller, command, request_id, reply });
-        self.ask(LeaderInput::Client(request), answer).await?
+        let request = |reply| Box::new(ClientRequest { caller, command, request_id, reply });
+        self.ask(|reply| LeaderInput::Client(request(reply))).await?
     }
 
     /// Tells the leader how many requests there are for workloads of replicas.
@@ -127,38 +126,32 @@ impl Leadership {
 
     /// Returns when the journal has a folder.
     pub(crate) async fn name_journal(&self) -> Result<(), Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::NameJournal { reply }, answer).await
+        self.ask(|reply| LeaderInput::NameJournal { reply }).await
     }
 
     /// Returns when this change of the audit log is committed.
     pub(crate) async fn audit(&self, writes: Vec<Write>, events: Vec<Event>) -> Result<(), Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::Audit { writes, events, reply }, answer).await
+        self.ask(|reply| LeaderInput::Audit { writes, events, reply }).await
     }
 
     /// Commits other coordinators. False if they were decided before the last change.
     pub(crate) async fn regroup(&self, next: Members) -> Result<bool, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::Members { next, reply }, answer).await
+        self.ask(|reply| LeaderInput::Members { next, reply }).await
     }
 
     /// The workers.
     pub(crate) async fn workers(&self) -> Result<Vec<WorkerView>, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::Workers { reply }, answer).await
+        self.ask(|reply| LeaderInput::Workers { reply }).await
     }
 
     /// The leader's time, and the endpoints and notebooks that are idle.
     pub(crate) async fn idle(&self, request: Request) -> Result<(Millis, Vec<Idle>), Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::Idle { request, reply }, answer).await
+        self.ask(|reply| LeaderInput::Idle { request, reply }).await
     }
 
     /// What waits and why.
     pub(crate) async fn queue(&self) -> Result<QueueView, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::Queue { reply }, answer).await
+        self.ask(|reply| LeaderInput::Queue { reply }).await
     }
 
     /// Sends a question to ranks of a job. Returns their tasks and workers.
@@ -169,13 +162,16 @@ impl Leadership {
         request: u64,
         question: LeaderQuestion,
     ) -> Result<Vec<TaskPlace>, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(LeaderInput::Ranks { job, generation, request, question, reply }, answer).await
+        self.ask(|reply| LeaderInput::Ranks { job, generation, request, question, reply }).await
     }
 
-    async fn ask<T>(&self, input: LeaderInput, answer: oneshot::Receiver<T>) -> Result<T, Status> {
+    async fn ask<T>(
+        &self,
+        input: impl FnOnce(oneshot::Sender<T>) -> LeaderInput,
+    ) -> Result<T, Status> {
+        let (reply, answer) = oneshot::channel();
         let asked = async {
-            self.inputs.send(input).await.map_err(|_| leadership_lost())?;
+            self.inputs.send(input(reply)).await.map_err(|_| leadership_lost())?;
             answer.await.map_err(|_| leadership_lost())
         };
         tokio::time::timeout(ANSWER_WAIT, asked).await.unwrap_or_else(|_| {

@@ -3,9 +3,10 @@
 //! Older events may be missing. Status events always come from committed records.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::Name;
+use api::lock;
 use api::protocol::events::JobEvent;
 use tokio::sync::watch;
 
@@ -64,6 +65,7 @@ impl Feed {
 /// The feeds of all jobs.
 #[derive(Default)]
 pub(crate) struct Feeds {
+    /// The state is always valid, also after a panic.
     state: Mutex<State>,
 }
 
@@ -90,19 +92,14 @@ impl State {
 }
 
 impl Feeds {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The state is always valid, also after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an event; `version` is that of the record of a status event.
     pub(crate) fn publish(&self, job: &Name, event: JobEvent, version: Option<u64>) {
-        self.lock().feed(job).push(event, version);
+        lock(&self.state).feed(job).push(event, version);
     }
 
     /// A reader that starts with the oldest event.
     pub(crate) fn subscribe(self: &Arc<Self>, job: &Name) -> FeedReader {
-        let changed = self.lock().feed(job).changed.subscribe();
+        let changed = lock(&self.state).feed(job).changed.subscribe();
         FeedReader { feeds: Arc::clone(self), job: job.clone(), cursor: 0, changed }
     }
 }
@@ -119,7 +116,7 @@ impl FeedReader {
     /// The next events; empty if there are none yet. A slow reader misses events that were dropped.
     pub(crate) fn read(&mut self) -> Vec<FeedEntry> {
         self.changed.mark_unchanged();
-        let batch = self.feeds.lock().feeds.get(&self.job).map(|feed| feed.read(self.cursor));
+        let batch = lock(&self.feeds.state).feeds.get(&self.job).map(|feed| feed.read(self.cursor));
         let batch = batch.unwrap_or_default();
         if let Some(last) = batch.last() {
             self.cursor = last.index + 1;
@@ -197,7 +194,7 @@ mod tests {
         for number in 1..=FEEDS_MAX + 10 {
             feeds.publish(&name(number), step(1), None);
         }
-        let state = feeds.lock();
+        let state = lock(&feeds.state);
         assert_eq!(state.feeds.len(), FEEDS_MAX);
         assert!(state.feeds.contains_key(&watched.job), "a watched feed was dropped");
         assert!(!state.feeds.contains_key(&name(1)), "the oldest idle feed was kept");

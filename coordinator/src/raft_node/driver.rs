@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::NodeId;
+use api::lock;
 use coordinator_core::members::Members;
 use coordinator_core::{DecodeError, Outcome, Records, Transaction};
 use protobuf::Message as _;
@@ -238,7 +239,7 @@ impl Driver {
             None => {
                 self.parts.raw.mut_store().remember_peer(peer, identity)?;
                 let identities = &self.parts.shared.identities;
-                let mut identities = identities.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut identities = lock(identities);
                 identities.insert(peer, identity);
                 Ok(true)
             }
@@ -397,7 +398,7 @@ impl Driver {
             _ => snapshot::unpack(snapshot.get_data())
                 .map_err(|cause| Fatal::Snapshot { index: position.index, cause })?,
         };
-        *self.parts.shared.journal() = super::journal::Journal::after(records.applied());
+        *lock(&self.parts.shared.journal) = super::journal::Journal::after(records.applied());
         *self.records_mut() = Arc::new(records);
         (self.applied, self.has_regrouped) = (position, true);
         tracing::info!(node = %self.parts.options.section.node, index = position.index, "received a snapshot");
@@ -422,7 +423,7 @@ impl Driver {
                 if let (Some(transaction), Some(Some(Outcome::Committed))) =
                     (transaction, outcomes.last())
                 {
-                    self.parts.shared.journal().push(entry.index, &transaction.writes);
+                    lock(&self.parts.shared.journal).push(entry.index, &transaction.writes);
                 }
             }
         }

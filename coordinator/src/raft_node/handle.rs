@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::config::Member;
+use api::lock;
 use api::{Address, NodeId};
 use coordinator_core::members::{KIND_MEMBERS, Members};
 use coordinator_core::records::Archive;
@@ -186,14 +187,6 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn journal(&self) -> std::sync::MutexGuard<'_, Journal> {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn announced(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Address>> {
-        self.announced.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn configured(&self, node: NodeId) -> Option<Address> {
         self.configured.iter().find(|it| it.node == node).map(|it| it.address.clone())
     }
@@ -201,7 +194,9 @@ impl Shared {
     /// Where a node is reached.
     pub(super) fn address(&self, node: NodeId) -> Option<Address> {
         let seated = self.members.borrow().seat(node).map(|seat| seat.address.clone());
-        seated.or_else(|| self.configured(node)).or_else(|| self.announced().get(&node).cloned())
+        seated
+            .or_else(|| self.configured(node))
+            .or_else(|| lock(&self.announced).get(&node).cloned())
     }
 
     /// One input for any number of callers, so that they take no room from others.
@@ -226,7 +221,7 @@ impl Shared {
 
     /// The known folder identity of a peer.
     pub(super) fn peer_identity(&self, peer: NodeId) -> Option<u64> {
-        let identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let identities = lock(&self.identities);
         identities.get(&peer.0).copied()
     }
 
@@ -388,7 +383,7 @@ impl RaftHandle {
 
     /// Which records were written between two versions; about `limit` at most. `None`: that is no longer known.
     pub(crate) fn written(&self, after: u64, until: u64, limit: usize) -> Option<Written> {
-        self.shared.journal().between(after, until, limit)
+        lock(&self.shared.journal).between(after, until, limit)
     }
 
     /// The present state of the group, as far as this node knows.

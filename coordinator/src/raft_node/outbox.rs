@@ -6,8 +6,9 @@
 //! to this peer again. Therefore such reports are flags, which always have room.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+use api::lock;
 use tokio::sync::Notify;
 
 use super::service::FRAME_BYTES_MAX;
@@ -61,19 +62,15 @@ impl State {
 /// The queue of one peer.
 #[derive(Default)]
 pub(super) struct Outbox {
+    /// No method can panic between two changes, so the queue is always valid.
     state: Mutex<State>,
     filled: Notify,
 }
 
 impl Outbox {
-    fn state(&self) -> MutexGuard<'_, State> {
-        // No method can panic between two changes, so the queue is always valid.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a message, and drops the oldest ones if the queue is full.
     pub(super) fn push(&self, message: Outgoing) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.bytes += message.bytes.len();
         state.queue.push_back(message);
         while state.queue.len() > MESSAGES_MAX || state.bytes > BYTES_MAX {
@@ -85,7 +82,7 @@ impl Outbox {
 
     /// Waits until there is a message.
     pub(super) async fn filled(&self) {
-        while self.state().queue.is_empty() {
+        while lock(&self.state).queue.is_empty() {
             self.filled.notified().await;
         }
     }
@@ -101,7 +98,7 @@ impl Outbox {
     }
 
     fn take(&self) -> Option<Vec<u8>> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let message = state.queue.pop_front()?;
         state.bytes -= message.bytes.len();
         state.reports.snapshot_sent |= message.is_snapshot;
@@ -110,7 +107,7 @@ impl Outbox {
 
     /// Drops all messages, because the peer cannot be reached and will need newer ones.
     pub(super) fn clear(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         while !state.queue.is_empty() {
             state.drop_oldest();
         }
@@ -119,17 +116,17 @@ impl Outbox {
 
     /// Remembers that the peer refuses this node because of its folder.
     pub(super) fn refuse_folder(&self, message: String) {
-        self.state().reports.folder_refused = Some(message);
+        lock(&self.state).reports.folder_refused = Some(message);
     }
 
     /// Remembers that the peer knows of this node's removal.
     pub(super) fn note_removal(&self) {
-        self.state().reports.is_removed = true;
+        lock(&self.state).reports.is_removed = true;
     }
 
     /// Takes what raft-rs must be told.
     pub(super) fn reports(&self) -> Reports {
-        std::mem::take(&mut self.state().reports)
+        std::mem::take(&mut lock(&self.state).reports)
     }
 }
 

@@ -10,6 +10,7 @@
 use std::fmt;
 use std::sync::{Arc, Once};
 
+use api::lock;
 use api::pb::raft_server::{Raft, RaftServer};
 use api::pb::{RaftAck, RaftFrame};
 use api::protocol::connect::TOKEN_KEY;
@@ -213,7 +214,7 @@ impl Raft for RaftService {
                 continue;
             }
             if let Some(address) = sender.address.take() {
-                self.shared.announced().insert(NodeId(frame.from), address);
+                lock(&self.shared.announced).insert(NodeId(frame.from), address);
             }
             let message = Box::new(open(&frame)?);
             // Only this peer has to wait if there is no room.

@@ -32,19 +32,17 @@ pub(super) enum SnapshotError {
     Records(#[from] coordinator_core::DecodeError),
 }
 
+fn check_size(what: &'static str, found: usize, expected: usize) -> Result<(), SnapshotError> {
+    (found <= expected).then_some(()).ok_or(SnapshotError::TooLarge { what, found, expected })
+}
+
 /// Compresses the records.
 pub(super) fn pack(records: &Records) -> Result<Vec<u8>, SnapshotError> {
     let plain = records.snapshot();
-    if plain.len() > RECORDS_BYTES_MAX {
-        let (found, expected) = (plain.len(), RECORDS_BYTES_MAX);
-        return Err(SnapshotError::TooLarge { what: "uncompressed", found, expected });
-    }
+    check_size("uncompressed", plain.len(), RECORDS_BYTES_MAX)?;
     let mut packed = vec![VERSION];
     zstd::stream::copy_encode(plain.as_slice(), &mut packed, COMPRESSION_LEVEL)?;
-    if packed.len() > SNAPSHOT_BYTES_MAX {
-        let (found, expected) = (packed.len(), SNAPSHOT_BYTES_MAX);
-        return Err(SnapshotError::TooLarge { what: "compressed", found, expected });
-    }
+    check_size("compressed", packed.len(), SNAPSHOT_BYTES_MAX)?;
     Ok(packed)
 }
 
@@ -55,20 +53,14 @@ pub(super) fn unpack(packed: &[u8]) -> Result<Records, SnapshotError> {
 
 /// The encoded records in a snapshot.
 pub(super) fn decompress(packed: &[u8]) -> Result<Vec<u8>, SnapshotError> {
-    if packed.len() > SNAPSHOT_BYTES_MAX {
-        let (found, expected) = (packed.len(), SNAPSHOT_BYTES_MAX);
-        return Err(SnapshotError::TooLarge { what: "compressed", found, expected });
-    }
+    check_size("compressed", packed.len(), SNAPSHOT_BYTES_MAX)?;
     let Some((&VERSION, compressed)) = packed.split_first() else {
         return Err(SnapshotError::Version { found: packed.first().copied() });
     };
     let mut plain = Vec::new();
     let decoder = zstd::stream::Decoder::new(compressed)?;
     decoder.take(RECORDS_BYTES_MAX as u64 + 1).read_to_end(&mut plain)?;
-    if plain.len() > RECORDS_BYTES_MAX {
-        let (found, expected) = (plain.len(), RECORDS_BYTES_MAX);
-        return Err(SnapshotError::TooLarge { what: "uncompressed", found, expected });
-    }
+    check_size("uncompressed", plain.len(), RECORDS_BYTES_MAX)?;
     Ok(plain)
 }
 

@@ -93,10 +93,7 @@ impl Cluster for ClusterService {
     type MetricsStream = Items<pb::MetricsFrame>;
     type WatchStream = Items<pb::JobEvent>;
 
-    async fn execute(
-        &self,
-        request: Request<pb::ExecuteRequest>,
-    ) -> Result<Response<pb::ExecuteReply>, Status> {
+    async fn execute(&self, request: Request<pb::ExecuteRequest>) -> Reply<pb::ExecuteReply> {
         if request.get_ref().user.is_none() {
             return former::translate(self, request).await;
         }
@@ -107,10 +104,7 @@ impl Cluster for ClusterService {
         self.forwarder.answer(request, here, async |mut rpc, r| rpc.execute(r).await).await
     }
 
-    async fn logs(
-        &self,
-        request: Request<pb::LogsRequest>,
-    ) -> Result<Response<Items<pb::LogLine>>, Status> {
+    async fn logs(&self, request: Request<pb::LogsRequest>) -> Reply<Items<pb::LogLine>> {
         let caller = caller(&request)?;
         let here = async |leadership, mut request: pb::LogsRequest| {
             let rights = self.workload(&caller, "logs", &mut request.job)?;
@@ -123,10 +117,7 @@ impl Cluster for ClusterService {
         self.forwarder.answer(request, here, there).await
     }
 
-    async fn watch(
-        &self,
-        request: Request<pb::WatchRequest>,
-    ) -> Result<Response<Items<pb::JobEvent>>, Status> {
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> Reply<Items<pb::JobEvent>> {
         let caller = caller(&request)?;
         let here = async |leadership, mut request: pb::WatchRequest| {
             let rights = self.workload(&caller, "watch", &mut request.job)?;
@@ -204,10 +195,7 @@ impl Cluster for ClusterService {
         self.forwarder.answer(request, here, there).await
     }
 
-    async fn status(
-        &self,
-        request: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusReply>, Status> {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusReply> {
         // Clients connect with this, also to a coordinator that does not know the projects yet.
         self.entrance.rights(&Caller { project: String::new(), ..caller(&request)? }, "status")?;
         let peers: &Arc<_> = &self.forwarder.peers;

@@ -1,10 +1,11 @@
 //! Connections to the other coordinators, to forward calls. Raft has its own connections.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use api::config::{ClusterConfig, TlsSection};
+use api::lock;
 use api::pb::cluster_client::ClusterClient;
 use api::protocol::command::REPLY_BYTES_MAX;
 use api::protocol::connect::{Link, NO_MAJORITY_KEY, TOKEN_KEY, token_metadata};
@@ -57,7 +58,7 @@ impl Peers {
     }
 
     fn client_at(&self, address: Address) -> Result<ClusterClient<Channel>, Status> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         let link = match links.get(&address) {
             Some(link) => link.clone(),
             None => {

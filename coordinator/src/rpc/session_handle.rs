@@ -1,8 +1,9 @@
 //! The leader's side of a worker's session.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use api::lock;
 use api::protocol::offload::{Offload, Outcome};
 use api::protocol::session::CoordinatorMessage;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -63,7 +64,7 @@ impl Acknowledgements {
 
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         // The three numbers are always valid, also after a panic.
-        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = lock(&self.progress);
         change(&mut progress);
         let is_idle = progress.committed >= progress.forwarded;
         let logged = if is_idle { progress.logged } else { 0 };
@@ -109,22 +110,18 @@ struct Cancel<'a>(&'a SessionHandle, u64);
 
 impl Drop for Cancel<'_> {
     fn drop(&mut self) {
-        if self.0.offloads().waiting.remove(&self.1).is_some() {
+        if lock(&self.0.offloads).waiting.remove(&self.1).is_some() {
             self.0.send(CoordinatorMessage::Offload { request: self.1, task: None });
         }
     }
 }
 
 impl SessionHandle {
-    fn offloads(&self) -> MutexGuard<'_, Offloads> {
-        self.offloads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Has the worker run a heavy task. `None`: the session has ended first.
     pub(crate) async fn offload(&self, task: Offload) -> Option<Outcome> {
         let (reply, outcome) = oneshot::channel();
         let request = {
-            let offloads = &mut *self.offloads();
+            let offloads = &mut *lock(&self.offloads);
             offloads.last_request += 1;
             offloads.waiting.insert(offloads.last_request, reply);
             offloads.last_request
@@ -136,7 +133,7 @@ impl SessionHandle {
 
     /// Takes the worker's answer to [`Self::offload`].
     pub(crate) fn offloaded(&self, request: u64, outcome: Outcome) {
-        if let Some(reply) = self.offloads().waiting.remove(&request) {
+        if let Some(reply) = lock(&self.offloads).waiting.remove(&request) {
             let _ = reply.send(outcome);
         }
     }

@@ -1,10 +1,11 @@
 //! Counts the requests for variants that scale, so that the leader can be told of them, and limits their number.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::Name;
+use api::lock;
 use api::spec::serving::Demand;
 use tokio::sync::Notify;
 
@@ -64,7 +65,7 @@ impl Count {
 impl Demands {
     /// What the leader is to be told. A workload is left out after it was reported once without requests.
     pub fn take(&self) -> BTreeMap<Name, Demand> {
-        let (mut all, mut counts, now) = (BTreeMap::new(), self.lock(), Instant::now());
+        let (mut all, mut counts, now) = (BTreeMap::new(), lock(&self.0.counts), Instant::now());
         counts.retain(|workload, count| {
             let demand = count.take(now);
             all.insert(workload.clone(), demand);
@@ -80,7 +81,7 @@ impl Demands {
 
     /// Counts a request. `None`: the workload has `limit` of them already.
     pub(crate) fn enter(&self, workload: &Name, limit: Option<u32>) -> Option<Arc<Ticket>> {
-        let mut counts = self.lock();
+        let mut counts = lock(&self.0.counts);
         let count = counts.entry(workload.clone()).or_insert_with(|| {
             self.0.urgent.notify_one();
             Count::new(Instant::now())
@@ -90,10 +91,6 @@ impl Demands {
         }
         (count.open, count.is_used) = (count.open + 1, true);
         Some(Arc::new(Ticket { workload: workload.clone(), demands: self.clone() }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, Count>> {
-        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,7 +117,7 @@ impl Ticket {
     }
 
     fn change(&self, change: impl FnOnce(&mut Count)) {
-        if let Some(count) = self.demands.lock().get_mut(&self.workload) {
+        if let Some(count) = lock(&self.demands.0.counts).get_mut(&self.workload) {
             count.count_until(Instant::now());
             change(count);
         }

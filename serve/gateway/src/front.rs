@@ -1,11 +1,12 @@
 //! The gateway: its listener and its routes.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use api::Secret;
 use api::config::{HttpSection, ServeSection, TlsSection};
+use api::lock;
 use api::protocol::tls::TlsError;
 use axum::extract::Request;
 use axum::http::{StatusCode, Uri, header};
@@ -208,7 +209,7 @@ fn router(endpoints: Endpoints, token: Secret, fronts: Fronts, metrics: Collecto
     let counted = Arc::clone(&responses);
     let metrics = move || async move {
         let mut page = metrics.collect().await;
-        responses.lock().unwrap_or_else(PoisonError::into_inner).expose("cohort_http", &mut page);
+        lock(&responses).expose("cohort_http", &mut page);
         page
     };
     let access = Arc::new((token, Some(Arc::clone(&endpoints.directory))));
@@ -231,7 +232,7 @@ fn router(endpoints: Endpoints, token: Secret, fronts: Fronts, metrics: Collecto
         let router = aws.as_ref().filter(|_| is_for_aws(&request)).unwrap_or(own).clone();
         let response = router.oneshot(request).await.unwrap_or_else(|never| match never {});
         let status = response.status().as_u16();
-        counted.lock().unwrap_or_else(PoisonError::into_inner).add(status, begun.elapsed());
+        lock(&counted).add(status, begun.elapsed());
         response
     })
 }

@@ -5,8 +5,10 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use api::lock;
 
 use crate::demand::Running;
 use crate::directory::Replica;
@@ -50,7 +52,7 @@ impl Loads {
         model: Option<&[u8]>,
         now: Instant,
     ) -> Option<Place> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.replicas.retain(|_, load| load.running > 0 || load.rests(now));
         if state.replicas.values().map(|load| load.running).sum::<usize>() >= REQUESTS_MAX {
             return None;
@@ -76,10 +78,6 @@ impl Loads {
         state.replicas.entry(replica.address).or_default().running += 1;
         Some(Place { replica, running: None, loads: self.clone() })
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Counts as one running request of a replica until it is dropped.
@@ -93,7 +91,7 @@ pub(crate) struct Place {
 impl Place {
     /// The replica gets no new request for this time.
     pub(crate) fn rest(&self, time: Duration) {
-        if let Some(load) = self.loads.lock().replicas.get_mut(&self.replica.address) {
+        if let Some(load) = lock(&self.loads.state).replicas.get_mut(&self.replica.address) {
             load.rests_until = Some(Instant::now() + time);
         }
     }
@@ -101,7 +99,7 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        if let Some(load) = self.loads.lock().replicas.get_mut(&self.replica.address) {
+        if let Some(load) = lock(&self.loads.state).replicas.get_mut(&self.replica.address) {
             load.running -= 1;
         }
     }

@@ -2,10 +2,11 @@
 //! id of the workload of replicas, to whose curves they belong.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::histogram::Histogram;
+use api::lock;
 use axum::http::HeaderName;
 use axum::response::Response;
 use tokio::sync::mpsc;
@@ -47,12 +48,8 @@ impl Measures {
 pub(crate) struct Meter(Arc<Mutex<HashMap<String, Measures>>>);
 
 impl Meter {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Measures>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn note(&self, workload: &str, add: impl FnOnce(&mut Measures)) {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         match all.get_mut(workload) {
             Some(known) => add(known),
             None => add(all.entry(workload.to_owned()).or_default()),
@@ -87,7 +84,7 @@ impl Meter {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let Ok(room) = to.reserve().await else { return };
-            let all = std::mem::take(&mut *self.lock());
+            let all = std::mem::take(&mut *lock(&self.0));
             if !all.is_empty() {
                 room.send(all.into_iter().map(|(workload, it)| (workload, it.values())).collect());
             }

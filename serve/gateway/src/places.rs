@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -74,10 +75,6 @@ impl Places {
         self.max.min(all / LISTENERS.load(Ordering::Relaxed).max(1)).max(1)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a place for a new connection. Closes an idle one if there are too many. If none is idle, waits
     /// until one ends.
     pub(crate) async fn enter(self: &Arc<Self>, peer: IpAddr) -> Place {
@@ -90,7 +87,7 @@ impl Places {
             closing: closing.clone(),
         };
         let id = {
-            let mut open = self.lock();
+            let mut open = lock(&self.open);
             open.next += 1;
             let id = open.next;
             open.connections.insert(id, connected);
@@ -98,7 +95,7 @@ impl Places {
         };
         let place = Place { places: self.clone(), id, closing };
         let max = self.max();
-        while self.lock().is_crowded(max, id) {
+        while lock(&self.open).is_crowded(max, id) {
             // Callers that stop reading become idle without a notification.
             let _ = timeout(STALL, self.freed.notified()).await;
         }
@@ -155,7 +152,7 @@ impl Place {
     pub(crate) async fn evicted(&self) {
         self.closing.cancelled().await;
         // A request may have arrived at the last moment.
-        while self.places.lock().connections.get(&self.id).is_some_and(|one| !one.is_idle()) {
+        while lock(&self.places.open).connections.get(&self.id).is_some_and(|one| !one.is_idle()) {
             sleep(IDLE_POLL).await;
         }
     }
@@ -170,13 +167,13 @@ impl Place {
     }
 
     fn change(&self, change: impl FnOnce(&mut Connected)) {
-        self.places.lock().connections.get_mut(&self.id).map(change);
+        lock(&self.places.open).connections.get_mut(&self.id).map(change);
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.places.lock().connections.remove(&self.id);
+        lock(&self.places.open).connections.remove(&self.id);
         self.places.freed.notify_one();
     }
 }

@@ -7,10 +7,11 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::config::TlsSection;
+use api::lock;
 use api::protocol::tls::{TlsError, member_name};
 use axum::body::Body;
 use axum::http::{Request, Response, Uri};
@@ -111,13 +112,13 @@ impl Pool {
     }
 
     fn take(&self, address: SocketAddr) -> Option<Connection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         let connections = idle.get_mut(&address)?;
         std::iter::from_fn(|| connections.pop()).find(Connection::is_usable)
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, Failure> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, connections| {
+        lock(&self.idle).retain(|_, connections| {
             connections.retain(Connection::is_usable);
             !connections.is_empty()
         });
@@ -146,7 +147,7 @@ impl Pool {
     fn keep(&self, address: SocketAddr, mut connection: Connection) {
         let put_back = move |idle: &Mutex<Idle>, mut connection: Connection| {
             connection.last_use = Instant::now();
-            let mut idle = idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut idle = lock(&idle);
             let connections = idle.entry(address).or_default();
             if connections.len() < IDLE_CONNECTIONS_MAX {
                 connections.push(connection);

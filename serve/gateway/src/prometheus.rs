@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use api::lock;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use futures::future::{BoxFuture, FutureExt};
@@ -149,17 +150,17 @@ impl Collector {
         collect: impl Fn() -> F + Send + Sync + 'static,
     ) {
         let collect: Collect = Arc::new(move || collect().boxed());
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(collect);
+        *lock(&self.0) = Some(collect);
     }
 
     /// The numbers of the source, and those of the workers in this process.
     pub(crate) async fn collect(&self) -> Exposition {
-        let collect = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let collect = lock(&self.0).clone();
         let mut all = match collect {
             Some(collect) => collect().await,
             None => Exposition::default(),
         };
-        let workers = WORKERS.lock().unwrap_or_else(PoisonError::into_inner);
+        let workers = lock(&WORKERS);
         workers.iter().filter_map(Weak::upgrade).for_each(|expose| expose(&mut all));
         all
     }
@@ -172,7 +173,7 @@ static WORKERS: Mutex<Vec<Weak<Expose>>> = Mutex::new(Vec::new());
 
 /// Shows the numbers of a worker at the coordinators in the same process, until `expose` is dropped.
 pub fn register_worker(expose: &Arc<Expose>) {
-    let mut workers = WORKERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut workers = lock(&WORKERS);
     workers.retain(|known| known.strong_count() > 0);
     workers.push(Arc::downgrade(expose));
 }

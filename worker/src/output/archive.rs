@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use api::lock;
 use api::{Generation, Rank, TaskId};
 use bytes::Bytes;
 use history::metrics::{MERGED_SEGMENTS_MIN, compact};
@@ -268,9 +269,7 @@ async fn on_tail<T: Send + 'static>(
     act: impl FnOnce(&mut Tail) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Failure> {
     let tail = tail.clone();
-    let acted = tokio::task::spawn_blocking(move || {
-        act(&mut tail.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
-    });
+    let acted = tokio::task::spawn_blocking(move || act(&mut lock(&tail)));
     let result = acted.await.map_err(|error| Failure::Disk(error.to_string()))?;
     result.map_err(|error| Failure::Disk(error.to_string()))
 }

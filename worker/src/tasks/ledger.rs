@@ -12,8 +12,9 @@
 //! questions. They are sent only once, because the caller does not wait long.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use api::lock;
 use api::pb::WorkerFrame;
 use api::protocol::session::{
     ExitCause, LOG_LINE_BYTES_MAX, LogLine, LogStream, MESSAGE_BYTES_MAX, RankLine, RankReport,
@@ -311,7 +312,7 @@ impl Ledger {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // The contents are valid even after a panic, because no change can panic half-way.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     fn changed(&self) {

@@ -14,9 +14,10 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::TaskId;
+use api::lock;
 use nix::errno::Errno;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, killpg};
@@ -165,29 +166,25 @@ impl Group {
         Self { pid: Arc::new(Mutex::new(pid)) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Pid>> {
-        self.pid.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends SIGKILL to all processes, unless the first one has ended.
     pub(crate) fn kill(&self) {
-        signal_group(&self.lock(), Signal::SIGKILL);
+        signal_group(&lock(&self.pid), Signal::SIGKILL);
     }
 
     /// Sends SIGTERM to all processes, unless the first one has ended.
     pub(crate) fn terminate(&self) {
-        signal_group(&self.lock(), Signal::SIGTERM);
+        signal_group(&lock(&self.pid), Signal::SIGTERM);
     }
 
     /// Waits for the end of the first process, and then kills the others. Only afterwards the
     /// kernel may use the id of the group again.
     fn wait(&self, mut child: Child) -> ExitStatus {
-        let pid = *self.lock();
+        let pid = *lock(&self.pid);
         if let Some(pid) = pid {
             let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
             while waitid(Id::Pid(pid), flags) == Err(Errno::EINTR) {}
         }
-        let mut held = self.lock();
+        let mut held = lock(&self.pid);
         signal_group(&held, Signal::SIGKILL);
         let status = child.wait();
         *held = None;

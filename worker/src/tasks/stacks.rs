@@ -1,9 +1,10 @@
 //! Asks a rank for the stacks of its threads, and adds what the kernel knows about them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::diagnosis::stacks::{StackDump, StackFrame};
+use api::lock;
 use api::now_ms;
 use api::{Generation, Rank};
 use tokio::sync::oneshot;
@@ -26,13 +27,13 @@ impl Answer {
     /// The next answer. An earlier caller gets none.
     pub(crate) fn expect(&self) -> oneshot::Receiver<Told> {
         let (sender, receiver) = oneshot::channel();
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *lock(&self.0) = Some(sender);
         receiver
     }
 
     /// Passes an answer on if somebody waits for it.
     pub(crate) fn give(&self, told: Told) {
-        let waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let waiting = lock(&self.0).take();
         if let Some(waiting) = waiting {
             let _ = waiting.send(told);
         }

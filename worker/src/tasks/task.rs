@@ -10,11 +10,12 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::config::StoreSection;
 use api::diagnosis::flight::FLIGHT_ENTRIES_MAX;
+use api::lock;
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::events::ModelFact;
 use api::protocol::session::{
@@ -388,7 +389,7 @@ impl Task {
             warn!(file = %record.display(), %error, "cannot delete the record of a rank");
         }
         let ordered = self.kill.borrow().clone().or(killed);
-        let failed = failed.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let failed = lock(&failed).take();
         if let Some(limit) =
             exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success())
         {

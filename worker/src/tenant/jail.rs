@@ -16,10 +16,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use api::TaskId;
+use api::lock;
 use api::protocol::tenant::Tenant;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -155,7 +156,7 @@ impl Jail {
 
     /// Makes the folders of the user, and closes that of the store.
     pub(super) fn prepare(&self) -> io::Result<()> {
-        let _alone = PREPARING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&PREPARING);
         self.store.as_deref().map(|store| self.close(store)).transpose()?;
         let mut projects =
             fs::read_dir(self.own.with_file_name("")).into_iter().flatten().flatten();

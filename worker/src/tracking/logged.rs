@@ -1,9 +1,10 @@
 //! Shows rules the metrics that a program logs to its own run with MLflow. The leader stores these points, not the worker.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::TaskId;
+use api::lock;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::extract::Request;
 use serde_json::Value;
@@ -28,12 +29,8 @@ pub(super) struct Logged {
 }
 
 impl Watched {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskId, Recorder>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn add(&self, task: TaskId, recorder: Recorder) -> Watching {
-        self.lock().insert(task.clone(), recorder);
+        lock(&self.0).insert(task.clone(), recorder);
         Watching(self.clone(), task)
     }
 
@@ -42,7 +39,7 @@ impl Watched {
         let (_, operation) = request.uri().path().rsplit_once("/runs/")?;
         let is_small = request.body().size_hint().upper()? <= BODY_BYTES_MAX as u64;
         let is_wanted = is_small && matches!(operation, "log-metric" | "log-batch");
-        let recorder = self.lock().get(&task).filter(|_| is_wanted)?.clone();
+        let recorder = lock(&self.0).get(&task).filter(|_| is_wanted)?.clone();
         // If it breaks off, the leader refuses the empty request.
         let body = to_bytes(std::mem::take(request.body_mut()), BODY_BYTES_MAX).await.ok()?;
         *request.body_mut() = Body::from(body.clone());
@@ -52,7 +49,7 @@ impl Watched {
 
 impl Drop for Watching {
     fn drop(&mut self) {
-        self.0.lock().remove(&self.1);
+        lock(&self.0.0).remove(&self.1);
     }
 }
 

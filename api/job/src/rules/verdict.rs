@@ -21,17 +21,7 @@ pub enum RuleState {
     Found,
 }
 
-impl fmt::Display for RuleState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Waiting => "waiting",
-            Self::Unjudged => "unjudged",
-            Self::Watching => "watching",
-            Self::Passed => "passed",
-            Self::Found => "found",
-        })
-    }
-}
+crate::displayed_as_written!(RuleState);
 
 /// What a rule says about a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,6 @@
 mod metric;
 mod rule;
 
-use std::fmt;
-
 use api::ids::Name;
 use api::protocol::command::Apply;
 use api::records::{Desired, Phase};
@@ -94,15 +92,7 @@ pub enum State {
     InsufficientData,
 }
 
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Ok => "OK",
-            Self::Alarm => "ALARM",
-            Self::InsufficientData => "INSUFFICIENT_DATA",
-        })
-    }
-}
+api::displayed_as_written!(State);
 
 /// A state, and why.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -251,15 +241,11 @@ impl Kind for Alarm {
                 metric.and_then(|it| it.dimension(Metric::ENDPOINT)).map(str::to_lowercase),
             ),
         ];
-        let columns = columns.into_iter().filter_map(|(name, it)| Some((name.into(), it?.into())));
+        let columns = columns.into_iter().filter_map(|(name, it)| Some((name, it?.into())));
         let problem = status.problem.as_ref().map(|why| format!("; cannot read the metric: {why}"));
-        Row {
-            phase: if status.ended_ms.is_some() { Phase::Stopped } else { Phase::Running },
-            reason: format!("{}: {}{}", status.state, status.reason, problem.unwrap_or_default()),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: columns.collect(),
-        }
+        let phase = if status.ended_ms.is_some() { Phase::Stopped } else { Phase::Running };
+        let reason = format!("{}: {}{}", status.state, status.reason, problem.unwrap_or_default());
+        Row::new(phase, &reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn reconcile(record: &mut AlarmRecord, view: &View<'_>) -> Plan {

@@ -147,13 +147,8 @@ impl Kind for Analysis {
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
         let metrics = findings.iter().flat_map(|it| &it.metrics);
         let metrics = metrics.map(|(name, value)| (format!("metrics.{name}"), json!(value)));
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: columns.map(|(name, it)| (name.to_owned(), it)).chain(metrics).collect(),
-        }
+        let row = Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
+        row.with(columns).with(metrics)
     }
 
     /// Its command names the data.

@@ -79,17 +79,9 @@ impl Kind for Endpoint {
             ("changing", status.change.as_ref().map(|_| true.into())),
             ("failure", status.failure.clone().map(Into::into)),
         ];
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            // One that has failed waits for its user to change or stop it.
-            ended_ms: None,
-            columns: columns
-                .into_iter()
-                .filter_map(|(name, it)| Some((name.into(), it?)))
-                .collect(),
-        }
+        let columns = columns.into_iter().filter_map(|(name, it)| Some((name, it?)));
+        // One that has failed waits for its user to change or stop it, so it has no end.
+        Row::new(status.phase, &status.reason, record.created_ms, None).with(columns)
     }
 
     fn reconcile(record: &mut EndpointRecord, view: &View<'_>) -> Plan {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::kind::{Kind, RecordOf, Row};
+use super::kind::Kind;
 
 /// An endpoint configuration.
 #[derive(Debug)]
@@ -22,8 +22,4 @@ impl Kind for EndpointConfig {
     const IS_ACTIVE: bool = false;
     type Spec = EndpointConfigSpec;
     type Status = ();
-
-    fn row(config: &RecordOf<Self>) -> Row {
-        Row::of_description(config.created_ms)
-    }
 }

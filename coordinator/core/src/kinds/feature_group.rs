@@ -3,7 +3,6 @@
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use api::records::{Desired, Phase};
 use serde::{Deserialize, Serialize};
@@ -141,15 +140,7 @@ pub enum FeatureType {
     Float,
 }
 
-impl fmt::Display for FeatureType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::String => "string",
-            Self::Integer => "integer",
-            Self::Float => "float",
-        })
-    }
-}
+api::displayed_as_written!(FeatureType);
 
 /// Several values in one feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -246,9 +237,8 @@ impl Kind for FeatureGroup {
             ("online", json!(spec.online)),
             ("offline", json!(spec.offline.is_some())),
         ];
-        let columns = columns.map(|(name, value)| (name.to_owned(), value)).into();
         // It never ends: then it would be archived, and deleted after `coordinator.retention`.
-        Row { phase, reason, created_ms: group.created_ms, ended_ms: None, columns }
+        Row::new(phase, &reason, group.created_ms, None).with(columns)
     }
 
     fn links(group: &FeatureGroupRecord) -> Links {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::records::Phase;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -53,11 +54,7 @@ impl Kind for Flow {
         let source = file.get("source").and_then(|source| source["uri"].as_str());
         let steps = file.get("steps").and_then(Value::as_array).map_or(0, Vec::len);
         let values = [json!(source.unwrap_or_default()), json!(steps), json!(flow.status)];
-        Row {
-            reason: "saved".to_owned(),
-            ended_ms: Some(flow.status),
-            columns: Self::COLUMNS.iter().map(|name| (*name).to_owned()).zip(values).collect(),
-            ..Row::of_description(flow.created_ms)
-        }
+        let columns = Self::COLUMNS.iter().zip(values);
+        Row::new(Phase::Succeeded, "saved", flow.created_ms, Some(flow.status)).with(columns)
     }
 }

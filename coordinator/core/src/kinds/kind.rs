@@ -74,8 +74,10 @@ pub trait Kind: Sized + Sync {
         Ok(record)
     }
 
-    /// What lists filter and sort by, besides the envelope.
-    fn row(record: &RecordOf<Self>) -> Row;
+    /// What lists filter and sort by, besides the envelope. By default, the record only describes something.
+    fn row(record: &RecordOf<Self>) -> Row {
+        Row::of_description(record.created_ms)
+    }
 
     /// What it was made from, and what it has made.
     fn links(_record: &RecordOf<Self>) -> Links {
@@ -113,10 +115,23 @@ pub struct Row {
 }
 
 impl Row {
+    /// A row without columns.
+    pub(super) fn new(phase: Phase, reason: &str, created_ms: u64, ended_ms: Option<u64>) -> Self {
+        Self { phase, reason: reason.to_owned(), created_ms, ended_ms, columns: BTreeMap::new() }
+    }
+
     /// The row of a record that only describes something.
     pub(super) fn of_description(created_ms: u64) -> Self {
-        let (reason, ended_ms) = ("created".to_owned(), Some(created_ms));
-        Self { phase: Phase::Succeeded, reason, created_ms, ended_ms, ..Self::default() }
+        Self::new(Phase::Succeeded, "created", created_ms, Some(created_ms))
+    }
+
+    /// The same with more columns.
+    pub(super) fn with(
+        mut self,
+        columns: impl IntoIterator<Item = (impl ToString, Value)>,
+    ) -> Self {
+        self.columns.extend(columns.into_iter().map(|(name, value)| (name.to_string(), value)));
+        self
     }
 }
 

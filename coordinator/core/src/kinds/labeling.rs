@@ -97,13 +97,7 @@ impl Kind for Labeling {
             ("done", json!(status.labelled())),
             ("total", json!(status.items)),
         ];
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: columns.map(|(name, value)| (name.to_owned(), value)).into(),
-        }
+        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

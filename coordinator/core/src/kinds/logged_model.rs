@@ -148,20 +148,15 @@ impl Kind for LoggedModel {
             ("run", spec.run.as_ref().map(|run| json!(run))),
             ("discarded", spec.is_discarded.then_some(json!(true))),
         ];
-        let own = own.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+        let own = own.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let parameters = spec.parameters.iter();
         let parameters =
             parameters.map(|(name, it)| (format!("hyperparameters.{name}"), json!(it)));
         let metrics = latest(&spec.metrics, |it| &it.name).into_iter();
         let metrics = metrics.map(|(name, it)| metric_column(name, it.measured.value.0));
-        Row {
-            phase,
-            reason: reason.to_owned(),
-            created_ms: model.created_ms,
-            // Even a pending one needs nothing from the leader, and its program may be gone.
-            ended_ms: (model.desired != Desired::Deleted).then_some(model.status.updated_ms),
-            columns: own.chain(parameters).chain(metrics).collect(),
-        }
+        // Even a pending one needs nothing from the leader, and its program may be gone.
+        let ended_ms = (model.desired != Desired::Deleted).then_some(model.status.updated_ms);
+        Row::new(phase, reason, model.created_ms, ended_ms).with(own).with(parameters).with(metrics)
     }
 
     fn reconcile(model: &mut RecordOf<Self>, _view: &View<'_>) -> Plan {

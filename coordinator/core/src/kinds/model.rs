@@ -434,18 +434,12 @@ impl Kind for Model {
             ("key", json!(fact.key)),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null() && value != "");
-        let columns = columns.map(|(name, value)| (name.to_owned(), value));
         let metrics =
             metrics(model).into_iter().map(|(name, it)| (format!("metrics.{name}"), json!(it)));
         let metadata =
             about.metadata.iter().map(|(key, it)| (format!("metadata.{key}"), json!(it)));
-        Row {
-            phase,
-            reason: reason.to_owned(),
-            created_ms: model.spec.source.as_ref().map_or(model.created_ms, |it| it.created_ms),
-            ended_ms,
-            columns: columns.chain(metrics).chain(metadata).collect(),
-        }
+        let created_ms = model.spec.source.as_ref().map_or(model.created_ms, |it| it.created_ms);
+        Row::new(phase, reason, created_ms, ended_ms).with(columns).with(metrics).with(metadata)
     }
 
     fn links(model: &RecordOf<Self>) -> Links {

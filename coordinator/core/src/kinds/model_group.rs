@@ -94,16 +94,9 @@ impl Kind for ModelGroup {
             ("updated", json!(status.updated_ms)),
             ("requires-approval", json!(spec.requires_approval)),
         ];
-        let own = own.into_iter().map(|(name, value)| (name.to_owned(), value));
         let aliases = status.aliases.iter().map(|(it, of)| (format!("aliases.{it}"), json!(of)));
         let reason = if spec.requires_approval { "requires approval" } else { "created" };
-        Row {
-            phase: Phase::Succeeded,
-            reason: reason.to_owned(),
-            created_ms: group.created_ms,
-            ended_ms: None,
-            columns: own.chain(aliases).collect(),
-        }
+        Row::new(Phase::Succeeded, reason, group.created_ms, None).with(own).with(aliases)
     }
 
     fn reconcile(group: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

@@ -115,14 +115,9 @@ impl Kind for Monitor {
             ("next", json!(status.next_ms.and_then(in_utc))),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            // One that has failed waits for its user to change it.
-            ended_ms: status.ended_ms.filter(|_| status.phase == Phase::Stopped),
-            columns: columns.map(|(name, value)| (name.to_owned(), value)).collect(),
-        }
+        // One that has failed waits for its user to change it.
+        let ended_ms = status.ended_ms.filter(|_| status.phase == Phase::Stopped);
+        Row::new(status.phase, &status.reason, record.created_ms, ended_ms).with(columns)
     }
 
     fn links(record: &RecordOf<Self>) -> Links {
@@ -208,8 +203,4 @@ impl Kind for MonitorDefinition {
     /// The request that has created it.
     type Spec = EndpointConfigSpec;
     type Status = ();
-
-    fn row(definition: &RecordOf<Self>) -> Row {
-        Row::of_description(definition.created_ms)
-    }
 }

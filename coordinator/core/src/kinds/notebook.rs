@@ -181,13 +181,8 @@ impl Kind for Notebook {
             ("lifecycle", json!(spec.lifecycle)),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.phase.is_terminal().then_some(status.changed_ms),
-            columns: columns.map(|(name, value)| (name.to_owned(), value)).collect(),
-        }
+        let ended_ms = status.phase.is_terminal().then_some(status.changed_ms);
+        Row::new(status.phase, &status.reason, record.created_ms, ended_ms).with(columns)
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
@@ -301,9 +296,5 @@ impl Kind for Lifecycle {
         record.status.changed_ms = view.now.0;
         let mut scripts = record.spec.on_create.iter().chain(&record.spec.on_start);
         scripts.try_for_each(|script| check_script(script)).map_err(Refusal::Invalid)
-    }
-
-    fn row(record: &RecordOf<Self>) -> Row {
-        Row::of_description(record.created_ms)
     }
 }

@@ -155,13 +155,8 @@ impl Kind for Optimization {
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null() && value != "");
         let metrics =
             status.metrics.iter().map(|(name, it)| (format!("metrics.{name}"), json!(it)));
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: columns.map(|(name, it)| (name.to_owned(), it)).chain(metrics).collect(),
-        }
+        let row = Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms);
+        row.with(columns).with(metrics)
     }
 
     // Its command names the model and the data, and the version names that command.

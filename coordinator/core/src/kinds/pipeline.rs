@@ -112,10 +112,6 @@ impl Kind for PipelineCopy {
         record.parent.as_ref().map(drop).ok_or_else(refusal)
     }
 
-    fn row(record: &RecordOf<Self>) -> Row {
-        Row::of_description(record.created_ms)
-    }
-
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
         record.spec.definition.sources.clone()
     }
@@ -154,13 +150,8 @@ impl Kind for PipelineRun {
     fn row(record: &RecordOf<Self>) -> Row {
         let status = &record.status;
         let values = [json!(record.spec.pipeline), json!(status.done), json!(status.total)];
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: Self::COLUMNS.iter().map(|name| (*name).to_owned()).zip(values).collect(),
-        }
+        let columns = Self::COLUMNS.iter().zip(values);
+        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

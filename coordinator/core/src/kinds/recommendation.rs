@@ -186,13 +186,8 @@ impl Kind for Recommendation {
 
     fn row(RecordOf::<Self> { spec, status, created_ms, .. }: &RecordOf<Self>) -> Row {
         let values = [json!(spec.model), status.tests.len().into(), spec.settings.len().into()];
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: *created_ms,
-            ended_ms: status.ended_ms,
-            columns: Self::COLUMNS.iter().map(ToString::to_string).zip(values).collect(),
-        }
+        let columns = Self::COLUMNS.iter().zip(values);
+        Row::new(status.phase, &status.reason, *created_ms, status.ended_ms).with(columns)
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

@@ -179,13 +179,7 @@ impl Kind for Schedule {
         let status = &record.status;
         let mut columns = status.runs.columns();
         columns.extend(status.next_ms.and_then(in_utc).map(|next| ("next".into(), next.into())));
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns,
-        }
+        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {

@@ -7,6 +7,7 @@ mod user;
 
 use api::protocol::command::{Apply, Expected};
 use api::records::Desired;
+use api::records::Phase;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -43,13 +44,7 @@ fn all<K: Kind>(records: &Records) -> Vec<RecordOf<K>> {
 
 /// The row of a record that stays in Raft.
 fn row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> Row {
-    let columns = K::COLUMNS.iter().map(|name| (*name).to_owned()).zip(values).collect();
-    Row {
-        reason: reason.to_owned(),
-        ended_ms: None,
-        columns,
-        ..Row::of_description(record.created_ms)
-    }
+    Row::new(Phase::Succeeded, reason, record.created_ms, None).with(K::COLUMNS.iter().zip(values))
 }
 
 /// Says to which project a bucket belongs. A bucket without such a record belongs to the default project.

@@ -273,13 +273,7 @@ impl Kind for Transform {
             ("command", json!(status.command)),
         ];
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: columns.map(|(name, value)| (name.to_owned(), value)).collect(),
-        }
+        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

@@ -232,13 +232,7 @@ impl Kind for Trigger {
         let mut columns = status.runs.columns();
         columns.insert("waiting".into(), status.waiting.into());
         columns.insert("failed".into(), (status.runs.refused + status.lost).into());
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns,
-        }
+        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {

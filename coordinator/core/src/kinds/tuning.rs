@@ -73,14 +73,8 @@ impl Kind for Tuning {
             ("model", best.and_then(|best| best.model.as_ref()).map(|it| it.to_string().into())),
             ("request", spec.request.as_ref().map(|_| "tuning".into())),
         ];
-        let columns = columns.into_iter().filter_map(|(name, value)| Some((name.into(), value?)));
-        Row {
-            phase: status.phase,
-            reason: status.reason.clone(),
-            created_ms: record.created_ms,
-            ended_ms: status.ended_ms,
-            columns: columns.collect(),
-        }
+        let columns = columns.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        Row::new(status.phase, &status.reason, record.created_ms, status.ended_ms).with(columns)
     }
 
     fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {

@@ -25,13 +25,7 @@ pub(super) fn row<S>(
         columns.insert("model".into(), record.name.as_str().into());
         columns.insert("model_version".into(), version.into());
     }
-    Row {
-        phase: status.phase,
-        reason: status.reason.clone(),
-        created_ms: status.submitted_ms,
-        ended_ms: status.ended_ms,
-        columns,
-    }
+    Row::new(status.phase, &status.reason, status.submitted_ms, status.ended_ms).with(columns)
 }
 
 /// Adds the columns that a job or command has as a run.

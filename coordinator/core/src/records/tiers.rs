@@ -7,8 +7,9 @@
 //! asks [`Records::sound`] first.
 
 use std::borrow::Cow;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use api::lock;
 use serde::de::DeserializeOwned;
 
 use super::reader::Unavailable;
@@ -166,7 +167,7 @@ impl Records {
     /// # Errors
     /// The first fault.
     pub fn sound(&self) -> Result<(), Unavailable> {
-        self.fault().clone().map_or(Ok(()), Err)
+        lock(&self.reader.fault).clone().map_or(Ok(()), Err)
     }
 
     /// The same, and whether the archive can be read now. It is asked before a change that reads as it goes.
@@ -180,7 +181,7 @@ impl Records {
 
     /// Returns the fault, and forgets it.
     pub(crate) fn take_fault(&self) -> Option<Unavailable> {
-        self.fault().take()
+        lock(&self.reader.fault).take()
     }
 
     /// Turns deletions into tombstones, unless no index can have a copy.
@@ -226,12 +227,8 @@ impl Records {
 
     fn note<T: Default>(&self, answer: Result<T, Unavailable>) -> T {
         answer.unwrap_or_else(|fault| {
-            self.fault().get_or_insert(fault);
+            lock(&self.reader.fault).get_or_insert(fault);
             T::default()
         })
-    }
-
-    fn fault(&self) -> MutexGuard<'_, Option<Unavailable>> {
-        self.reader.fault.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

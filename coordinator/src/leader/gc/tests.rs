@@ -278,7 +278,7 @@ async fn what_a_collection_that_failed_has_read_is_known_to_the_next() {
     gc.ask(job(), None);
     gc.finish(GUARD).await;
     assert_eq!(shards(root), [10, 39, 40]);
-    let known = gc.0.references();
+    let known = lock(&gc.0.references);
     let shard = keys::shard(&job(), Step(10), Generation(3), Rank(0), "ab");
     assert!(known.get(&job()).is_some_and(|references| references.contains(&shard)));
 }

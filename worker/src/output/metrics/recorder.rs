@@ -1,9 +1,10 @@
 //! Numbers the points of one task, enforces the limits, and passes the points on to the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use api::lock;
 use api::protocol::events::{Evaluation, StepMetrics};
 use api::protocol::session::{RankLine, RankReport};
 use api::rules::RuleState;
@@ -118,7 +119,7 @@ impl Recorder {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// Judges the points from now on.

@@ -1,8 +1,9 @@
 //! Reads what a rank reports on its control socket.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use api::diagnosis::flight::FlightLog;
+use api::lock;
 use api::protocol::session::{FLIGHT_LAST, RankLine, RankReport, WorkerMessage};
 use api::{Step, TaskId};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
@@ -75,7 +76,7 @@ impl Reader {
                     if let RankReport::Failed { message, retryable, damaged, .. } = &line.report {
                         let (message, retryable) = (message.clone(), *retryable);
                         let failed = Failed { message, retryable, damaged: *damaged };
-                        *self.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(failed);
+                        *lock(&self.failed) = Some(failed);
                     }
                     self.ledger.report(&self.id, line);
                 }

@@ -215,19 +215,7 @@ impl fmt::Display for Statistic {
     }
 }
 
-impl TryFrom<String> for Statistic {
-    type Error = String;
-
-    fn try_from(name: String) -> Result<Self, String> {
-        name.parse()
-    }
-}
-
-impl From<Statistic> for String {
-    fn from(statistic: Statistic) -> Self {
-        statistic.to_string()
-    }
-}
+api::written_as_text!(Statistic);
 
 /// Asks for a statistic of periods that follow each other.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

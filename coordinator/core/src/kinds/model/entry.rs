@@ -1,7 +1,6 @@
 //! What the registry knows about a version besides its files, and how users change that.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use api::ids::Name;
 use api::protocol::command::Apply;
@@ -56,15 +55,7 @@ pub enum Approval {
     Rejected,
 }
 
-impl fmt::Display for Approval {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Pending => "pending",
-            Self::Approved => "approved",
-            Self::Rejected => "rejected",
-        })
-    }
-}
+api::displayed_as_written!(Approval);
 
 /// A decision about a version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -96,7 +96,6 @@ impl Kind for PipelineAnswer {
 
     fn row(record: &RecordOf<Self>) -> Row {
         let columns = [("run", &record.spec.run), ("step", &record.spec.step)];
-        let columns = columns.map(|(name, text)| (name.to_owned(), json!(text))).into();
-        Row { columns, ..Row::of_description(record.created_ms) }
+        Row::of_description(record.created_ms).with(columns.map(|(name, text)| (name, json!(text))))
     }
 }

@@ -244,11 +244,7 @@ impl StepState {
     }
 }
 
-impl std::fmt::Display for StepState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(json!(self).as_str().unwrap_or_default())
-    }
-}
+api::displayed_as_written!(StepState);
 
 /// Checks a job against the schema of its algorithm.
 pub static CHECK_JOB: TaskType<api::JobSpec, ()> = TaskType::light("check a job");

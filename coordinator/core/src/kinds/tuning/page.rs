@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{Trial, Tuning, TuningSpec};
 use crate::decision::Refusal;
-use crate::kinds::{Action, Kind, Plan, RecordOf, Row, View};
+use crate::kinds::{Action, Kind, Plan, RecordOf, View};
 
 /// Trials in a page.
 const PAGE_TRIALS: usize = 50;
@@ -45,10 +45,6 @@ impl Kind for Page {
     ) -> Result<(), Refusal> {
         let only = || Refusal::Invalid("only a search writes the pages of its trials".into());
         page.parent.as_ref().map(drop).ok_or_else(only)
-    }
-
-    fn row(page: &RecordOf<Self>) -> Row {
-        Row::of_description(page.created_ms)
     }
 }
 
