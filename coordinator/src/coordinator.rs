@@ -65,15 +65,6 @@ pub struct CoordinatorOptions {
     pub handlers: TaskHandlers,
 }
 
-impl fmt::Debug for CoordinatorOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CoordinatorOptions")
-            .field("node", &self.config.coordinator.node)
-            .field("listener", &self.listener)
-            .finish_non_exhaustive()
-    }
-}
-
 /// Writes and deletes a small file.
 fn has_room(folder: &Path) -> Result<(), CoordinatorError> {
     let path = folder.join("raft").join("room");

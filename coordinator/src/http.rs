@@ -106,9 +106,6 @@ async fn serve_http(
             }
             Err(error) => warn!(%error, "cannot serve HTTP on this coordinator"),
         }
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = tokio::time::sleep(RETRY) => {}
-        }
+        shutdown.run_until_cancelled(tokio::time::sleep(RETRY)).await;
     }
 }

@@ -13,7 +13,7 @@ use crate::units::ByteSize;
 pub const TASK_MEMORY_MIN: ByteSize = ByteSize(1 << 20);
 
 /// The resources of a host for all tasks together.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostResources {
     /// Number of processor cores; 0: not known.
@@ -28,18 +28,6 @@ pub struct HostResources {
     /// The labels by which workloads can ask for it.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-}
-
-impl Default for HostResources {
-    fn default() -> Self {
-        Self {
-            cpus: 0,
-            memory: ByteSize(0),
-            gpus: Vec::new(),
-            address: None,
-            labels: Labels::new(),
-        }
-    }
 }
 
 /// One GPU of a host.

@@ -90,7 +90,7 @@ impl fmt::Display for Span {
 }
 
 /// A number of bytes, written `"512"`, `"64KiB"`, `"8MiB"`, `"2GiB"` or with decimal `KB`, `MB`, `GB`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ByteSize(pub u64);
 

@@ -124,6 +124,11 @@ impl Leadership {
         self.inputs.send(input).await.map_err(|_| leadership_lost())
     }
 
+    /// Gives the leader the result of an effect, unless its term has ended.
+    pub(crate) async fn tell(&self, input: Input) {
+        let _ = self.inputs.send(LeaderInput::Core(input)).await;
+    }
+
     /// Returns when the journal has a folder.
     pub(crate) async fn name_journal(&self) -> Result<(), Status> {
         self.ask(|reply| LeaderInput::NameJournal { reply }).await

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::warn;
 
-use crate::leader::leadership::{LeaderInput, Leadership};
+use crate::leader::leadership::Leadership;
 use crate::rpc::session_handle::SessionHandle;
 use crate::task_handlers::{Heavy, TaskHandlers};
 
@@ -60,7 +60,7 @@ impl Tasks {
         let mut run = Run { leader, handlers, ticket, owner, task, places };
         let run = tokio::spawn(async move {
             let result = run.retry(&slots).await;
-            run.tell(Input::TaskEnded { ticket, result }).await;
+            run.leader.tell(Input::TaskEnded { ticket, result }).await;
         });
         self.running.insert(ticket, (AbortOnDropHandle::new(run), place));
     }
@@ -97,11 +97,6 @@ struct Run {
 }
 
 impl Run {
-    async fn tell(&self, input: Input) {
-        // If the term has ended, the next leader does it again.
-        let _ = self.leader.inputs.send(LeaderInput::Core(input)).await;
-    }
-
     async fn retry(&mut self, slots: &Semaphore) -> Result<Value, String> {
         let Task { work, weight, .. } = self.task;
         if work == REFUSE {
@@ -184,13 +179,8 @@ impl Run {
             environment: HUB_VARIABLES.map(variable).into(),
         };
         loop {
-            let ticket = self.ticket;
-            self.tell(Input::TaskReady {
-                ticket,
-                workers: workers.clone(),
-                attempt: attempt.clone(),
-            })
-            .await;
+            let (ticket, eligible, now) = (self.ticket, workers.clone(), attempt.clone());
+            self.leader.tell(Input::TaskReady { ticket, workers: eligible, attempt: now }).await;
             let (host, session) = match self.places.recv().await {
                 Some((Place::Coordinator, _)) => return (heavy.spawn)(task).await,
                 Some((Place::Worker(_, host), session)) => (host, session),

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use api::diagnosis::stacks::StackDump;
 use api::ids::Step;
@@ -101,8 +101,7 @@ struct Clock {
 
 impl Clock {
     fn start() -> Self {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { began: Instant::now(), began_ms: since_epoch.as_millis() as u64 }
+        Self { began: Instant::now(), began_ms: api::now_ms() }
     }
 
     fn now(&self) -> Millis {
@@ -315,39 +314,32 @@ impl Term {
                 }
                 let asked = places.clone();
                 self.then(move |term| term.ask_ranks(&asked, request, question))?;
-                self.reply(reply, places)?;
-                false
+                return self.reply(reply, places);
             }
             LeaderInput::Archive { step, reply } => {
                 self.decide(Input::Archive(step), None)?;
-                self.reply(reply, ())?;
-                false
+                return self.reply(reply, ());
             }
             LeaderInput::NameJournal { reply } => {
                 if let Some(transaction) = crate::journal::name_folder(&self.records) {
                     self.commit(transaction, None)?;
                 }
-                self.reply(reply, ())?;
-                false
+                return self.reply(reply, ());
             }
             LeaderInput::Queue { reply } => {
-                let view = self.leader.queue(self.clock.now());
-                self.reply(reply, view)?;
-                false
+                return self.reply(reply, self.leader.queue(self.clock.now()));
             }
             LeaderInput::Audit { mut writes, events, reply } => {
                 writes.extend(self.appender.append(&self.records, &events));
                 if !writes.is_empty() {
                     self.commit(Transaction { writes, ..Transaction::default() }, None)?;
                 }
-                self.reply(reply, ())?;
-                false
+                return self.reply(reply, ());
             }
             LeaderInput::Idle { request, reply } => {
                 let now = self.clock.now();
                 let idle = self.leader.idle(&request, now);
-                self.reply(reply, (now, idle))?;
-                false
+                return self.reply(reply, (now, idle));
             }
             LeaderInput::Members { next, reply } => {
                 let is_next =
@@ -355,13 +347,10 @@ impl Term {
                 if is_next {
                     self.commit(next.transaction(), None)?;
                 }
-                self.reply(reply, is_next)?;
-                false
+                return self.reply(reply, is_next);
             }
             LeaderInput::Workers { reply } => {
-                let workers = self.leader.workers(self.clock.now());
-                self.reply(reply, workers)?;
-                false
+                return self.reply(reply, self.leader.workers(self.clock.now()));
             }
         };
         if has_written { self.tick() } else { Ok(()) }
@@ -641,10 +630,7 @@ impl Term {
                 Vec::<CheckpointFact>::new()
             });
             // If the term has ended, the next leader searches again.
-            let _ = leadership
-                .inputs
-                .send(LeaderInput::Core(Input::Adopted { job, generation, facts }))
-                .await;
+            leadership.tell(Input::Adopted { job, generation, facts }).await;
         });
     }
 }

@@ -8,7 +8,7 @@ use api::{Generation, Name, pb};
 use coordinator_core::Records;
 use store::Store;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -148,7 +148,7 @@ impl Follower {
                         return give_up(sink).await;
                     }
                 }
-                () = sleep_until(quiet_until) => return,
+                () = sleep_until(quiet_until.unwrap_or_else(Instant::now)), if ended_at.is_some() => return,
             }
             if ended_at.is_some_and(|at| at.elapsed() > DRAIN_MAX) {
                 return;
@@ -185,12 +185,5 @@ impl Follower {
     fn has_ended(&self) -> bool {
         let found = Workload::find(&self.raft.records(), &format!("@{}", self.workload.id));
         found.map_or(true, |found| found.ended)
-    }
-}
-
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }

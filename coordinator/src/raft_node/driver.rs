@@ -238,9 +238,7 @@ impl Driver {
             Some(known) => Ok(*known == identity),
             None => {
                 self.parts.raw.mut_store().remember_peer(peer, identity)?;
-                let identities = &self.parts.shared.identities;
-                let mut identities = lock(identities);
-                identities.insert(peer, identity);
+                lock(&self.parts.shared.identities).insert(peer, identity);
                 Ok(true)
             }
         }
@@ -519,14 +517,11 @@ impl Driver {
             *published = status;
             changed
         });
-        shared.applied.send_if_modified(|applied| {
-            let changed = *applied != self.applied.index;
-            *applied = self.applied.index;
-            changed
-        });
-        shared
-            .confirmed
-            .send_if_modified(|it| std::mem::replace(it, self.confirmed) != self.confirmed);
+        for (sender, new) in
+            [(&shared.applied, self.applied.index), (&shared.confirmed, self.confirmed)]
+        {
+            sender.send_if_modified(|it| std::mem::replace(it, new) != new);
+        }
         for answer in self.answers.drain(..) {
             // The caller may have given up.
             let _ = answer.reply.send(answer.result);

@@ -98,7 +98,7 @@ fn leads(leader: Option<NodeId>) -> String {
 }
 
 /// The state of the Raft group, as far as this node knows.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     /// This node.
     pub node: NodeId,
@@ -221,8 +221,7 @@ impl Shared {
 
     /// The known folder identity of a peer.
     pub(super) fn peer_identity(&self, peer: NodeId) -> Option<u64> {
-        let identities = lock(&self.identities);
-        identities.get(&peer.0).copied()
+        lock(&self.identities).get(&peer.0).copied()
     }
 
     /// Waits until the thread has ended.

@@ -111,14 +111,11 @@ fn share(
     let applied = store.snapshot_position();
     let status = RaftStatus {
         node: options.section.node,
-        leader: None,
-        term: 0,
-        is_leader: false,
-        has_caught_up: false,
         commit_index: applied.index,
         applied_index: applied.index,
         first_index: store.first(),
         voters: store.conf_state().voters.len(),
+        ..RaftStatus::default()
     };
     let (sender, inputs) = sync_channel(INPUTS_MAX);
     let configured = options.section.members.clone();

@@ -199,13 +199,12 @@ impl Raft for RaftService {
         let mut sender: Sender =
             sender.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         let mut frames = request.into_inner();
+        let stopped = || Status::unavailable("this coordinator has stopped");
         loop {
             let frame = tokio::select! {
-                frame = frames.message() => frame?,
-                // Open streams would delay the end of the server.
-                _ = self.shared.stopped() => {
-                    return Err(Status::unavailable("this coordinator has stopped"));
-                }
+                            frame = frames.message() => frame?,
+                            // Open streams would delay the end of the server.
+                            _ = self.shared.stopped() => return Err(stopped()),
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
             self.check_envelope(&frame, identity, &sender)?;
@@ -218,12 +217,10 @@ impl Raft for RaftService {
             }
             let message = Box::new(open(&frame)?);
             // Only this peer has to wait if there is no room.
-            let permit = self.shared.message_room(frame.message.len()).await;
-            let permit =
-                permit.ok_or_else(|| Status::unavailable("this coordinator has stopped"))?;
+            let permit = self.shared.message_room(frame.message.len()).await.ok_or_else(stopped)?;
             let input = Input::Message { identity, message, _room: permit };
             if !self.shared.send(input) {
-                return Err(Status::unavailable("this coordinator has stopped"));
+                return Err(stopped());
             }
         }
     }

@@ -132,9 +132,7 @@ impl Capture {
         if open.0 || open.1 {
             let text = "the task has ended, but a process that it detached still has its output open: \
                         what that process writes is not kept";
-            let line = gap(self.next, self.now_ms(), text.into());
-            self.next += 1;
-            self.emit(vec![line]);
+            self.add(LogStream::Gap, text.into());
         }
         Ok(std::mem::take(&mut self.last_error))
     }
@@ -168,12 +166,11 @@ impl Capture {
 
     /// Adds a line that the worker writes itself.
     pub(crate) fn note(&mut self, text: String) {
-        let line = LogLine {
-            sequence: self.next,
-            time_ms: self.now_ms(),
-            stream: LogStream::Stderr,
-            text,
-        };
+        self.add(LogStream::Stderr, text);
+    }
+
+    fn add(&mut self, stream: LogStream, text: String) {
+        let line = LogLine { sequence: self.next, time_ms: self.now_ms(), stream, text };
         self.next += 1;
         self.emit(vec![line]);
     }

@@ -249,11 +249,8 @@ impl Inner {
         self.samples_sent = self.samples_sent.saturating_sub(1);
         let Sample::Logs { task, gap, lines, .. } = sample else { return };
         let Some(last) = lines.last() else { return };
-        let dropped = Gap {
-            sequence: last.sequence,
-            time_ms: last.time_ms,
-            lines: lines.len() as u64 + gap.map_or(0, |earlier| earlier.lines),
-        };
+        let (sequence, time_ms) = (last.sequence, last.time_ms);
+        let dropped = Gap { sequence, time_ms, lines: lines.len() as u64 }.after(gap);
         match sent {
             // It is lost only if this session ends before it is acknowledged.
             Some(sent) => {

@@ -33,6 +33,7 @@ use crate::tasks::surroundings::Surroundings;
 use crate::tenant::Tenancy;
 
 /// A program and its part in the cluster.
+#[derive(Default)]
 pub(crate) struct Program {
     pub(crate) path: PathBuf,
     pub(crate) arguments: Vec<String>,
@@ -87,6 +88,7 @@ pub(crate) struct Serving {
 }
 
 /// How a task hears its orders.
+#[derive(Default)]
 pub(crate) enum Control {
     /// On a socket, which is its standard input, and it reports there.
     Socket {
@@ -95,6 +97,7 @@ pub(crate) enum Control {
         is_rank: bool,
     },
     /// It knows nothing of this cluster: to stop is a SIGTERM.
+    #[default]
     Signals,
 }
 
@@ -210,21 +213,10 @@ impl Program {
             path: shared.program.clone(),
             // Nothing else is ever in argv.
             arguments: vec![role.into()],
-            input: Vec::new(),
-            folder: None,
-            source: None,
-            checkpoints: None,
-            layout: None,
-            metrics: None,
             note,
-            failure: None,
-            serving: None,
-            app: None,
             environment,
             generation: assignment.generation(),
             rank,
-            gpus: None,
-            needs_gpu: false,
             is_spare: assignment.is_spare(),
             control: Control::Socket {
                 is_rank: matches!(*assignment, Assignment::Train(_)),
@@ -239,6 +231,7 @@ impl Program {
                 }),
             },
             tenancy,
+            ..Self::default()
         }
     }
 }
