@@ -44,6 +44,15 @@ pub struct Query {
     pub wanted: Wanted,
 }
 
+impl Query {
+    /// The newest records of a kind whose field has a value.
+    pub fn newest(kind: &str, field: &str, value: &str, limit: u32) -> Self {
+        let (kinds, filter) =
+            (vec![kind.into()], vec![Condition::new(field, Operator::Equal, value)]);
+        Self { kinds, filter, descending: true, limit: Some(limit), ..Self::default() }
+    }
+}
+
 /// What the answer to a [`Query`] has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -8,7 +8,7 @@ use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::protocol::command::{Command, Recorded};
 use api::protocol::events::ModelFact;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::random::random_hex;
 use api::records::{
     CheckpointRecord, JobRecord, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS,
@@ -147,9 +147,8 @@ impl ClusterClient {
     /// See [`ClientError`].
     pub async fn models(&self, name: Option<&Name>) -> Result<Vec<RecordOf<Model>>> {
         let filter = name.map(|name| Condition::new("name", Operator::Equal, name.as_str()));
-        let (kinds, filter) = (vec![KIND_MODEL.to_owned()], filter.into_iter().collect());
-        let listed = self.query_all(Query { kinds, filter, ..Query::default() }).await?;
-        let mut all: Vec<RecordOf<Model>> = listed.into_iter().map(|it| it.record).collect();
+        let mut all: Vec<RecordOf<Model>> =
+            self.records(KIND_MODEL, Vec::from_iter(filter)).await?;
         // A filter compares names such as `1` and `01` as numbers.
         all.retain(|one| name.is_none_or(|name| one.name == *name));
         all.sort_by_cached_key(model::id);

@@ -91,7 +91,7 @@ impl Coordinators {
     /// Asks a coordinator for the members. From then on they are asked, too.
     pub(crate) async fn learn(&self) -> Result<()> {
         let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        let reply = self.call_once(pb::StatusRequest::default(), ask, STATUS_WAIT).await?;
+        let reply = self.first(pb::StatusRequest::default(), ask, STATUS_WAIT, false).await?;
         let present: Vec<Address> =
             reply.members.iter().flat_map(|it| it.address.parse()).collect();
         let mut known = self.known();
@@ -132,23 +132,8 @@ impl Coordinators {
         self.first(request, ask, CALL_WAIT, true).await
     }
 
-    /// The first answer within `wait`. Asks each coordinator only once.
-    pub(crate) async fn call_once<Q, A, F, Fut>(
-        &self,
-        request: Q,
-        ask: F,
-        wait: Duration,
-    ) -> Result<A>
-    where
-        Q: Clone,
-        F: Fn(Rpc<Channel>, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<A>, Status>>,
-    {
-        self.first(request, ask, wait, false).await
-    }
-
     /// Asks the coordinators one after another until one answers, starting with the one that
-    /// answered last.
+    /// answered last. Without `retries`, it asks each only once.
     async fn first<Q, A, F, Fut>(
         &self,
         request: Q,

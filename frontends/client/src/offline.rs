@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use api::Name;
 use api::config::StoreSection;
-use api::protocol::query::Query;
 use api::spec::buckets::{Form, Output, SAVED_OUTPUT, When};
 use api::spec::command::CommandSpec;
 use coordinator_core::kinds::Kind;
@@ -149,8 +148,7 @@ impl ClusterClient {
 
     /// All feature groups, the oldest first.
     pub async fn feature_groups(&self) -> Result<Vec<FeatureGroupRecord>> {
-        let query = Query { kinds: vec![FeatureGroup::NAME.to_owned()], ..Query::default() };
-        Ok(self.query_all(query).await?.into_iter().map(|found| found.record).collect())
+        self.records(FeatureGroup::NAME, Vec::new()).await
     }
 
     /// The command that does some work. It sees all writes that were acknowledged before this call.

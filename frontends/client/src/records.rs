@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::Name;
 use api::protocol::command::{Apply, Command, Expected};
-use api::protocol::query::{Listed, Page, Query, Watch};
+use api::protocol::query::{Condition, Listed, Page, Query, Watch};
 use api::records::AnyRecord;
 use coordinator_core::kinds::tuning::{self, Trial, Tuning};
 use coordinator_core::kinds::{Kind, RecordOf};
@@ -117,6 +117,23 @@ impl ClusterClient {
             }
         }
         Err(ClientError::Unavailable(format!("the watch of {kind} `{id}` has ended")))
+    }
+
+    /// All records of a kind that meet some conditions, the oldest first.
+    pub async fn records<T: DeserializeOwned>(
+        &self,
+        kind: &str,
+        filter: Vec<Condition>,
+    ) -> Result<Vec<T>> {
+        let query = Query { kinds: vec![kind.into()], filter, ..Query::default() };
+        Ok(self.query_all(query).await?.into_iter().map(|it| it.record).collect())
+    }
+
+    /// The records of a kind that the caller may see, in the order of their ids.
+    pub async fn all<K: Kind>(&self) -> Result<Vec<RecordOf<K>>> {
+        let mut all: Vec<RecordOf<K>> = self.records(K::NAME, Vec::new()).await?;
+        all.sort_by(|one, other| one.id.cmp(&other.id));
+        Ok(all)
     }
 
     /// All pages of a list.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::Name;
 use api::protocol::command::Expected;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::records::KIND_MODEL;
 use coordinator_core::kinds::model::{self, Edit, Model};
 use coordinator_core::kinds::model_group::{self, ModelGroup, ModelGroupSpec};
@@ -19,12 +19,17 @@ type Group = RecordOf<ModelGroup>;
 impl ClusterClient {
     /// All groups, the oldest first.
     pub async fn groups(&self) -> Result<Vec<Group>> {
-        self.groups_with(Vec::new()).await
+        self.records::<Group>(ModelGroup::NAME, Vec::new()).await
     }
 
     /// The group with this title.
     pub async fn group(&self, title: &str) -> Result<Option<Group>> {
-        let found = self.groups_with(vec![Condition::new("title", Operator::Equal, title)]).await?;
+        let found = self
+            .records::<Group>(
+                ModelGroup::NAME,
+                vec![Condition::new("title", Operator::Equal, title)],
+            )
+            .await?;
         // A filter compares titles such as `1` and `01` as numbers.
         Ok(found.into_iter().find(|group| group.spec.title == title))
     }
@@ -32,11 +37,6 @@ impl ClusterClient {
     /// The group of the versions with this name.
     pub async fn group_of(&self, name: &Name) -> Result<Option<Group>> {
         self.record::<ModelGroup>(name.as_str()).await.optional()
-    }
-
-    async fn groups_with(&self, filter: Vec<Condition>) -> Result<Vec<Group>> {
-        let query = Query { kinds: vec![ModelGroup::NAME.into()], filter, ..Query::default() };
-        Ok(self.query_all(query).await?.into_iter().map(|found| found.record).collect())
     }
 
     /// Creates a group whose title is any text. Its name is like the title, with a number if another group has that.

@@ -10,7 +10,6 @@ mod scaling;
 
 use std::time::{Duration, Instant};
 
-use api::protocol::query::Query;
 use api::records::{KIND_ENDPOINT, KIND_MODEL};
 use api::{Name, now_ms};
 use axum::body::{Body, to_bytes};
@@ -18,11 +17,11 @@ use axum::extract::{Path, Request};
 use axum::http::header;
 use axum::{Extension, Json, Router};
 use client::statistics::Periods;
-use client::{ClientError, Entry, Optional};
+use client::{Entry, Optional};
 use coordinator_core::kinds::alarm::Statistic::{Percentile, Sum};
 use coordinator_core::kinds::alarm::{Metric, Statistic};
 use coordinator_core::kinds::endpoint::EndpointRecord;
-use history::curves::{Detail, Selection};
+use history::curves::{Detail, Run, Selection};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -44,10 +43,23 @@ const CONTENT_TYPES: [&str; 5] = [
     "application/octet-stream",
 ];
 
+/// The points of some metrics of an endpoint since a time. It has none before it has replicas.
+async fn curves(visit: &Visit, id: &str, metrics: Vec<String>, since_ms: u64) -> Result<Run> {
+    let selection = Selection {
+        runs: vec![id.to_owned()],
+        kind: Some(KIND_ENDPOINT.into()),
+        metrics,
+        times_ms: (Some(since_ms), None),
+        detail: Detail::Everything,
+        ..Selection::default()
+    };
+    let runs = visit.client.metrics(&selection).await.optional()?;
+    Ok(runs.and_then(|mut runs| runs.pop()).unwrap_or_default())
+}
+
 /// All endpoints.
 pub(crate) async fn all(visit: &Visit) -> Result<Vec<EndpointRecord>> {
-    let query = Query { kinds: vec![KIND_ENDPOINT.into()], ..Query::default() };
-    Ok(visit.client.query_all(query).await?.into_iter().map(|found| found.record).collect())
+    Ok(visit.client.records(KIND_ENDPOINT, Vec::new()).await?)
 }
 
 fn minutes(visit: &Visit) -> u64 {
@@ -192,19 +204,7 @@ pub(crate) async fn traffic(visit: Visit, Path(name): Path<String>) -> Result<Js
     let (mut requests, mut latency) = (read("Invocations").await?, read("ModelLatency").await?);
     let (mut refused, mut failed) =
         (read("Invocation4XXErrors").await?, read("Invocation5XXErrors").await?);
-    let selection = Selection {
-        runs: vec![name.clone()],
-        kind: Some(KIND_ENDPOINT.into()),
-        metrics: vec![queue::METRICS.into()],
-        times_ms: (Some(first), None),
-        detail: Detail::Everything,
-        ..Selection::default()
-    };
-    let run = match visit.client.metrics(&selection).await {
-        // It has no replicas yet.
-        Err(ClientError::NotFound(_)) => Default::default(),
-        runs => runs?.pop().unwrap_or_default(),
-    };
+    let run = curves(visit, &name, vec![queue::METRICS.into()], first).await?;
     let times: Vec<u64> = (0..PERIODS).map(|index| first + index * period_ms).collect();
     let line = |label: &str, periods: &mut Periods, statistic: Statistic| {
         let (scale, absent) = if statistic == Sum { (1.0, Some(0.0)) } else { (1e-3, None) };

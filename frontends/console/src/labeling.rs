@@ -1,7 +1,7 @@
 //! The pictures of a labeling job: its progress, the way to its editor, and its log.
 
-use api::records::{JobStatus, KIND_WORKLOAD, Phase};
-use client::{ClientError, Entry};
+use api::records::Phase;
+use client::Entry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::labeling::{Labeling, LabelingSpec, LabelingStatus};
 use maud::{Markup, html};
@@ -43,10 +43,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
             html! { a.button.primary href={ "/apps/" (name) } { "Label" } (page.actions) };
     }
     let Some(command) = &status.command else { return Ok(()) };
-    let of = match visit.client.workload(KIND_WORKLOAD, &format!("@{command}")).await {
-        Err(ClientError::NotFound(_)) => JobStatus::default(),
-        found => found?.status,
-    };
+    let of = logs::status_of(visit, command).await?.unwrap_or_default();
     let own = page.command.clone();
     logs::viewer(visit, command.as_str(), &of, page)?;
     page.command = own;

@@ -6,11 +6,11 @@ use std::fmt::Write as _;
 
 use api::pb::{LogLine, LogsRequest};
 use api::records::{JobStatus, KIND_WORKLOAD, ReplicasRecord, StartedAs};
-use api::{count, now_ms};
+use api::{Name, count, now_ms};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{AppendHeaders, Html, IntoResponse, Response};
-use client::{ClientError, Entry};
+use client::{ClientError, Entry, Optional};
 use futures::StreamExt;
 use maud::{Markup, html};
 use regex::Regex;
@@ -165,6 +165,12 @@ pub(crate) fn viewer(visit: &Visit, id: &str, status: &JobStatus, page: &mut Pag
     let options = options.flat_map(|(name, value)| [format!("--{name}"), value]);
     page.command = ["logs".to_owned(), format!("@{id}")].into_iter().chain(options).collect();
     Ok(())
+}
+
+/// The status of the command that works for a record, unless it was deleted.
+pub(crate) async fn status_of(visit: &Visit, command: &Name) -> Result<Option<JobStatus>> {
+    let found = visit.client.workload(KIND_WORKLOAD, &format!("@{command}")).await.optional()?;
+    Ok(found.map(|it| it.status))
 }
 
 /// The log of the replicas of a model.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::Query;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::tracking::KIND_RUN;
 use api::{Name, shown};
@@ -132,13 +132,7 @@ pub(crate) async fn group_pictures(visit: &Visit, entry: &Entry, page: &mut Page
 
 /// The newest versions of a name, side by side.
 async fn versions(visit: &Visit, name: &Name, group: Option<&Group>) -> Result<Markup> {
-    let query = Query {
-        kinds: vec![KIND_MODEL.into()],
-        filter: vec![Condition::new("name", Operator::Equal, name.as_str())],
-        descending: true,
-        limit: Some(VERSIONS_MAX),
-        ..Query::default()
-    };
+    let query = Query::newest(KIND_MODEL, "name", name.as_str(), VERSIONS_MAX);
     let page = visit.client.query::<Version>(&query).await?;
     // A filter compares names such as `1` and `01` as numbers.
     let all: Vec<_> =

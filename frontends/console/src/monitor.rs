@@ -79,13 +79,7 @@ fn violations(found: &Findings) -> Markup {
 
 pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let RecordOf::<Monitor> { id, spec, status, .. } = entry.record()?;
-    let query = Query {
-        kinds: vec![Analysis::NAME.into()],
-        filter: vec![Condition::new("monitor", Operator::Equal, id.as_str())],
-        descending: true,
-        limit: Some(RUNS_CHARTED),
-        ..Query::default()
-    };
+    let query = Query::newest(Analysis::NAME, "monitor", id.as_str(), RUNS_CHARTED);
     let found = visit.client.query::<Run>(&query).await?;
     let runs = Vec::from_iter(found.records.into_iter().map(|it| it.record));
     // What was found with an earlier baseline is history.

@@ -1,11 +1,11 @@
 //! The form for a new notebook, and the pictures of one: the way to its JupyterLab, its start script and its log.
 
 use api::protocol::command::Expected;
-use api::records::{KIND_WORKLOAD, Phase};
+use api::records::Phase;
 use api::resources::TaskResources;
 use axum::body::Bytes;
 use axum::response::{IntoResponse, Redirect, Response};
-use client::{ClientError, Entry};
+use client::Entry;
 use coordinator_core::kinds::notebook::{Notebook, NotebookSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::html;
@@ -91,10 +91,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         }
     };
     let Some(command) = &status.command else { return Ok(()) };
-    let of = match visit.client.workload(KIND_WORKLOAD, &format!("@{command}")).await {
-        Err(ClientError::NotFound(_)) => return Ok(()),
-        found => found?.status,
-    };
+    let Some(of) = logs::status_of(visit, command).await? else { return Ok(()) };
     logs::viewer(visit, command.as_str(), &of, page)?;
     page.command = vec!["notebook".to_owned(), id];
     Ok(())

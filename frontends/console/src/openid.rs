@@ -101,25 +101,22 @@ pub(crate) async fn begin(
 }
 
 /// The browser comes back from the provider.
-pub(crate) async fn finish(
-    State(options): State<Arc<ConsoleOptions>>,
-    arrival: Arrival,
-    request: Request,
-) -> Response {
+pub(crate) async fn finish(arrival: Arrival, request: Request) -> Response {
+    let options = &*arrival.options;
     let query = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
     let (back, seeds) =
-        (redirect_uri(&options, &request), session::cookies(&options, COOKIE.0, request.headers()));
+        (redirect_uri(options, &request), session::cookies(options, COOKIE.0, request.headers()));
     let shown = async {
-        let person = identify(&options, &query, &seeds, &back).await?;
-        let user = person.enrol(&options, &arrival).await?;
+        let person = identify(options, &query, &seeds, &back).await?;
+        let user = person.enrol(&arrival).await?;
         // The clocks of coordinators can differ.
         let proof = Proof::Session { since_ms: now_ms().max(user.created_ms) };
         Ok::<_, String>(Caller { proof, ..Caller::named(&user.id) })
     };
     let shown =
         shown.await.map_err(|why| arrival.refuse(&format!("The sign-in has failed: {why}.")));
-    let mut response = arrival.sign_in(&options, shown, options.openid.session.0.as_secs()).await;
-    if let Ok(ended) = HeaderValue::from_str(&session::cookie(&options, COOKIE, "", 0)) {
+    let mut response = arrival.sign_in(shown, options.openid.session.0.as_secs()).await;
+    if let Ok(ended) = HeaderValue::from_str(&session::cookie(options, COOKIE, "", 0)) {
         response.headers_mut().append(header::SET_COOKIE, ended);
     }
     response

@@ -1,9 +1,9 @@
 //! The picture of an optimisation: the model before and after, and the log of its command.
 
-use api::records::{JobStatus, KIND_MODEL, KIND_WORKLOAD};
+use api::records::KIND_MODEL;
 use api::shown;
 use api::spec::command::KIND_COMMAND;
-use client::{ClientError, Entry};
+use client::Entry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::optimization::{Optimization, OptimizationSpec, OptimizationStatus};
 use maud::{Markup, html};
@@ -23,10 +23,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         (card("Models", places(&spec, &status)))
     };
     let Some(command) = &status.command else { return Ok(()) };
-    let of = match visit.client.workload(KIND_WORKLOAD, &format!("@{command}")).await {
-        Err(ClientError::NotFound(_)) => JobStatus::default(),
-        found => found?.status,
-    };
+    let of = logs::status_of(visit, command).await?.unwrap_or_default();
     let link = html! { a.button href=(path_of(KIND_COMMAND, command.as_str())) { "Process" } };
     page.actions = html! { (link) (page.actions) };
     let own = page.command.clone();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::protocol::command::Command;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::Query;
 use api::records::Phase;
 use axum::body::Bytes;
 use axum::extract::Path;
@@ -93,13 +93,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         return of_run(visit, entry.record()?, page).await;
     }
     let record: RecordOf<Pipeline> = entry.record()?;
-    let query = Query {
-        kinds: vec![KIND_PIPELINE_RUN.into()],
-        filter: vec![Condition::new("pipeline", Operator::Equal, record.id.as_str())],
-        descending: true,
-        limit: Some(RUNS_MAX),
-        ..Query::default()
-    };
+    let query = Query::newest(KIND_PIPELINE_RUN, "pipeline", record.id.as_str(), RUNS_MAX);
     let (runs, older) = visit.client.entries(&query).await?;
     let all = Fields::default().with("filter", Some(&format!("pipeline = '{}'", record.id)));
     let parameters = record.spec.definition.parameters.iter().map(|it| {

@@ -8,7 +8,7 @@ use api::protocol::connect::SESSION_COOKIE;
 use api::records::DEFAULT_PROJECT;
 use api::{Secret, now_ms};
 use axum::body::Bytes;
-use axum::extract::{FromRequestParts, RawQuery, Request, State};
+use axum::extract::{FromRequestParts, RawQuery, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
@@ -79,6 +79,7 @@ pub(crate) fn caller(
 
 /// A request whose caller is not known yet.
 pub(crate) struct Arrival {
+    pub(crate) options: Arc<ConsoleOptions>,
     pub(crate) gate: Gate,
     /// Nobody, at its address.
     pub(crate) unknown: Caller,
@@ -86,11 +87,15 @@ pub(crate) struct Arrival {
     what: String,
 }
 
-impl<S: Sync> FromRequestParts<S> for Arrival {
+impl FromRequestParts<Arc<ConsoleOptions>> for Arrival {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+    async fn from_request_parts(
+        parts: &mut Parts,
+        options: &Arc<ConsoleOptions>,
+    ) -> Result<Self, Problem> {
         Ok(Self {
+            options: Arc::clone(options),
             gate: Gate::of(&parts.extensions)?,
             unknown: Caller::default().at(Front::Console, gate::address(&parts.extensions)),
             what: format!("{} {}", parts.method, parts.uri.path()),
@@ -116,24 +121,19 @@ impl Arrival {
     }
 
     /// Begins a session.
-    pub(crate) async fn sign_in(
-        &self,
-        options: &ConsoleOptions,
-        shown: Result<Caller, Refused>,
-        seconds: u64,
-    ) -> Response {
+    pub(crate) async fn sign_in(&self, shown: Result<Caller, Refused>, seconds: u64) -> Response {
         let pass = match async { self.admit(&shown?).await }.await {
             Ok(pass) => pass,
-            Err(refused) => return self.sign_in_page(options, refused),
+            Err(refused) => return self.sign_in_page(refused),
         };
         pass.changed("session");
         let until_ms = now_ms() + seconds * 1_000;
-        let session = Ticket::ConsoleSession.issue(&options.token, pass.caller(), until_ms);
-        set_cookie(options, &session, seconds)
+        let session = Ticket::ConsoleSession.issue(&self.options.token, pass.caller(), until_ms);
+        set_cookie(&self.options, &session, seconds)
     }
 
     /// Says why it was refused, and how to sign in.
-    pub(crate) fn sign_in_page(&self, options: &ConsoleOptions, refused: Refused) -> Response {
+    pub(crate) fn sign_in_page(&self, refused: Refused) -> Response {
         if refused.status != StatusCode::UNAUTHORIZED {
             return Problem::from(refused).into_response();
         }
@@ -141,7 +141,7 @@ impl Arrival {
         let body = html! {
             section.card.narrow {
                 p { (parts::sentence(&refused.message)) }
-                (openid::button(options))
+                (openid::button(&self.options))
                 p { "In a terminal that can use the cluster, run:" }
                 pre { code { "cluster console" } }
                 p.muted { "It opens a browser. " code { "cluster console --print" } " prints a link for a browser on another machine." }
@@ -173,19 +173,15 @@ fn chosen(options: &ConsoleOptions, pass: &Pass, headers: &HeaderMap) -> String 
 }
 
 /// Passes a request on with its [`Visit`], or says how to sign in.
-pub(crate) async fn require(
-    State(options): State<Arc<ConsoleOptions>>,
-    arrival: Arrival,
-    mut request: Request,
-    next: Next,
-) -> Response {
+pub(crate) async fn require(arrival: Arrival, mut request: Request, next: Next) -> Response {
+    let options = Arc::clone(&arrival.options);
     let admitted = match caller(&options, Ticket::ConsoleSession, request.headers()) {
         Some(caller) => arrival.admit(&caller).await,
         None => Err(arrival.refuse("You are not signed in.")),
     };
     let pass = match admitted {
         Ok(pass) => pass,
-        Err(refused) => return arrival.sign_in_page(&options, refused),
+        Err(refused) => return arrival.sign_in_page(refused),
     };
     let project = chosen(&options, &pass, request.headers());
     let caller = Caller { project, ..pass.caller().clone() };
@@ -197,34 +193,27 @@ pub(crate) async fn require(
 }
 
 /// `GET /sign-in`: with the link of `cluster console`.
-pub(crate) async fn with_link(
-    State(options): State<Arc<ConsoleOptions>>,
-    arrival: Arrival,
-    RawQuery(query): RawQuery,
-) -> Response {
+pub(crate) async fn with_link(arrival: Arrival, RawQuery(query): RawQuery) -> Response {
     let query = Fields::parse(query.unwrap_or_default().as_bytes());
     let ticket = query.get("ticket").unwrap_or_default();
-    let shown = Ticket::ConsoleLink.caller(&options.token, ticket, now_ms()).ok_or_else(|| {
-        arrival.refuse(&format!(
+    let shown =
+        Ticket::ConsoleLink.caller(&arrival.options.token, ticket, now_ms()).ok_or_else(|| {
+            arrival.refuse(&format!(
             "This link is older than {LINK_MINUTES} minutes, incomplete, or for another cluster."
         ))
-    });
-    arrival.sign_in(&options, shown, SESSION_SECONDS).await
+        });
+    arrival.sign_in(shown, SESSION_SECONDS).await
 }
 
 /// `POST /sign-in`: with a key.
-pub(crate) async fn with_key(
-    State(options): State<Arc<ConsoleOptions>>,
-    arrival: Arrival,
-    form: Bytes,
-) -> Response {
+pub(crate) async fn with_key(arrival: Arrival, form: Bytes) -> Response {
     let form = Fields::parse(&form);
     let is_noise = |it: char| it.is_whitespace() || matches!(it, '\u{feff}' | '"' | '\'');
     let shown = arrival.gate.identify(form.get("key").unwrap_or_default().trim_matches(is_noise));
     let shown = shown.ok_or_else(|| {
         arrival.refuse("This is not a whole key of this cluster: expected the line that `cluster key create` prints.")
     });
-    arrival.sign_in(&options, shown, SESSION_SECONDS).await
+    arrival.sign_in(shown, SESSION_SECONDS).await
 }
 
 pub(crate) async fn sign_out(visit: Visit) -> Response {

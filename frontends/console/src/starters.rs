@@ -1,6 +1,6 @@
 //! The pages of schedules and triggers.
 
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::Query;
 use client::Entry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::child::Child;
@@ -106,13 +106,7 @@ async fn runs(
     cause: (&str, &str),
 ) -> Result<Markup> {
     let (kind, field) = (run.kind(), format!("tags.{tag}"));
-    let query = Query {
-        kinds: vec![kind.to_owned()],
-        filter: vec![Condition::new(&field, Operator::Equal, id)],
-        descending: true,
-        limit: Some(RUNS_SHOWN),
-        ..Query::default()
-    };
+    let query = Query::newest(kind, &field, id, RUNS_SHOWN);
     let (entries, next) = visit.client.entries(&query).await?;
     let rows = html! {
         @for entry in &entries {

@@ -17,7 +17,7 @@ use maud::{Markup, html};
 use crate::page::{Page, Problem, Result, TEAM_PATH, field};
 use crate::parts::{self, card, path_of};
 use crate::session;
-use crate::visit::{Fields, Visit, all};
+use crate::visit::{Fields, Visit};
 
 /// The longest life of a key that a user makes here. Nothing else ends it when the provider removes that person.
 const KEY_LIFE: Span = Span::seconds(90 * 86_400);
@@ -29,7 +29,7 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
 async fn render(visit: &Visit, notice: Markup) -> Result<Page> {
     let (client, rights) = (visit.client.in_project(""), visit.pass.rights());
     let (projects, users, keys) =
-        tokio::try_join!(all::<Project>(&client), all::<User>(&client), all::<Key>(&client))?;
+        tokio::try_join!(client.all::<Project>(), client.all::<User>(), client.all::<Key>())?;
     let mut names = Vec::from_iter(projects.iter().map(|it| it.id.as_str()));
     if rights.has(Role::Viewer, DEFAULT_PROJECT) && !names.contains(&DEFAULT_PROJECT) {
         names.insert(0, DEFAULT_PROJECT);
@@ -112,7 +112,7 @@ pub(crate) fn expiry(time_ms: Option<u64>) -> String {
 /// What the page of a project adds.
 pub(crate) async fn project(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let RecordOf::<Project> { id, spec, status, .. } = entry.record()?;
-    let buckets = all::<Bucket>(&visit.client.in_project(&id)).await?;
+    let buckets = visit.client.in_project(&id).all::<Bucket>().await?;
     let list = |names: Vec<String>| if names.is_empty() { "none".into() } else { names.join(", ") };
     let facts = [
         ("Quota", spec.queue.to_string()),

@@ -1,9 +1,9 @@
 //! The pictures of a batch transform: its progress, its processes and their log.
 
-use api::records::{JobStatus, KIND_WORKLOAD, Phase};
+use api::records::{JobStatus, Phase};
 use api::shown;
 use api::spec::command::KIND_COMMAND;
-use client::{ClientError, Entry};
+use client::Entry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::transform::{Transform, TransformStatus};
 use maud::{Markup, html};
@@ -18,10 +18,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     let places = [("Data", &spec.batch.data), ("Output", &spec.batch.output)];
     page.body = card("Files", parts::facts(places));
     let Some(command) = &status.command else { return Ok(()) };
-    let of = match visit.client.workload(KIND_WORKLOAD, &format!("@{command}")).await {
-        Err(ClientError::NotFound(_)) => JobStatus::default(),
-        found => found?.status,
-    };
+    let of = logs::status_of(visit, command).await?.unwrap_or_default();
     page.body = html! {
         @if let Some(warning) = &status.warning { p.notice.warning { (parts::sentence(warning)) } }
         @if matches!(status.phase, Phase::Stopped | Phase::Failed) {

@@ -5,12 +5,10 @@ use std::sync::Arc;
 use api::Secret;
 use api::caller::Role;
 use api::config::OpenIdSection;
-use api::protocol::query::Query;
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::{Kind, RecordOf};
+use client::ClusterClient;
 use coordinator_core::rights::Action;
 use gate::Pass;
 use store::Store;
@@ -120,13 +118,4 @@ impl Fields {
             query => format!("{path}?{query}"),
         }
     }
-}
-
-/// The records of a kind that a client may see, in the order of their ids.
-pub(crate) async fn all<K: Kind>(client: &ClusterClient) -> Result<Vec<RecordOf<K>>, ClientError> {
-    let query = Query { kinds: vec![K::NAME.to_owned()], ..Query::default() };
-    let listed = client.query_all::<RecordOf<K>>(query).await?;
-    let mut all = Vec::from_iter(listed.into_iter().map(|it| it.record));
-    all.sort_by(|one, other| one.id.cmp(&other.id));
-    Ok(all)
 }

@@ -10,7 +10,7 @@ use api::Name;
 use api::caller::Role;
 use api::tracking::KIND_LOGGED_MODEL;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
@@ -188,52 +188,34 @@ pub(crate) fn at(store: &Store, uri: &str) -> Result<(Artifacts, String)> {
 }
 
 /// Lists a folder below an `artifact_uri`.
-pub(crate) async fn folder(
-    store: &Store,
-    caller: &Caller,
-    uri: &str,
-    path: Option<&str>,
-) -> Result<Json<Value>> {
-    let files = Place::below(caller, uri, path).await?.files(store, |path| path).await?;
+pub(crate) async fn folder(caller: &Caller, uri: &str, path: Option<&str>) -> Result<Json<Value>> {
+    let files = Place::below(caller, uri, path).await?.files(&caller.store, |path| path).await?;
     Ok(Json(json!({ "root_uri": uri, "files": files })))
 }
 
 /// Sends a file below an `artifact_uri`.
-pub(crate) async fn file(
-    store: &Store,
-    caller: &Caller,
-    uri: &str,
-    path: &str,
-) -> Result<Response> {
-    Place::below(caller, uri, Some(path)).await?.send(store).await
+pub(crate) async fn file(caller: &Caller, uri: &str, path: &str) -> Result<Response> {
+    Place::below(caller, uri, Some(path)).await?.send(&caller.store).await
 }
 
-async fn list(
-    State(api): State<MlflowOptions>,
-    caller: Caller,
-    fields: Fields,
-) -> Result<Json<Value>> {
+async fn list(caller: Caller, fields: Fields) -> Result<Json<Value>> {
     let place = Place::readable(fields.required("path")?, &caller).await?;
-    let files = place.files(&api.store, |path| path.rsplit('/').next().unwrap_or(path)).await?;
+    let files = place.files(&caller.store, |path| path.rsplit('/').next().unwrap_or(path)).await?;
     Ok(Json(json!({ "files": files })))
 }
 
-async fn download(State(api): State<MlflowOptions>, caller: Caller, uri: Uri) -> Result<Response> {
-    Place::readable(&Place::address(&uri)?, &caller).await?.send(&api.store).await
+async fn download(caller: Caller, uri: Uri) -> Result<Response> {
+    Place::readable(&Place::address(&uri)?, &caller).await?.send(&caller.store).await
 }
 
-async fn delete(State(api): State<MlflowOptions>, caller: Caller, uri: Uri) -> Result<Json<Done>> {
+async fn delete(caller: Caller, uri: Uri) -> Result<Json<Done>> {
     let place = Place::writable(&uri, &caller).await?;
-    place.artifacts(&api.store).delete(&place.path).await?;
+    place.artifacts(&caller.store).delete(&place.path).await?;
     caller.pass.changed(&place.target());
     Ok(done())
 }
 
-async fn upload(
-    State(api): State<MlflowOptions>,
-    caller: Caller,
-    request: Request,
-) -> Result<Json<Done>> {
+async fn upload(caller: Caller, request: Request) -> Result<Json<Done>> {
     let (head, body) = request.into_parts();
     let bytes = head.headers.get(header::CONTENT_LENGTH);
     let bytes = bytes.and_then(|bytes| bytes.to_str().ok()?.parse::<u64>().ok());
@@ -258,7 +240,7 @@ async fn upload(
             Some(..=SMALL_BYTES_MAX) => None,
             _ => LARGE_UPLOADS.acquire().await.ok(),
         };
-        place.artifacts(&api.store).write(&place.path, bytes, &mut pieces).await?;
+        place.artifacts(&caller.store).write(&place.path, bytes, &mut pieces).await?;
         caller.pass.changed(&place.target());
         Ok(())
     };
@@ -286,18 +268,10 @@ async fn uri_of_run(caller: &Caller, fields: &Fields) -> Result<String> {
     Ok(entities::artifact_uri(&runs::find(&caller.client, runs::id_in(fields)?).await?))
 }
 
-async fn list_of_run(
-    State(api): State<MlflowOptions>,
-    caller: Caller,
-    fields: Fields,
-) -> Result<Json<Value>> {
-    folder(&api.store, &caller, &uri_of_run(&caller, &fields).await?, fields.text("path")?).await
+async fn list_of_run(caller: Caller, fields: Fields) -> Result<Json<Value>> {
+    folder(&caller, &uri_of_run(&caller, &fields).await?, fields.text("path")?).await
 }
 
-pub(crate) async fn file_of_run(
-    State(api): State<MlflowOptions>,
-    caller: Caller,
-    fields: Fields,
-) -> Result<Response> {
-    file(&api.store, &caller, &uri_of_run(&caller, &fields).await?, fields.required("path")?).await
+pub(crate) async fn file_of_run(caller: Caller, fields: Fields) -> Result<Response> {
+    file(&caller, &uri_of_run(&caller, &fields).await?, fields.required("path")?).await
 }

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use client::ClusterClient;
 use coordinator_core::rights::{Action, are_on, project_of_workload};
 use gate::{Gate, Pass};
-use store::Identity;
+use store::{Identity, Store};
 
 use crate::MlflowOptions;
 use crate::error::{Error, Result};
@@ -22,6 +22,8 @@ pub(crate) struct Caller {
     /// Acts as this user.
     pub(crate) client: ClusterClient,
     pub(crate) user: String,
+    /// Where the artifacts are.
+    pub(crate) store: Store,
     /// For artifacts, about which the leader is not asked.
     pub(crate) pass: Pass,
     /// The process of a command; absent: a program outside the cluster.
@@ -71,7 +73,13 @@ impl FromRequestParts<MlflowOptions> for Caller {
             false => pass.allow_changes().await?,
         }
         let client = options.client.as_caller(pass.caller().clone());
-        Ok(Self { client, user: pass.caller().user.clone(), pass, task })
+        Ok(Self {
+            client,
+            store: options.store.clone(),
+            user: pass.caller().user.clone(),
+            pass,
+            task,
+        })
     }
 }
 

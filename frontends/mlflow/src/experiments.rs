@@ -166,12 +166,10 @@ async fn by_id(caller: Caller, fields: Fields) -> Result<Response> {
 
 async fn by_name(caller: Caller, fields: Fields) -> Result<Response> {
     let title = fields.required("experiment_name")?;
-    match caller.client.experiment_named(title).await {
-        Err(ClientError::NotFound(_)) => {
-            Err(Error::not_found(format!("Could not find experiment with name '{}'", shown(title))))
-        }
-        found => Ok(Json(json!({ "experiment": written(&found?) })).into_response()),
-    }
+    let absent = || format!("Could not find experiment with name '{}'", shown(title));
+    let found = caller.client.experiment_named(title).await.optional()?;
+    let found = found.ok_or_else(|| Error::not_found(absent()))?;
+    Ok(Json(json!({ "experiment": written(&found) })).into_response())
 }
 
 fn edit_of(experiment: Experiment) -> ExperimentEdit {

@@ -8,7 +8,7 @@ use api::Name;
 use api::protocol::command::Expected;
 use api::random::random_hex;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_LOGGED_MODEL, Measured};
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::response::Response;
 use axum::routing::{delete, get, patch, post};
 use axum::{Json, Router};
@@ -198,24 +198,14 @@ async fn delete_tag(caller: Caller, Path((id, key)): Path<(String, String)>) -> 
     Ok(done())
 }
 
-async fn folder(
-    State(api): State<MlflowOptions>,
-    caller: Caller,
-    Path(id): Path<String>,
-    fields: Fields,
-) -> Result<Json<Value>> {
+async fn folder(caller: Caller, Path(id): Path<String>, fields: Fields) -> Result<Json<Value>> {
     let uri = artifact_uri(&active(&caller, &id).await?);
-    artifacts::folder(&api.store, &caller, &uri, fields.text("artifact_directory_path")?).await
+    artifacts::folder(&caller, &uri, fields.text("artifact_directory_path")?).await
 }
 
-async fn file(
-    State(api): State<MlflowOptions>,
-    caller: Caller,
-    Path(id): Path<String>,
-    fields: Fields,
-) -> Result<Response> {
+async fn file(caller: Caller, Path(id): Path<String>, fields: Fields) -> Result<Response> {
     let path = fields.required("artifact_file_path")?;
-    artifacts::file(&api.store, &caller, &artifact_uri(&active(&caller, &id).await?), path).await
+    artifacts::file(&caller, &artifact_uri(&active(&caller, &id).await?), path).await
 }
 
 /// Adds the metrics of a run to the models that they name.

@@ -69,8 +69,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let name = text(request, "ExperimentName");
     match operation {
         "ListExperiments" => {
-            return search::list(api, caller, &catalog, Resource::Experiment, request, vec![])
-                .await;
+            return search::list(call, &catalog, Resource::Experiment, vec![]).await;
         }
         "CreateExperiment" if catalog.named(name).is_ok() => return Err(taken(EXPERIMENT, name)),
         "CreateExperiment" => create(api, name, request).await?,

@@ -6,7 +6,7 @@ mod rows;
 
 use api::protocol::command::Expected;
 use api::records::Desired;
-use client::ClientError;
+use client::Optional;
 use client::offline::table_name;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
@@ -87,13 +87,9 @@ fn name_in(name: &str) -> &str {
 
 pub(crate) async fn find(api: &Api, name: &str) -> Result<FeatureGroupRecord> {
     let name = name_in(name);
-    api.client.feature_group(name).await.map_err(|error| match error {
-        ClientError::NotFound(_) => ApiError::new(
-            "ResourceNotFound",
-            format!("Resource Not Found: there is no feature group '{name:.150}'."),
-        ),
-        error => error.into(),
-    })
+    let text = || format!("Resource Not Found: there is no feature group '{name:.150}'.");
+    let found = api.client.feature_group(name).await.optional()?;
+    found.ok_or_else(|| ApiError::new("ResourceNotFound", text()))
 }
 
 fn position(group: &FeatureGroupRecord, name: &str) -> Result<usize> {

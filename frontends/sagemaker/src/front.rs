@@ -73,9 +73,8 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         }
         if scope.service == "athena" {
             let (operation, request) = athena::routed(&head, parse(&head.headers, &body)?);
-            return Ok(json(
-                &athena::answer(Call::new(&api, &caller, &operation, &request)).await?,
-            ));
+            let call = Call::new(&api, &caller, &operation, &request);
+            return Ok(json(&athena::answer(call).await?));
         }
         if scope.service == "scheduler" {
             return Ok(json(&crate::scheduler::answer(&api, &caller, &head, &body).await?));
@@ -89,8 +88,8 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
                 let (operation, mut request) = parse(&head.headers, &body)?;
                 operations::check(&api, &operation, &mut request)?;
                 rights::allow_addresses(&api.options, &pass, &operation, &request).await?;
-                let reply = operations::answer(&api, &caller, &operation, &request).await?;
-                Ok(json(&reply))
+                let call = Call::new(&api, &caller, &operation, &request);
+                Ok(json(&operations::answer(call).await?))
             }
             "logs" => {
                 let (operation, request) = parse(&head.headers, &body)?;

@@ -11,9 +11,9 @@ use serde_json::{Map, Value, json};
 
 use crate::context::{Api, Call, Caller};
 use crate::error::{ApiError, Result};
-use crate::experiments::documents::{object, optional};
+use crate::experiments::documents::optional;
 use crate::experiments::{artifacts, runs};
-use crate::values::{cut, seconds, text, time};
+use crate::values::{cut, present, seconds, text, time};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
@@ -79,7 +79,7 @@ impl Entity {
     /// What lists and `Describe…` say about an artifact or a context.
     fn summary(&self) -> Map<String, Value> {
         let class = self.class;
-        object(json!({
+        present(json!({
             format!("{class}Arn"): self.arn,
             format!("{class}Name"): self.name,
             format!("{class}Type"): self.sort,
@@ -207,7 +207,7 @@ pub(crate) async fn associations(
     direction: Direction,
 ) -> Result<Option<Vec<Value>>> {
     let summary = |(from, to, sort): (&Entity, &Entity, &str)| {
-        Value::from(object(json!({
+        Value::from(present(json!({
             "SourceArn": from.arn, "SourceName": from.name, "SourceType": from.sort,
             "DestinationArn": to.arn, "DestinationName": to.name, "DestinationType": to.sort,
             "AssociationType": sort,

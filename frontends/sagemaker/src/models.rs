@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::caller::Proof;
 use api::ids::ModelId;
 use api::protocol::command::{Apply, Command, Expected};
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::records::{Desired, KIND_MODEL};
 use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
@@ -274,10 +274,9 @@ async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     let summaries = |page: Vec<Version>| async move {
         let names: Value = page.iter().map(|one| one.name.as_str()).collect();
         let filter = vec![Condition::new("name", Operator::In, names)];
-        let query = Query { kinds: vec![KIND_MODEL.into()], filter, ..Query::default() };
-        let all = api.client.query_all::<Version>(query).await?;
+        let all = api.client.records::<Version>(KIND_MODEL, filter).await?;
         let is_shown = |one: &&Version| {
-            let versions = all.iter().map(|it| &it.record).filter(|other| other.name == one.name);
+            let versions = all.iter().filter(|other| other.name == one.name);
             model::of_sagemaker(versions).is_some_and(|meant| meant.id == one.id)
         };
         Ok(page.iter().filter(is_shown).map(|one| summary(caller, one)).collect())

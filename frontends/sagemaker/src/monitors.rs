@@ -75,7 +75,7 @@ type Schedule = RecordOf<Monitor>;
 pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     if let Some((_, _, subject)) = TYPES.iter().find(|(name, ..)| operation.contains(name)) {
-        return definitions::answer(api, caller, (operation, *subject), request).await;
+        return definitions::answer(call, *subject).await;
     }
     let name = text(request, NAME);
     let named = json!({ "MonitoringScheduleArn": caller.arn(ARN, name) });
@@ -241,12 +241,10 @@ async fn describe(api: &Api, caller: &Caller, schedule: &Schedule) -> Result<Val
     let newest =
         status.running.as_ref().or(status.last.as_ref().and_then(|it| it.analysis.as_ref()));
     let newest = match newest {
-        Some(id) => match api.client.record::<Analysis>(id).await {
-            Err(ClientError::NotFound(_)) => None,
-            found => executions::summary(caller, schedule, &found?),
-        },
+        Some(id) => api.client.record::<Analysis>(id).await.optional()?,
         None => None,
     };
+    let newest = newest.and_then(|it| executions::summary(caller, schedule, &it));
     let mut reply = summary(caller, schedule);
     reply.remove("MonitoringJobDefinitionName");
     reply.extend(present(json!({

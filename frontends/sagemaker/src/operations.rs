@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::context::{Api, Call, Caller};
+use crate::context::{Api, Call};
 use crate::error::{ApiError, Result};
 use crate::{is_available, model};
 
@@ -17,13 +17,9 @@ pub(crate) fn check(api: &Api, operation: &str, request: &mut Value) -> Result<(
 }
 
 /// Answers an operation whose request was checked.
-pub(crate) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    operation: &str,
-    request: &Value,
-) -> Result<Value> {
-    crate::dispatch(Call { api, caller, operation, request }).await.unwrap_or_else(|| {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { operation, .. } = call;
+    crate::dispatch(call).await.unwrap_or_else(|| {
         let is_known = model::is_operation(operation);
         let what = if is_known { "is not available here yet" } else { "does not exist" };
         let text = format!(

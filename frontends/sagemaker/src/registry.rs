@@ -142,13 +142,7 @@ async fn create(api: &Api, caller: &Caller, request: &Value) -> Result<Version> 
         )));
     }
     if let Some(token) = request[TOKEN].as_str() {
-        let query = Query {
-            kinds: vec![KIND_MODEL.into()],
-            filter: vec![Condition::new("name", Operator::Equal, apply.name.as_str())],
-            descending: true,
-            limit: Some(REPEATED_MAX),
-            ..Query::default()
-        };
+        let query = Query::newest(KIND_MODEL, "name", apply.name.as_str(), REPEATED_MAX);
         let newest = api.client.query::<Version>(&query).await?.records;
         let mut newest = newest.into_iter().map(|found| found.record);
         let is_same = |one: &Version| {

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use api::protocol::command::Expected;
-use api::protocol::query::Query;
 use api::records::Desired;
 use api::units::Span;
 use axum::http::request::Parts;
@@ -252,10 +251,8 @@ fn described(caller: &Caller, schedule: &RecordOf<Schedule>) -> Value {
 }
 
 async fn list(api: &Api, caller: &Caller, query: &Value) -> Answer {
-    let all = Query { kinds: vec![Schedule::NAME.into()], ..Query::default() };
-    let all = api.client.query_all::<RecordOf<Schedule>>(all).await?;
-    let shown =
-        all.iter().filter_map(|it| Some((name_in(&it.record)?, described(caller, &it.record))));
+    let all = api.client.records::<RecordOf<Schedule>>(Schedule::NAME, Vec::new()).await?;
+    let shown = all.iter().filter_map(|it| Some((name_in(it)?, described(caller, it))));
     let mut shown: BTreeMap<&str, Value> = shown.collect();
     shown.retain(|name, it| {
         name.starts_with(text(query, "NamePrefix"))

@@ -134,13 +134,12 @@ pub(crate) async fn answer(Call { api, caller, request, .. }: Call<'_>) -> Resul
 
 /// Answers `List…` with those that satisfy the request and further filters.
 pub(crate) async fn list(
-    api: &Api,
-    caller: &Caller,
+    call: Call<'_>,
     catalog: &Catalog,
     resource: Resource,
-    request: &Value,
     mut filters: Vec<Value>,
 ) -> Result<Value> {
+    let Call { api, caller, request, .. } = call;
     for (member, operator) in [("CreatedAfter", "GreaterThan"), ("CreatedBefore", "LessThan")] {
         let filter = |time: f64| json!({ "Name": "CreationTime", "Operator": operator, "Value": time.to_string() });
         filters.extend(time(request, member)?.map(filter));

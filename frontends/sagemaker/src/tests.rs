@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::buckets::Buckets;
-use crate::context::{Api, ApiOptions, Asks, Caller};
+use crate::context::{Api, ApiOptions, Asks, Call, Caller};
 use crate::operations;
 
 struct Cluster {
@@ -63,7 +63,7 @@ impl Cluster {
 async fn ask(api: &Api, operation: &str, request: Value) -> Value {
     let [user, region, url] = ["ann", "us-east-1", ""].map(str::to_owned);
     let caller = Caller { user, region, url, asks: Asks::Once };
-    operations::answer(api, &caller, operation, &request).await.expect("accepted")
+    operations::answer(Call::new(api, &caller, operation, &request)).await.expect("accepted")
 }
 
 async fn create(api: &Api, name: &str) -> Value {

@@ -10,7 +10,7 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
 pub(crate) use self::request::{apply, of_trial};
-use crate::context::{Api, Call, Caller};
+use crate::context::Call;
 use crate::error::{ApiError, Result};
 use crate::jobs;
 use crate::resources::{IN_USE, NOT_FOUND, Resource, stop};
@@ -45,7 +45,8 @@ pub(crate) const JOB: Resource<Tuning> = Resource {
 
 type Search = RecordOf<Tuning>;
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, NAME);
     match operation {
         "CreateHyperParameterTuningJob" => {
@@ -75,7 +76,7 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
             Ok(json!({}))
         }
         "ListTrainingJobsForHyperParameterTuningJob" => {
-            list_trials(api, caller, &JOB.find(api, caller, name).await?, request).await
+            list_trials(call, &JOB.find(api, caller, name).await?).await
         }
         // The caller has checked the name.
         _ => {
@@ -88,12 +89,8 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
     }
 }
 
-async fn list_trials(
-    api: &Api,
-    caller: &Caller,
-    search: &Search,
-    request: &Value,
-) -> Result<Value> {
+async fn list_trials(call: Call<'_>, search: &Search) -> Result<Value> {
+    let Call { api, caller, request, .. } = call;
     let entry = |trial: &Trial| {
         let status = jobs::status_of(trial.phase);
         // Names and times of creation are in the order of the numbers.

@@ -30,6 +30,11 @@ pub(crate) fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// A member that is a list of texts.
+pub(crate) fn texts(list: &Value) -> Vec<String> {
+    items(list).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+}
+
 /// The members of an object that are not null.
 pub(crate) fn present(object: Value) -> Map<String, Value> {
     let Value::Object(mut members) = object else { return Map::new() };

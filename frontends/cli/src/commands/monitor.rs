@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use api::ExitClass;
 use api::protocol::command::{Apply, Expected};
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::Query;
 use api::records::Phase;
 use clap::Subcommand;
 use client::{ClientError, ClusterClient};
@@ -157,13 +157,7 @@ async fn show(global: &Global, name: &str) -> Result<()> {
     say("alarm", &format!("{}{}", status.alarm, starts.unwrap_or_default()));
     status.baseline.iter().for_each(|(_, uri)| say("baseline", uri));
     spec.labels.iter().for_each(|uri| say("labels", uri));
-    let query = Query {
-        kinds: vec![Analysis::NAME.into()],
-        filter: vec![Condition::new("monitor", Operator::Equal, record.id.as_str())],
-        descending: true,
-        limit: Some(RUNS_SHOWN),
-        ..Query::default()
-    };
+    let query = Query::newest(Analysis::NAME, "monitor", record.id.as_str(), RUNS_SHOWN);
     let rows = reader.entries(&query).await?.0.into_iter().map(|entry| {
         let (window, outcome) = (entry.cell("window"), entry.cell("outcome"));
         vec![entry.envelope.id, window, outcome, entry.row.reason]

@@ -89,9 +89,7 @@ pub async fn delete<K: Kind>(global: &Global, name: String) -> Result<()> {
 
 /// All of a kind.
 pub async fn all<K: Kind>(global: &Global) -> Result<Vec<RecordOf<K>>> {
-    let query = Query { kinds: vec![K::NAME.into()], ..Query::default() };
-    let all = Reader::find(global).await?.query_all::<RecordOf<K>>(query).await?;
-    Ok(all.into_iter().map(|listed| listed.record).collect())
+    Ok(Reader::find(global).await?.records(K::NAME, Vec::new()).await?)
 }
 
 /// "failed 3 min ago".

@@ -7,11 +7,10 @@ pub mod user;
 use std::collections::BTreeMap;
 
 use api::protocol::command::Expected;
-use api::protocol::query::Query;
 use clap::Subcommand;
 use client::ClusterClient;
+use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::team::{Roles, RolesSpec};
-use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::json;
 
 use crate::args::Global;
@@ -53,15 +52,6 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
 /// A client that has chosen no project. The one in `--project` may not exist yet.
 async fn whole(global: &Global) -> Result<ClusterClient> {
     Ok(connect(global).await?.in_project(""))
-}
-
-/// The records of a kind that the caller may see, by their ids.
-async fn all<K: Kind>(client: &ClusterClient) -> Result<Vec<RecordOf<K>>> {
-    let query = Query { kinds: vec![K::NAME.to_owned()], ..Query::default() };
-    let listed = client.query_all::<RecordOf<K>>(query).await?;
-    let mut all = Vec::from_iter(listed.into_iter().map(|it| it.record));
-    all.sort_by(|one, other| one.id.cmp(&other.id));
-    Ok(all)
 }
 
 /// Deletes a record. `done`: the verb for that.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
 use api::tracking::{KIND_RUN, Log, LoggedPoint, Measured, Number};
 use coordinator_core::kinds::RecordOf;
@@ -139,12 +139,10 @@ impl ClusterClient {
             Some(namespace) => Condition::new(&field, Operator::Equal, namespace),
             None => Condition::new(&field, Operator::Contains, ""),
         };
-        let query =
-            Query { kinds: vec![KIND_RUN.into()], filter: vec![condition], ..Query::default() };
         let mut all = BTreeSet::new();
-        for run in self.query_all::<RecordOf<Outside>>(query).await? {
-            let Some(namespace) = run.record.tags.get(NAMESPACE_TAG) else { continue };
-            let curves = run.record.status.tracking.metrics.keys();
+        for run in self.records::<RecordOf<Outside>>(KIND_RUN, vec![condition]).await? {
+            let Some(namespace) = run.tags.get(NAMESPACE_TAG) else { continue };
+            let curves = run.status.tracking.metrics.keys();
             let metrics = curves.filter_map(|curve| metric_of(namespace, curve));
             all.extend(metrics.map(|metric| Metric { unit: None, ..metric }));
         }

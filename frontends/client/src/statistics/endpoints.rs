@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::histogram::Histogram;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::records::{KIND_ENDPOINT, KIND_REPLICAS, ReplicasRecord};
 use coordinator_core::kinds::alarm::Metric;
 use coordinator_core::kinds::endpoint::{Endpoint, EndpointStatus};
@@ -235,9 +235,7 @@ impl ClusterClient {
         let name = name.to_lowercase();
         let filter =
             vec![Condition::new("parent", Operator::Equal, format!("{KIND_ENDPOINT}/{name}"))];
-        let query = Query { kinds: vec![KIND_REPLICAS.into()], filter, ..Query::default() };
-        let mut workloads: Vec<_> =
-            self.query_all(query).await?.into_iter().map(|it| it.record).collect();
+        let mut workloads = self.records(KIND_REPLICAS, filter).await?;
         let status = self
             .record::<Endpoint>(&name)
             .await

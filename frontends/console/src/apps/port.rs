@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api::protocol::app::prefix;
 use api::{Name, now_ms};
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::{DOCTYPE, html};
@@ -29,21 +29,17 @@ pub fn apps_router(options: ConsoleOptions) -> Router {
     Router::new().fallback(answer).with_state(Arc::new(options))
 }
 
-async fn answer(
-    State(options): State<Arc<ConsoleOptions>>,
-    arrival: Arrival,
-    request: Request,
-) -> Response {
+async fn answer(arrival: Arrival, request: Request) -> Response {
     // WebSockets have an origin, too.
-    if let Some(mistake) = guard::refusal(&options.hosts, &request) {
+    if let Some(mistake) = guard::refusal(&arrival.options.hosts, &request) {
         return page(StatusCode::FORBIDDEN, &mistake);
     }
     let path = request.uri().path();
     if let Some(name) = path.strip_prefix("/open/").and_then(|name| name.parse::<Name>().ok()) {
-        return enter(&options, &arrival, name.as_str(), request.uri());
+        return enter(&arrival, name.as_str(), request.uri());
     }
     match app_of(path) {
-        Some(name) => pass(&options, &arrival, name.as_str(), request).await,
+        Some(name) => pass(&arrival, name.as_str(), request).await,
         None => stray(&request),
     }
 }
@@ -54,7 +50,8 @@ fn app_of(path: &str) -> Option<Name> {
 }
 
 /// Exchanges a link for a session.
-fn enter(options: &ConsoleOptions, arrival: &Arrival, name: &str, uri: &Uri) -> Response {
+fn enter(arrival: &Arrival, name: &str, uri: &Uri) -> Response {
+    let options = &*arrival.options;
     let query = Fields::parse(uri.query().unwrap_or_default().as_bytes());
     let ticket = query.get("ticket").unwrap_or_default();
     let Some(caller) = Ticket::AppLink(name).caller(&options.token, ticket, now_ms()) else {
@@ -71,12 +68,8 @@ fn enter(options: &ConsoleOptions, arrival: &Arrival, name: &str, uri: &Uri) -> 
     ([(header::SET_COOKIE, cookie)], Redirect::to(&to)).into_response()
 }
 
-async fn pass(
-    options: &ConsoleOptions,
-    arrival: &Arrival,
-    name: &str,
-    mut request: Request,
-) -> Response {
+async fn pass(arrival: &Arrival, name: &str, mut request: Request) -> Response {
+    let options = &*arrival.options;
     let Some(caller) = session::caller(options, Ticket::AppSession(name), request.headers()) else {
         let text = format!("You are not signed in to `{name}`. {HOW_TO_OPEN}");
         return refusal(&arrival.refuse(&text));

@@ -1,9 +1,6 @@
 //! What an endpoint captures, and what it has lost.
 
-use api::records::KIND_ENDPOINT;
-use client::ClientError;
 use coordinator_core::kinds::endpoint::EndpointRecord;
-use history::curves::{Detail, Selection};
 use maud::{Markup, html};
 
 use crate::page::Result;
@@ -17,18 +14,8 @@ pub(super) async fn section(visit: &Visit, endpoint: &EndpointRecord) -> Result<
         return Ok(html! {});
     }
     let minutes = super::minutes(visit);
-    let selection = Selection {
-        runs: vec![endpoint.id.clone()],
-        kind: Some(KIND_ENDPOINT.into()),
-        metrics: vec!["capture:*".into()],
-        times_ms: (Some(api::now_ms().saturating_sub(minutes * 60_000)), None),
-        detail: Detail::Everything,
-        ..Selection::default()
-    };
-    let run = match visit.client.metrics(&selection).await {
-        Err(ClientError::NotFound(_)) => Default::default(),
-        runs => runs?.pop().unwrap_or_default(),
-    };
+    let since_ms = api::now_ms().saturating_sub(minutes * 60_000);
+    let run = super::curves(visit, &endpoint.id, vec!["capture:*".into()], since_ms).await?;
     let [taken, written, lost] = ["taken", "written", "lost"].map(|name| {
         let curves =
             run.curves.iter().filter(|it| it.metric.strip_prefix("capture:") == Some(name));

@@ -1,11 +1,10 @@
 //! The models that an endpoint loads on demand, and how well its replicas keep them.
 
-use api::records::KIND_ENDPOINT;
 use api::shown;
-use client::{ClientError, Optional};
+use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
-use history::curves::{Curve, Detail, Selection};
+use history::curves::Curve;
 use maud::{Markup, html};
 
 use crate::page::Result;
@@ -43,18 +42,9 @@ pub(super) async fn section(visit: &Visit, endpoint: &str, places: &[String]) ->
     }
     let minutes = super::minutes(visit);
     let names = ["hits", "misses", "loads", "unloads", "wait", "waits", "loaded", "memory*"];
-    let selection = Selection {
-        runs: vec![endpoint.to_owned()],
-        kind: Some(KIND_ENDPOINT.into()),
-        metrics: names.map(|name| format!("models:{name}")).into(),
-        times_ms: (Some(api::now_ms().saturating_sub(minutes * 60_000)), None),
-        detail: Detail::Everything,
-        ..Selection::default()
-    };
-    let run = match visit.client.metrics(&selection).await {
-        Err(ClientError::NotFound(_)) => Default::default(),
-        runs => runs?.pop().unwrap_or_default(),
-    };
+    let since_ms = api::now_ms().saturating_sub(minutes * 60_000);
+    let metrics = names.map(|name| format!("models:{name}")).into();
+    let run = super::curves(visit, endpoint, metrics, since_ms).await?;
     let curves = &run.curves;
     let [hits, misses, loads, unloads, waits] = ["hits", "misses", "loads", "unloads", "waits"]
         .map(|name| values(curves, name).sum::<f64>() as u64);

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use super::id_token::Claims;
 use crate::session::Arrival;
-use crate::visit::{ConsoleOptions, all};
 
 /// The claims from which a new user gets its name, in this order.
 const NAMES: [&str; 3] = ["preferred_username", "email", "name"];
@@ -104,20 +103,19 @@ impl Person {
     }
 
     /// Creates or updates its user. A person without a role gets none.
-    pub(super) async fn enrol(
-        &self,
-        options: &ConsoleOptions,
-        arrival: &Arrival,
-    ) -> Result<RecordOf<User>, String> {
+    pub(super) async fn enrol(&self, arrival: &Arrival) -> Result<RecordOf<User>, String> {
         let actor = Caller { user: ACTOR.into(), proof: Proof::Token, ..arrival.unknown.clone() };
-        let client = options.client.as_caller(actor);
-        let listed = tokio::try_join!(all::<User>(&client), all::<Project>(&client));
+        let client = arrival.options.client.as_caller(actor);
+        let listed = tokio::try_join!(client.all::<User>(), client.all::<Project>());
         let (users, projects) = listed.map_err(|error| error.to_string())?;
         let known = users.iter().find(|user| user.spec.subject == self.subject);
         let exists =
             |name: &str| name == DEFAULT_PROJECT || projects.iter().any(|it| it.id == name);
-        let spec =
-            self.spec(&options.openid, known.map(|it| it.spec.clone()).unwrap_or_default(), exists);
+        let spec = self.spec(
+            &arrival.options.openid,
+            known.map(|it| it.spec.clone()).unwrap_or_default(),
+            exists,
+        );
         let has_role = spec.is_administrator || !spec.roles.is_empty();
         let (name, expected) = match known {
             Some(user) if user.spec == spec && has_role => return Ok(user.clone()),
@@ -129,12 +127,12 @@ impl Person {
                     self.free_name(|name| name == ACTOR || users.iter().any(|it| it.id == name));
                 (name.ok_or("no name is free")?, Expected::Absent)
             }
-            _ => return Err(self.no_role(&options.openid)),
+            _ => return Err(self.no_role(&arrival.options.openid)),
         };
         // Also when the last role is lost: that must reach the user's keys and other sessions.
         let user = client.apply::<User>(name, &spec, Default::default(), expected).await;
         let user = user.map_err(|error| error.to_string())?;
-        if has_role { Ok(user) } else { Err(self.no_role(&options.openid)) }
+        if has_role { Ok(user) } else { Err(self.no_role(&arrival.options.openid)) }
     }
 
     fn no_role(&self, section: &OpenIdSection) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::now_ms;
 use api::protocol::command::Expected;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::tracking::Log;
 use client::lineage::Direction;
 use coordinator_core::kinds::artifact::{Artifact, ArtifactSpec};
@@ -13,14 +13,14 @@ use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Map, Value, json};
 
-use super::documents::{COMPONENT, history, missing, object, optional};
+use super::documents::{COMPONENT, history, missing, optional};
 use super::reserved::TAG;
 use super::runs;
 use crate::context::{Api, Call, Caller};
 use crate::error::{ApiError, Result};
 use crate::lineage;
 use crate::resources::without_tags;
-use crate::values::{self, cut, name_of, seconds, text};
+use crate::values::{self, cut, name_of, present, seconds, text};
 
 /// With the id of an artifact, the detail of a run that describes their association, as JSON text for the index.
 const LINK: &str = "sagemaker.association.";
@@ -61,7 +61,7 @@ pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
 
 fn document(caller: &Caller, artifact: RecordOf<Artifact>) -> Map<String, Value> {
     let mut members = history(&artifact.owner, artifact.created_ms, artifact.created_ms);
-    members.extend(object(artifact.spec.request));
+    members.extend(present(artifact.spec.request));
     members.insert("ArtifactArn".into(), caller.arn(Artifact::NAME, &artifact.id).into());
     members
 }
@@ -72,11 +72,9 @@ pub(crate) async fn created(
     caller: &Caller,
     address: Option<&str>,
 ) -> Result<Vec<Map<String, Value>>> {
-    let filter =
-        address.map(|it| Condition::new("title", Operator::Equal, it)).into_iter().collect();
-    let query = Query { kinds: vec![Artifact::NAME.into()], filter, ..Query::default() };
-    let all = api.client.query_all(query).await?;
-    Ok(all.into_iter().map(|listed| document(caller, listed.record)).collect())
+    let filter = address.map(|it| Condition::new("title", Operator::Equal, it));
+    let all = api.client.records(Artifact::NAME, Vec::from_iter(filter)).await?;
+    Ok(all.into_iter().map(|it| document(caller, it)).collect())
 }
 
 fn id_in(arn: &str) -> Option<&str> {
@@ -171,7 +169,7 @@ async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
                 true => ("Source", "Destination"),
                 false => ("Destination", "Source"),
             };
-            summaries.push(Value::from(object(json!({
+            summaries.push(Value::from(present(json!({
                 format!("{own}Arn"): caller.arn(COMPONENT, &name),
                 format!("{own}Name"): name,
                 format!("{other}Arn"): caller.arn(Artifact::NAME, id),

@@ -9,13 +9,13 @@ use history::artifacts::Artifacts;
 use serde_json::{Map, Value, json};
 
 use super::catalog::{Catalog, usable};
-use super::documents::{COMPONENT, history, object};
+use super::documents::{COMPONENT, history};
 use super::reserved::{CHANGED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
 use super::runs::{job_kind, name, request};
 use super::trials;
 use crate::context::{Api, Caller};
 use crate::error::{ApiError, Result};
-use crate::values::{name_of, number, seconds, text};
+use crate::values::{name_of, number, present, seconds, text};
 use crate::{jobs, training};
 
 /// As many outputs as AWS allows.
@@ -47,8 +47,8 @@ pub(crate) fn document(api: &Api, caller: &Caller, catalog: &Catalog, run: &Run)
         let given = details.get(&format!("{PARAMETER}{name}")).cloned();
         (name.clone(), given.unwrap_or_else(|| parameter(text)))
     };
-    let last = |(name, last): (&String, &f64)| object(json!({ "MetricName": name, "Last": last }));
-    members.extend(object(json!({
+    let last = |(name, last): (&String, &f64)| present(json!({ "MetricName": name, "Last": last }));
+    members.extend(present(json!({
         "TrialComponentName": name,
         "TrialComponentArn": caller.arn(COMPONENT, &name),
         "DisplayName": usable(title, &name),
@@ -69,8 +69,8 @@ pub(crate) fn document(api: &Api, caller: &Caller, catalog: &Catalog, run: &Run)
             "Message": message.map(|it| format!("{it:.0$}", jobs::REASON_CHARS_MAX).replace('\n', " ")),
         });
         let started = run.workload.as_ref().map_or(Some(run.created_ms), |(_, it)| it.started_ms);
-        members.extend(object(json!({
-            "Status": object(status),
+        members.extend(present(json!({
+            "Status": present(status),
             "StartTime": started.map(seconds),
             "EndTime": run.ended_ms.map(seconds),
         })));
@@ -144,7 +144,7 @@ fn add_artifacts(run: &Run, document: &mut Value) {
         for (key, address) in &run.tags {
             let Some(name) = key.strip_prefix(prefix) else { continue };
             let artifact = json!({ "Value": address, "MediaType": run.tracking.details.get(key) });
-            document[member][name] = object(artifact).into();
+            document[member][name] = present(artifact).into();
         }
     }
 }

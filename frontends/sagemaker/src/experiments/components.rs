@@ -11,7 +11,7 @@ use super::catalog::Catalog;
 use super::documents::{COMPONENT, TRIAL, optional, taken};
 use super::reserved::{CHANGED, DELETED, INPUT, KEPT, MESSAGE, NAME, OUTPUT, PARAMETER};
 use super::{component, runs, trials};
-use crate::context::{Api, Call, Caller};
+use crate::context::{Api, Call};
 use crate::error::{ApiError, Result};
 use crate::jobs;
 use crate::search::{self, Resource};
@@ -24,7 +24,7 @@ pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     let name = text(request, "TrialComponentName");
     let run = match operation {
-        "ListTrialComponents" => return list(api, caller, catalog, request).await,
+        "ListTrialComponents" => return list(call, catalog).await,
         "CreateTrialComponent" => create(api, name, request).await?,
         _ => runs::find(api, runs::name_in(name).as_deref().unwrap_or(name)).await?,
     };
@@ -93,7 +93,8 @@ async fn delete(api: &Api, catalog: &Catalog, name: &str, run: Run) -> Result<()
     Ok(api.client.log(log).await.map(drop)?)
 }
 
-async fn list(api: &Api, caller: &Caller, catalog: &Catalog, request: &Value) -> Result<Value> {
+async fn list(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
+    let Call { api, caller, request, .. } = call;
     let mut filters = Vec::new();
     if let Some(name) = request["ExperimentName"].as_str() {
         filters.push(json!({ "Name": "Parents.ExperimentName", "Value": catalog.named(name)?.0 }));
@@ -108,7 +109,7 @@ async fn list(api: &Api, caller: &Caller, catalog: &Catalog, request: &Value) ->
         }
         filters.push(json!({ "Name": "Source.SourceArn", "Value": arn }));
     }
-    search::list(api, caller, catalog, Resource::Component, request, filters).await
+    search::list(call, catalog, Resource::Component, filters).await
 }
 
 /// What a request changes. The SDK sends back all that it was `shown`, which must not become a part of the record.

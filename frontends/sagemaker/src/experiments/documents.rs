@@ -9,7 +9,7 @@ use super::catalog::usable;
 use super::reserved::DESCRIPTION;
 use crate::context::Caller;
 use crate::error::{ApiError, Result};
-use crate::values::seconds;
+use crate::values::{present, seconds};
 
 /// What the three are called in names of resources.
 pub(crate) const EXPERIMENT: &str = "experiment";
@@ -25,7 +25,7 @@ pub(crate) const DISPLAY_NAME: &str = "sagemaker.display-name";
 pub(crate) fn document(caller: &Caller, name: &str, experiment: &Experiment) -> Value {
     let shown = experiment.details.get(DISPLAY_NAME).cloned();
     let mut members = history(&experiment.user, experiment.created_ms, experiment.updated_ms);
-    members.extend(object(json!({
+    members.extend(present(json!({
         "ExperimentName": name,
         "ExperimentArn": caller.arn(EXPERIMENT, name),
         "DisplayName": shown.unwrap_or_else(|| usable(&experiment.title, name).into()),
@@ -37,18 +37,11 @@ pub(crate) fn document(caller: &Caller, name: &str, experiment: &Experiment) -> 
 
 /// Who has created something, and when it was changed.
 pub(crate) fn history(user: &str, created_ms: u64, changed_ms: u64) -> Map<String, Value> {
-    object(json!({
+    present(json!({
         "CreationTime": seconds(created_ms),
         "CreatedBy": { "UserProfileName": user },
         "LastModifiedTime": seconds(changed_ms.max(created_ms)),
     }))
-}
-
-/// The members of a structure that have a value.
-pub(crate) fn object(structure: Value) -> Map<String, Value> {
-    let Value::Object(mut members) = structure else { return Map::new() };
-    members.retain(|_, value| !value.is_null());
-    members
 }
 
 /// What messages call the kind in a resource name.

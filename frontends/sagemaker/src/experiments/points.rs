@@ -8,11 +8,11 @@ use history::curves::{Detail, Part, Selection};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::documents::{object, optional};
+use super::documents::optional;
 use super::runs;
 use crate::context::Api;
 use crate::error::{ApiError, Result};
-use crate::values::{seconds, text, time};
+use crate::values::{present, seconds, text, time};
 
 /// AWS takes 10.
 const POINTS_MAX: usize = 1_000;
@@ -228,7 +228,7 @@ pub(super) async fn add_summaries(
             else {
                 continue;
             };
-            metric.extend(object(json!({
+            metric.extend(present(json!({
                 "SourceArn": source,
                 "TimeStamp": seconds(summary.time_ms),
                 "Count": summary.count,

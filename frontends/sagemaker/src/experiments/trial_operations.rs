@@ -11,7 +11,7 @@ use super::catalog::Catalog;
 use super::documents::TRIAL;
 use super::runs;
 use super::trials::{create, document, find, find_even_empty, is_stored, members, parents, title};
-use crate::context::{Api, Call, Caller};
+use crate::context::Call;
 use crate::error::{ApiError, Result};
 use crate::search::{self, Resource};
 use crate::values::text;
@@ -20,7 +20,7 @@ pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     let name = text(request, "TrialName");
     let trial = match operation {
-        "ListTrials" => return list(api, caller, catalog, request).await,
+        "ListTrials" => return list(call, catalog).await,
         "DescribeTrial" => return Ok(document(caller, catalog, &find(api, catalog, name).await?)),
         "CreateTrial" => {
             create(api, &catalog.named(text(request, "ExperimentName"))?.1.id, request).await?
@@ -50,12 +50,8 @@ pub(super) async fn answer(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
     Ok(json!({ "TrialArn": caller.arn(TRIAL, title(&trial)) }))
 }
 
-pub(super) async fn list(
-    api: &Api,
-    caller: &Caller,
-    catalog: &Catalog,
-    request: &Value,
-) -> Result<Value> {
+pub(super) async fn list(call: Call<'_>, catalog: &Catalog) -> Result<Value> {
+    let Call { api, request, .. } = call;
     let mut filters = Vec::new();
     if let Some(name) = request["ExperimentName"].as_str() {
         filters.push(json!({ "Name": "ExperimentName", "Value": catalog.named(name)?.0 }));
@@ -65,5 +61,5 @@ pub(super) async fn list(
         let names: Vec<String> = parents.into_iter().map(|(_, trial)| trial).collect();
         filters.push(json!({ "Name": "TrialName", "Operator": "In", "Value": names.join(",") }));
     }
-    search::list(api, caller, catalog, Resource::Trial, request, filters).await
+    search::list(call, catalog, Resource::Trial, filters).await
 }

@@ -16,12 +16,12 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
 use super::catalog::{Catalog, default_group};
-use super::documents::{EXPERIMENT, TRIAL, history, missing, object, optional, taken};
+use super::documents::{EXPERIMENT, TRIAL, history, missing, optional, taken};
 use super::runs;
 use crate::context::{Api, Caller};
 use crate::error::{ApiError, Result};
 use crate::resources::without_tags;
-use crate::values::{self, id_of, text};
+use crate::values::{self, id_of, present, text};
 
 /// With the id of an experiment, the detail that has the names of a run's trials in it, as `,a,b,`.
 const TRIALS: &str = "sagemaker.trials.";
@@ -85,9 +85,8 @@ pub(crate) async fn all(
     experiment: Option<&str>,
 ) -> Result<Vec<TrialRecord>> {
     let filter = experiment.map(|id| Condition::new("experiment", Operator::Equal, id));
-    let (kinds, filter) = (vec![Trial::NAME.to_owned()], filter.into_iter().collect());
-    let stored = api.client.query_all::<TrialRecord>(Query { kinds, filter, ..Query::default() });
-    let stored = stored.await?.into_iter().map(|found| (found.record.id.clone(), found.record));
+    let stored = api.client.records::<TrialRecord>(Trial::NAME, Vec::from_iter(filter)).await?;
+    let stored = stored.into_iter().map(|it| (it.id.clone(), it));
     let mut all: BTreeMap<String, TrialRecord> = stored.collect();
     for (name, _) in catalog.all().filter(|(_, one)| experiment.is_none_or(|id| id == one.id)) {
         let group = default_group(name);
@@ -107,7 +106,7 @@ pub(crate) fn document(caller: &Caller, catalog: &Catalog, trial: &TrialRecord) 
     // The SDK expects the spelling that it has sent.
     let sent = request["ExperimentName"].as_str().filter(|it| it.eq_ignore_ascii_case(experiment));
     let mut members = history(&trial.owner, trial.created_ms, trial.status);
-    members.extend(object(json!({
+    members.extend(present(json!({
         "TrialName": name,
         "TrialArn": caller.arn(TRIAL, name),
         "DisplayName": request["DisplayName"].as_str().unwrap_or(name),

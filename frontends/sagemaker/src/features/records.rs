@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{find, items, name_in, ttl};
 use crate::context::Api;
 use crate::error::{ApiError, Result};
-use crate::values::text;
+use crate::values::{text, texts};
 
 /// Records of one `BatchGetRecord`, and of one `BatchWriteRecord`, as in SageMaker.
 const READS_MAX: usize = 100;
@@ -168,10 +168,6 @@ async fn read(
     let group = find(api, group).await?;
     let all = api.client.read_features(title(&group), ids, names).await?;
     Ok(all.iter().map(|found| Some(record(&group, found.as_ref()?, with_expiry))).collect())
-}
-
-fn texts(list: &Value) -> Vec<String> {
-    items(list).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn check_count(what: &str, count: usize, max: usize) -> Result<()> {

@@ -14,7 +14,7 @@ use super::{items, metric_of, shown, statistic};
 use crate::context::{ACCOUNT, Api, Call, Caller};
 use crate::error::{ApiError, Result};
 use crate::sizes;
-use crate::values::{self, refuse, seconds, text};
+use crate::values::{self, refuse, seconds, text, texts};
 
 const COMPARISONS: [(&str, Comparison); 4] = [
     ("GreaterThanThreshold", Comparison::Above),
@@ -95,10 +95,6 @@ pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
         }
     }
     Ok(json!({}))
-}
-
-fn texts(list: &Value) -> Vec<String> {
-    items(list).iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn missing(name: &str) -> ApiError {

@@ -1,6 +1,5 @@
 //! The alerts of monitoring schedules. Each schedule has one, which is its alarm.
 
-use api::protocol::query::Query;
 use client::ClientError;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::alarm::{Alarm, State};
@@ -52,10 +51,7 @@ pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
 async fn history(api: &Api, request: &Value) -> Result<Value> {
     let schedules = match request[NAME].as_str() {
         Some(name) => vec![find(api, name).await?],
-        None => {
-            let query = Query { kinds: vec![Monitor::NAME.into()], ..Query::default() };
-            api.client.query_all(query).await?.into_iter().map(|it| it.record).collect()
-        }
+        None => api.client.records(Monitor::NAME, Vec::new()).await?,
     };
     let mut all = Vec::new();
     for schedule in &schedules {

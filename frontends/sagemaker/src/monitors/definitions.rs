@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::request::Job;
 use super::{in_use, is_wanted, not_found, present, type_of};
-use crate::context::{Api, Caller};
+use crate::context::{Api, Call};
 use crate::error::Result;
 use crate::resources::without_tags;
 use crate::values::{self, Listing, name_of, seconds, text};
@@ -19,12 +19,8 @@ const NOUN: &str = "Monitoring Job Definition";
 
 type Definition = RecordOf<MonitorDefinition>;
 
-pub(super) async fn answer(
-    api: &Api,
-    caller: &Caller,
-    (operation, subject): (&str, Subject),
-    request: &Value,
-) -> Result<Value> {
+pub(super) async fn answer(call: Call<'_>, subject: Subject) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let (name, (_, kind)) = (text(request, NAME), type_of(subject));
     if operation.starts_with("Create") {
         Job::of_definition(subject, request).check()?;

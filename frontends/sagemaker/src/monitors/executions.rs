@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
 use coordinator_core::kinds::analysis::{Analysis, Outcome};
 use coordinator_core::kinds::monitor::Monitor;
@@ -64,12 +64,8 @@ pub(super) async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<
             (vec![found], filter)
         }
         None => {
-            let query = Query { kinds: vec![Monitor::NAME.into()], ..Query::default() };
-            let all = api.client.query_all::<Schedule>(query).await?.into_iter();
-            (
-                all.map(|it| it.record).collect(),
-                Condition::new("monitor", Operator::NotEqual, Value::Null),
-            )
+            let all = api.client.records::<Schedule>(Monitor::NAME, Vec::new()).await?;
+            (all, Condition::new("monitor", Operator::NotEqual, Value::Null))
         }
     };
     let schedules: BTreeMap<_, _> = schedules.iter().map(|it| (&it.name, it)).collect();

@@ -15,7 +15,7 @@ use super::{for_listing, keep, kept, missing, parallel, parallelism, present, st
 use crate::context::{Api, Asks, Call, Caller, HOLD};
 use crate::error::{ApiError, Result};
 use crate::experiments::documents::history;
-use crate::jobs::REASON_CHARS_MAX;
+use crate::jobs;
 use crate::values::{self, Listing, id_of, name_of, seconds, text};
 
 pub(super) type Run = RecordOf<PipelineRun>;
@@ -26,7 +26,8 @@ const LABELS: [&str; 2] = ["PipelineExecutionDisplayName", "PipelineExecutionDes
 /// The length of the ids of executions, as on AWS.
 const ID_CHARS: usize = 12;
 
-pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(super) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let run = match operation {
         "ListPipelineExecutions" => return list(api, caller, request).await,
         "StartPipelineExecution" => create(api, caller, request).await?,
@@ -41,7 +42,7 @@ pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
     match operation {
         "DescribePipelineExecution" => return describe(api, caller, run, &copy).await,
         "ListPipelineExecutionSteps" => {
-            return steps::list(api, caller, request, &run, &copy).await;
+            return steps::list(call, &run, &copy).await;
         }
         "DescribePipelineDefinitionForExecution" => {
             let (text, time) = (super::original(&copy), seconds(run.created_ms));
@@ -174,11 +175,6 @@ pub(super) fn status(run: &Run) -> &'static str {
     }
 }
 
-/// As much of a reason as an answer can have.
-pub(super) fn shortened(reason: &str) -> String {
-    reason.chars().take(REASON_CHARS_MAX).collect()
-}
-
 /// `reason`: the name of the member that says why it has failed.
 fn summary(caller: &Caller, pipeline: &str, run: &Run, reason: &str) -> Map<String, Value> {
     let kept = kept(run.spec.request.as_ref());
@@ -188,7 +184,7 @@ fn summary(caller: &Caller, pipeline: &str, run: &Run, reason: &str) -> Map<Stri
         "PipelineExecutionStatus": status(run),
         LABELS[0]: kept[LABELS[0]].as_str().unwrap_or(&name),
         LABELS[1]: kept[LABELS[1]],
-        reason: (run.status.phase == Phase::Failed).then(|| shortened(&run.status.reason)),
+        reason: (run.status.phase == Phase::Failed).then(|| jobs::failure(&run.status.reason)),
     }))
 }
 

@@ -9,7 +9,7 @@ use coordinator_core::kinds::analysis::Analysis;
 use coordinator_core::kinds::pipeline::{Describe, FILES, Root, Step, StepAction, references};
 use serde_json::{Value, json};
 
-use crate::context::{Api, ApiOptions, Caller};
+use crate::context::{Api, ApiOptions, Call, Caller};
 use crate::error::Result;
 use crate::experiments::trials::Assignment;
 use crate::model::{self, Form};
@@ -60,13 +60,14 @@ async fn describe(api: &Api, caller: &Caller, noun: &str, record: &Reference) ->
         return crate::registry::describe(api, caller, id).await;
     }
     let mut request = json!({ format!("{noun}Name"): name_of(api, record).await? });
-    let mut reply = operations::answer(api, caller, &format!("Describe{noun}"), &request).await?;
+    let operation = format!("Describe{noun}");
+    let mut reply = operations::answer(Call::new(api, caller, &operation, &request)).await?;
     if noun == TUNING {
         let objective = &reply["BestTrainingJob"]["FinalHyperParameterTuningJobObjectiveMetric"];
         let order = if objective["Type"] == "Minimize" { "Ascending" } else { "Descending" };
         request["SortBy"] = "FinalObjectiveMetricValue".into();
         (request["SortOrder"], request["MaxResults"]) = (order.into(), TRIALS_MAX.into());
-        let mut best = operations::answer(api, caller, LIST_TRIALS, &request).await?;
+        let mut best = operations::answer(Call::new(api, caller, LIST_TRIALS, &request)).await?;
         reply["TrainingJobSummaries"] = best["TrainingJobSummaries"].take();
     }
     if matches!(noun, "TrainingJob" | "ProcessingJob") {

@@ -10,10 +10,11 @@ use coordinator_core::kinds::pipeline::{
 };
 use serde_json::{Value, json};
 
-use super::executions::{self, Run, refusal, shortened};
+use super::executions::{self, Run, refusal};
 use super::{kept, present, properties, title};
-use crate::context::{Api, Caller};
+use crate::context::{Api, Call, Caller};
 use crate::error::{ApiError, Result};
+use crate::jobs;
 use crate::monitors::checks;
 use crate::values::{self, name_of, seconds, text};
 
@@ -58,13 +59,8 @@ pub(super) async fn answer(api: &Api, request: &Value, failure: Option<&str>) ->
 }
 
 /// The steps that have begun, the latest first.
-pub(super) async fn list(
-    api: &Api,
-    caller: &Caller,
-    request: &Value,
-    run: &Run,
-    copy: &PipelineSpec,
-) -> Result<Value> {
+pub(super) async fn list(call: Call<'_>, run: &Run, copy: &PipelineSpec) -> Result<Value> {
+    let Call { api, caller, request, .. } = call;
     let (pipeline, steps) = (title(copy, run.spec.pipeline.as_str()), &copy.definition.steps);
     let known: BTreeMap<&str, _> =
         steps.iter().zip(0..).map(|(step, number)| (step.name.as_str(), (step, number))).collect();
@@ -100,7 +96,7 @@ pub(super) async fn list(
             "StartTime": seconds(started_ms),
             "EndTime": status.ended_ms.map(seconds),
             "AttemptCount": status.attempts,
-            "FailureReason": (status.state == StepState::Failed).then(|| shortened(&status.reason)),
+            "FailureReason": (status.state == StepState::Failed).then(|| jobs::failure(&status.reason)),
             "CacheHitResult": source(StepState::Cached),
             "SelectiveExecutionResult": source(StepState::Reused),
             "Metadata": metadata(caller, copy, step, status),

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use api::protocol::events::JobEvent;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator};
 use api::records::{JobRecord, JobStatus, Phase};
 use api::{ExitClass, Generation, Name};
 use client::{ClusterClient, EventStream};
@@ -29,9 +29,7 @@ pub async fn choose(client: &ClusterClient, name: Option<&str>) -> Result<JobRec
         return Ok(job);
     }
     let filter = vec![Condition::new("ended", Operator::Equal, serde_json::Value::Null)];
-    let query = Query { kinds: vec![api::records::KIND_JOB.into()], filter, ..Query::default() };
-    let mut going: Vec<JobRecord> =
-        client.query_all(query).await?.into_iter().map(|job| job.record).collect();
+    let mut going: Vec<JobRecord> = client.records(api::records::KIND_JOB, filter).await?;
     match (going.pop(), going.as_slice()) {
         (Some(job), []) => Ok(job),
         (None, _) => Err(CliError::new(ExitClass::NotFound, "no job is running")

@@ -12,7 +12,7 @@ use coordinator_core::kinds::endpoint::Endpoint;
 use coordinator_core::kinds::team::{Key, KeySpec};
 use serde_json::{Value, json};
 
-use super::{all, or_dash, remove, whole};
+use super::{or_dash, remove, whole};
 use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::output;
@@ -82,7 +82,7 @@ pub async fn execute(global: &Global, command: KeyCommand) -> Result<()> {
             remove::<Key>(global, &client, id, "revoked").await
         }
         KeyCommand::List => {
-            let keys = all::<Key>(&client).await?;
+            let keys = client.all::<Key>().await?;
             let row = |key: &RecordOf<Key>| {
                 let KeySpec { user, expires_ms, endpoint, rate, .. } = key.spec.clone();
                 let endpoint = endpoint.map(|name| format!("only endpoint {name}"));

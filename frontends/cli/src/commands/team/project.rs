@@ -12,7 +12,7 @@ use coordinator_core::kinds::team::{self, Bucket, Project, ProjectSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::{all, or_dash, remove, whole};
+use super::{or_dash, remove, whole};
 use crate::args::{BudgetFlags, CleanupFlags, Global, QuotaFlags};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -134,10 +134,10 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
         }
     };
     args.take_buckets(&client).await?;
-    let document = document(&project.id, &project.spec, &all::<Bucket>(&client).await?);
+    let document = document(&project.id, &project.spec, &client.all::<Bucket>().await?);
     output::result(global, &document, &format!("{done} project `{}`", project.id));
     if args.quota.guarantee() && !global.json {
-        warn_of_unlimited(all::<Project>(&client).await?);
+        warn_of_unlimited(client.all::<Project>().await?);
     }
     Ok(())
 }
@@ -160,7 +160,7 @@ fn warn_of_unlimited(projects: Vec<RecordOf<Project>>) {
 }
 
 async fn list(global: &Global, client: &ClusterClient) -> Result<()> {
-    let (buckets, found) = (all::<Bucket>(client).await?, all::<Project>(client).await?);
+    let (buckets, found) = (client.all::<Bucket>().await?, client.all::<Project>().await?);
     let mut projects = BTreeMap::from_iter(found.into_iter().map(|it| (it.id, it.spec)));
     if client.whoami().await?.has(api::caller::Role::Viewer, DEFAULT_PROJECT) {
         projects.entry(DEFAULT_PROJECT.to_owned()).or_default();

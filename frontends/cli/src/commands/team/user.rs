@@ -10,7 +10,7 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::team::{User, UserSpec};
 use serde_json::{Value, json};
 
-use super::{all, or_dash, remove, whole};
+use super::{or_dash, remove, whole};
 use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::output;
@@ -105,7 +105,7 @@ pub async fn execute(global: &Global, command: UserCommand) -> Result<()> {
             return remove::<User>(global, &client, &name, "removed").await;
         }
         UserCommand::List => {
-            let users = all::<User>(&client).await?;
+            let users = client.all::<User>().await?;
             let row = |user: &RecordOf<User>| {
                 vec![user.id.clone(), user.spec.summary(), or_dash(user.spec.title.clone())]
             };
