@@ -154,10 +154,9 @@ impl ClusterConfig {
             return fail(format!("worker.labels: {error}"));
         }
         let mistake = worker.notices.mistake().or_else(|| worker.price_mistake());
-        if let Some(mistake) = mistake.or_else(|| self.http.mistake()) {
-            return fail(mistake);
-        }
-        if let Some(mistake) = self.openid.mistake() {
+        if let Some(mistake) =
+            mistake.or_else(|| self.http.mistake()).or_else(|| self.openid.mistake())
+        {
             return fail(mistake);
         }
         self.check_data_plane()

@@ -7,41 +7,30 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum ExitClass {
     /// Without an error.
-    Success,
+    Success = 0,
     /// Another error, such as a full disk or a bug.
-    Internal,
+    Internal = 1,
     /// The command line, a file or a value is not valid. Nothing was changed.
-    Usage,
+    Usage = 2,
     /// The job, model, worker or checkpoint does not exist.
-    NotFound,
+    NotFound = 3,
     /// The name is in use, or the present state does not allow the command.
-    Conflict,
+    Conflict = 4,
     /// No coordinator or no object store answered.
-    Unavailable,
+    Unavailable = 5,
     /// The credentials, the certificate or the cluster token were refused.
-    Denied,
+    Denied = 6,
     /// The job ran and failed.
-    JobFailed,
+    JobFailed = 7,
     /// The job was stopped before its end.
-    JobStopped,
+    JobStopped = 8,
     /// Stored data is damaged.
-    Corrupt,
+    Corrupt = 9,
 }
 
 impl ExitClass {
     /// The process's exit code.
     pub fn code(self) -> u8 {
-        match self {
-            Self::Success => 0,
-            Self::Internal => 1,
-            Self::Usage => 2,
-            Self::NotFound => 3,
-            Self::Conflict => 4,
-            Self::Unavailable => 5,
-            Self::Denied => 6,
-            Self::JobFailed => 7,
-            Self::JobStopped => 8,
-            Self::Corrupt => 9,
-        }
+        self as u8
     }
 }

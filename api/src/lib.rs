@@ -39,8 +39,8 @@ pub mod pb {
 
 pub use address::Address;
 pub use api_job::{
-    data_report, displayed_as_written, document, ids, job, picture, queue, resources, retired,
-    rules, schema, shown, space, units, written_as_text,
+    data_report, displayed_as_written, document, ids, is_default, job, picture, queue, resources,
+    retired, rules, schema, shown, space, units, written_as_text,
 };
 pub use exit::ExitClass;
 pub use hex::hex;

@@ -203,7 +203,7 @@ pub struct JobStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preempted: Option<String>,
     /// How often it was preempted.
-    #[serde(skip_serializing_if = "envelope::is_default")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub preemptions: u32,
     /// Digests of the queued workloads that it has started ahead of, which may be of other projects. It gives way to them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

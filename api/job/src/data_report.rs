@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use crate::units::count;
 use serde::{Deserialize, Serialize};
 
 /// Largest number of classes in a report.
@@ -89,10 +90,6 @@ impl fmt::Display for LeftOut {
 /// Several lines, without a line end after the last.
 impl fmt::Display for ChannelReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let files = match self.files {
-            1 => "1 file".to_owned(),
-            files => format!("{files} files"),
-        };
         write!(f, "{}: ", self.channel)?;
         match (&self.shape, self.tokens) {
             (Some(shape), _) => {
@@ -106,7 +103,7 @@ impl fmt::Display for ChannelReport {
         } else if self.shape.is_none() && self.samples > 0 {
             write!(f, " in {} samples", self.samples)?;
         }
-        write!(f, ", from {files}")?;
+        write!(f, ", from {}", count(self.files, "file"))?;
         if !self.class_samples.is_empty() {
             let shown = self.class_samples.iter().take(CLASSES_SHOWN);
             // A label may hold a terminal's escape sequences.

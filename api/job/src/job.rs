@@ -180,12 +180,6 @@ pub enum Precision {
     Bf16,
 }
 
-impl Precision {
-    fn is_full(&self) -> bool {
-        *self == Self::F32
-    }
-}
-
 /// What a job runs on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -193,7 +187,7 @@ pub struct Resources {
     /// The device that ranks compute on.
     pub device: DeviceKind,
     /// To what the factors of matrix products are rounded. Some processors multiply `bf16` in half the time.
-    #[serde(skip_serializing_if = "Precision::is_full")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub precision: Precision,
     /// Number of ranks, or `{ min, max }` for a job that can run on different numbers of ranks.
     pub ranks: Ranks,

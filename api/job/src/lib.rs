@@ -32,3 +32,8 @@ pub use job::JobSpec;
 pub const STREAMS_MAX: u32 = 8;
 /// Longest line on a rank's control socket and largest session frame, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// For `skip_serializing_if`.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

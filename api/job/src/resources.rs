@@ -39,12 +39,8 @@ pub struct Gpu {
     #[serde(default)]
     pub kind: String,
     /// Its memory; 0: not known.
-    #[serde(default = "unknown")]
+    #[serde(default)]
     pub memory: ByteSize,
-}
-
-const fn unknown() -> ByteSize {
-    ByteSize(0)
 }
 
 /// `worker.gpus` in cluster.toml.
@@ -92,7 +88,7 @@ impl GpuList {
     pub fn gpus(&self) -> Vec<Gpu> {
         match self {
             Self::Count(count) => {
-                (0..*count).map(|id| Gpu { id, kind: String::new(), memory: unknown() }).collect()
+                (0..*count).map(|id| Gpu { id, kind: String::new(), memory: ByteSize(0) }).collect()
             }
             Self::Kinds(kinds) => (0..)
                 .zip(kinds)

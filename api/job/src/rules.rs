@@ -5,7 +5,6 @@ mod marks;
 mod verdict;
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -70,11 +69,7 @@ impl Check {
     }
 }
 
-impl fmt::Display for Check {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.entry().1)
-    }
-}
+crate::displayed_as_written!(Check);
 
 /// A rule. The defaults of its settings depend on its check.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -40,7 +40,7 @@ pub struct Query {
     /// Refuses the name of a metric or hyperparameter that no record has. It is for names that a user has typed.
     pub checks_names: bool,
     /// What the answer has.
-    #[serde(skip_serializing_if = "Wanted::is_records")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub wanted: Wanted,
 }
 
@@ -64,12 +64,6 @@ pub enum Wanted {
     Cells(Vec<String>),
     /// No page, but the sorted names of the fields of its records. Without a limit: of all records of the kinds.
     Names,
-}
-
-impl Wanted {
-    fn is_records(&self) -> bool {
-        *self == Self::Records
-    }
 }
 
 /// A condition for a field, such as `state`, `tags.team` or `metrics.validation:loss`.

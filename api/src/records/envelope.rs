@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::ids::Name;
+use crate::is_default;
 
 /// The project of records that name none, such as those of earlier releases.
 pub const DEFAULT_PROJECT: &str = "default";
@@ -72,10 +73,6 @@ pub type AnyRecord = Record<Value, Value>;
 
 fn first_format() -> u32 {
     1
-}
-
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 impl<Spec, Status, Id> Record<Spec, Status, Id> {

@@ -124,7 +124,7 @@ impl Leadership {
         self.inputs.send(input).await.map_err(|_| leadership_lost())
     }
 
-    /// Gives the leader the result of an effect, unless its term has ended.
+    /// Gives the leader the result of an effect. If the term has ended, the next leader does it again.
     pub(crate) async fn tell(&self, input: Input) {
         let _ = self.inputs.send(LeaderInput::Core(input)).await;
     }

@@ -609,9 +609,8 @@ impl Term {
             if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
                 text = format!("{text}; its {innermost}");
             }
-            let answer = LeaderInput::Core(Input::Diagnosed { job, generation, suspect, text });
             // If the term has ended, the next leader compares them again.
-            let _ = leadership.inputs.send(answer).await;
+            leadership.tell(Input::Diagnosed { job, generation, suspect, text }).await;
         });
     }
 

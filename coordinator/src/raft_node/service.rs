@@ -202,9 +202,9 @@ impl Raft for RaftService {
         let stopped = || Status::unavailable("this coordinator has stopped");
         loop {
             let frame = tokio::select! {
-                            frame = frames.message() => frame?,
-                            // Open streams would delay the end of the server.
-                            _ = self.shared.stopped() => return Err(stopped()),
+                frame = frames.message() => frame?,
+                // Open streams would delay the end of the server.
+                _ = self.shared.stopped() => return Err(stopped()),
             };
             let Some(frame) = frame else { return Ok(Response::new(RaftAck {})) };
             self.check_envelope(&frame, identity, &sender)?;

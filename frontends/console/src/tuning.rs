@@ -104,7 +104,7 @@ fn figures(search: &RecordOf<Tuning>) -> Markup {
             @if let Some((id, best)) = &status.best_of_parents {
                 (parts::figure("Best of the warm start", html! { a href=(path_of(Tuning::NAME, id)) { (value(best)) } }, &best.name))
             }
-            (parts::figure("Time", parts::span(took), &format!("{}, seed {}", spec.strategy.name(), status.seed)))
+            (parts::figure("Time", parts::span(took), &format!("{}, seed {}", spec.strategy, status.seed)))
         }
     }
 }

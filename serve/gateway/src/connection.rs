@@ -25,7 +25,7 @@ use rustls::ServerConfig;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
@@ -131,7 +131,7 @@ pub async fn serve(
             () = finish.cancelled(), if drained_by.is_none() => {
                 drained_by = Some(Instant::now() + limits.drain_timeout);
             }
-            () = until(drained_by) => {
+            () = sleep_until(drained_by.unwrap_or_else(Instant::now)), if drained_by.is_some() => {
                 tracing::warn!(
                     connections = connections.len(),
                     "stopped although requests were still running: the drain time is over"
@@ -139,13 +139,6 @@ pub async fn serve(
                 return;
             }
         }
-    }
-}
-
-async fn until(instant: Option<Instant>) {
-    match instant {
-        Some(instant) => tokio::time::sleep_until(instant).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -147,7 +147,7 @@ impl Pool {
     fn keep(&self, address: SocketAddr, mut connection: Connection) {
         let put_back = move |idle: &Mutex<Idle>, mut connection: Connection| {
             connection.last_use = Instant::now();
-            let mut idle = lock(&idle);
+            let mut idle = lock(idle);
             let connections = idle.entry(address).or_default();
             if connections.len() < IDLE_CONNECTIONS_MAX {
                 connections.push(connection);

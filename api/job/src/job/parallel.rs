@@ -67,19 +67,13 @@ pub enum Planning {
     Auto,
 }
 
-impl Planning {
-    fn is_manual(&self) -> bool {
-        *self == Self::Manual
-    }
-}
-
 /// How the work and the state of a job are divided among its ranks. The ranks form a mesh of `data` ×
 /// `pipeline` × `tensor`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Parallel {
     /// Who chooses the settings from `data` to `recompute`. A submitted job has the chosen values.
-    #[serde(skip_serializing_if = "Planning::is_manual")]
+    #[serde(skip_serializing_if = "crate::is_default")]
     pub plan: Planning,
     /// Number of ranks that compute different samples with the same weights; absent: all that
     /// `pipeline` and `tensor` leave.

@@ -44,10 +44,6 @@ use super::kind::{Kind, Plan, RecordOf, Row};
 use super::view::View;
 use crate::decision::Refusal;
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
 /// A saved pipeline.
 #[derive(Debug)]
 pub struct Pipeline;

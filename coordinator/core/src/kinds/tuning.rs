@@ -64,7 +64,7 @@ impl Kind for Tuning {
         let (spec, status, best) = (&record.spec, &record.status, record.status.best.as_ref());
         let total = if status.end.is_some() { status.counts.created } else { spec.total() };
         let columns: [(&str, Option<Value>); 8] = [
-            ("strategy", Some(spec.strategy.name().into())),
+            ("strategy", Some(spec.strategy.to_string().into())),
             ("done", Some(status.counts.ended().into())),
             ("total", Some(total.into())),
             ("objective", Some(spec.objective().into())),

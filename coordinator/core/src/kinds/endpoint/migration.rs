@@ -127,14 +127,7 @@ pub(crate) fn resource(records: &Records, key: &RecordKey, json: &[u8]) -> Resul
             let state_of_all =
                 if state.is_deployed { VariantState::Submitted } else { VariantState::Wanted };
             let (variants, is_checked) = (all(wanted, state_of_all), !state.skips_check);
-            status.change = Some(Change {
-                variants,
-                begun_ms: None,
-                is_checked,
-                returns_to: None,
-                shadow: None,
-                rollout: None,
-            });
+            status.change = Some(Change { variants, is_checked, ..Change::default() });
         }
         // Only the API can look for the data in S3. An earlier import may be stale.
         _ => {
@@ -198,14 +191,7 @@ pub(crate) fn deployed(records: &Records, _: &RecordKey, json: &[u8]) -> Result<
     let former = from_slice::<Value>(json)?.pointer("/status/former/0").map(ModelId::deserialize);
     if former.is_some() || child.status.started_ms.is_none() {
         let variants = vec![variant.clone()];
-        record.status.change = Some(Change {
-            variants,
-            begun_ms: None,
-            is_checked: true,
-            returns_to: None,
-            shadow: None,
-            rollout: None,
-        });
+        record.status.change = Some(Change { variants, is_checked: true, ..Change::default() });
     }
     if child.status.started_ms.is_some() {
         variant.spec.model = former.transpose()?.unwrap_or(variant.spec.model);

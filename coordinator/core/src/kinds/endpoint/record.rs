@@ -198,7 +198,7 @@ pub struct Earlier {
 }
 
 /// A change of the variants.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Change {
     /// The variants that will replace the present ones.
     pub variants: Vec<Variant>,

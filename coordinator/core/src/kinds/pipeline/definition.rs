@@ -4,11 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use api::is_default;
 use api::spec::command::SourceId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use super::is_default;
 
 /// Steps and their parameters. The engine reads it with raw JSON as `A`, and parses only the actions that it needs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::ids::Name;
+use api::is_default;
 use api::protocol::command::{Apply, Expected};
 use api::records::{Phase, Reference};
 use api::spec::buckets::Rule;
@@ -11,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::definition::Definition;
-use super::is_default;
 use crate::kinds::child::Sender;
 use crate::kinds::task::TaskType;
 

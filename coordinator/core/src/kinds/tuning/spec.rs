@@ -144,6 +144,8 @@ pub enum Strategy {
     Hyperband,
 }
 
+api::displayed_as_written!(Strategy);
+
 impl Strategy {
     /// What the sampler does for it.
     pub fn method(self) -> Method {
@@ -151,16 +153,6 @@ impl Strategy {
             Self::Bayesian => Method::Bayesian,
             Self::Random | Self::Hyperband => Method::Random,
             Self::Grid => Method::Grid,
-        }
-    }
-
-    /// As in files and on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Bayesian => "bayesian",
-            Self::Random => "random",
-            Self::Grid => "grid",
-            Self::Hyperband => "hyperband",
         }
     }
 }
