@@ -196,11 +196,6 @@ impl CollectiveError {
         Self::Unavailable { what: what.into(), message: message.into() }
     }
 
-    /// Whether the cause is an [`crate::AbortHandle::abort`].
-    pub fn is_aborted(&self) -> bool {
-        matches!(self, Self::Aborted { .. })
-    }
-
     /// The peer that caused it, as far as this rank knows.
     pub fn peer(&self) -> Option<Rank> {
         match self {

@@ -2,11 +2,12 @@
 //! model, the new replicas send it to themselves before they get others. A new model that fails then serves nobody.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::Secret;
 use api::config::TlsSection;
+use api::lock;
 use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri, header};
@@ -59,7 +60,7 @@ impl Examples {
         if body.len() > BODY_BYTES_MAX {
             return None;
         }
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.kept);
         if kept.0.is_some_and(|since| since.elapsed() < INTERVAL) {
             return None;
         }
@@ -73,13 +74,13 @@ impl Examples {
     pub(crate) fn answered(&self, example: Option<Example>, status: StatusCode) {
         let is_good = |it: &Example| status.is_success() && it.since.elapsed() < ANSWER_WAIT / 2;
         if let Some(example) = example.filter(is_good) {
-            self.kept.lock().unwrap_or_else(PoisonError::into_inner).1 = Some(example);
+            lock(&self.kept).1 = Some(example);
         }
     }
 
     /// The kept request as an answer.
     fn show(&self) -> Response {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).1.clone();
+        let kept = lock(&self.kept).1.clone();
         match kept {
             Some(example) => (example.headers, example.body).into_response(),
             None => StatusCode::NO_CONTENT.into_response(),

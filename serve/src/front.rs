@@ -29,14 +29,16 @@ pub(crate) struct Front {
     address: SocketAddr,
     limits: ConnectionLimits,
     endpoint: Option<HeaderValue>,
-    targets: Targets,
-    capture: Option<Arc<Capture>>,
-    /// With the name of its workload: where asynchronous requests are.
-    queues: Option<(Name, StoreSection)>,
+    /// Requests that choose what the model does not have are refused.
+    pub(crate) targets: Targets,
+    /// Keeps a share of the requests.
+    pub(crate) capture: Option<Arc<Capture>>,
+    /// With the name of its workload: where asynchronous requests are. Also a replica that takes no more of them answers those that wait.
+    pub(crate) queues: Option<(Name, StoreSection)>,
     examples: Arc<Examples>,
     metrics: Arc<Metrics>,
     /// Replicas that know it can read the example.
-    secret: Option<Secret>,
+    pub(crate) secret: Option<Secret>,
     /// Cancelled when the server stops.
     stopping: CancellationToken,
 }
@@ -79,26 +81,6 @@ impl Front {
         self.endpoint = HeaderValue::from_str(name.as_str()).ok();
         self.limits.tls = tls.map(gateway::replica_tls).transpose()?;
         Ok(self)
-    }
-
-    /// Shows an example of its requests to replicas with this secret.
-    pub(crate) fn with_secret(self, secret: Secret) -> Self {
-        Self { secret: Some(secret), ..self }
-    }
-
-    /// Answers asynchronous requests too. Also one that takes no more of them answers those that wait.
-    pub(crate) fn with_queues(self, workload: Name, store: StoreSection) -> Self {
-        Self { queues: Some((workload, store)), ..self }
-    }
-
-    /// Keeps a share of the requests.
-    pub(crate) fn with_capture(self, capture: Option<Arc<Capture>>) -> Self {
-        Self { capture, ..self }
-    }
-
-    /// Refuses requests that choose what the model does not have.
-    pub(crate) fn with_targets(self, targets: Targets) -> Self {
-        Self { targets, ..self }
     }
 
     pub(crate) fn examples(&self) -> &Arc<Examples> {

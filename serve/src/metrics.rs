@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use algorithms::Written;
 use api::histogram::Histogram;
+use api::lock;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use gateway::{Exposition, Latencies, Responses};
@@ -164,7 +164,7 @@ pub struct Waiting {
 impl Metrics {
     /// The answer to `GET /metrics`.
     pub fn response(&self, waiting: Waiting) -> Response {
-        let counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let counters = lock(&self.inner);
         let mut page = Exposition::default();
         counters.responses.expose("cohort_serve", &mut page);
         for (name, help, value) in [
@@ -183,20 +183,20 @@ impl Metrics {
 
     /// One invocation was answered.
     pub fn answered(&self, status: u16, took: Duration) {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         counters.responses.add(status, took);
         counters.interval.add(status, took.as_secs_f64());
     }
 
     /// A batch of `size` requests was computed.
     pub fn batch(&self, size: usize) {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         counters.batches += 1;
         counters.batched += size as u64;
     }
 
     fn with_texts(&self, change: impl FnOnce(&mut Texts)) {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         change(counters.texts.get_or_insert_default());
     }
 
@@ -228,32 +228,32 @@ impl Metrics {
 
     /// Something has happened. The report says how often.
     pub(crate) fn count(&self, name: &'static str) {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         counters.interval.events.entry(name).or_default().0 += 1.0;
     }
 
     /// Something has taken time. The report has the mean, and the count under the name with an `s`.
     pub(crate) fn observe(&self, name: &'static str, took: Duration) {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         let (count, seconds) = counters.interval.events.entry(name).or_default();
         (*count, *seconds) = (*count + 1.0, Some(seconds.unwrap_or(0.0) + took.as_secs_f64()));
     }
 
     /// Sets a value that every report has.
     pub(crate) fn set(&self, name: &'static str, value: f64) {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).levels.insert(name, value);
+        lock(&self.inner).levels.insert(name, value);
     }
 
     /// A caller left before its answer.
     pub fn abandoned(&self) {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         counters.abandoned += 1;
         counters.interval.abandoned += 1;
     }
 
     /// Requests, errors and latency in seconds since the last call.
     pub(crate) fn take_interval(&self) -> BTreeMap<String, f64> {
-        let mut counters = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.inner);
         let (mut interval, levels) =
             (std::mem::take(&mut counters.interval), counters.levels.clone());
         drop(counters);

@@ -6,13 +6,14 @@
 //! and then wait in the scheduler of the language model.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use algorithms::{
     GenerateInput, Part, Predictor, Reader, Request, RequestError, Response, Written,
 };
 use api::config::ServeSection;
+use api::lock;
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -207,7 +208,7 @@ impl Queue {
 
     /// Jobs waiting now.
     pub fn depth(&self) -> usize {
-        self.shared.lock().depth()
+        lock(&self.shared.state).depth()
     }
 
     /// Cancelled when the model fails.
@@ -320,13 +321,9 @@ impl State {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `push` if there is room for a job.
     fn add(&self, push: impl FnOnce(&mut State)) -> Result<(), Refusal> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return Err(Refusal::Closed);
         }
@@ -342,14 +339,14 @@ impl Shared {
     }
 
     fn close(&self) {
-        self.lock().closed = true;
+        lock(&self.state).closed = true;
         self.changed.notify_one();
     }
 
     /// Waits for a job; false when the queue is closed.
     pub(crate) fn wait(&self) -> bool {
         let idle = |state: &mut State| state.depth() == 0 && !state.closed;
-        let state = self.changed.wait_while(self.lock(), idle);
+        let state = self.changed.wait_while(lock(&self.state), idle);
         !state.unwrap_or_else(PoisonError::into_inner).closed
     }
 
@@ -357,36 +354,36 @@ impl Shared {
     pub(crate) fn wait_for_arrival(&self, deadline: Instant) -> bool {
         let left = deadline.saturating_duration_since(Instant::now());
         let idle = |state: &mut State| state.arrived.is_empty() && !state.closed;
-        let waited = self.changed.wait_timeout_while(self.lock(), left, idle);
+        let waited = self.changed.wait_timeout_while(lock(&self.state), left, idle);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         !state.arrived.is_empty() && !state.closed
     }
 
     /// The next new job.
     pub(crate) fn next_arrived(&self) -> Option<Job> {
-        self.lock().arrived.pop_front()
+        lock(&self.state).arrived.pop_front()
     }
 
     /// The new texts. They count as waiting until [`Self::set_waiting_texts`].
     pub(crate) fn take_texts(&self) -> Vec<TextJob> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.waiting_texts += state.texts.len();
         std::mem::take(&mut state.texts)
     }
 
     pub(crate) fn set_waiting_texts(&self, jobs: usize) {
-        self.lock().waiting_texts = jobs;
+        lock(&self.state).waiting_texts = jobs;
     }
 
     /// Queues a job for computing. It had a place in the queue before, so the queue exceeds its
     /// bound by the jobs of one batch at most.
     pub(crate) fn ready(&self, job: Job) {
-        self.lock().ready.push_back(job);
+        lock(&self.state).ready.push_back(job);
     }
 
     /// Calls `work` with the checked jobs, without those whose caller has left.
     pub(crate) fn with_ready<T>(&self, work: impl FnOnce(&mut VecDeque<Job>) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.ready.retain(|job| !job.is_abandoned());
         work(&mut state.ready)
     }
@@ -403,7 +400,7 @@ impl Shared {
     pub(crate) fn refuse_all(&self) {
         self.close();
         let jobs: Vec<Job> = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             let State { arrived, ready, .. } = &mut *state;
             arrived.drain(..).chain(ready.drain(..)).collect()
         };

@@ -145,11 +145,12 @@ async fn serve(control: &Control, order: RankOrder) -> Result<(), ServeError> {
     };
     let is_batch = transform.is_some();
     let (listen, tls) = listener(assignment.listen, &data)?;
-    let front = Front::bind(listen, &section).await?.of_endpoint(&assignment.endpoint, tls)?;
-    let front = front.with_secret(secret.clone()).with_targets(Targets::of(&assignment.model));
+    let mut front = Front::bind(listen, &section).await?.of_endpoint(&assignment.endpoint, tls)?;
+    front.secret = Some(secret.clone());
+    front.targets = Targets::of(&assignment.model);
     let capture = serving.capture.clone().map(Capture::new);
-    let front = front.with_capture(capture.clone());
-    let front = front.with_queues(assignment.endpoint.clone(), store.clone());
+    front.capture.clone_from(&capture);
+    front.queues = Some((assignment.endpoint.clone(), store.clone()));
     let metrics = front.metrics();
     let shutdown = CancellationToken::new();
     let stopped = async || {

@@ -12,11 +12,12 @@ mod shape;
 mod table;
 
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::Generation;
 use api::config::{ServeSection, StoreSection};
+use api::lock;
 use api::protocol::control::Control;
 use api::protocol::session::RankReport;
 use api::spec::transform::{
@@ -162,8 +163,7 @@ impl Transform {
                 eprintln!("cluster: warning: {text}");
                 has_warned = control.report(&RankReport::Warning { text: text.clone() }).is_ok();
             }
-            let now =
-                Progress { is_last, ..*progress.lock().unwrap_or_else(PoisonError::into_inner) };
+            let now = Progress { is_last, ..*lock(&progress) };
             let _ = control.report(&RankReport::Answered(now));
             now
         };
@@ -179,7 +179,7 @@ impl Transform {
             biased;
             ended = server => {
                 let error = ended.err().map_or("the model has ended".into(), |it| it.to_string());
-                let open = asker.open.lock().unwrap_or_else(PoisonError::into_inner);
+                let open = lock(&asker.open);
                 let place = open.first().map(|place| format!("{place}: ")).unwrap_or_default();
                 Err(ServeError::Crash(format!("{place}{error}")))
             }
@@ -268,7 +268,7 @@ impl Work {
                     continue;
                 }
             };
-            let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut progress = lock(&progress);
             (progress.records, progress.bytes) =
                 (progress.records + records, progress.bytes + bytes);
             progress.sent += sent;

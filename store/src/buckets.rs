@@ -15,6 +15,11 @@ use crate::error::StoreError;
 
 /// The error for a key that is the folder of another key.
 pub const CONFLICT: &str = "objects are files here, so the keys `a` and `a/b` cannot both exist";
+
+pub(crate) fn conflict(uri: &str) -> StoreError {
+    StoreError::Address(format!("{uri}: {CONFLICT}"))
+}
+
 /// The bucket that a store in a folder creates when it is needed.
 const OWN: &str = "cohort";
 /// So much of an object is read at once.

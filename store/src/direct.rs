@@ -11,10 +11,11 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
+use api::lock;
 use bytes::Bytes;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -209,7 +210,7 @@ fn write_all(
 ) {
     loop {
         // A panic elsewhere does not affect the receiver.
-        let next = to_write.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = lock(&to_write).recv();
         let Ok(mut block) = next else { return };
         let at = block.at;
         let written = before("write").and_then(|()| write_at(file, block.padded(), at));

@@ -5,10 +5,11 @@ use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use api::config::StoreSection;
+use api::lock;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
-use crate::buckets::{Buckets, CONFLICT, has_files, make_room, split};
+use crate::buckets::{Buckets, conflict, has_files, make_room, split};
 use crate::encryption::bucket_files::{Reader, Sealer};
 use crate::error::{Attempt, Place, StoreError};
 use crate::store::{Store, with_retries};
@@ -67,7 +68,7 @@ impl Objects {
             Buckets::Folder(all) => return Ok(Found::File(all.join(name).join(key), all.clone())),
             Buckets::Server(s3) => s3,
         };
-        let mut servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut servers = lock(&self.servers);
         let bucket = match servers.get(name) {
             Some(bucket) => bucket.clone(),
             None => {
@@ -203,8 +204,4 @@ fn failed(all: &Path, operation: &'static str, uri: &str, error: &io::Error) -> 
         }
         _ => Attempt { place: &place, operation, key: uri }.io(error),
     }
-}
-
-fn conflict(uri: &str) -> StoreError {
-    StoreError::Address(format!("{uri}: {CONFLICT}"))
 }

@@ -17,7 +17,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tempfile::TempDir;
 
 use crate::archive::{pack, unpack};
-use crate::buckets::{Buckets, CONFLICT, has_files, make_room, path_of, split};
+use crate::buckets::{Buckets, conflict, has_files, make_room, path_of, split};
 use crate::encryption::bucket_files::seal_for;
 use crate::error::StoreError;
 use crate::keys;
@@ -295,10 +295,6 @@ enum Target {
 
 pub(crate) fn below(folder: &str, path: &str) -> String {
     format!("{folder}/{path}").trim_start_matches('/').to_owned()
-}
-
-fn conflict(uri: &str) -> StoreError {
-    StoreError::Address(format!("{uri}: {CONFLICT}"))
 }
 
 /// A new folder in `all`. The others there, also those of tasks that were killed, are deleted.

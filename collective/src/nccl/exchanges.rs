@@ -5,7 +5,7 @@
 //! exchanges have finished.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,7 @@ use crate::nccl::group::NcclGroup;
 use crate::nccl::library::Nccl;
 use crate::nccl::ordered::SOURCE;
 use crate::nccl::progress::{Launched, Track};
+use crate::queue::lock;
 
 /// Between two looks of a watchdog.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -53,10 +54,6 @@ struct Unfinished {
     exchange: Arc<Launched>,
     /// Its launch, or the end of the exchange before it.
     since: Instant,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Exchanges {

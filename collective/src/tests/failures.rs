@@ -336,7 +336,7 @@ pub(super) fn an_abort_ends_a_call_and_every_later_one_and_is_told_to_the_peers(
         });
         let found = error(communicator.recv((&mut [0u8; 9]).into(), Rank(1)));
         aborter.join().unwrap();
-        assert!(error(communicator.barrier()).is_aborted());
+        assert!(matches!(error(communicator.barrier()), CollectiveError::Aborted { .. }));
         over.wait();
         found.to_string()
     });

@@ -31,7 +31,7 @@ fn an_abort_ends_all_groups_and_new_ones_can_be_formed() {
             drop(stuck);
             gpu.wait();
             assert_eq!(exchanges.check().unwrap_err().to_string(), "aborted: r1 is lost");
-            assert!(count(&groups[0], gpu).unwrap_err().is_aborted());
+            assert!(matches!(count(&groups[0], gpu), Err(CollectiveError::Aborted { .. })));
         }
         assert!(exchanges.confirm(&mut *cpus[2]).unwrap_err().to_string().contains("r1 is lost"));
         drop((groups, exchanges));

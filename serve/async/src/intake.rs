@@ -1,9 +1,10 @@
 //! Decides whether a coordinator takes a request, and makes its ticket.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use api::spec::serving::Asynchronous;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -139,7 +140,7 @@ impl Intake {
         settings: &Asynchronous,
     ) -> Result<(), Refused> {
         let count = {
-            let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut counts = lock(&self.counts);
             Arc::clone(counts.entry(name.to_owned()).or_default())
         };
         let mut count = count.lock().await;

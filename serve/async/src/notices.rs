@@ -2,8 +2,9 @@
 //! stays in the store until all of these have it, so each gets it at least once.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use api::lock;
 use api::now_ms;
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -137,7 +138,7 @@ impl Round<'_> {
         let key = self.queue.notice(id);
         let Some(stored) = self.queue.get::<Notice>(&key).await? else { return Ok(true) };
         let (mut notice, mut is_held) = (Notice { problem: None, ..stored.clone() }, false);
-        let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = || lock(&self.failures);
         for to in self.leader.subscribers(&notice.topic) {
             let known = failures().get(&to.name).filter(|it| it.0 >= FAILURES_MAX).cloned();
             let problem = match known {

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use api::lock;
 use api::shown;
 use futures::FutureExt;
 use tokio::runtime::Handle;
@@ -88,7 +89,7 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.model.is_used.store(true, Ordering::Relaxed);
-        let has_news = self.models.lock().cache.release(&self.model.found.key);
+        let has_news = lock(&self.models.state).cache.release(&self.model.found.key);
         if has_news {
             self.models.change(|_| ());
         }
@@ -116,17 +117,13 @@ impl Models {
         models
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Asks for a model. It is loaded even if the caller leaves. `None`: it is not ready, and the request must not wait.
     pub(super) fn claim(
         self: &Arc<Self>,
         found: Found,
         may_wait: bool,
     ) -> Result<Option<Claim>, Failure> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Some(model) = state.loaded.get(&found.key).cloned()
             && state.cache.hit(&found.key)
         {
@@ -151,7 +148,7 @@ impl Models {
 
     /// Tells the cache something, and begins what follows from that.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let result = change(&mut state);
         let mut served = Vec::new();
         for action in state.cache.decide() {
@@ -235,7 +232,7 @@ impl Models {
         let disk = match disk {
             Some(disk) => disk,
             None => {
-                let (begin, limit) = (Instant::now(), self.lock().cache.limit().disk);
+                let (begin, limit) = (Instant::now(), lock(&self.state).cache.limit().disk);
                 let disk = self.source.fetch(found, &folder, limit).await?;
                 metrics.observe("models:download", begin.elapsed());
                 self.change(|state| {
@@ -325,7 +322,7 @@ impl Models {
         loop {
             let (begin, models) = (Instant::now(), Arc::clone(&self));
             let is_used = |model: &&Arc<Model>| model.is_used.swap(false, Ordering::Relaxed);
-            let used: Vec<_> = self.lock().loaded.values().filter(is_used).cloned().collect();
+            let used: Vec<_> = lock(&self.state).loaded.values().filter(is_used).cloned().collect();
             let _ = tokio::task::spawn_blocking(move || models.measure(&used)).await;
             self.tidy();
             // Hundreds of busy models must not keep a core busy with this.
@@ -335,7 +332,7 @@ impl Models {
 
     fn tidy(&self) {
         let base = self.runner.base();
-        let State { cache, known, loaded, refused } = &mut *self.lock();
+        let State { cache, known, loaded, refused } = &mut *lock(&self.state);
         cache.retain(|waiter| !waiter.is_closed());
         known.retain(|key, _| cache.contains(key));
         refused.retain(|_, (since, _)| since.elapsed() < REFUSAL_TIME);

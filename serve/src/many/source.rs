@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use api::config::StoreSection;
+use api::lock;
 use api::spec::serving::TARGET_MODEL;
 use axum::http::HeaderMap;
 use sha2::{Digest, Sha256};
@@ -82,14 +83,10 @@ impl Source {
         Self { buckets, uri, shown, known: Mutex::default() }
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<Arc<str>, (Instant, Found)>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What a name means. A model that is known goes on answering while the store does not.
     pub(super) async fn find(&self, name: &str) -> Result<Found, Failure> {
         let fresh = FRESH[usize::from(matches!(self.buckets, Buckets::Server(_)))];
-        let former = match self.known().get_mut(name) {
+        let former = match lock(&self.known).get_mut(name) {
             Some((checked, found)) if checked.elapsed() < fresh => return Ok(found.clone()),
             Some((checked, found)) => {
                 *checked = Instant::now();
@@ -106,7 +103,7 @@ impl Source {
             None => self.buckets.objects(&uri).await.map_err(|it| self.unread(name, &it))?,
         };
         if objects.is_empty() {
-            self.known().remove(name);
+            lock(&self.known).remove(name);
             return Err(self.missing(name));
         }
         let mut hash = Sha256::new_with_prefix(name);
@@ -116,13 +113,13 @@ impl Source {
         let key = hash.finalize().first_chunk().copied().unwrap_or_default();
         let found =
             Found { name: name.into(), key, bytes: objects.iter().map(|it| it.bytes).sum() };
-        self.known().insert(Arc::clone(&found.name), (Instant::now(), found.clone()));
+        lock(&self.known).insert(Arc::clone(&found.name), (Instant::now(), found.clone()));
         Ok(found)
     }
 
     /// Forgets the names of the models that are not here.
     pub(super) fn retain(&self, is_here: impl Fn(&Key) -> bool) {
-        self.known().retain(|_, (_, found)| is_here(&found.key));
+        lock(&self.known).retain(|_, (_, found)| is_here(&found.key));
     }
 
     fn missing(&self, name: &str) -> Failure {

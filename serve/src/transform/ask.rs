@@ -1,9 +1,10 @@
 //! Asks the model about some records. Repeats what may pass, and finds the record that it refuses.
 
 use std::ops::Range;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
+use api::lock;
 use api::shown::clip;
 use api::spec::transform::{Batch, Split};
 use api::units::Span;
@@ -53,7 +54,7 @@ impl Asker {
             return group.lines(batch, &(Syntax::Csv, Vec::new()));
         }
         let (place, mut retries) = (group.place(&all), 0);
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).push(place.clone());
+        lock(&self.open).push(place.clone());
         let result = loop {
             match self.send(group, group.request(batch, all.clone())?).await {
                 Err(fault) if fault.may_pass && retries < batch.retries.unwrap_or(RETRIES) => {
@@ -66,7 +67,7 @@ impl Asker {
         };
         // A model that ends takes its answers with it, and these records may be the cause.
         if result.as_ref().err().is_none_or(|fault| fault.has_cause) {
-            self.open.lock().unwrap_or_else(PoisonError::into_inner).retain(|it| *it != place);
+            lock(&self.open).retain(|it| *it != place);
         }
         let is_alone = group.format.records == 1;
         let fault = match result {

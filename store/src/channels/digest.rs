@@ -8,10 +8,11 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use api::config::StoreSection;
+use api::lock;
 use api::provenance::{DataDigest, DigestOf};
 use api::spec::buckets::{Rule, Selection};
 use blake3::{Hash, Hasher};
@@ -199,7 +200,7 @@ impl Files {
 
 /// The hash of the first bytes of a file.
 async fn hash_of(path: &Path, bytes: u64, remembers: bool) -> io::Result<Hash> {
-    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = || lock(&KNOWN);
     let file = Reader::open(path)?;
     let found = &file.metadata;
     let stamp = (found.dev(), found.ino(), bytes, found.ctime(), found.ctime_nsec());

@@ -3,9 +3,10 @@
 //! The object [`MARK`] names the current key, and has the former keys, encrypted under it. So a host needs only the current
 //! key. A process reads the mark again from time to time, and the configured keys if the mark names one that it lacks.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use api::lock;
 use serde::{Deserialize, Serialize};
 
 use super::sealing::{HEADER_BYTES, KEY_BYTES, MasterKey, ObjectKey, SealError, id_text};
@@ -77,22 +78,22 @@ impl Keyring {
     }
 
     pub fn current(&self) -> MasterKey {
-        self.lock().current.clone()
+        lock(&self.0).current.clone()
     }
 
     pub fn former(&self) -> Vec<MasterKey> {
-        self.lock().former.clone()
+        lock(&self.0).former.clone()
     }
 
     /// The last of the configured keys.
     pub fn last(&self) -> MasterKey {
-        let keys = self.lock();
+        let keys = lock(&self.0);
         keys.configured.keys.last().unwrap_or(&keys.current).clone()
     }
 
     /// Whether a writer should read the mark first.
     pub fn is_stale(&self) -> bool {
-        self.lock().asked.is_none_or(|asked| asked.elapsed() > FRESH)
+        lock(&self.0).asked.is_none_or(|asked| asked.elapsed() > FRESH)
     }
 
     /// Follows the mark for a writer, which goes on with its key if that is not possible.
@@ -101,13 +102,13 @@ impl Keyring {
         if let Some(Err(problem)) = mark.map(|mark| self.follow(&mark)) {
             tracing::warn!("{problem}: add the store's new key to [store.encryption] on this host");
         }
-        self.lock().asked = Some(Instant::now());
+        lock(&self.0).asked = Some(Instant::now());
     }
 
     /// Takes the key that the mark names as the current one. It may run the key's command.
     pub fn follow(&self, mark: &Mark) -> Result<(), String> {
         let (own, mut configured) = {
-            let keys = self.lock();
+            let keys = lock(&self.0);
             (keys.current.clone(), keys.configured.clone())
         };
         let is_named = |key: &&MasterKey| id_text(&key.id()) == mark.key_id;
@@ -122,20 +123,16 @@ impl Keyring {
             ));
         };
         let former = mark.former(&current).ok_or("its former keys are damaged")?;
-        *self.lock() = Keys { configured, current, former, asked: Some(Instant::now()) };
+        *lock(&self.0) = Keys { configured, current, former, asked: Some(Instant::now()) };
         Ok(())
     }
 
     /// The key of an existing object, which begins with these bytes.
     pub fn open(&self, header: &[u8], name: &str) -> Result<ObjectKey, SealError> {
-        let keys = self.lock();
+        let keys = lock(&self.0);
         keys.current.open(header, name).or_else(|error| {
             let mut others = keys.former.iter().chain(&keys.configured.keys);
             others.find_map(|key| key.open(header, name).ok()).ok_or(error)
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Keys> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -186,12 +186,6 @@ pub(crate) fn segments(plain: u64) -> u64 {
     plain.div_ceil(SEGMENT_BYTES as u64).max(1)
 }
 
-/// Size of an encrypted object.
-#[cfg(test)]
-fn sealed_bytes(plain: u64) -> u64 {
-    HEADER_BYTES as u64 + plain + segments(plain) * MAX_TAG_LEN as u64
-}
-
 /// Size of the plaintext of an encrypted object. `None` if no encrypted object has this size.
 pub(crate) fn plain_bytes(sealed: u64) -> Option<u64> {
     let body = sealed.checked_sub(HEADER_BYTES as u64)?;
@@ -208,6 +202,11 @@ pub(crate) fn id_text(id: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Size of an encrypted object.
+    fn sealed_bytes(plain: u64) -> u64 {
+        HEADER_BYTES as u64 + plain + segments(plain) * MAX_TAG_LEN as u64
+    }
 
     fn master(byte: u8) -> MasterKey {
         MasterKey::new([byte; KEY_BYTES])

@@ -2,9 +2,10 @@
 //! that have expired. A transfer may take any time as long as it makes progress.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::lock;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::ClientOptions;
@@ -96,7 +97,7 @@ impl HttpService for Link {
         loop {
             sends += 1;
             let (keys, region, begun) =
-                (self.keys.get().await?, self.region().clone(), Instant::now());
+                (self.keys.get().await?, lock(&self.region).clone(), Instant::now());
             let sent = self.send(request.clone(), &keys, &region).await;
             if sends == SENDS_MAX {
                 return sent;
@@ -124,7 +125,7 @@ impl HttpService for Link {
                 moved = asked.as_ref().and_then(region_in);
             }
             if let Some(moved) = moved.filter(|moved| *moved != region) {
-                *self.region() = moved;
+                *lock(&self.region) = moved;
                 continue;
             }
             if status == StatusCode::FORBIDDEN
@@ -170,10 +171,6 @@ impl Link {
             is_to_coordinator: to_coordinator.is_some(),
             uploader: OnceCell::new_with(to_coordinator),
         }))
-    }
-
-    fn region(&self) -> MutexGuard<'_, String> {
-        self.region.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the object that a request reads does not exist. S3 answers 403 instead of 404 to

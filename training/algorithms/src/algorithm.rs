@@ -132,7 +132,7 @@ impl Problem {
             .as_ref()
             .filter(|base| !name.starts_with(ADAPTERS) || base.weights.has(name))
         {
-            Some(base) => Ok(entry.own(&base.values(&entry.spec)?, place)),
+            Some(base) => Ok(entry.own(&base.weights.values(&entry.spec)?, place)),
             None => Ok(entry.initial(seed, place)),
         }
     }

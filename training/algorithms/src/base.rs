@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::weights::WeightFile;
@@ -39,11 +38,6 @@ impl BaseModel {
             "the weights of `[model] from` have changed during the job: put them back, and resume it"
                 .into(),
         ))
-    }
-
-    /// The values of one of its parameters.
-    pub(crate) fn values(&self, spec: &ParamSpec) -> Result<Vec<f32>, AlgorithmError> {
-        self.weights.values(spec)
     }
 }
 

@@ -309,15 +309,6 @@ impl Gradient {
 }
 
 impl Later {
-    /// Whether a product is still to be computed.
-    #[cfg(test)]
-    pub(crate) fn has_work(&self) -> bool {
-        self.0
-            .iter()
-            .flat_map(|(_, found)| found)
-            .any(|(_, gradient)| matches!(gradient, Gradient::Postponed(_)))
-    }
-
     /// Adds them to `host`.
     ///
     /// # Errors
@@ -409,5 +400,20 @@ impl Graph {
             found.extend(known.into_iter().chain(postponed).map(|gradient| (param, gradient)));
         }
         (self.leaf.and_then(|leaf| leaf.grad_remove(&mut gradients)), found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Later {
+        /// Whether a product is still to be computed.
+        pub(crate) fn has_work(&self) -> bool {
+            self.0
+                .iter()
+                .flat_map(|(_, found)| found)
+                .any(|(_, gradient)| matches!(gradient, Gradient::Postponed(_)))
+        }
     }
 }

@@ -88,13 +88,6 @@ impl Table {
         self.entries.iter().flat_map(|entry| entry.initial(seed, 0)).collect()
     }
 
-    /// Copies a flat buffer into the tensors of each block.
-    #[cfg(test)]
-    pub(crate) fn tensors(&self, values: &[f32]) -> Vec<Vec<Tensor<1>>> {
-        let tensor = |entry: &Entry| entry.tensor(values[entry.range.clone()].to_vec().into());
-        self.by_block(&self.entries.iter().map(tensor).collect::<Vec<_>>())
-    }
-
     /// The tensors that each block uses, from those of all entries.
     pub(crate) fn by_block(&self, tensors: &[Tensor<1>]) -> Vec<Vec<Tensor<1>>> {
         let of_block =
@@ -112,5 +105,18 @@ impl Entry {
     /// What a rank has of a whole parameter.
     pub(crate) fn own(&self, whole: &[f32], place: usize) -> Vec<f32> {
         self.runs(place).flat_map(|run| whole[run].iter().copied()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Table {
+        /// Copies a flat buffer into the tensors of each block.
+        pub(crate) fn tensors(&self, values: &[f32]) -> Vec<Vec<Tensor<1>>> {
+            let tensor = |entry: &Entry| entry.tensor(values[entry.range.clone()].to_vec().into());
+            self.by_block(&self.entries.iter().map(tensor).collect::<Vec<_>>())
+        }
     }
 }

@@ -30,30 +30,6 @@ impl Lane {
     }
 }
 
-/// What can be summed.
-pub trait Number: Pod + AddAssign + Send + Sync {
-    #[doc(hidden)]
-    fn buffer(values: &[Self]) -> Buffer<'_>;
-    #[doc(hidden)]
-    fn buffer_mut(values: &mut [Self]) -> BufferMut<'_>;
-}
-
-macro_rules! number {
-    ($type:ty) => {
-        impl Number for $type {
-            fn buffer(values: &[Self]) -> Buffer<'_> {
-                values.into()
-            }
-
-            fn buffer_mut(values: &mut [Self]) -> BufferMut<'_> {
-                values.into()
-            }
-        }
-    };
-}
-number!(f32);
-number!(f64);
-
 /// The lanes of a job, and the ranks that compute them.
 pub struct Lanes<'a> {
     tree: LaneTree,
@@ -78,11 +54,15 @@ impl<'a> Lanes<'a> {
     }
 
     /// Every lane adds to `width` zeros. Returns the total of all lanes.
-    pub fn sum<T: Number>(
+    pub fn sum<T: Pod + AddAssign + Send + Sync>(
         &mut self,
         width: usize,
         add: impl Fn(Lane, &mut [T]) -> Result<(), LearnError> + Sync,
-    ) -> Result<Vec<T>, LearnError> {
+    ) -> Result<Vec<T>, LearnError>
+    where
+        for<'b> Buffer<'b>: From<&'b [T]>,
+        for<'b> BufferMut<'b>: From<&'b mut [T]>,
+    {
         let own = self.compute(|lane| {
             let mut sums = vec![T::zeroed(); width];
             add(lane, &mut sums).map(|()| sums)
@@ -97,10 +77,10 @@ impl<'a> Lanes<'a> {
         };
         let partials = subtrees.iter();
         let partials: Vec<_> = partials
-            .map(|(subtree, sums)| Partial { subtree: *subtree, data: T::buffer(sums) })
+            .map(|(subtree, sums)| Partial { subtree: *subtree, data: Buffer::from(&sums[..]) })
             .collect();
         let mut total = vec![T::zeroed(); width];
-        group.reduce_lanes(&self.tree, &partials, T::buffer_mut(&mut total))?;
+        group.reduce_lanes(&self.tree, &partials, BufferMut::from(&mut total[..]))?;
         Ok(total)
     }
 

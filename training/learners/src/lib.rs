@@ -30,7 +30,7 @@ mod supervised;
 
 pub use error::LearnError;
 pub use job::Job;
-pub use lanes::{Lane, Lanes, Number};
+pub use lanes::{Lane, Lanes};
 pub use learner::{Learner, Method, Metrics, Model, Saved, Step, Tensor, Trained};
 pub use measures::Confusion;
 pub use random::{Random, Shuffle};

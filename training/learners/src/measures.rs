@@ -5,6 +5,7 @@ use std::ops::Range;
 use api_job::picture::{Figure, Picture};
 
 use crate::error::LearnError;
+use crate::geometry::pieces;
 use crate::lanes::Lanes;
 
 /// Sums over rows. Pairs and lists of tallies are tallies, and so is a plain `f64`.
@@ -43,9 +44,7 @@ pub(crate) fn measure<T: Tally>(
     empty.visit(&mut |sums| width += sums.len());
     let total = lanes.sum(width, |lane, all: &mut [f64]| {
         let (share, mut tally, mut at) = (lane.share(0..rows), empty.clone(), 0);
-        for start in share.clone().step_by(piece as usize) {
-            count(start..share.end.min(start + piece), &mut tally)?;
-        }
+        pieces(share, piece as usize).try_for_each(|rows| count(rows, &mut tally))?;
         tally.visit(&mut |sums| {
             all[at..at + sums.len()].copy_from_slice(sums);
             at += sums.len();

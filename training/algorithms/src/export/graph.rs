@@ -3,13 +3,8 @@
 //! Values and weights are known by name. The operators are those of set 17: it is the first with
 //! `LayerNormalization`, and every ONNX Runtime since 1.12 runs it.
 
-#[cfg(test)]
-use std::collections::BTreeSet;
-
 use prost::Message;
 
-#[cfg(test)]
-use super::ExportedModel;
 use super::onnx::{self, Attribute, FLOAT, Graph, INTEGER, Node, Size, Tensor, Value};
 use super::{ExportedFile, Weight};
 use crate::error::AlgorithmError;
@@ -157,20 +152,27 @@ pub(crate) fn integers(name: &str, values: &[i64]) -> Attribute {
 }
 
 #[cfg(test)]
-impl ExportedModel {
-    /// Inputs of operators that nothing defines, and weights that no operator reads.
-    pub(crate) fn loose_ends(&self) -> Vec<String> {
-        let inputs = self.graph.inputs.iter().map(|value| &value.name);
-        let constants = self.graph.constants.iter().map(|constant| &constant.name);
-        let mut unread: BTreeSet<_> = self.weights.iter().map(|weight| &weight.name).collect();
-        let mut known: BTreeSet<_> = inputs.chain(constants).chain(unread.clone()).collect();
-        let mut loose = Vec::new();
-        for node in &self.graph.nodes {
-            unread.retain(|weight| !node.inputs.contains(weight));
-            loose.extend(node.inputs.iter().filter(|input| !known.contains(input)).cloned());
-            known.extend(&node.outputs);
+mod tests {
+
+    use std::collections::BTreeSet;
+
+    use crate::export::ExportedModel;
+
+    impl ExportedModel {
+        /// Inputs of operators that nothing defines, and weights that no operator reads.
+        pub(crate) fn loose_ends(&self) -> Vec<String> {
+            let inputs = self.graph.inputs.iter().map(|value| &value.name);
+            let constants = self.graph.constants.iter().map(|constant| &constant.name);
+            let mut unread: BTreeSet<_> = self.weights.iter().map(|weight| &weight.name).collect();
+            let mut known: BTreeSet<_> = inputs.chain(constants).chain(unread.clone()).collect();
+            let mut loose = Vec::new();
+            for node in &self.graph.nodes {
+                unread.retain(|weight| !node.inputs.contains(weight));
+                loose.extend(node.inputs.iter().filter(|input| !known.contains(input)).cloned());
+                known.extend(&node.outputs);
+            }
+            loose.extend(unread.into_iter().cloned());
+            loose
         }
-        loose.extend(unread.into_iter().cloned());
-        loose
     }
 }

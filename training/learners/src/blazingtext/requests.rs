@@ -42,46 +42,6 @@ enum Prediction<'a> {
     Vector { word: &'a str, vector: Vec<f32> },
 }
 
-pub(super) fn answer(model: &TextModel, request: &Request<'_>) -> Result<Answer, Refusal> {
-    let (format, instances) = read(request)?;
-    if instances.is_empty() {
-        return Err("the request has no instances, expected at least one".to_owned().into());
-    }
-    let (labels, is_classifier) =
-        (&model.parameters.labels, model.parameters.mode == Mode::Supervised);
-    let wanted = instances.iter().map(|instance| match instance.k.unwrap_or(1) {
-        _ if !is_classifier => Ok(model.parameters.width),
-        -1 => Ok(labels.len()),
-        k @ 1.. => Ok(labels.len().min(k as usize)),
-        k => Err(format!("k is {k}, expected at least 1, or -1 for all labels")),
-    });
-    let wanted = wanted.collect::<Result<Vec<_>, _>>()?;
-    if let numbers @ NUMBERS_MAX.. = wanted.iter().sum() {
-        let problem =
-            format!("the answer would have {numbers} numbers, expected under {NUMBERS_MAX}");
-        return Err(format!("{problem}: send fewer instances").into());
-    }
-    let (tree, mut body) = (model.tree(), Vec::new());
-    for (at, (Instance { source, .. }, k)) in instances.iter().zip(wanted).enumerate() {
-        let prediction = if is_classifier {
-            let names = labels.iter().map(|(name, _)| name.as_str());
-            let mut all: Vec<_> = names.zip(model.probabilities(source, &tree)).collect();
-            all.sort_by(|a, b| b.1.total_cmp(&a.1));
-            let (label, prob) = all.into_iter().take(k).unzip();
-            Prediction::Labels { label, prob }
-        } else {
-            Prediction::Vector { word: source, vector: model.vector(source) }
-        };
-        if format == Format::Json {
-            body.push(if at == 0 { b'[' } else { b',' });
-        }
-        serde_json::to_writer(&mut body, &prediction).map_err(|error| error.to_string())?;
-        body.extend((format == Format::JsonLines).then_some(b'\n'));
-    }
-    body.extend((format == Format::Json).then_some(b']'));
-    Ok(Answer { content_type: format.content_type(), body })
-}
-
 /// The format of the answer, and the instances.
 fn read(request: &Request<'_>) -> Result<(Format, Vec<Instance>), Refusal> {
     let is_plain = request.content_type.to_ascii_lowercase().starts_with("text/plain");
@@ -136,7 +96,43 @@ fn brief(error: &serde_json::Error) -> String {
 
 impl Model for TextModel {
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
-        answer(self, request)
+        let (format, instances) = read(request)?;
+        if instances.is_empty() {
+            return Err("the request has no instances, expected at least one".to_owned().into());
+        }
+        let (labels, is_classifier) =
+            (&self.parameters.labels, self.parameters.mode == Mode::Supervised);
+        let wanted = instances.iter().map(|instance| match instance.k.unwrap_or(1) {
+            _ if !is_classifier => Ok(self.parameters.width),
+            -1 => Ok(labels.len()),
+            k @ 1.. => Ok(labels.len().min(k as usize)),
+            k => Err(format!("k is {k}, expected at least 1, or -1 for all labels")),
+        });
+        let wanted = wanted.collect::<Result<Vec<_>, _>>()?;
+        if let numbers @ NUMBERS_MAX.. = wanted.iter().sum() {
+            let problem =
+                format!("the answer would have {numbers} numbers, expected under {NUMBERS_MAX}");
+            return Err(format!("{problem}: send fewer instances").into());
+        }
+        let (tree, mut body) = (self.tree(), Vec::new());
+        for (at, (Instance { source, .. }, k)) in instances.iter().zip(wanted).enumerate() {
+            let prediction = if is_classifier {
+                let names = labels.iter().map(|(name, _)| name.as_str());
+                let mut all: Vec<_> = names.zip(self.probabilities(source, &tree)).collect();
+                all.sort_by(|a, b| b.1.total_cmp(&a.1));
+                let (label, prob) = all.into_iter().take(k).unzip();
+                Prediction::Labels { label, prob }
+            } else {
+                Prediction::Vector { word: source, vector: self.vector(source) }
+            };
+            if format == Format::Json {
+                body.push(if at == 0 { b'[' } else { b',' });
+            }
+            serde_json::to_writer(&mut body, &prediction).map_err(|error| error.to_string())?;
+            body.extend((format == Format::JsonLines).then_some(b'\n'));
+        }
+        body.extend((format == Format::Json).then_some(b']'));
+        Ok(Answer { content_type: format.content_type(), body })
     }
 
     fn exports(&self) -> Vec<&'static str> {

@@ -66,9 +66,7 @@ impl Default for Configuration {
 impl Configuration {
     fn parse(fields: &Map<String, Value>) -> Result<Self, String> {
         let found = Self::deserialize(fields).map_err(|error| {
-            let error: String =
-                error.to_string().chars().filter(|c| !c.is_control()).take(200).collect();
-            error
+            error.to_string().chars().filter(|c| !c.is_control()).take(200).collect::<String>()
         })?;
         if !(1..=SAMPLES_MAX).contains(&found.num_samples) {
             return Err(format!(
@@ -138,24 +136,17 @@ impl Forecasts {
     fn read(&self, body: &[u8]) -> Result<(Vec<Series>, Configuration, Format), String> {
         let lines = (1..).zip(body.split(|byte| *byte == b'\n'));
         let lines = lines.filter(|(_, line)| !line.trim_ascii().is_empty());
+        let as_lines = |series| Ok((series, self.configuration.clone(), Format::JsonLines));
         let whole = match object(body) {
             Ok(whole) if whole.contains_key("target") => {
-                return Ok((
-                    vec![self.series(&whole)?],
-                    self.configuration.clone(),
-                    Format::JsonLines,
-                ));
+                return as_lines(vec![self.series(&whole)?]);
             }
             Err(_) if lines.clone().next().is_some_and(|(_, line)| object(line).is_ok()) => {
                 let series = lines.map(|(number, line)| {
                     let series = object(line).and_then(|record| self.series(&record));
                     series.map_err(|error| format!("line {number}: {error}"))
                 });
-                return Ok((
-                    series.collect::<Result<_, _>>()?,
-                    self.configuration.clone(),
-                    Format::JsonLines,
-                ));
+                return as_lines(series.collect::<Result<_, _>>()?);
             }
             whole => whole.map_err(|error| format!("the request cannot be read: {error}"))?,
         };

@@ -9,6 +9,7 @@ use super::model::Shape;
 use super::score::scores;
 use super::tree::{Cut, Tree};
 use crate::error::LearnError;
+use crate::geometry::{Tables, pieces};
 use crate::job::Job;
 use crate::lanes::Lanes;
 use crate::learner::{Learner, Metrics, Step, Tensor, Trained};
@@ -42,9 +43,8 @@ pub(super) struct Growing {
 impl Growing {
     pub fn open(job: &Job<'_>) -> Result<Self, LearnError> {
         let settings: Settings = job.settings()?;
-        let train = Table::open(&job.train()?, &job.settings()?, Target::None)?;
-        let test = job.channel("test").map(|test| Table::open_like(&test, train.preparation()));
-        let (test, shingle) = (test.transpose()?, settings.shingle_size);
+        let Tables { train, test } = Tables::open(job, Target::None)?;
+        let shingle = settings.shingle_size;
         if let Some(short) = test.iter().chain([&train]).find(|it| it.rows() < shingle as u64) {
             let (channel, rows) = (short.report().channel, short.rows());
             let message = format!(
@@ -117,9 +117,8 @@ impl Growing {
         let (shape, before) = (&self.shape, self.shape.shingle - 1);
         let lists = lanes.gather(|lane| {
             let (share, mut found) = (lane.share(first..table.rows()), Vec::new());
-            for start in share.clone().step_by(shape.block()) {
-                let end = share.end.min(start + shape.block() as u64);
-                let mut rows = table.dense(start - before as u64..end)?;
+            for piece in pieces(share, shape.block()) {
+                let mut rows = table.dense(piece.start - before as u64..piece.end)?;
                 shape.scale(&mut rows.values);
                 let scores = scores(trees, &shape.points(&rows.values, rows.features));
                 found.extend(

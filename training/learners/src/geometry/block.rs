@@ -160,10 +160,10 @@ impl Block {
         }
     }
 
-    pub fn labels(&self) -> &[f32] {
+    pub fn labels(&mut self) -> &mut [f32] {
         match self {
-            Self::Dense(rows) => &rows.labels,
-            Self::Sparse(rows) => &rows.labels,
+            Self::Dense(rows) => &mut rows.labels,
+            Self::Sparse(rows) => &mut rows.labels,
         }
     }
 

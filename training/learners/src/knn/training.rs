@@ -124,7 +124,7 @@ impl Sampling {
         let (mut points, mut labels) = (vec![0.0; rows.len() * width], vec![0.0; rows.len()]);
         let blocks = points.par_chunks_mut(size * width).zip(labels.par_chunks_mut(size));
         blocks.zip(rows.par_chunks(size)).try_for_each(|((points, labels), rows)| {
-            let block = embedding.origin.read(train, rows)?;
+            let mut block = embedding.origin.read(train, rows)?;
             labels.copy_from_slice(block.labels());
             points.copy_from_slice(&embed(block));
             Ok::<_, LearnError>(())

@@ -1,45 +1,21 @@
 //! The products of rows and weights. Weights have a row for each feature, and a column for each output of each candidate.
 
 use ops::{Factor, Matrix, Plus};
-use tables::{Dense, Sparse, Table};
+use tables::{Sparse, Table};
 
 use crate::error::LearnError;
+use crate::geometry::Block;
 
-/// Some rows, in the form that is faster for their table.
-pub(super) enum Rows {
-    Dense(Dense),
-    Sparse(Sparse),
-}
-
-impl Rows {
-    pub fn labels(&mut self) -> &mut [f32] {
-        match self {
-            Self::Dense(rows) => &mut rows.labels,
-            Self::Sparse(rows) => &mut rows.labels,
-        }
-    }
-
+impl Block {
     /// Adds the gradient of the weights, from the slopes of the scores.
     pub fn add_gradient(&self, slopes: &[f32], columns: usize, gradient: &mut [f32]) {
-        match self {
-            Self::Dense(rows) => {
-                let values = Matrix::dense(&rows.values, rows.features).transposed();
-                let mut out: Vec<_> = gradient.chunks_mut(columns).collect();
-                Factor::new(Matrix::dense(slopes, columns)).multiply(
-                    &values,
-                    Plus::Output,
-                    &mut out,
-                );
-            }
-            Self::Sparse(rows) => {
-                ops::vectorized!(for (at, slopes) in slopes.chunks(columns).enumerate() {
-                    let (mut done, row) = (0, rows.row(at));
-                    scatter::<16>(row, slopes, gradient, &mut done);
-                    scatter::<4>(row, slopes, gradient, &mut done);
-                    scatter::<1>(row, slopes, gradient, &mut done);
-                })
-            }
-        }
+        let Self::Sparse(rows) = self else { return self.add_product(slopes, gradient) };
+        ops::vectorized!(for (at, slopes) in slopes.chunks(columns).enumerate() {
+            let (mut done, row) = (0, rows.row(at));
+            scatter::<16>(row, slopes, gradient, &mut done);
+            scatter::<4>(row, slopes, gradient, &mut done);
+            scatter::<1>(row, slopes, gradient, &mut done);
+        });
     }
 }
 
@@ -58,11 +34,11 @@ impl<'a> Scorer<'a> {
     }
 
     /// Reads some rows, and returns them with their scores.
-    pub fn read(&self, table: &Table, rows: &[u64]) -> Result<(Rows, Vec<f32>), LearnError> {
+    pub fn read(&self, table: &Table, rows: &[u64]) -> Result<(Block, Vec<f32>), LearnError> {
         let Some(packed) = &self.packed else {
             let rows = table.sparse(rows)?;
             let scores = self.sparse(&rows);
-            return Ok((Rows::Sparse(rows), scores));
+            return Ok((Block::Sparse(rows), scores));
         };
         let rows = table.dense(rows)?;
         let mut scores = vec![0.0; rows.rows * self.bias.len()];
@@ -72,7 +48,7 @@ impl<'a> Scorer<'a> {
             Plus::Bias(&self.bias),
             &mut out,
         );
-        Ok((Rows::Dense(rows), scores))
+        Ok((Block::Dense(rows), scores))
     }
 
     /// The scores of sparse rows.

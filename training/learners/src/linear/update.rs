@@ -3,11 +3,11 @@
 //! Rows are never normalised, so that sparse ones stay sparse. The state holds weights for raw values, and the update is
 //! the one that the weights of normalised features would get.
 
-use super::scorer::Rows;
 use super::settings::Optimizer;
 use super::training::Training;
 use crate::adam::{Adam, flushed};
 use crate::error::LearnError;
+use crate::geometry::Block;
 use crate::lanes::{Lane, Lanes};
 use crate::learner::Step;
 use crate::supervised::{Batch, Touched};
@@ -69,7 +69,7 @@ impl Training {
         let (columns, features, count) = (self.columns(), self.features(), self.candidates.len());
         let scorer = self.scorer(state, &state[self.parts.weights.clone()]);
         // `own` gets the gradient of the intercepts, and then the losses.
-        let each_piece = |lane: Lane, own: &mut [f32], add: &mut dyn FnMut(&Rows, &[f32])| {
+        let each_piece = |lane: Lane, own: &mut [f32], add: &mut dyn FnMut(&Block, &[f32])| {
             let (bias, losses) = own.split_at_mut(columns);
             for piece in batch.pieces(lane, self.piece()) {
                 let (mut rows, mut slopes) = scorer.read(&self.data.train, &piece)?;
@@ -84,7 +84,7 @@ impl Training {
             let lists = lanes.gather(|lane| {
                 let (mut touched, mut own) = (Touched::new(columns), vec![0.0; 2 * columns]);
                 each_piece(lane, &mut own, &mut |rows, slopes| {
-                    let Rows::Sparse(rows) = rows else {
+                    let Block::Sparse(rows) = rows else {
                         unreachable!("lazy updates are for sparse rows")
                     };
                     ops::vectorized!(for (at, slopes) in slopes.chunks(columns).enumerate() {

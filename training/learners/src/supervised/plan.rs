@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::Data;
+use crate::geometry::pieces;
 use crate::lanes::Lane;
 use crate::random::Shuffle;
 
@@ -54,8 +55,7 @@ impl Sample {
 
     /// The same, in lists of at most `piece` rows.
     pub fn pieces(&self, positions: Range<u64>, piece: u64) -> impl Iterator<Item = Vec<u64>> {
-        let end = positions.end;
-        positions.step_by(piece as usize).map(move |start| self.at(start..end.min(start + piece)))
+        pieces(positions, piece as usize).map(|positions| self.at(positions))
     }
 }
 

@@ -5,10 +5,11 @@
 //! aborts, exchanges end with arbitrary numbers, also on ranks that have not heard of the abort yet. So results count only
 //! after every rank has waited for its GPU, has passed [`Nccl::check`], and has told the others.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::job::Determinism;
+use api::lock;
 use collective::nccl::{self, Exchanges, NcclGroup, Pending};
 use collective::{CollectiveError, Communicator};
 use cuda::{Event, Gpu};
@@ -117,7 +118,7 @@ impl Connection {
         }?;
         let end = begin.map(|begin| {
             let end = Arc::new(gpu.exchanges().record_time());
-            let mut timed = self.timed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut timed = lock(&self.timed);
             timed.push((begin, Arc::clone(&end)));
             end
         });
@@ -126,7 +127,7 @@ impl Connection {
 
     /// How long the exchanges of gradients took since the last call. The host must have waited for their results.
     pub fn gradient_time(&self) -> Duration {
-        let mut timed = self.timed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timed = lock(&self.timed);
         timed.drain(..).map(|(begin, end)| end.since(&begin)).sum()
     }
 }

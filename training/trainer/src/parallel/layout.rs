@@ -51,12 +51,6 @@ impl Layout {
         Self { tensor, ranges: merged }
     }
 
-    /// A layout of one range.
-    #[cfg(test)]
-    pub fn of(range: Range<usize>) -> Self {
-        Self::new(0, [range])
-    }
-
     /// Whether this rank is the first of its tensor group that has these elements of a parameter.
     pub fn is_first(&self, entry: &Entry) -> bool {
         self.tensor == 0 || entry.ranks > 1
@@ -109,6 +103,13 @@ mod tests {
     use algorithms::{Init, ParamSpec};
 
     use super::*;
+
+    impl Layout {
+        /// A layout of one range.
+        pub fn of(range: Range<usize>) -> Self {
+            Self::new(0, [range])
+        }
+    }
 
     #[test]
     fn parts_are_the_held_elements_of_each_parameter() {

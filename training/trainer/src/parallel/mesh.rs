@@ -109,21 +109,6 @@ impl Mesh {
         self
     }
 
-    /// A mesh without stages and tensor groups.
-    #[cfg(test)]
-    pub fn of_data(data: u32, zero: u8) -> Self {
-        Self {
-            data,
-            stages: 1,
-            tensor: 1,
-            runs: Vec::new(),
-            zero,
-            copies: true,
-            distance: 1,
-            shares_hosts: false,
-        }
-    }
-
     /// Number of ranks.
     pub fn ranks(&self) -> u32 {
         self.data * self.stages * self.tensor
@@ -265,6 +250,22 @@ mod tests {
     use algorithms::{Init, ParamSpec};
 
     use super::*;
+
+    impl Mesh {
+        /// A mesh without stages and tensor groups.
+        pub fn of_data(data: u32, zero: u8) -> Self {
+            Self {
+                data,
+                stages: 1,
+                tensor: 1,
+                runs: Vec::new(),
+                zero,
+                copies: true,
+                distance: 1,
+                shares_hosts: false,
+            }
+        }
+    }
 
     /// A model whose blocks have one parameter each, of these lengths.
     fn table(lengths: &[usize]) -> Table {

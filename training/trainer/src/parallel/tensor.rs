@@ -3,8 +3,9 @@
 //! Every rank computes its heads and its features of the perceptrons. The blocks themselves say what
 //! has to be added up over the ranks, see [`TensorGroup`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use api::lock;
 use collective::CollectiveError;
 use ops::{Flat, TensorGroup};
 
@@ -29,7 +30,7 @@ impl Matrices {
         let group = TensorGroup::new(rank, move |values| {
             let len = values.len();
             peers.run(Exchange::Sum, vec![values]).map(Flat::joined).unwrap_or_else(|error| {
-                first.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+                lock(&first).get_or_insert(error);
                 Flat::zeros(len, &peers.device)
             })
         });
@@ -38,7 +39,7 @@ impl Matrices {
 
     /// An error if what was computed since the last check is wrong because the group broke.
     pub fn check(&self) -> Result<(), CollectiveError> {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let failure = lock(&self.failure).take();
         failure.map_or(Ok(()), Err)
     }
 }
