@@ -152,6 +152,13 @@ impl Access {
         Ok((access, store))
     }
 
+    /// The same with a connection.
+    pub async fn connected(global: &Global) -> Result<(Self, StoreSection, ClusterClient)> {
+        let (access, store) = Self::find(global)?;
+        let client = access.connect().await?;
+        Ok((access, store, client))
+    }
+
     /// Reads how to reach the cluster in a folder.
     pub fn read(dir: &Path) -> Result<Self> {
         Self::read_file(dir, CLIENT_FILE)

@@ -16,7 +16,7 @@ pub struct CliError {
 }
 
 /// What every command returns.
-pub type Result<T> = std::result::Result<T, CliError>;
+pub type Result<T, E = CliError> = std::result::Result<T, E>;
 
 impl CliError {
     /// A failure of one class.

@@ -24,12 +24,8 @@ impl ClusterClient {
 
     /// The group with this title.
     pub async fn group(&self, title: &str) -> Result<Option<Group>> {
-        let found = self
-            .records::<Group>(
-                ModelGroup::NAME,
-                vec![Condition::new("title", Operator::Equal, title)],
-            )
-            .await?;
+        let filter = vec![Condition::new("title", Operator::Equal, title)];
+        let found = self.records::<Group>(ModelGroup::NAME, filter).await?;
         // A filter compares titles such as `1` and `01` as numbers.
         Ok(found.into_iter().find(|group| group.spec.title == title))
     }

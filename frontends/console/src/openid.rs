@@ -128,7 +128,7 @@ async fn identify(
     query: &Fields,
     seeds: &[String],
     redirect_uri: &str,
-) -> std::result::Result<Person, String> {
+) -> Result<Person, String> {
     let section = &options.openid;
     let is_this = |attempt: &Attempt| query.get("state") == Some(attempt.state.as_str());
     let attempt = seeds.iter().map(|seed| Attempt::of(options, seed)).find(is_this);

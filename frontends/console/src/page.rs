@@ -169,7 +169,7 @@ pub(crate) struct Problem {
     pub(crate) message: String,
 }
 
-pub(crate) type Result<T> = std::result::Result<T, Problem>;
+pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
 
 impl Problem {
     pub(crate) fn invalid(message: impl Into<String>) -> Self {

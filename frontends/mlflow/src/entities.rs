@@ -146,7 +146,7 @@ impl<'a> Point<'a> {
 pub(crate) struct Each<I>(pub(crate) I);
 
 impl<I: Iterator<Item: Serialize> + Clone> Serialize for Each<I> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.clone())
     }
 }
@@ -161,7 +161,7 @@ struct Pair<'a> {
 pub(crate) struct Pairs<'a>(pub(crate) &'a BTreeMap<String, String>);
 
 impl Serialize for Pairs<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.iter().map(|(key, value)| Pair { key, value }))
     }
 }
@@ -254,7 +254,7 @@ struct Model<'a> {
 pub(crate) struct Whole<'a>(pub(crate) &'a Run);
 
 impl Serialize for Whole<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(run) = *self;
         // Of the metrics that workers have captured, the record has only the value.
         let step = run.workload.as_ref().map_or(0, |(_, status)| status.reported.0.cast_signed());
@@ -292,7 +292,7 @@ pub(crate) struct Paged<T> {
 }
 
 impl<T: Serialize> Serialize for Paged<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry(self.name, &self.items)?;
         if let Some(token) = &self.token {

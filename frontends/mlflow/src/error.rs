@@ -9,7 +9,7 @@ use serde::Serialize;
 /// Most characters of a user's text in a message.
 const SHOWN_MAX: usize = 200;
 
-pub(crate) type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]

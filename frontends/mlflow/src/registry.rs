@@ -187,7 +187,7 @@ async fn change(
     client: &ClusterClient,
     name: &Name,
     edit: impl Fn(&mut ModelGroupSpec),
-) -> std::result::Result<Group, ClientError> {
+) -> Result<Group, ClientError> {
     let edit = |group: &mut Group| {
         edit(&mut group.spec);
         Ok(())

@@ -73,9 +73,7 @@ struct Options {
 pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     match operation {
-        "CreateCompilationJob" => {
-            JOB.create(api, caller, request, &spec(api, request).await?).await
-        }
+        "CreateCompilationJob" => JOB.create(call, &spec(api, request).await?).await,
         "ListCompilationJobs" => {
             let filter = vec![Condition::new("request", Operator::Equal, "compilation")];
             let listing = Listing { filter, ..JOB.listing() };

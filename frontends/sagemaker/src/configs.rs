@@ -30,16 +30,15 @@ const CONFIG: Resource<EndpointConfig> = Resource {
 
 type Config = RecordOf<EndpointConfig>;
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "EndpointConfigName");
     let summary = |config: &Config| {
         let name = config.spec.request["EndpointConfigName"].as_str();
         CONFIG.summary(caller, name.unwrap_or(config.name.as_str()), config.created_ms, Value::Null)
     };
     match operation {
-        "CreateEndpointConfig" => {
-            CONFIG.send(api, caller, name, config(api, caller, request).await?).await
-        }
+        "CreateEndpointConfig" => CONFIG.send(call, config(api, caller, request).await?).await,
         "DeleteEndpointConfig" => {
             let id = find(api, caller, name).await?.id;
             api.client.delete(EndpointConfig::NAME, &id).await.optional()?;

@@ -53,14 +53,15 @@ pub(crate) const ENDPOINT: Resource<Endpoint> = Resource {
     ..Resource::new("Endpoint", "endpoint", "Endpoints")
 };
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "EndpointName");
     match operation {
         "CreateEndpoint" => {
             let (title, deployment) =
                 (Some(name.to_owned()), deployment(api, caller, request).await?);
             let spec = EndpointSpec { title, deployment, ..EndpointSpec::default() };
-            ENDPOINT.create(api, caller, request, &spec).await
+            ENDPOINT.create(call, &spec).await
         }
         "UpdateEndpoint" => {
             check_settled(&ENDPOINT.find(api, caller, name).await?)?;

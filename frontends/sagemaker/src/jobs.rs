@@ -232,6 +232,11 @@ pub(crate) fn access(api: &Api, caller: &Caller) -> BTreeMap<String, String> {
 /// Stores the source folder with the packages that it needs.
 pub(crate) async fn source(api: &Api, folder: &Path, runtime: &Environment) -> Result<SourceId> {
     packages::write_environment(folder, runtime, folder)?;
+    store(api, folder).await
+}
+
+/// Stores a folder as it is.
+pub(crate) async fn store(api: &Api, folder: &Path) -> Result<SourceId> {
     let store = api.store()?;
     let tree = Tree::of_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)

@@ -46,9 +46,9 @@ const STATUSES: &[(&str, &[Phase])] = &[
 type Job = RecordOf<Labeling>;
 
 pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
-    let Call { api, caller, operation, request } = call;
+    let Call { api, operation, request, .. } = call;
     if operation == "CreateLabelingJob" {
-        return JOB.create(api, caller, request, &spec(api, request).await?).await;
+        return JOB.create(call, &spec(api, request).await?).await;
     }
     JOB.answer(call, summary, description).await
 }

@@ -31,10 +31,11 @@ const MODEL: Resource<Model> = Resource {
 
 type Version = RecordOf<Model>;
 
-pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = text(request, "ModelName");
     match operation {
-        "CreateModel" => MODEL.send(api, caller, name, model(api, caller, request).await?).await,
+        "CreateModel" => MODEL.send(call, model(api, caller, request).await?).await,
         "DeleteModel" => delete(api, caller, name).await.map(|()| json!({})),
         "DescribeModel" => Ok(describe(api, caller, &find(api, caller, name).await?)),
         _ => list(api, caller, request).await,

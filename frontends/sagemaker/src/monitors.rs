@@ -7,7 +7,7 @@ mod definitions;
 mod executions;
 mod request;
 
-use api::protocol::command::{Command, Expected};
+use api::protocol::command::Expected;
 use api::protocol::query::{Condition, Operator};
 use api::records::Phase;
 use client::{ClientError, Optional};
@@ -114,12 +114,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
         }
         "DeleteMonitoringSchedule" => {
             let id = find(api, name).await?.id;
-            let delete = Command::Delete {
-                kind: Monitor::NAME.into(),
-                name: id.clone(),
-                when_unused: false,
-            };
-            api.client.execute::<IgnoredAny>(&delete).await?;
+            api.client.delete(Monitor::NAME, &id).await?;
             // Clients delete its endpoint and its definition next, or use its name again.
             let gone = api.client.wait_until(Monitor::NAME, &id, |_: &IgnoredAny| false);
             let _ = tokio::time::timeout(HOLD, gone).await;

@@ -65,7 +65,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
         "CreateNotebookInstance" => {
             let mut spec = NotebookSpec::default();
             configure(api, &mut spec, without_tags(request))?;
-            INSTANCE.create(api, caller, request, &spec).await
+            INSTANCE.create(call, &spec).await
         }
         "ListNotebookInstances" => list(api, caller, request).await,
         "DescribeNotebookInstance" => {

@@ -48,7 +48,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     match operation {
         "CreateInferenceRecommendationsJob" => {
-            JOB.create(api, caller, request, &spec(api, caller, request).await?).await
+            JOB.create(call, &spec(api, caller, request).await?).await
         }
         "ListInferenceRecommendationsJobs" => {
             // Its member is `Status`, and the newest is the first.

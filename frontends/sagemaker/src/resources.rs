@@ -86,25 +86,13 @@ impl<K: Kind> Resource<K> {
     }
 
     /// Answers `Create…`.
-    pub(crate) async fn create(
-        &self,
-        api: &Api,
-        caller: &Caller,
-        request: &Value,
-        spec: &K::Spec,
-    ) -> Result<Value> {
-        let name = self.name(request);
-        self.send(api, caller, name, new::<K>(name, spec, values::tags(request))?).await
+    pub(crate) async fn create(&self, call: Call<'_>, spec: &K::Spec) -> Result<Value> {
+        self.send(call, new::<K>(self.name(call.request), spec, values::tags(call.request))?).await
     }
 
     /// The same with the request for the cluster.
-    pub(crate) async fn send(
-        &self,
-        api: &Api,
-        caller: &Caller,
-        name: &str,
-        apply: Apply,
-    ) -> Result<Value> {
+    pub(crate) async fn send(&self, call: Call<'_>, apply: Apply) -> Result<Value> {
+        let (api, caller, name) = (call.api, call.caller, self.name(call.request));
         match (api.client.execute::<IgnoredAny>(&Command::Apply(apply)).await, self.taken) {
             (Ok(_), _) => Ok(json!({ format!("{}Arn", self.noun): caller.arn(self.arn, name) })),
             (Err(ClientError::Exists(_)), Some(taken)) => Err(self.error(taken, caller, name)),

@@ -37,7 +37,7 @@ type Job = RecordOf<Transform>;
 pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     if operation == "CreateTransformJob" {
-        return JOB.send(api, caller, JOB.name(request), apply(api, caller, request).await?).await;
+        return JOB.send(call, apply(api, caller, request).await?).await;
     }
     JOB.answer(call, summary, description).await
 }

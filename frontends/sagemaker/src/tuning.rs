@@ -49,9 +49,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
     let Call { api, caller, operation, request } = call;
     let name = text(request, NAME);
     match operation {
-        "CreateHyperParameterTuningJob" => {
-            JOB.send(api, caller, name, apply(api, caller, request).await?).await
-        }
+        "CreateHyperParameterTuningJob" => JOB.send(call, apply(api, caller, request).await?).await,
         "DescribeHyperParameterTuningJob" => {
             description::document(api, caller, &JOB.find(api, caller, name).await?).await
         }

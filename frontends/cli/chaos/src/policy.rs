@@ -73,11 +73,9 @@ impl Policy {
             shrink: Duration::from_millis(500),
             grow: Duration::from_millis(500),
             noticed: noticed.then_some(Duration::from_millis(500)),
-            restart: seconds(5),
-            step: STEP,
             checkpoint: seconds(20),
             save: Duration::from_millis(50),
-            keeps: Keeps::Memory,
+            ..Self::cohort(noticed)
         }
     }
 

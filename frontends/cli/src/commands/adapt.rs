@@ -44,7 +44,7 @@ pub struct Adapt {
     ignore_base: bool,
 }
 
-fn named_source(text: &str) -> std::result::Result<(String, String), &'static str> {
+fn named_source(text: &str) -> Result<(String, String), &'static str> {
     let (name, source) = text.split_once('=').ok_or("expected NAME=SOURCE")?;
     Ok((name.into(), source.into()))
 }

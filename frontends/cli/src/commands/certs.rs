@@ -9,8 +9,7 @@ use crate::output;
 
 /// Creates what is missing and keeps what exists, unless it is asked to renew.
 pub fn create(global: &Global, args: &Certs) -> Result<()> {
-    let hosts: Vec<Name> =
-        args.hosts.iter().map(|host| host.parse()).collect::<std::result::Result<_, _>>()?;
+    let hosts: Vec<Name> = args.hosts.iter().map(|host| host.parse()).collect::<Result<_, _>>()?;
     if args.new_authority || args.drop_former_authorities {
         return change_authority(global, args);
     }

@@ -117,7 +117,7 @@ pub async fn run(global: &Global, CheckCommand::Gpu(args): CheckCommand) -> Resu
     report.end()
 }
 
-async fn describe() -> std::result::Result<Host, String> {
+async fn describe() -> Result<Host, String> {
     let mut said = Process::run(&Part::Describe, None, DRIVER_TIMEOUT).await;
     match said.findings.pop() {
         Some(Finding::Host(host)) => Ok(host),

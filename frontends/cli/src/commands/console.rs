@@ -20,8 +20,7 @@ pub struct Console {
 }
 
 pub async fn open(global: &Global, args: &Console) -> Result<()> {
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     let url = http::url(&access, &client).await?;
     let url = url.ok_or_else(|| {
         CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))

@@ -134,8 +134,7 @@ fn edit(args: &Deploy, model: String, files: &str) -> Edit {
 /// `cluster deploy MODEL`.
 pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     let name = name(args)?;
-    let (access, store) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, store, client) = Access::connected(global).await?;
     args.settings.check(&client).await?;
     let model = if args.many.many {
         args.many.register((&access, &store), &client, (&name, &args.model)).await?
@@ -158,8 +157,7 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
 
 /// `cluster rollback ENDPOINT`.
 pub async fn rollback(global: &Global, args: &Rollback) -> Result<()> {
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     client.applied::<Endpoint>(Edit::Rollback.of(args.endpoint.clone())).await?;
     conclude(global, &access, &client, &args.endpoint, false).await
 }
@@ -281,8 +279,7 @@ async fn all<T: DeserializeOwned>(client: &ClusterClient, kind: &str) -> Result<
 
 /// `cluster endpoints`: a line for each variant, also for those that have ended.
 pub async fn list(global: &Global) -> Result<()> {
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     let endpoints: Vec<EndpointRecord> = all(&client, KIND_ENDPOINT).await?;
     let mut workloads: Vec<ReplicasRecord> = all(&client, KIND_REPLICAS).await?;
     workloads.retain(|one| one.parent.as_ref().is_none_or(|it| it.kind != "recommendation"));

@@ -156,7 +156,7 @@ pub struct Remove {
     time: Option<String>,
 }
 
-fn feature(text: &str) -> std::result::Result<Feature, String> {
+fn feature(text: &str) -> Result<Feature, String> {
     let expected = || "expected NAME:TYPE with the type string, integer or float".to_owned();
     let (name, kind) = text.rsplit_once(':').ok_or_else(expected)?;
     let (kind, collection) =

@@ -132,8 +132,7 @@ impl Label {
 pub async fn label(global: &Global, args: &Label) -> Result<()> {
     let name = args.name.clone().map_or_else(|| super::named::after("labels", "labels"), Ok)?;
     let spec = args.link.is_none().then(|| args.spec(&name)).transpose()?;
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     let Some(spec) = spec else {
         let job = client.record::<Labeling>(args.link.as_deref().unwrap_or_default()).await?;
         let (person, link) = args.link_to(&job.id, &access, &client).await?;

@@ -89,7 +89,7 @@ pub fn set(
     command: &mut CommandSpec,
     name: &str,
     text: &str,
-) -> std::result::Result<(), String> {
+) -> Result<(), String> {
     let mut schema = library.schema.clone();
     schema.hyperparameters.retain(|it| !it.required || it.name == name);
     let check = |value| schema.resolve(&[(name.to_owned(), value)].into()).map(drop);

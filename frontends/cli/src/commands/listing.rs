@@ -55,7 +55,7 @@ pub struct Listing {
     watch: bool,
 }
 
-fn phase(text: &str) -> std::result::Result<Phase, String> {
+fn phase(text: &str) -> Result<Phase, String> {
     let parsed = Phase::deserialize(Value::from(text));
     parsed.map_err(|error| with_suggestion(&error.to_string()))
 }

@@ -220,7 +220,7 @@ fn print(global: &Global, args: &Logs, variant: Option<&str>, line: &LogLine) {
 pub(super) struct Until(u64, u64);
 
 impl Until {
-    pub(super) fn parse(text: &str, now_ms: u64) -> std::result::Result<Self, &'static str> {
+    pub(super) fn parse(text: &str, now_ms: u64) -> Result<Self, &'static str> {
         let time = parse_time(text, now_ms)?;
         let today = now_ms - now_ms % DAY_MS + time % DAY_MS;
         Ok(Self(time, if is_time_of_day(text) { today } else { time }))
@@ -238,7 +238,7 @@ fn is_time_of_day(text: &str) -> bool {
 }
 
 /// Milliseconds since the Unix epoch. A time of day means the last time that it was.
-pub(super) fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, &'static str> {
+pub(super) fn parse_time(text: &str, now_ms: u64) -> Result<u64, &'static str> {
     if let Ok(ago) = text.parse::<Span>() {
         return Ok(now_ms.saturating_sub(ago.as_millis()));
     }
@@ -253,7 +253,7 @@ pub(super) fn parse_time(text: &str, now_ms: u64) -> std::result::Result<u64, &'
     Ok(now_ms.saturating_sub((now_ms + DAY_MS - of_day) % DAY_MS))
 }
 
-pub(super) fn parse_lines(text: &str) -> std::result::Result<RangeInclusive<u64>, &'static str> {
+pub(super) fn parse_lines(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
     let (first, last) = text.split_once("..").unwrap_or((text, text));
     let number = |part: &str, open| if part.is_empty() { Some(open) } else { part.parse().ok() };
     let lines = number(first, 0).zip(number(last, u64::MAX)).map(|(first, last)| first..=last);

@@ -45,7 +45,7 @@ pub struct New {
     pub address: Address,
 }
 
-fn node(text: &str) -> std::result::Result<NodeId, &'static str> {
+fn node(text: &str) -> Result<NodeId, &'static str> {
     let number = text.strip_prefix('n').unwrap_or(text).parse().ok().filter(|number| *number > 0);
     number.map(NodeId).ok_or("expected a number from 1, such as 4 or n4")
 }
@@ -61,8 +61,7 @@ pub async fn execute(global: &Global, command: MembersCommand) -> Result<()> {
         MembersCommand::Remove { id } => (None, Some(id)),
         MembersCommand::Replace { old, new } => (Some(new), Some(old)),
     };
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     if access.is_here() {
         let text = "the coordinators of `cluster up` cannot change: they run in one process";
         return Err(CliError::new(ExitClass::Conflict, text).with_hint(

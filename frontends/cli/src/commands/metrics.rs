@@ -71,7 +71,7 @@ enum XAxis {
     Time,
 }
 
-fn points(text: &str) -> std::result::Result<Detail, String> {
+fn points(text: &str) -> Result<Detail, String> {
     match text.parse() {
         Ok(count @ THINNED_MIN..) => Ok(Detail::Thinned(count)),
         _ if text == "all" => Ok(Detail::Surviving),

@@ -93,8 +93,7 @@ impl Notebook {
 pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     let user = std::env::var("USER").unwrap_or_default();
     let name = args.name(&user)?;
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     let url = http::url(&access, &client).await?.ok_or_else(|| {
         CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
     })?;

@@ -220,8 +220,7 @@ async fn read(global: &Global, pipeline: &str, overrides: &[String]) -> Result<O
 }
 
 async fn save(global: &Global, checked: &Checked) -> Result<RecordOf<Pipeline>> {
-    let (access, store) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, store, client) = Access::connected(global).await?;
     let spec = checked.send(global, &access, &store).await?;
     Ok(client
         .apply::<Pipeline>(checked.name.clone(), &spec, BTreeMap::new(), Expected::Any)

@@ -71,8 +71,7 @@ pub async fn recommend(global: &Global, args: &Recommend) -> Result<()> {
     if let Some(folder) = folder.filter(|it| !it.as_os_str().is_empty() && !it.is_dir()) {
         return Err(CliError::usage(format!("--plot: there is no folder `{}`", folder.display())));
     }
-    let (access, store) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (_, store, client) = Access::connected(global).await?;
     let model = models::deployable(global, &client, &args.model).await?;
     let samples = match args.input.as_slice() {
         [] => samples::usual(&client, &store, &model).await?,

@@ -58,8 +58,7 @@ pub struct Rerun {
 }
 
 pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
-    let (access, section) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, section, client) = Access::connected(global).await?;
     let original = client.run(&args.run).await?;
     let name = match &args.name {
         Some(name) => name.parse()?,

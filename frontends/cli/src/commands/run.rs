@@ -50,8 +50,7 @@ pub async fn run(global: &Global, args: &Run) -> Result<()> {
         };
         Embedded::run(options, &mut signals, work).await?
     } else {
-        let (access, store) = Access::find(global)?;
-        let client = access.connect().await?;
+        let (access, store, client) = Access::connected(global).await?;
         let spec = for_cluster(global, args, (spec.clone(), secrets), &access, &store).await?;
         if args.detach {
             let submitted = client.submit(&spec).await?;

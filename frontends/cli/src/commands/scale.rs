@@ -80,7 +80,7 @@ pub struct Scale {
     off: bool,
 }
 
-fn pair(text: &str) -> std::result::Result<(String, String), &'static str> {
+fn pair(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.into(), value.into()))
 }
@@ -96,7 +96,7 @@ struct Amount {
 impl FromStr for Amount {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (amount, distance) = text.split_once('@').unwrap_or((text, "0"));
         let (is_percent, amount) =
             (amount.ends_with('%'), amount.trim_end_matches('%').parse().ok());

@@ -71,8 +71,7 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
         let slots = spec.resources.ranks.max();
         return run_local(global, dir, slots, What::Submit(&spec)).await;
     }
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     let name = spec.name.as_str();
     client.submit(&spec).await?;
     if args.follow {
@@ -104,8 +103,7 @@ pub async fn resume(global: &Global, args: &Resume) -> Result<()> {
         let what = What::Resume(name, &args.overrides);
         return run_local(global, dir, api::job::LANES_MAX, what).await;
     }
-    let (access, _) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, _, client) = Access::connected(global).await?;
     if args.attach {
         return attach(global, &client, name).await;
     }

@@ -28,7 +28,7 @@ pub struct Tag {
     pub kind: Option<String>,
 }
 
-pub(super) fn pair(text: &str) -> std::result::Result<(String, String), &'static str> {
+pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
     let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
     pair.map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("expected KEY=VALUE")
 }

@@ -33,7 +33,7 @@ const GRID: RGBColor = RGBColor(230, 230, 230);
 /// Room in the legend for the sample of a line.
 const SAMPLE: i32 = 26;
 
-type Drawn<B> = std::result::Result<(), DrawingAreaErrorKind<<B as DrawingBackend>::ErrorType>>;
+type Drawn<B> = Result<(), DrawingAreaErrorKind<<B as DrawingBackend>::ErrorType>>;
 
 /// The text of an SVG file.
 pub fn svg(charts: &[Chart]) -> Result<String> {

@@ -85,7 +85,7 @@ pub(crate) async fn export(visit: Visit) -> Result<Response> {
 }
 
 /// An error breaks the connection, so the download fails. The line before it is for proxies that hide this.
-fn chunks_of(page: Result<String>) -> Vec<std::result::Result<String, String>> {
+fn chunks_of(page: Result<String>) -> Vec<Result<String, String>> {
     match page {
         Ok(lines) => vec![Ok(lines)],
         Err(problem) => {

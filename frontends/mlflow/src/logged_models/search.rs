@@ -143,7 +143,7 @@ pub(super) async fn search(
     let is_in_order = orders[0] == newest;
 
     let ids = job::searched(&caller, fields.texts("experiment_ids")?).await?;
-    let ids = ids.iter().map(|id| id.parse::<u64>()).collect::<std::result::Result<Vec<_>, _>>();
+    let ids = ids.iter().map(|id| id.parse::<u64>()).collect::<Result<Vec<_>, _>>();
     let ids = ids.map_err(|_| fields.wrong("experiment_ids", "expected integers."))?;
     let mut filter = vec![Condition::new("experiment", Operator::In, ids)];
     for clause in &clauses {

@@ -30,7 +30,7 @@ pub async fn import_logged(
     store: &Store,
     staging: &Path,
     input: ImportLogged,
-) -> std::result::Result<Imported, TaskError> {
+) -> Result<Imported, TaskError> {
     let imported = import(store, staging, input).await;
     imported.map_err(|error| TaskError {
         is_temporary: error.code == Code::TemporarilyUnavailable,

@@ -27,13 +27,14 @@ pub(crate) const CONFIG: Resource<Lifecycle> = Resource {
 
 type Config = RecordOf<Lifecycle>;
 
-pub(super) async fn answer(Call { api, caller, operation, request }: Call<'_>) -> Result<Value> {
+pub(super) async fn answer(call: Call<'_>) -> Result<Value> {
+    let Call { api, caller, operation, request } = call;
     let name = CONFIG.name(request);
     match operation.split_once(NOUN).map_or("", |(verb, _)| verb) {
         "Create" => {
             let mut spec = LifecycleSpec { title: Some(name.into()), ..LifecycleSpec::default() };
             set_scripts(&mut spec, request)?;
-            CONFIG.create(api, caller, request, &spec).await
+            CONFIG.create(call, &spec).await
         }
         "Update" => {
             let id = CONFIG.find(api, caller, name).await?.id;

@@ -4,14 +4,12 @@ pub(super) mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
-use std::path::Path;
 
 use api::Name;
 use api::job::Ranks;
 use api::spec::command::{CommandSpec, SourceId};
 use regex::Regex;
 use serde_json::Value;
-use store::{Tree, save_source};
 
 use super::rules;
 use crate::channels::{Channels, check_image_attributes, manifest_type};
@@ -67,7 +65,7 @@ pub(crate) async fn command(
         }
         None if script.is_some() => {
             let python = packages::in_image(folder, installs_source)?;
-            (Some(store(api, folder).await?), python)
+            (Some(jobs::store(api, folder).await?), python)
         }
         None => (None, None),
     };
@@ -139,13 +137,7 @@ async fn checkpoints(api: &Api, request: &Value) -> Result<Option<SourceId>> {
     let copy = tempfile::tempdir_in(&api.options.staging)?;
     let found = api.options.buckets.read(uri, copy.path()).await?;
     let folder = found.unwrap_or_else(|| copy.path().to_owned());
-    Ok(Some(store(api, &folder).await?))
-}
-
-async fn store(api: &Api, folder: &Path) -> Result<SourceId> {
-    let store = api.store()?;
-    let tree = Tree::of_folder(folder)?;
-    Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
+    Ok(Some(jobs::store(api, &folder).await?))
 }
 
 /// The channels that are named pipes. An augmented manifest arrives as files, although SageMaker demands Pipe mode for it.

@@ -184,7 +184,7 @@ pub(super) async fn copy_all(
     }
 }
 
-async fn copy(from: &Store, to: Option<&Store>, key: &str) -> std::result::Result<Sum, StoreError> {
+async fn copy(from: &Store, to: Option<&Store>, key: &str) -> Result<Sum, StoreError> {
     let (opened, mut hash) = (from.open_object(key).await?, Sha256::new());
     let (bytes, parts) = (opened.bytes, opened.read(0..opened.bytes));
     {

@@ -27,7 +27,7 @@ const CALLS_MAX: f64 = 20_000.0;
 /// Lanes of a job, unless it has more ranks.
 const LANES: u32 = 8;
 
-type Outcome<T> = std::result::Result<T, CollectiveError>;
+type Outcome<T> = Result<T, CollectiveError>;
 
 /// One case. Times in seconds. The time of a call is the time on its slowest rank.
 #[derive(Debug, Serialize)]

@@ -35,8 +35,7 @@ pub async fn run(global: &Global, args: &ChaosRun) -> Result<()> {
     }
     // From now on, Ctrl-C does not end the process at once, because faults must be undone first.
     let mut signals = Signals::new()?;
-    let (access, store) = Access::find(global)?;
-    let client = access.connect().await?;
+    let (access, store, client) = Access::connected(global).await?;
     let job = job::choose(&client, args.job.as_deref()).await?;
     let roles = Roles::find(&access.coordinators, access.pid);
     let scene = Scene {

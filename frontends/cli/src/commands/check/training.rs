@@ -71,7 +71,7 @@ pub async fn check(report: &mut Report, global: &Global, timeout: Duration, alon
         Ok([processor, first, jobs.train(client, "second", "cuda", steps).await?])
     });
     let trained = trained.await;
-    let mut add = |name: &str, outcome: std::result::Result<String, String>| match outcome {
+    let mut add = |name: &str, outcome: Result<String, String>| match outcome {
         Ok(text) => report.add(State::Passed, name, None, &text),
         Err(text) => report.add(State::Failed, name, None, &text),
     };
@@ -111,7 +111,7 @@ fn write_job() -> std::io::Result<tempfile::TempDir> {
     Ok(folder)
 }
 
-fn as_on_processor(gpu: &Trained, processor: &Trained) -> std::result::Result<String, String> {
+fn as_on_processor(gpu: &Trained, processor: &Trained) -> Result<String, String> {
     let pairs = processor.steps.iter().filter_map(|expected| Some((gpu.at(expected)?, expected)));
     let loss = |step: &StepMetrics| step.loss.unwrap_or(f64::NAN);
     let distance =
@@ -132,10 +132,7 @@ fn as_on_processor(gpu: &Trained, processor: &Trained) -> std::result::Result<St
     }
 }
 
-fn as_undisturbed(
-    found: &StepMetrics,
-    undisturbed: &Trained,
-) -> std::result::Result<String, String> {
+fn as_undisturbed(found: &StepMetrics, undisturbed: &Trained) -> Result<String, String> {
     let step = found.step.0;
     let expected =
         undisturbed.at(found).ok_or(format!("the undisturbed job has not reported step {step}"))?;

@@ -51,7 +51,7 @@ pub(super) struct Options {
     shadow: Option<u32>,
 }
 
-fn percentage<const MAX: u32>(text: &str) -> std::result::Result<u32, String> {
+fn percentage<const MAX: u32>(text: &str) -> Result<u32, String> {
     let found = text.parse().ok().filter(|percent| (1..=MAX).contains(percent));
     found.ok_or_else(|| format!("expected a whole percentage from 1 to {MAX}, such as 10"))
 }

@@ -77,7 +77,7 @@ pub struct Create {
     pub(super) detach: bool,
 }
 
-fn alert(text: &str) -> std::result::Result<Alert, &'static str> {
+fn alert(text: &str) -> Result<Alert, &'static str> {
     let numbers = text.split_once('/').and_then(|(m, n)| m.parse().ok().zip(n.parse().ok()));
     let (violations, of_last) = numbers.ok_or("expected two numbers, such as 2/3")?;
     Ok(Alert { violations, of_last })

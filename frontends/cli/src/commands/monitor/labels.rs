@@ -45,7 +45,7 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
 }
 
 /// The lines, and their number.
-fn ground_truth(table: &[u8]) -> std::result::Result<(Vec<u8>, u64), String> {
+fn ground_truth(table: &[u8]) -> Result<(Vec<u8>, u64), String> {
     let mut reader = csv::Reader::from_reader(table);
     let header = reader.headers().map_err(|error| error.to_string())?;
     if header.len() != 2 {

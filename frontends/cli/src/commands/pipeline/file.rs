@@ -269,7 +269,7 @@ async fn step(
     let (action, unsent) = match (kind, keys[kind].clone()) {
         ("condition", _) => {
             let texts = take::<Texts>(&mut keys, kind)?.map_or_else(Vec::new, Texts::list);
-            let all: std::result::Result<Vec<_>, _> =
+            let all: Result<Vec<_>, _> =
                 texts.iter().map(|it| placeholders::conditions(it)).collect();
             (StepAction::Condition(all.map_err(CliError::usage)?.concat()), Vec::new())
         }

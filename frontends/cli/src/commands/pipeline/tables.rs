@@ -118,7 +118,7 @@ fn mark(
     value: &mut toml::Value,
     marks: &mut Marks,
     numbers: &mut Vec<(Vec<String>, Value)>,
-) -> std::result::Result<(), String> {
+) -> Result<(), String> {
     match value {
         toml::Value::String(text) => {
             let is_pair = path.len() == 1

@@ -45,7 +45,7 @@ pub fn refuse_bare(job: &JobSpec, overrides: &[String]) -> Result<()> {
     })
 }
 
-fn set(spec: &mut CommandSpec, text: &str) -> std::result::Result<Option<&'static str>, String> {
+fn set(spec: &mut CommandSpec, text: &str) -> Result<Option<&'static str>, String> {
     let (key, value) =
         text.split_once('=').ok_or("expected KEY=VALUE, such as `--set epochs=10`")?;
     let mut known = workload::parameters(spec);
@@ -135,7 +135,7 @@ fn set_option(spec: &mut CommandSpec, name: &str, value: &str) -> Option<&'stati
 mod tests {
     use super::*;
 
-    fn changed(overrides: &str) -> std::result::Result<CommandSpec, String> {
+    fn changed(overrides: &str) -> Result<CommandSpec, String> {
         let line = "python t.py --lr 1 --depth=2 --lr 0.1 --fast --seed -1 rest";
         let name = |text: &str| text.parse::<Name>().expect("a name");
         let mut spec = CommandSpec::new(name("a"), line.split(' ').map(String::from).collect());

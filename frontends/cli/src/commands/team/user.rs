@@ -50,7 +50,7 @@ pub struct Settings {
     subject: Option<String>,
 }
 
-fn role(text: &str) -> std::result::Result<(Name, Option<Role>), String> {
+fn role(text: &str) -> Result<(Name, Option<Role>), String> {
     let (project, role) =
         text.split_once('=').ok_or("expected PROJECT=ROLE, such as vision=member")?;
     let role = if role == "none" { None } else { Some(role.parse()?) };

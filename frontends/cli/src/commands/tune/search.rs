@@ -162,7 +162,7 @@ fn workload(definition: &Definition) -> &Spec {
 }
 
 /// A search without definitions. It has 0 trials if their number is not given.
-fn settings(args: &Tune, files: &[&Tune]) -> std::result::Result<TuningSpec, String> {
+fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
     macro_rules! value {
         ($key:literal, $field:ident) => {
             agreed($key, args, files, |it| it.settings.$field)?
@@ -256,7 +256,7 @@ fn definition(args: &Tune, own: &Tune, mut template: Spec) -> Result<(Definition
 
 /// A file passes a list, and the table that a key such as `batch.global` makes, as TOML.
 fn space(parameters: &[String]) -> Result<Space> {
-    fn add(space: &mut Space, name: &str, range: Value) -> std::result::Result<(), String> {
+    fn add(space: &mut Space, name: &str, range: Value) -> Result<(), String> {
         let Value::Object(keys) = range else { return space.add(name, range.try_into()) };
         keys.into_iter().try_for_each(|(key, range)| add(space, &format!("{name}.{key}"), range))
     }
@@ -278,7 +278,7 @@ fn check_objective(
     Definition { objective, .. }: &Definition,
     job: &JobSpec,
     schema: &AlgorithmSchema,
-) -> std::result::Result<(), String> {
+) -> Result<(), String> {
     let Some(metric) = schema.metrics.iter().find(|metric| metric.name == *objective) else {
         let names = Vec::from_iter(schema.metrics.iter().map(|metric| metric.name.as_str()));
         return Err(unknown(&format!("metric of `{}`:", schema.name), objective, &names));
@@ -306,11 +306,7 @@ fn check_objective(
     })
 }
 
-fn check_ranges(
-    space: &Space,
-    job: &JobSpec,
-    schema: &AlgorithmSchema,
-) -> std::result::Result<(), String> {
+fn check_ranges(space: &Space, job: &JobSpec, schema: &AlgorithmSchema) -> Result<(), String> {
     for (name, range) in space.ranges() {
         for value in tuning::examples(range) {
             // What is wrong whatever the algorithm is, is reported later.
