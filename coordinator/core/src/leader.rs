@@ -183,7 +183,7 @@ impl Leader {
         }
         records.take_fault();
         let is_request = matches!(input, Input::Command { .. });
-        let mut decision = self.react(records, now, input);
+        let mut decision = self.react(records, input);
         if let Some(fault) = records.take_fault() {
             if decision.transaction.take().is_some_and(|it| !it.writes.is_empty()) {
                 self.misled = Some(fault);
@@ -208,7 +208,7 @@ impl Leader {
         self.misled.as_ref()
     }
 
-    fn react(&mut self, records: &Records, now: Millis, input: Input) -> Decision {
+    fn react(&mut self, records: &Records, input: Input) -> Decision {
         let mut draft = Draft::default();
         let mut reach = Reach::Cluster;
         match input {
@@ -225,7 +225,7 @@ impl Leader {
                 return self.answer(draft, reply);
             }
             Input::WorkerHello { session, hello } => {
-                self.hello(&mut draft, records, now, session, hello);
+                self.hello(&mut draft, records, session, hello);
             }
             Input::WorkerMessage { session, message } => {
                 if let WorkerMessage::Task { task, event } = &message {
@@ -241,20 +241,20 @@ impl Leader {
                     };
                     self.due.insert(task.workload.clone());
                 }
-                let Some(worker) = self.heard(session, now) else {
+                let Some(worker) = self.heard(session) else {
                     draft.because(format!("ignored a message of the closed session {session}"));
                     return draft.finish();
                 };
-                if !self.message(&mut draft, records, now, &worker, message) {
+                if !self.message(&mut draft, records, &worker, message) {
                     return draft.finish();
                 }
             }
             Input::WorkerDetached { session } => self.detached(&mut draft, session),
             Input::Adopted { job, generation, facts } => {
-                self.adopted(&mut draft, records, now, &job, generation, facts);
+                self.adopted(&mut draft, records, &job, generation, facts);
             }
             Input::Diagnosed { job, generation, suspect, text } => {
-                self.diagnosed(&mut draft, now, &job, generation, suspect, text);
+                self.diagnosed(&mut draft, &job, generation, suspect, text);
             }
             Input::TaskReady { ticket, workers, attempt } => {
                 self.offload(&mut draft, ticket, &workers, &attempt);
@@ -268,10 +268,10 @@ impl Leader {
                 self.note_demands(records, &source, demands);
                 reach = Reach::Workload;
             }
-            Input::Tick => self.owners.wake(now),
+            Input::Tick => self.owners.wake(self.now),
             Input::Committed => reach = Reach::Slots,
         }
-        self.move_on(&mut draft, records, now, reach);
+        self.move_on(&mut draft, records, reach);
         draft.finish()
     }
 
@@ -311,17 +311,18 @@ impl Leader {
     }
 
     /// Moves the workloads that are due one step, until one of them has something to commit.
-    fn move_on(&mut self, draft: &mut Draft, records: &Records, now: Millis, reach: Reach) {
+    fn move_on(&mut self, draft: &mut Draft, records: &Records, reach: Reach) {
+        let now = self.now;
         if reach == Reach::Cluster {
             self.due.extend(self.index.placed().map(|workload| workload.id.clone()));
             self.starting.clone_from(&self.due);
             let overdue = self.index.queue().filter(|workload| workload.overdue(now).is_some());
             self.due.extend(overdue.map(|workload| workload.id.clone()));
             self.is_settled = false;
-            self.expire(draft, now);
+            self.expire(draft);
         }
         if reach >= Reach::Slots {
-            self.check_hosts(draft, now);
+            self.check_hosts(draft);
         }
         // Parents come first: an endpoint gives up a model before its replica is started again.
         if self.options.reconciles {
@@ -332,7 +333,7 @@ impl Leader {
             && let Some(id) = self.due.pop_first()
         {
             if let Some(workload) = self.index.get(&id).cloned() {
-                self.advance(draft, records, now, &workload);
+                self.advance(draft, records, &workload);
                 if self.lacks_task(&workload) {
                     self.lacking.insert(id.clone());
                 }
@@ -340,10 +341,10 @@ impl Leader {
             looked_at.insert(id);
         }
         if reach >= Reach::Slots && !draft.has_writes() {
-            self.schedule(draft, now, reach == Reach::Cluster);
+            self.schedule(draft, reach == Reach::Cluster);
         }
         if reach >= Reach::Slots && !draft.has_writes() {
-            self.expire_records(draft, records, now);
+            self.expire_records(draft, records);
         }
         if reach >= Reach::Slots || draft.has_writes() {
             self.kill_unneeded(draft, (reach != Reach::Cluster).then_some(&looked_at));

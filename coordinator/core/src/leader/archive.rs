@@ -75,7 +75,8 @@ impl Leader {
     }
 
     /// Deletes one workload whose record has been kept for long enough.
-    pub(super) fn expire_records(&mut self, draft: &mut Draft, records: &Records, now: Millis) {
+    pub(super) fn expire_records(&mut self, draft: &mut Draft, records: &Records) {
+        let now = self.now;
         let Some(kept) = self.options.retention_ms else { return };
         // With faults of its own: this can wait.
         let asked = records.clone();

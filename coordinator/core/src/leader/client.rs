@@ -21,7 +21,7 @@ use super::archive::{fetch, needs, served};
 use super::index::Workload;
 use super::policy::check;
 use super::wait::restart_limits;
-use crate::decision::{Effect, Millis, Refusal};
+use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{self, Files, ModelSpec, State};
 use crate::kinds::team::Project;
@@ -85,7 +85,7 @@ impl Leader {
             Command::Apply(apply) => !kinds::hooks(&apply.kind).is_of_rights,
             other => matches!(other, Command::Submit { .. }),
         };
-        match self.execute(draft, records, self.now, origin, command) {
+        match self.execute(draft, records, origin, command) {
             // The caller may see it in another project.
             Err(Refusal::NotFound(text)) if refers && records.count(Project::NAME) > 0 => {
                 Err(Refusal::NotFound(format!("in project `{project}`: {text}")))
@@ -98,7 +98,6 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         origin: Origin,
         command: Command,
     ) -> Reply {
@@ -121,7 +120,7 @@ impl Leader {
             Command::Stop { kind, name } if !Spec::KINDS.contains(&kind.as_str()) => {
                 self.end(draft, records, names::find(records, &kind, &name)?, Desired::Stopped)
             }
-            Command::Stop { kind, name } => self.stop_by_name(draft, records, now, &kind, &name),
+            Command::Stop { kind, name } => self.stop_by_name(draft, records, &kind, &name),
             Command::Resume { name, spec } => self.resume(draft, records, &name, spec),
             Command::Delete { kind, name, when_unused } => {
                 if !when_unused {
@@ -139,9 +138,9 @@ impl Leader {
                 if if_idle && self.has_work(&worker) {
                     return Err(Refusal::Conflict(format!("worker `{worker}` is not idle")));
                 }
-                self.drain(draft, records, now, &worker, deadline)
+                self.drain(draft, records, &worker, deadline)
             }
-            Command::Undrain { worker } => self.undrain(draft, records, now, &worker),
+            Command::Undrain { worker } => self.undrain(draft, records, &worker),
             Command::Log(log) => self.log(draft, records, &origin, log),
             Command::Measure { runs } => self.measure(draft, records, runs),
             Command::Experiment(edit) => self.edit_experiment(draft, records, &origin, edit),
@@ -311,7 +310,6 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         kind: &str,
         name: &str,
     ) -> Reply {
@@ -325,7 +323,7 @@ impl Leader {
                 .end(draft, records, endpoint.into(), Desired::Stopped)
                 .map(|_| workload.key());
         }
-        self.stop(draft, &workload, now);
+        self.stop(draft, &workload);
         if !draft.has_writes() {
             draft.because(format!("`{name}` is not running ({})", workload.phase()));
         }

@@ -128,37 +128,32 @@ impl Leader {
     }
 
     /// Moves a workload one step further, if there is something to do.
-    pub(super) fn advance(
-        &mut self,
-        draft: &mut Draft,
-        records: &Records,
-        now: Millis,
-        workload: &Workload,
-    ) {
+    pub(super) fn advance(&mut self, draft: &mut Draft, records: &Records, workload: &Workload) {
         match workload.phase() {
             Phase::Queued if workload.gang().is_empty() => {
                 self.leave_queue_if_idle(draft, workload)
             }
-            Phase::Queued => self.clear(draft, now, workload),
-            Phase::Stopping => self.advance_stop(draft, records, now, workload),
-            Phase::Starting | Phase::Running => self.advance_gang(draft, records, now, workload),
+            Phase::Queued => self.clear(draft, workload),
+            Phase::Stopping => self.advance_stop(draft, records, workload),
+            Phase::Starting | Phase::Running => self.advance_gang(draft, records, workload),
             Phase::Stopped | Phase::Succeeded | Phase::Failed => {}
         }
         if !draft.has_writes() {
-            self.stop_at_limit(draft, workload, now);
+            self.stop_at_limit(draft, workload);
         }
         self.charge_daily(draft, workload);
     }
 
     /// Waits until no task of the former generation is left. Then the store is searched for checkpoints of a
     /// job.
-    fn clear(&mut self, draft: &mut Draft, now: Millis, workload: &Workload) {
+    fn clear(&mut self, draft: &mut Draft, workload: &Workload) {
+        let now = self.now;
         let left = self.left_over(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
         gang.clearing_since.get_or_insert(now);
         match (left, workload.job()) {
             (Some(left), _) => draft.waits(&workload.id, &format!("waiting for {left}")),
-            (None, Some(job)) => self.adopt(draft, now, job),
+            (None, Some(job)) => self.adopt(draft, job),
             (None, None) => self.change(draft, workload, |status| status.gang.clear()),
         }
     }
@@ -172,12 +167,11 @@ impl Leader {
         workload: &Workload,
         gang: Vec<Placement>,
         overtook: BTreeSet<u64>,
-        now: Millis,
     ) {
         let (name, generation) = (workload.id.clone(), workload.generation().next());
         let reason = workload.begins(&gang);
         let mut record = self.accounted(workload);
-        self.gangs.insert(name.clone(), Gang::new(generation, Some(now)));
+        self.gangs.insert(name.clone(), Gang::new(generation, Some(self.now)));
         let status = &mut record.status;
         status.restarts += u64::from(status.generation > Generation(0));
         status.generation = generation;
@@ -234,7 +228,8 @@ impl Leader {
     // ---- stopped ----------------------------------------------------------------------------
 
     /// A user, a rule or a time limit stops a workload. What the ranks of a job hold is saved first.
-    pub(super) fn stop(&mut self, draft: &mut Draft, workload: &Workload, now: Millis) {
+    pub(super) fn stop(&mut self, draft: &mut Draft, workload: &Workload) {
+        let now = self.now;
         let is_broken = self.gangs.get(&workload.id).is_some_and(Gang::is_broken);
         let holds_state = workload.job().is_some_and(|job| self.holds_state(job));
         let why = workload.limit_reached().map(|why| format!("; it {why}")).unwrap_or_default();
@@ -272,19 +267,14 @@ impl Leader {
         }
     }
 
-    fn advance_stop(
-        &mut self,
-        draft: &mut Draft,
-        records: &Records,
-        now: Millis,
-        workload: &Workload,
-    ) {
+    fn advance_stop(&mut self, draft: &mut Draft, records: &Records, workload: &Workload) {
+        let now = self.now;
         let mut presence = self.presence(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
         // A task that ended while no coordinator was leading had been asked to.
         presence.note_ends(gang, &ExitCause::Completed, now);
         if let Some(job) = workload.job().filter(|job| job.status.model.is_some()) {
-            return self.advance_finish(draft, now, job, &presence);
+            return self.advance_finish(draft, job, &presence);
         }
         // Once tasks are killed, every end looks like a failure. Only one before that is a cause.
         let failure = match gang.verdict(&[], now, 0) {

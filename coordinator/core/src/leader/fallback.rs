@@ -29,10 +29,10 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         job: Job<'_>,
         mut failure: Failure,
     ) -> Option<Failure> {
+        let now = self.now;
         let ExitCause::Code { damaged: Some(step), .. } = failure.cause else {
             return Some(failure);
         };

@@ -166,14 +166,15 @@ impl Worker {
 
 impl Leader {
     /// A rank ended on a worker without having been asked to.
-    pub(super) fn rank_died(&mut self, worker: &Name, job: &Name, cause: &ExitCause, now: Millis) {
+    pub(super) fn rank_died(&mut self, worker: &Name, job: &Name, cause: &ExitCause) {
         if may_be_the_hosts(cause) {
-            self.rank_failed(worker, job, &cause.to_string(), now);
+            self.rank_failed(worker, job, &cause.to_string());
         }
     }
 
     /// A rank ended for a reason that may be its host's fault.
-    pub(super) fn rank_failed(&mut self, worker: &Name, job: &Name, how: &str, now: Millis) {
+    pub(super) fn rank_failed(&mut self, worker: &Name, job: &Name, how: &str) {
+        let now = self.now;
         let Some(host) = self.workers.get_mut(worker).filter(|host| !host.is_leaving) else {
             return;
         };
@@ -197,7 +198,8 @@ impl Leader {
     }
 
     /// Begins the checks that are due, and gives up those that take too long.
-    pub(super) fn check_hosts(&mut self, draft: &mut Draft, now: Millis) {
+    pub(super) fn check_hosts(&mut self, draft: &mut Draft) {
+        let now = self.now;
         let unfit = self.workers.iter().filter(|(_, worker)| !worker.health.is_fit());
         for name in unfit.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             let Some(worker) = self.workers.get_mut(&name) else { continue };
@@ -207,7 +209,7 @@ impl Leader {
             match check.asked {
                 Some(asked) if now.since(asked) >= ANSWER_WAIT_MS => {
                     let failed = format!("no answer within {} s", ANSWER_WAIT_MS / 1_000);
-                    self.check_failed(draft, &name, &failed, now);
+                    self.check_failed(draft, &name, &failed);
                 }
                 Some(_) => {}
                 None if now < check.next => {}
@@ -221,7 +223,7 @@ impl Leader {
                     );
                     if is_first {
                         let text = format!("the host of `{name}` is being checked: {reason}");
-                        self.tell_jobs(draft, &name, &text, now);
+                        self.tell_jobs(draft, &name, &text);
                         draft.because(text);
                     }
                 }
@@ -236,7 +238,6 @@ impl Leader {
         name: &Name,
         request: u64,
         failed: &[String],
-        now: Millis,
     ) -> bool {
         let Some(worker) = self.workers.get_mut(name) else { return false };
         let is_awaited =
@@ -246,19 +247,20 @@ impl Leader {
             return false;
         }
         if !failed.is_empty() {
-            self.check_failed(draft, name, &failed.join("; "), now);
+            self.check_failed(draft, name, &failed.join("; "));
             return true;
         }
         let text = format!("the host of `{name}` passed its check");
-        self.tell_jobs(draft, name, &text, now);
+        self.tell_jobs(draft, name, &text);
         if let Some(worker) = self.workers.get_mut(name) {
-            worker.health.pass(now);
+            worker.health.pass(self.now);
         }
         draft.because(text);
         true
     }
 
-    fn check_failed(&mut self, draft: &mut Draft, name: &Name, failed: &str, now: Millis) {
+    fn check_failed(&mut self, draft: &mut Draft, name: &Name, failed: &str) {
+        let now = self.now;
         let Some(check) = self.workers.get_mut(name).and_then(|w| w.health.check.as_mut()) else {
             return;
         };
@@ -270,13 +272,13 @@ impl Leader {
         let text = format!("the host of `{name}` failed its check: {}", clip(failed));
         draft.because(format!("{text}; next check in {wait} s"));
         if is_new {
-            self.tell_jobs(draft, name, &text, now);
+            self.tell_jobs(draft, name, &text);
         }
     }
 
     /// Tells the followers of the jobs that a check concerns. The jobs' history gets the text with the next change
     /// of their record.
-    fn tell_jobs(&mut self, draft: &mut Draft, name: &Name, text: &str, now: Millis) {
+    fn tell_jobs(&mut self, draft: &mut Draft, name: &Name, text: &str) {
         let check = self.workers.get(name).and_then(|worker| worker.health.check.as_ref());
         let Some(jobs) = check.map(|check| check.jobs.clone()) else { return };
         for job in jobs {
@@ -285,7 +287,12 @@ impl Leader {
             draft.note(&job, generation, None, text);
             let moments = self.moments.entry(job).or_default();
             if moments.len() < MOMENTS_MAX {
-                moments.push(Moment { time_ms: now.0, generation, phase, text: text.to_owned() });
+                moments.push(Moment {
+                    time_ms: self.now.0,
+                    generation,
+                    phase,
+                    text: text.to_owned(),
+                });
             }
         }
     }

@@ -227,10 +227,10 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         name: &Name,
         deadline: Option<Span>,
     ) -> Result<RecordKey, Refusal> {
+        let now = self.now;
         let worker = self.attached_worker(name)?;
         if worker.leave.is_end() {
             let leaves = worker.leaves();
@@ -257,7 +257,6 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         name: &Name,
     ) -> Result<RecordKey, Refusal> {
         let worker = self.attached_worker(name)?;
@@ -265,7 +264,7 @@ impl Leader {
             WorkerState::Draining | WorkerState::Drained => {
                 worker.leave.asked = Some(Asked::Undrain);
                 if let Some(session) = worker.session {
-                    draft.send(session, Asked::Undrain.message(now));
+                    draft.send(session, Asked::Undrain.message(self.now));
                 }
                 let record = Asked::Undrain.record(worker.incarnation);
                 draft.decided(format!("a user lets worker `{name}` accept tasks again"));

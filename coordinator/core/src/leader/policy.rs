@@ -173,17 +173,16 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         workload: &Workload,
     ) {
         match &workload.spec {
             Spec::Job(_) => {
                 if let Some(job) = workload.job() {
-                    self.advance_job(draft, records, now, job);
+                    self.advance_job(draft, records, job);
                 }
             }
-            Spec::Replicas(spec) => self.advance_replicas(draft, now, workload, spec),
-            Spec::Command(spec) => self.advance_command(draft, records, now, workload, spec),
+            Spec::Replicas(spec) => self.advance_replicas(draft, workload, spec),
+            Spec::Command(spec) => self.advance_command(draft, records, workload, spec),
         }
     }
 

@@ -227,7 +227,7 @@ impl Leader {
             let is_over = workload.phase().is_terminal() && !workload.has_results_to_publish();
             match is_over && desired == Desired::Deleted {
                 true => self.delete_workload(draft, records, &workload),
-                false => self.stop(draft, &workload, self.now),
+                false => self.stop(draft, &workload),
             }
             return Ok(key);
         }

@@ -134,13 +134,8 @@ impl Leader {
 
     /// Continues with what the members hold in memory. False when none of them holds a state: then a new gang
     /// must start from the last checkpoint.
-    pub(super) fn regroup_job(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        job: Job<'_>,
-        why: Why,
-    ) -> bool {
+    pub(super) fn regroup_job(&mut self, draft: &mut Draft, job: Job<'_>, why: Why) -> bool {
+        let now = self.now;
         let name = job.id.clone();
         // A group that broke a second time while all its ranks live: they cannot reach one of them.
         if let Why::Failed(Failure { cause: ExitCause::GroupBroken { .. }, .. }) = &why
@@ -185,7 +180,7 @@ impl Leader {
             members.len()
         } else if at_hand >= min {
             if at_hand < former.min(max) && since < wait {
-                self.tend_spares(draft, now, job, former.min(max) - members.len());
+                self.tend_spares(draft, job, former.min(max) - members.len());
                 if !draft.has_writes() {
                     let left = format!("{at_hand} of {former} ranks are left");
                     self.wait_for_more(draft, job, &format!("waiting for a replacement: {left}"));
@@ -206,7 +201,7 @@ impl Leader {
         members.extend(spares.iter().take(missing).map(Spare::place));
         let mut gang = next_gang(&members, &free, size);
         room::assign(&mut self.rooms(), &mut gang, &job.asks());
-        self.next_generation(draft, now, job, gang, why);
+        self.next_generation(draft, job, gang, why);
         true
     }
 
@@ -227,11 +222,11 @@ impl Leader {
     fn next_generation(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         job: Job<'_>,
         mut gang: Vec<Placement>,
         why: Why,
     ) {
+        let now = self.now;
         let name = job.id.clone();
         let generation = job.generation().next();
         // A process keeps its devices for life.
@@ -374,7 +369,7 @@ impl Leader {
 
     /// Changes the size of a running gang that is complete: it gives up ranks of workers that leave, and grows
     /// into free slots. True when something was decided.
-    pub(super) fn reshape_job(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) -> bool {
+    pub(super) fn reshape_job(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
         let name = job.id.clone();
         if self.make_room(draft, job) {
             return false;
@@ -410,7 +405,7 @@ impl Leader {
             None => max.min(former.saturating_add(self.allowance(&job) as usize)),
         };
         let at_hand = (members.len() + ready).min(wanted);
-        self.tend_spares(draft, now, job, wanted.saturating_sub(members.len()));
+        self.tend_spares(draft, job, wanted.saturating_sub(members.len()));
         if draft.has_writes() {
             return true;
         }
@@ -459,7 +454,7 @@ impl Leader {
         members.extend(spares.iter().take(missing).map(Spare::place));
         members.truncate(at_hand.max(1));
         let gang = next_gang(&members, &BTreeMap::new(), members.len());
-        self.next_generation(draft, now, job, gang, Why::Reshape(reason));
+        self.next_generation(draft, job, gang, Why::Reshape(reason));
         true
     }
 }

@@ -24,7 +24,6 @@ use super::regroup::lowest_free;
 use super::room::{self, Rooms};
 use super::shares::over_quota;
 use super::workers::Worker;
-use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::transaction::RecordKey;
 
@@ -103,10 +102,10 @@ impl Leader {
     pub(super) fn advance_replicas(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         endpoint: &Workload,
         spec: &ReplicasSpec,
     ) {
+        let now = self.now;
         let mut presence = self.presence(endpoint, now);
         let slowest = self.slowest(endpoint, &presence);
         let Some(gang) = self.gangs.get_mut(&endpoint.id) else { return };
@@ -125,7 +124,7 @@ impl Leader {
         }
         let ended: Vec<End> = gang.ends.iter().filter(|end| end.exit.is_some()).cloned().collect();
         if !ended.is_empty() {
-            return self.replicas_ended(draft, now, endpoint, spec, &ended);
+            return self.replicas_ended(draft, endpoint, spec, &ended);
         }
         let address = |place: &Placement| {
             let task = self.task(endpoint, place).filter(|t| !t.stop_sent && !t.kill_sent)?;
@@ -154,7 +153,7 @@ impl Leader {
         for place in &presence.unstarted {
             self.start(draft, endpoint, place);
         }
-        self.size_replicas(draft, now, endpoint, spec);
+        self.size_replicas(draft, endpoint, spec);
         self.record_requests(draft, endpoint, spec);
     }
 
@@ -162,11 +161,11 @@ impl Leader {
     fn replicas_ended(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         endpoint: &Workload,
         spec: &ReplicasSpec,
         ended: &[End],
     ) {
+        let now = self.now;
         let Some(gang) = self.gangs.get_mut(&endpoint.id) else { return };
         let failed = ended.iter().find(|end| !gang.is_leaving(end.rank)).map(|end| Failure {
             generation: endpoint.generation(),
@@ -214,13 +213,7 @@ impl Leader {
     }
 
     /// Brings the endpoint closer to its number of replicas, all of the model that it should serve.
-    fn size_replicas(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        endpoint: &Workload,
-        spec: &ReplicasSpec,
-    ) {
+    fn size_replicas(&mut self, draft: &mut Draft, endpoint: &Workload, spec: &ReplicasSpec) {
         let Some(gang) = self.gangs.get(&endpoint.id) else { return };
         let stays = |place: &&Placement| !gang.is_leaving(place.rank);
         let seen: Vec<Seen> = endpoint
@@ -234,7 +227,7 @@ impl Leader {
             })
             .collect();
         match next(&seen, spec.replicas() as usize) {
-            Next::Start if endpoint.back_off(now).is_none() => {
+            Next::Start if endpoint.back_off(self.now).is_none() => {
                 // Missing replicas come before the queue; one more than needed does not.
                 let is_short = seen.len() < spec.replicas() as usize;
                 let is_allowed = !is_short || self.allowance(endpoint) > 0;
@@ -246,7 +239,7 @@ impl Leader {
                 let is_settled =
                     seen.iter().filter(|seen| seen.is_ready).count() == endpoint.gang().len();
                 match roomiest {
-                    Some(worker) => self.add_replica(draft, now, endpoint, spec, worker),
+                    Some(worker) => self.add_replica(draft, endpoint, spec, worker),
                     // In the queue, it says what it lacks, and elastic jobs give way to it.
                     None if endpoint.gang().is_empty() => self.change(draft, endpoint, |status| {
                         (status.phase, status.reason) =
@@ -260,7 +253,7 @@ impl Leader {
                             self.change(draft, endpoint, |status| status.reason = reason);
                         }
                     }
-                    None if is_settled => self.share_slot(draft, now, endpoint, spec),
+                    None if is_settled => self.share_slot(draft, endpoint, spec),
                     None => {}
                 }
             }
@@ -271,13 +264,7 @@ impl Leader {
 
     /// Without a free slot, a new replica shares the slot of one with the former model. That one ends before the next slot
     /// is shared, also if replicas are missing. Otherwise the worker would keep more replicas than it has slots.
-    fn share_slot(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        endpoint: &Workload,
-        spec: &ReplicasSpec,
-    ) {
+    fn share_slot(&mut self, draft: &mut Draft, endpoint: &Workload, spec: &ReplicasSpec) {
         let (new, old): (Vec<_>, Vec<_>) =
             endpoint.gang().iter().partition(|place| spec.is_for(place));
         let worker = |place: &Placement| self.workers.get(&place.worker);
@@ -297,7 +284,7 @@ impl Leader {
         } else if let Some(old) =
             old.iter().find(|old| worker(old).is_some_and(Worker::takes_tasks) && suits(old))
         {
-            self.add_replica(draft, now, endpoint, spec, old.worker.clone());
+            self.add_replica(draft, endpoint, spec, old.worker.clone());
         } else if (old.is_empty() && endpoint.asks().gpus > 0) || !old.iter().all(|old| suits(old))
         {
             let reason =
@@ -330,7 +317,6 @@ impl Leader {
     fn add_replica(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         endpoint: &Workload,
         spec: &ReplicasSpec,
         worker: Name,
@@ -345,7 +331,7 @@ impl Leader {
             place.gpus.truncate(allowed.max(endpoint.asks().gpus) as usize);
         }
         if let Some(gang) = self.gangs.get_mut(&endpoint.id) {
-            (gang.generation, gang.placed_at) = (generation, Some(now));
+            (gang.generation, gang.placed_at) = (generation, Some(self.now));
         }
         let mut record = self.accounted(endpoint);
         let status = &mut record.status;

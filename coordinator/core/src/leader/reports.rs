@@ -45,13 +45,12 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         worker: &Name,
         message: WorkerMessage,
     ) -> bool {
         match message {
             WorkerMessage::Task { task, event } => {
-                return self.task_event(draft, records, now, worker, &task, event);
+                return self.task_event(draft, records, worker, &task, event);
             }
             // The worker itself makes its tasks keep the deadline.
             WorkerMessage::Leaving { cause, scope, .. } => {
@@ -59,7 +58,7 @@ impl Leader {
             }
             WorkerMessage::Staying => self.staying(draft, worker),
             WorkerMessage::Checked { request, failed } => {
-                return self.checked(draft, worker, request, &failed, now);
+                return self.checked(draft, worker, request, &failed);
             }
             // The lease was renewed already. The caller handles the rest.
             WorkerMessage::Heartbeat
@@ -76,15 +75,15 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         worker: &Name,
         task: &TaskId,
         event: TaskEvent,
     ) -> bool {
+        let now = self.now;
         let (generation, report) = match event {
             TaskEvent::Exited { cause } => {
                 let state = self.workers.get_mut(worker).and_then(|w| w.tasks.remove(task));
-                self.ended(draft, worker, task, state, cause, now);
+                self.ended(draft, worker, task, state, cause);
                 return true;
             }
             TaskEvent::Started { .. } => {
@@ -111,7 +110,7 @@ impl Leader {
             }
             report => {
                 let line = RankLine { generation, report };
-                self.report(draft, records, now, worker, task, line);
+                self.report(draft, records, worker, task, line);
                 return true;
             }
         };
@@ -145,7 +144,6 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         worker: &Name,
         task: &TaskId,
         RankLine { generation, report }: RankLine,
@@ -184,7 +182,7 @@ impl Leader {
                 }
             }
         }
-        self.fact(draft, records, now, &sender, report);
+        self.fact(draft, records, &sender, report);
     }
 
     /// Notes how far a task has come.
@@ -210,10 +208,10 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         sender: &Sender<'_>,
         report: RankReport,
     ) {
+        let now = self.now;
         let Sender { worker, task, rank, is_current } = *sender;
         let workload = self.index.get(&task.workload).cloned();
         let job = workload.as_ref().and_then(Workload::job);
@@ -289,7 +287,7 @@ impl Leader {
             }
             RankReport::Checkpoint(fact) => {
                 if let Some(job) = job {
-                    self.checkpoint(draft, records, now, job, rank, fact);
+                    self.checkpoint(draft, records, job, rank, fact);
                 }
             }
             RankReport::Measured { metrics } => {
@@ -326,7 +324,7 @@ impl Leader {
             }
             RankReport::Judged { verdicts, marks } => {
                 if let Some(workload) = &workload {
-                    self.judged(draft, now, workload, rank, (verdicts, marks));
+                    self.judged(draft, workload, rank, (verdicts, marks));
                 }
             }
             RankReport::Finished(fact) => {
@@ -351,11 +349,11 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         job: Job<'_>,
         rank: Rank,
         fact: CheckpointFact,
     ) {
+        let now = self.now;
         let (name, step) = (&job.id, fact.step);
         let fact = CheckpointFact { metrics: finite(fact.metrics), ..fact };
         if let Err(found) = check_checkpoint(job.generation(), rank, &fact) {
@@ -429,11 +427,11 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         name: &Name,
         generation: Generation,
         facts: Vec<CheckpointFact>,
     ) {
+        let now = self.now;
         let gang = self.gangs.get(name).filter(|gang| gang.adopt_asked.is_some());
         let is_awaited = gang.is_some_and(|gang| gang.generation == generation);
         let is_waiting =

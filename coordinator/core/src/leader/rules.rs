@@ -9,7 +9,6 @@ use api::spec::Spec;
 
 use super::Leader;
 use super::index::Workload;
-use crate::decision::Millis;
 use crate::draft::Draft;
 
 /// Longest evidence.
@@ -38,7 +37,6 @@ impl Leader {
     pub(super) fn judged(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         workload: &Workload,
         rank: Rank,
         (verdicts, marks): (Vec<Verdict>, Vec<Mark>),
@@ -54,7 +52,7 @@ impl Leader {
             if state < known.state || (state, &text) == (known.state, &known.text) {
                 continue;
             }
-            *known = Verdict { rule: rule.clone(), state, text, time_ms: now.0 };
+            *known = Verdict { rule: rule.clone(), state, text, time_ms: self.now.0 };
             draft.decided(format!("`{}`: {known}", workload.id));
             if state == RuleState::Found && workload.is_stopped_by(&rule) {
                 stopped_by.get_or_insert(rule);
@@ -82,7 +80,7 @@ impl Leader {
         }
         let workload = self.put_quietly(draft, record);
         if stops {
-            self.stop(draft, &workload, now);
+            self.stop(draft, &workload);
         }
     }
 }

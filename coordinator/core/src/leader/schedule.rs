@@ -56,7 +56,8 @@ impl Leader {
     /// transaction at most.
     ///
     /// Unless `whole`, only the front of the queue is looked at: there may be thousands behind.
-    pub(super) fn schedule(&mut self, draft: &mut Draft, now: Millis, whole: bool) {
+    pub(super) fn schedule(&mut self, draft: &mut Draft, whole: bool) {
+        let now = self.now;
         if self.is_settled && !whole {
             return;
         }
@@ -92,13 +93,13 @@ impl Leader {
         match change {
             Change::Begin(mut gang, overtook) => {
                 self.lease_addresses(&workload, &mut gang);
-                self.begin(draft, &workload, gang, overtook, now);
+                self.begin(draft, &workload, gang, overtook);
             }
             Change::Preempt(victim) => {
                 self.queue_state.promised.insert(workload.id.clone());
                 self.preempt(draft, victim);
             }
-            Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar, now),
+            Change::GiveUp(free, bar) => self.give_up(draft, &workload, &free, bar),
             Change::Wait(wait) => self.change(draft, &workload, |status| status.wait_for(wait)),
         }
     }

@@ -18,7 +18,6 @@ use super::regroup::lowest_free;
 use super::room;
 use super::starting::other_fingerprint;
 use super::workers::{Stage, Worker};
-use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::text::clip;
 
@@ -26,13 +25,8 @@ impl Leader {
     /// Starts as many spares as the gang lacks ranks, and those that the job wants beside it, on free slots that
     /// no other workload waits for. Ends those that are too many. Once it has written something, nothing more
     /// may be decided about the job.
-    pub(super) fn tend_spares(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        job: Job<'_>,
-        lacks: usize,
-    ) {
+    pub(super) fn tend_spares(&mut self, draft: &mut Draft, job: Job<'_>, lacks: usize) {
+        let now = self.now;
         let asked = job.spec.recovery.spares as usize;
         let wanted = match asked == 0 || self.has_queue() {
             true => lacks,
@@ -143,20 +137,14 @@ impl Leader {
 
     /// A task has ended that may have been a spare. Its worker is not used for a while, because another spare
     /// would probably end in the same way there.
-    pub(super) fn spare_ended(
-        &mut self,
-        draft: &mut Draft,
-        task: &TaskId,
-        cause: &ExitCause,
-        now: Millis,
-    ) {
+    pub(super) fn spare_ended(&mut self, draft: &mut Draft, task: &TaskId, cause: &ExitCause) {
         let Some(gang) = self.gangs.get_mut(&task.workload) else { return };
         let Some(index) = gang.spares.iter().position(|spare| spare.task == *task) else { return };
         let spare = gang.spares.remove(index);
         if matches!(cause, ExitCause::WorkerLost { .. } | ExitCause::Killed { .. }) {
             return;
         }
-        let wait = gang.excluded.failed(&spare.worker, now) / 1000;
+        let wait = gang.excluded.failed(&spare.worker, self.now) / 1000;
         let what = spare.error.unwrap_or_else(|| cause.to_string());
         let text = format!(
             "a spare process on `{}` failed: {what}; no other is started there for {wait} s",

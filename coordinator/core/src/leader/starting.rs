@@ -17,20 +17,13 @@ use super::index::Job;
 use super::presence::Presence;
 use super::train::LEADER_CHANGED;
 use super::workers::{Stage, Task};
-use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::text::trains_with;
 
 impl Leader {
     /// A starting gang of an earlier leader goes on if every rank has the addresses of its peers. Otherwise it
     /// starts over, which is not a failure.
-    pub(super) fn take_over(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        job: Job<'_>,
-        presence: &Presence,
-    ) {
+    pub(super) fn take_over(&mut self, draft: &mut Draft, job: Job<'_>, presence: &Presence) {
         if let Some(place) = presence.away.first() {
             let text = format!("waiting for `{}` to connect to the new leader", place.worker);
             return draft.waits(&job.id, &text);
@@ -42,14 +35,14 @@ impl Leader {
         };
         let all_known = presence.missing.is_empty() && presence.lost.is_empty();
         if all_known && presence.present.iter().all(has_peers) {
-            return self.run_job(draft, now, job, None);
+            return self.run_job(draft, job, None);
         }
-        self.start_over(draft, now, job, LEADER_CHANGED);
+        self.start_over(draft, job, LEADER_CHANGED);
     }
 
     /// Forms a new group from the ranks, or queues the job again if none of them holds a state.
-    fn start_over(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>, why: &str) {
-        if self.regroup_job(draft, now, job, Why::Broken(why.to_owned())) {
+    fn start_over(&mut self, draft: &mut Draft, job: Job<'_>, why: &str) {
+        if self.regroup_job(draft, job, Why::Broken(why.to_owned())) {
             return;
         }
         let reason = format!("{why}; the ranks are started again");
@@ -62,19 +55,14 @@ impl Leader {
     }
 
     /// Moves a gang that this leader is starting one step further.
-    pub(super) fn advance_start(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        job: Job<'_>,
-        presence: &Presence,
-    ) {
+    pub(super) fn advance_start(&mut self, draft: &mut Draft, job: Job<'_>, presence: &Presence) {
+        let now = self.now;
         // First: a worker that is ordered to start a rank ends what it has of older generations.
         self.repeat_regroup(draft, job);
         for place in &presence.unstarted {
             self.start(draft, &job, place);
         }
-        if self.give_up_unresponsive(now, job, presence)
+        if self.give_up_unresponsive(job, presence)
             || !presence.unstarted.is_empty()
             || !presence.away.is_empty()
         {
@@ -84,7 +72,7 @@ impl Leader {
         let Some(ranks) = tasks.collect::<Option<Vec<&Task>>>() else { return };
         if ranks.iter().all(|rank| rank.stage == Stage::Running) {
             let step = ranks.iter().filter_map(|rank| rank.step).max();
-            return self.run_job(draft, now, job, step);
+            return self.run_job(draft, job, step);
         }
         if ranks.len() < job.gang().len() || ranks.iter().all(|rank| rank.has_peers) {
             return;
@@ -112,7 +100,7 @@ impl Leader {
                 self.change(draft, &job, |status| leave_gang(status, Phase::Failed, reason, now));
                 self.forget_secret(draft, &job);
             }
-            Agreement::Unknown => self.await_fingerprints(draft, now, job),
+            Agreement::Unknown => self.await_fingerprints(draft, job),
             Agreement::Reached { fingerprint, note } => {
                 draft.decided(format!("`{}`: all ranks are ready to connect", job.id));
                 if job.status.fingerprint.is_none() {
@@ -128,13 +116,14 @@ impl Leader {
 
     /// A worker's hello says that a rank is ready to connect, but not its fingerprint. The rank reports it
     /// again, unless it did so in a session that is unknown now.
-    fn await_fingerprints(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) {
+    fn await_fingerprints(&mut self, draft: &mut Draft, job: Job<'_>) {
+        let now = self.now;
         let Some(gang) = self.gangs.get_mut(&job.id) else { return };
         let since = *gang.unknown_since.get_or_insert(now);
         if now.since(since) < self.options.lease_ms {
             return draft.waits(&job.id, "waiting for the numeric fingerprint of a rank");
         }
-        self.start_over(draft, now, job, "the numeric fingerprint of a rank was lost");
+        self.start_over(draft, job, "the numeric fingerprint of a rank was lost");
     }
 
     /// Repeats orders to join this generation that were lost with a worker's session.
@@ -150,7 +139,8 @@ impl Leader {
 
     /// Gives up a member that is still not ready to connect long after the order to join: it hangs, because
     /// ranks look for orders between the blocks of their model. True when there was one.
-    fn give_up_unresponsive(&mut self, now: Millis, job: Job<'_>, presence: &Presence) -> bool {
+    fn give_up_unresponsive(&mut self, job: Job<'_>, presence: &Presence) -> bool {
+        let now = self.now;
         let min = job.spec.recovery.hang_min.as_millis();
         let Some(gang) = self.gangs.get(&job.id) else { return false };
         let waited = gang.placed_at.map_or(0, |placed| now.since(placed));
@@ -200,7 +190,8 @@ impl Leader {
         }
     }
 
-    fn run_job(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>, step: Option<Step>) {
+    fn run_job(&mut self, draft: &mut Draft, job: Job<'_>, step: Option<Step>) {
+        let now = self.now;
         let must_stop = job.status.stop_asked;
         self.change(draft, &job, |status| {
             status.phase = if must_stop { Phase::Stopping } else { Phase::Running };

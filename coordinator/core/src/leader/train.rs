@@ -31,18 +31,12 @@ pub(super) const LEADER_CHANGED: &str =
 
 impl Leader {
     /// Moves a job whose ranks start or run one step further.
-    pub(super) fn advance_job(
-        &mut self,
-        draft: &mut Draft,
-        records: &Records,
-        now: Millis,
-        job: Job<'_>,
-    ) {
-        let Some(presence) = self.locate_ranks(now, job) else { return };
+    pub(super) fn advance_job(&mut self, draft: &mut Draft, records: &Records, job: Job<'_>) {
+        let Some(presence) = self.locate_ranks(job) else { return };
         if job.status.model.is_some() {
-            return self.advance_finish(draft, now, job, &presence);
+            return self.advance_finish(draft, job, &presence);
         }
-        if self.recover(draft, records, now, job, &presence) {
+        if self.recover(draft, records, job, &presence) {
             return;
         }
         let is_starting = job.phase() == Phase::Starting;
@@ -51,23 +45,23 @@ impl Leader {
             let holders = self.members(job, None).holders;
             let why = Why::Broken("the ranks connect to save a checkpoint".into());
             let is_mixed = (1..job.gang().len()).contains(&holders);
-            if is_mixed && self.regroup_job(draft, now, job, why) {
+            if is_mixed && self.regroup_job(draft, job, why) {
                 return;
             }
         }
         if self.is_inherited(job) {
-            return self.take_over(draft, now, job, &presence);
+            return self.take_over(draft, job, &presence);
         }
         if presence.is_empty() {
-            return self.end_without_model(draft, now, job);
+            return self.end_without_model(draft, job);
         }
         if is_starting && job.status.preempted.is_some() && !self.holds_state(job) {
-            return self.requeue_job(draft, now, job);
+            return self.requeue_job(draft, job);
         }
         if is_starting {
-            return self.advance_start(draft, now, job, &presence);
+            return self.advance_start(draft, job, &presence);
         }
-        self.watch_gang(draft, now, job, &presence);
+        self.watch_gang(draft, job, &presence);
     }
 
     /// Whether an earlier leader was starting the gang. This one does not know its secret, and cannot
@@ -78,7 +72,8 @@ impl Leader {
     }
 
     /// Where the ranks are. Notes the ends of those that are lost.
-    fn locate_ranks(&mut self, now: Millis, job: Job<'_>) -> Option<Presence> {
+    fn locate_ranks(&mut self, job: Job<'_>) -> Option<Presence> {
+        let now = self.now;
         let mut presence = self.presence(&job, now);
         let slowest = self.slowest(&job, &presence).filter(|_| job.phase() == Phase::Starting);
         let is_inherited = self.is_inherited(job);
@@ -113,22 +108,21 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         job: Job<'_>,
         presence: &Presence,
     ) -> bool {
         let Some(gang) = self.gangs.get(&job.id) else { return true };
         let (is_broken, was_stopped) = (gang.is_broken(), gang.stopped.is_some());
-        match gang.verdict(&presence.present, now, self.options.lease_ms) {
+        match gang.verdict(&presence.present, self.now, self.options.lease_ms) {
             Verdict::Await(text) => draft.waits(&job.id, &text),
             Verdict::Cause(failure) => {
-                if let Some(failure) = self.go_back(draft, records, now, job, failure) {
-                    self.fail_job(draft, now, job, failure);
+                if let Some(failure) = self.go_back(draft, records, job, failure) {
+                    self.fail_job(draft, job, failure);
                 }
             }
             Verdict::AllWait => {
-                if !self.regroup_job(draft, now, job, Why::Broken(LEADER_CHANGED.into())) {
-                    self.requeue_job(draft, now, job);
+                if !self.regroup_job(draft, job, Why::Broken(LEADER_CHANGED.into())) {
+                    self.requeue_job(draft, job);
                 }
             }
             // A worker leaves. That is not a failure. A gang that starts without a state has nothing to save,
@@ -141,32 +135,33 @@ impl Leader {
                 }
                 let why = leaving.map(|worker| self.how_it_leaves(&worker));
                 let why = why.or_else(|| job.status.preempted.clone()).unwrap_or_default();
-                if !was_stopped && self.regroup_job(draft, now, job, Why::Broken(why)) {
+                if !was_stopped && self.regroup_job(draft, job, Why::Broken(why)) {
                     return true;
                 }
                 // Only ranks on workers that leave hold the state: they run first, then they save it.
                 if !is_broken && !was_stopped && self.holds_state(job) {
                     return false;
                 }
-                self.requeue_job(draft, now, job);
+                self.requeue_job(draft, job);
             }
         }
         true
     }
 
     /// Watches a running gang: whether it makes progress, has the right size, and which ranks have completed.
-    fn watch_gang(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>, presence: &Presence) {
+    fn watch_gang(&mut self, draft: &mut Draft, job: Job<'_>, presence: &Presence) {
         let is_whole = presence.present.len() == job.gang().len();
-        if is_whole && (self.watch_pace(draft, now, job) || self.reshape_job(draft, now, job)) {
+        if is_whole && (self.watch_pace(draft, job) || self.reshape_job(draft, job)) {
             return;
         }
-        if !self.show_wait(draft, now, job) && !self.write_ledger(draft, &job) {
+        if !self.show_wait(draft, job) && !self.write_ledger(draft, &job) {
             self.record_completed(draft, &job);
         }
     }
 
     /// The former gang is gone: asks the store for its checkpoints that are not recorded.
-    pub(super) fn adopt(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) {
+    pub(super) fn adopt(&mut self, draft: &mut Draft, job: Job<'_>) {
+        let now = self.now;
         let (name, generation) = (job.id.clone(), job.generation());
         let Some(gang) = self.gangs.get_mut(&name) else { return };
         match gang.adopt_asked {
@@ -217,7 +212,8 @@ impl Leader {
     // ---- ends -------------------------------------------------------------------------------
 
     /// Every rank has ended without an error before the last step, and no user stopped the job.
-    fn end_without_model(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) {
+    fn end_without_model(&mut self, draft: &mut Draft, job: Job<'_>) {
+        let now = self.now;
         let Some(gang) = self.gangs.get(&job.id) else { return };
         if gang.stopped == Some(StopCause::MaxTime) || job.has_reached(Limit::Running, now) {
             let reason = format!("reached stop.max_time {}", saved_at(&job.status));
@@ -233,7 +229,7 @@ impl Leader {
             || gang.leaving_worker().is_some()
             || !gang.is_mine();
         if was_asked {
-            return self.requeue_job(draft, now, job);
+            return self.requeue_job(draft, job);
         }
         // This counts as a failure: otherwise the job could start again without end.
         let Some(place) = job.gang().first() else { return };
@@ -245,11 +241,12 @@ impl Leader {
             cause: ExitCause::Code { code: 0, message, retryable: true, damaged: None },
             time_ms: now.0,
         };
-        self.fail_job(draft, now, job, failure);
+        self.fail_job(draft, job, failure);
     }
 
     /// Ends a generation because a worker leaves, or the job is preempted. That is not a failure: the job continues elsewhere.
-    fn requeue_job(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) {
+    fn requeue_job(&mut self, draft: &mut Draft, job: Job<'_>) {
+        let now = self.now;
         let leaving = self.gangs.get(&job.id).and_then(Gang::leaving_worker);
         let who = match leaving {
             Some(worker) => match self.workers.get(worker).map_or("", |w| w.leave.cause()) {
@@ -269,13 +266,14 @@ impl Leader {
         self.forget_secret(draft, &job);
     }
 
-    fn fail_job(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>, failure: Failure) {
+    fn fail_job(&mut self, draft: &mut Draft, job: Job<'_>, failure: Failure) {
+        let now = self.now;
         let what = job.describe(&failure);
         let failures = self.failures_with(job, &failure);
         let allowed = job.spec.recovery.max_failures;
         if let Some(place) = self.joining_rank_at_fault(job, &failure) {
             self.exclude(draft, &job.id, &place.worker, &failure.cause.to_string());
-            if self.regroup_job(draft, now, job, Why::Broken(what.clone())) {
+            if self.regroup_job(draft, job, Why::Broken(what.clone())) {
                 return;
             }
         }
@@ -289,7 +287,7 @@ impl Leader {
         let is_retryable = failure.cause.is_retryable();
         if is_retryable
             && (failures <= allowed || is_counted)
-            && self.regroup_job(draft, now, job, Why::Failed(failure.clone()))
+            && self.regroup_job(draft, job, Why::Failed(failure.clone()))
         {
             return;
         }
@@ -312,7 +310,7 @@ impl Leader {
             last.status.fails_with = Some(too_many());
             let last = Workload::from(last);
             let why = Why::Failed(failure.clone());
-            if last.job().is_some_and(|last| self.regroup_job(draft, now, last, why)) {
+            if last.job().is_some_and(|last| self.regroup_job(draft, last, why)) {
                 return;
             }
         }
@@ -380,13 +378,8 @@ impl Leader {
     }
 
     /// The model is recorded: the job has succeeded as soon as its ranks have ended, unless they have written it at a stop.
-    pub(super) fn advance_finish(
-        &mut self,
-        draft: &mut Draft,
-        now: Millis,
-        job: Job<'_>,
-        presence: &Presence,
-    ) {
+    pub(super) fn advance_finish(&mut self, draft: &mut Draft, job: Job<'_>, presence: &Presence) {
+        let now = self.now;
         let Some(gang) = self.gangs.get_mut(&job.id) else { return };
         let has_failed =
             |end: &&super::gang::End| end.exit.as_ref().is_some_and(|e| *e != ExitCause::Completed);

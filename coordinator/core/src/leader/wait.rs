@@ -97,11 +97,12 @@ impl Workload {
 
 impl Leader {
     /// Stops a workload that is overdue.
-    pub(super) fn stop_at_limit(&mut self, draft: &mut Draft, workload: &Workload, now: Millis) {
+    pub(super) fn stop_at_limit(&mut self, draft: &mut Draft, workload: &Workload) {
+        let now = self.now;
         if let Some(limit) = workload.overdue(now).filter(|_| self.options.reconciles) {
             let mut record = workload.to_record();
             record.status.exceeded = Some(limit);
-            self.stop(draft, &record.into(), now);
+            self.stop(draft, &record.into());
         }
     }
 
@@ -118,8 +119,8 @@ impl Leader {
         workload: &Workload,
         free: &BTreeMap<Name, u32>,
         bar: Option<String>,
-        now: Millis,
     ) {
+        let now = self.now;
         let waited = Span::millis(used_ms(Limit::Queued, &workload.status, now) / 1_000 * 1_000);
         let setting = if workload.is_group() { "stop.max_wait =" } else { "--max-wait" };
         let limit = workload.limit(Limit::Queued).unwrap_or(waited);

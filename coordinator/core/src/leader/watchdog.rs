@@ -160,14 +160,15 @@ impl Gang {
 
 impl Leader {
     /// Looks whether a running gang hangs or has a slow rank. True when something was recorded.
-    pub(super) fn watch_pace(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) -> bool {
+    pub(super) fn watch_pace(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+        let now = self.now;
         let (name, min) = (&job.id, job.spec.recovery.hang_min.as_millis());
         let Some(gang) = self.gangs.get_mut(name) else { return false };
         // A new leader knows nothing of the time before it.
         gang.pace.last.get_or_insert(now);
         let generation = gang.generation;
         let Some(silent) = gang.pace.hangs(now, min) else {
-            return self.report_straggler(draft, now, job);
+            return self.report_straggler(draft, job);
         };
         match gang.pace.asked {
             None => {
@@ -184,7 +185,7 @@ impl Leader {
             }
             Some(asked) if now.since(asked) >= DIAGNOSIS_WAIT_MS => {
                 let text = "the flight logs could not be compared in time".to_owned();
-                self.diagnosed(draft, now, name, generation, None, text);
+                self.diagnosed(draft, name, generation, None, text);
             }
             Some(_) => {}
         }
@@ -192,7 +193,8 @@ impl Leader {
     }
 
     /// Shows what a running job waits for, and that it waits no longer. True if that is to be recorded.
-    pub(super) fn show_wait(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) -> bool {
+    pub(super) fn show_wait(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+        let now = self.now;
         let waits_for = self.gangs.get(&job.id).and_then(|gang| gang.pace.waits_for(now));
         let reason = match waits_for {
             Some(what) => format!("waiting for {what}"),
@@ -211,7 +213,8 @@ impl Leader {
         true
     }
 
-    fn report_straggler(&mut self, draft: &mut Draft, now: Millis, job: Job<'_>) -> bool {
+    fn report_straggler(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
+        let now = self.now;
         let (name, policy) = (&job.id, job.spec.recovery.stragglers);
         let Some(gang) = self.gangs.get_mut(name) else { return false };
         let generation = gang.generation;
@@ -261,12 +264,12 @@ impl Leader {
     pub(super) fn diagnosed(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         name: &Name,
         generation: Generation,
         suspect: Option<Rank>,
         text: String,
     ) {
+        let now = self.now;
         let current = self.index.get(name).filter(|job| job.generation() == generation);
         let places = current.map(|job| job.gang().to_vec()).unwrap_or_default();
         let waits = |gang: &&mut Gang| gang.pace.asked.is_some() && gang.generation == generation;
@@ -282,7 +285,7 @@ impl Leader {
                 let reason = format!("training hangs because of this rank: {text}");
                 let cause = ExitCause::Killed { reason: reason.clone() };
                 gang.exited(place.rank, &place.worker, cause, now);
-                self.rank_failed(&place.worker, name, &reason, now);
+                self.rank_failed(&place.worker, name, &reason);
             }
             // All ranks reconnect. If that does not help, the job makes no progress and fails.
             None => {

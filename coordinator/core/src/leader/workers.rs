@@ -160,10 +160,10 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         session: SessionId,
         hello: WorkerHello,
     ) {
+        let now = self.now;
         if let Err(reason) = self.admit(now, &hello) {
             draft.because(format!("refused worker `{}`: {reason}", hello.name));
             return draft.effect(Effect::CloseSession { session, reason });
@@ -192,7 +192,7 @@ impl Leader {
                 known = former.tasks;
             } else {
                 let reason = format!("`{name}` was restarted");
-                self.lost(draft, &name, former.tasks, &reason, now);
+                self.lost(draft, &name, former.tasks, &reason);
             }
         }
         let tasks = views.iter().map(|view| {
@@ -209,7 +209,7 @@ impl Leader {
                 gang.lost_starts.insert(rank);
             }
         }
-        self.lost(draft, &name, known, &format!("`{name}` came back without it"), now);
+        self.lost(draft, &name, known, &format!("`{name}` came back without it"));
         if self.lost.remove(&name) {
             health.suspect("it was lost and is back", std::iter::empty(), now);
         }
@@ -350,10 +350,10 @@ impl Leader {
     }
 
     /// Any message renews the lease. The worker's name, if the session is known.
-    pub(super) fn heard(&mut self, session: SessionId, now: Millis) -> Option<Name> {
+    pub(super) fn heard(&mut self, session: SessionId) -> Option<Name> {
         let name = self.sessions.get(&session)?.clone();
         let worker = self.workers.get_mut(&name)?;
-        (worker.heard, worker.excused) = (now, 0);
+        (worker.heard, worker.excused) = (self.now, 0);
         Some(name)
     }
 
@@ -378,7 +378,8 @@ impl Leader {
     }
 
     /// Loses workers whose lease has run out.
-    pub(super) fn expire(&mut self, draft: &mut Draft, now: Millis) {
+    pub(super) fn expire(&mut self, draft: &mut Draft) {
+        let now = self.now;
         let is_over = |w: &Worker| w.is_lost && now.since(w.heard) > LOST_SHOWN_MS;
         for (name, worker) in self.workers.extract_if(.., |_, w| is_over(w)).collect::<Vec<_>>() {
             if !worker.health.is_fit() {
@@ -398,7 +399,7 @@ impl Leader {
                 self.sessions.remove(&session);
                 draft.effect(Effect::CloseSession { session, reason: reason.clone() });
             }
-            self.lost(draft, &name, tasks, &reason, now);
+            self.lost(draft, &name, tasks, &reason);
             draft.because(format!("lost worker `{name}`: {reason}"));
         }
     }
@@ -410,11 +411,10 @@ impl Leader {
         worker: &Name,
         tasks: BTreeMap<TaskId, Task>,
         reason: &str,
-        now: Millis,
     ) {
         for (task, state) in tasks {
             let cause = ExitCause::WorkerLost { reason: reason.to_owned() };
-            self.ended(draft, worker, &task, Some(state), cause, now);
+            self.ended(draft, worker, &task, Some(state), cause);
         }
     }
 
@@ -427,16 +427,15 @@ impl Leader {
         task: &TaskId,
         state: Option<Task>,
         cause: ExitCause,
-        now: Millis,
     ) {
         if state.as_ref().is_some_and(|state| !state.kill_sent && !state.stop_sent) {
-            self.rank_died(worker, &task.workload, &cause, now);
+            self.rank_died(worker, &task.workload, &cause);
         }
-        self.spare_ended(draft, task, &cause, now);
+        self.spare_ended(draft, task, &cause);
         if let Some(rank) = self.rank_of(worker, task)
             && let Some(gang) = self.gangs.get_mut(&task.workload)
         {
-            gang.exited(rank, worker, cause, now);
+            gang.exited(rank, worker, cause, self.now);
             for end in gang.ends.iter_mut().filter(|end| end.rank == rank) {
                 end.held_state |= state.as_ref().is_some_and(|state| state.holds_state);
             }

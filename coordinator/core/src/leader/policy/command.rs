@@ -15,7 +15,7 @@ use super::super::engine::leave_gang;
 use super::super::index::Workload;
 use super::super::presence::ended_unseen;
 use super::super::workers::Stage;
-use crate::decision::{Millis, Refusal};
+use crate::decision::Refusal;
 use crate::draft::Draft;
 use crate::records::Records;
 use crate::text::count;
@@ -107,10 +107,10 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        now: Millis,
         command: &Workload,
         spec: &CommandSpec,
     ) {
+        let now = self.now;
         let mut presence = self.presence(command, now);
         let Some(gang) = self.gangs.get_mut(&command.id) else { return };
         if !gang.is_mine() && command.phase() == Phase::Starting {
@@ -129,7 +129,7 @@ impl Leader {
             let failed = || end.cause.as_ref().map(|failure| command.describe(failure));
             let what = leaves.or_else(failed).unwrap_or_default();
             let still = presence.present.len() + presence.away.len();
-            return self.end_processes(draft, now, command, spec, end, &what, still);
+            return self.end_processes(draft, command, spec, end, &what, still);
         }
         for place in &presence.unstarted {
             self.start(draft, command, place);
@@ -178,13 +178,13 @@ impl Leader {
     fn end_processes(
         &mut self,
         draft: &mut Draft,
-        now: Millis,
         command: &Workload,
         spec: &CommandSpec,
         end: End,
         what: &str,
         still: usize,
     ) {
+        let now = self.now;
         if still > 0 {
             let Some(gang) = self.gangs.get_mut(&command.id) else { return };
             let since = *gang.ending_since.get_or_insert(now);
