@@ -210,7 +210,7 @@ fn write_all(
 ) {
     loop {
         // A panic elsewhere does not affect the receiver.
-        let next = lock(&to_write).recv();
+        let next = lock(to_write).recv();
         let Ok(mut block) = next else { return };
         let at = block.at;
         let written = before("write").and_then(|()| write_at(file, block.padded(), at));

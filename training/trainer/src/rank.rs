@@ -10,7 +10,7 @@ use std::time::Duration;
 use algorithms::{Init, ParamSpec, Table, Training};
 use api::job::Precision;
 use api::protocol::control::{Control, ControlError, Orders, die_with_parent};
-use api::protocol::session::{Assignment, RankOrder, RankReport, TrainAssignment};
+use api::protocol::session::{Assignment, RankOrder, RankReport};
 use api::{ExitClass, JobSpec};
 use checkpoint::{ManifestInfo, SaveError};
 use collective::FlightRecorder;
@@ -63,11 +63,8 @@ pub fn run_rank() -> ExitCode {
             };
             // If the worker is gone, the exit code still has the class of the error.
             let _ = control.report(&report);
-            ExitCode::from(if error.is_retryable() {
-                ExitClass::Internal.code()
-            } else {
-                ExitClass::Usage.code()
-            })
+            let class = if error.is_retryable() { ExitClass::Internal } else { ExitClass::Usage };
+            ExitCode::from(class.code())
         }
     }
 }
@@ -89,7 +86,8 @@ fn run(
         store::reach::limit(*reach);
     }
     let spec = &assignment.spec;
-    let now = recorder.insert(recorder_of(&assignment)).clone();
+    let now = FlightRecorder::new(assignment.generation, assignment.rank, assignment.world_size);
+    *recorder = Some(now.clone());
     let recorded = now.clone();
     control.on_flight(move |entries| recorded.last(entries));
     now.set_tag("reading data");
@@ -204,10 +202,6 @@ fn prepare(device: Device, precision: Precision) -> Result<(), cuda::Error> {
     gpu.properties().supports(precision)?;
     gpu.set_precision(precision);
     ops::gpu::SOURCES.iter().try_for_each(|source| gpu.load(source))
-}
-
-fn recorder_of(assignment: &TrainAssignment) -> FlightRecorder {
-    FlightRecorder::new(assignment.generation, assignment.rank, assignment.world_size)
 }
 
 fn unexpected(what: &str) -> TrainError {

@@ -164,7 +164,7 @@ impl Lora {
             return Err(AlgorithmError::Hyperparameters(message.into()));
         };
         // The result gets copies of them.
-        model.adapter_params().iter().try_for_each(|spec| base.values(spec).map(drop))?;
+        model.adapter_params().iter().try_for_each(|spec| base.weights.values(spec).map(drop))?;
         model.adapters.insert(self.name.clone(), self.adapter.clone());
         model.default_adapter = Some(self.name.clone());
         model.check_adapters().map_err(AlgorithmError::Hyperparameters)

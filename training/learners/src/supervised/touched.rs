@@ -1,6 +1,8 @@
 //! Sums for the few features that some sparse rows have, out of any number.
 
-use crate::lanes::Number;
+use std::ops::AddAssign;
+
+use bytemuck::Pod;
 
 /// A record of `width` sums for each key, in the order in which the keys were first used.
 pub(crate) struct Touched<T> {
@@ -12,7 +14,7 @@ pub(crate) struct Touched<T> {
     count: u32,
 }
 
-impl<T: Number> Touched<T> {
+impl<T: Pod + AddAssign> Touched<T> {
     pub fn new(width: usize) -> Self {
         Self { width, records: Vec::new(), slots: vec![[0; 2]; 1024], count: 0 }
     }

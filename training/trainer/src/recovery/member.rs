@@ -257,8 +257,7 @@ impl Member {
                     break addresses;
                 }
                 RankOrder::Regroup(order) if order.generation > place.generation => {
-                    let next: Place = (*order).into();
-                    return Err(Interrupted::By(Box::new(next)));
+                    return Err(Interrupted::By(Box::new((*order).into())));
                 }
                 // An order for an earlier generation.
                 _ => {}

@@ -7,7 +7,7 @@ use api::job::CheckpointPolicy;
 use api::protocol::events::{Evaluation, StepMetrics, StepTime};
 use api::protocol::session::RankReport;
 use api::{Rank, Step};
-use learners::{Lanes, Learner, Metrics, Tensor};
+use learners::{Lanes, Metrics, Tensor};
 
 use super::step::peak_bytes;
 use super::{Trainer, stateless};
@@ -106,7 +106,10 @@ impl Trainer {
         let (Some(learner), Some(state)) = (held.learner(), &held.state) else { return Ok(None) };
         self.recorder.set_tag("making the model");
         self.busy("making the model")?;
-        let trained = finished(learner, &state.values.read(), held, self)?;
+        let mut turn = self.groups.world.turn();
+        let lanes = held.spec.batch.lanes.get();
+        let trained = learner.finish(&state.values.read(), &mut Lanes::new(lanes, &mut *turn))?;
+        drop(turn);
         let is_broken = |tensor: &&Tensor| !tensor.values.iter().all(|value| value.is_finite());
         if let Some(Tensor { name, .. }) = trained.tensors.iter().find(is_broken) {
             return Err(diverged(&format!("the model's `{name}` are not all finite")));
@@ -156,16 +159,6 @@ fn print_as_sagemaker(found: &Evaluation, epoch_steps: u64) {
         let (first, rest) = name.split_at_checked(1).unwrap_or_default();
         println!("Epoch[{epoch}] {}{}={value:.6}", first.to_uppercase(), rest.replace(':', "-"));
     }
-}
-
-fn finished(
-    learner: &dyn Learner,
-    state: &[f32],
-    held: &Held,
-    trainer: &Trainer,
-) -> Result<learners::Trained, TrainError> {
-    let mut turn = trainer.groups.world.turn();
-    Ok(learner.finish(state, &mut Lanes::new(held.spec.batch.lanes.get(), &mut *turn))?)
 }
 
 fn diverged(what: &str) -> TrainError {

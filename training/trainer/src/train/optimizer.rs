@@ -104,12 +104,11 @@ impl Optimizer {
 
     /// Moments for `len` parameters, all 0.
     pub fn initial_state(&self, len: usize) -> OptimizerState {
+        let zeros = || Flat::from(vec![0.0; len]);
         match self.rule {
-            Rule::AdamW { .. } => {
-                OptimizerState { m: vec![0.0; len].into(), v: vec![0.0; len].into() }
-            }
+            Rule::AdamW { .. } => OptimizerState { m: zeros(), v: zeros() },
             Rule::Sgd { momentum } if momentum > 0.0 => {
-                OptimizerState { m: vec![0.0; len].into(), v: Flat::default() }
+                OptimizerState { m: zeros(), v: Flat::default() }
             }
             Rule::Sgd { .. } => OptimizerState::default(),
         }
