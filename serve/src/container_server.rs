@@ -59,13 +59,13 @@ impl ContainerServer {
         };
         let Around { section, metrics, .. } = around;
         let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
-        let (stopping, examples) = (front.stopping().clone(), Arc::clone(front.examples()));
+        let (stopping, examples) = (front.stopping.clone(), Arc::clone(&front.examples));
         let state = Arc::new(ContainerState { container, intake, metrics, examples, stopping });
         Ok(Self { front, state, failed })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
-        self.front.address()
+        self.front.address
     }
 
     /// How a transform should ask it.

@@ -71,14 +71,11 @@ impl Document {
     /// Adds the content of another document. Nothing may be given twice.
     pub(crate) fn add(&mut self, other: Self) -> Result<(), String> {
         fn put<T>(place: &mut Option<T>, found: Option<T>, name: &str) -> Result<(), String> {
-            match found {
-                Some(_) if place.is_some() => Err(format!("{name} is given twice")),
-                Some(_) => {
-                    *place = found;
-                    Ok(())
-                }
-                None => Ok(()),
+            if found.is_some() && place.is_some() {
+                return Err(format!("{name} is given twice"));
             }
+            *place = found.or(place.take());
+            Ok(())
         }
         put(
             &mut self.input,

@@ -26,7 +26,7 @@ const CONNECTIONS_SPARE: usize = 768;
 /// An open port.
 pub(crate) struct Front {
     listener: TcpListener,
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     limits: ConnectionLimits,
     endpoint: Option<HeaderValue>,
     /// Requests that choose what the model does not have are refused.
@@ -35,12 +35,12 @@ pub(crate) struct Front {
     pub(crate) capture: Option<Arc<Capture>>,
     /// With the name of its workload: where asynchronous requests are. Also a replica that takes no more of them answers those that wait.
     pub(crate) queues: Option<(Name, StoreSection)>,
-    examples: Arc<Examples>,
-    metrics: Arc<Metrics>,
+    pub(crate) examples: Arc<Examples>,
+    pub(crate) metrics: Arc<Metrics>,
     /// Replicas that know it can read the example.
     pub(crate) secret: Option<Secret>,
     /// Cancelled when the server stops.
-    stopping: CancellationToken,
+    pub(crate) stopping: CancellationToken,
 }
 
 impl Front {
@@ -81,22 +81,6 @@ impl Front {
         self.endpoint = HeaderValue::from_str(name.as_str()).ok();
         self.limits.tls = tls.map(gateway::replica_tls).transpose()?;
         Ok(self)
-    }
-
-    pub(crate) fn examples(&self) -> &Arc<Examples> {
-        &self.examples
-    }
-
-    pub(crate) fn metrics(&self) -> Arc<Metrics> {
-        Arc::clone(&self.metrics)
-    }
-
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    pub(crate) fn stopping(&self) -> &CancellationToken {
-        &self.stopping
     }
 
     /// Answers until `shutdown`. Then running requests get the drain time to finish.

@@ -151,7 +151,7 @@ async fn serve(control: &Control, order: RankOrder) -> Result<(), ServeError> {
     let capture = serving.capture.clone().map(Capture::new);
     front.capture.clone_from(&capture);
     front.queues = Some((assignment.endpoint.clone(), store.clone()));
-    let metrics = front.metrics();
+    let metrics = front.metrics.clone();
     let shutdown = CancellationToken::new();
     let stopped = async || {
         while !control.stop_requested() {
@@ -168,7 +168,7 @@ async fn serve(control: &Control, order: RankOrder) -> Result<(), ServeError> {
                     section,
                     serving: serving.clone(),
                     store: store.clone(),
-                    metrics: front.metrics(),
+                    metrics: front.metrics.clone(),
                     gpu: has_built_in.then(|| gpu::of_replica(&assignment, control)).flatten(),
                     failed,
                 };

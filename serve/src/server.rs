@@ -191,7 +191,7 @@ impl Server {
         section: ServeSection,
         model: LoadedModel,
     ) -> Result<Self, ServeError> {
-        let metrics = front.metrics();
+        let metrics = Arc::clone(&front.metrics);
         let description = json!({
             "status": "ok", "algorithm": model.descriptor.algorithm, "sha256": model.sha256,
             "device": if model.gpu.is_some() { "cuda" } else { "cpu" },
@@ -199,7 +199,7 @@ impl Server {
         });
         let model = BuiltIn::start(model, &section, Arc::clone(&metrics))?;
         let intake = Intake::new(section.body_max.0, section.queue_bytes.0);
-        let (stopping, examples) = (front.stopping().clone(), Arc::clone(front.examples()));
+        let (stopping, examples) = (front.stopping.clone(), Arc::clone(&front.examples));
         let models = Models::of(model.queue.reader());
         let state = ServerState { model, intake, metrics, examples, description, models, stopping };
         Ok(Self { front, state: Arc::new(state) })
@@ -216,7 +216,7 @@ impl Server {
 
     /// Where it listens.
     pub fn address(&self) -> SocketAddr {
-        self.front.address()
+        self.front.address
     }
 
     /// How a transform should ask it.

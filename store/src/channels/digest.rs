@@ -200,11 +200,10 @@ impl Files {
 
 /// The hash of the first bytes of a file.
 async fn hash_of(path: &Path, bytes: u64, remembers: bool) -> io::Result<Hash> {
-    let known = || lock(&KNOWN);
     let file = Reader::open(path)?;
     let found = &file.metadata;
     let stamp = (found.dev(), found.ino(), bytes, found.ctime(), found.ctime_nsec());
-    if let Some(hash) = known().get(&stamp).copied() {
+    if let Some(hash) = lock(&KNOWN).get(&stamp).copied() {
         return Ok(hash);
     }
     let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
@@ -216,7 +215,7 @@ async fn hash_of(path: &Path, bytes: u64, remembers: bool) -> io::Result<Hash> {
         yield_now().await;
     }
     if remembers && now - found.ctime() > SETTLED_SECONDS {
-        let mut known = known();
+        let mut known = lock(&KNOWN);
         if known.len() >= KNOWN_MAX {
             known.clear();
         }
