@@ -197,9 +197,7 @@ impl Run {
                 None => return Outcome::Lost(format!("its worker on `{host}` was lost")),
                 Some(Outcome::NotStarted(why)) => why,
                 // A worker may lack what the coordinator has: a way to the hub, keys for a bucket, the right to a folder.
-                Some(Outcome::Failed(error)) if error.is_temporary || host != own_host() => {
-                    error.message
-                }
+                Some(Outcome::Failed(error)) => error.message,
                 Some(outcome) => return outcome,
             };
             warn!(owner = %self.owner, host, why, "a worker cannot {}: the coordinator tries it", task.work);
