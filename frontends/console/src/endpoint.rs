@@ -204,7 +204,7 @@ pub(crate) async fn traffic(visit: Visit, Path(name): Path<String>) -> Result<Js
     let (mut requests, mut latency) = (read("Invocations").await?, read("ModelLatency").await?);
     let (mut refused, mut failed) =
         (read("Invocation4XXErrors").await?, read("Invocation5XXErrors").await?);
-    let run = curves(visit, &name, vec![queue::METRICS.into()], first).await?;
+    let run = curves(&visit, &name, vec![queue::METRICS.into()], first).await?;
     let times: Vec<u64> = (0..PERIODS).map(|index| first + index * period_ms).collect();
     let line = |label: &str, periods: &mut Periods, statistic: Statistic| {
         let (scale, absent) = if statistic == Sum { (1.0, Some(0.0)) } else { (1e-3, None) };

@@ -68,9 +68,7 @@ pub(super) async fn list(call: Call<'_>, run: &Run, copy: &PipelineSpec) -> Resu
     // This API knows its own jobs by their names, and those of `cluster` by their ids.
     for step in steps.iter().filter(|step| matches!(step.action, StepAction::Request { .. })) {
         let record = statuses.get_mut(&step.name).and_then(|status| status.record.as_mut());
-        if let Some(job) =
-            record.filter(|record| crate::jobs::KINDS.contains(&record.kind.as_str()))
-        {
+        if let Some(job) = record.filter(|record| jobs::KINDS.contains(&record.kind.as_str())) {
             job.id = properties::name_of(api, job).await?;
         }
     }
