@@ -259,12 +259,13 @@ impl Leader {
         records: &Records,
         name: &Name,
     ) -> Result<RecordKey, Refusal> {
+        let now = self.now;
         let worker = self.attached_worker(name)?;
         match worker.leave.state(!worker.tasks.is_empty()) {
             WorkerState::Draining | WorkerState::Drained => {
                 worker.leave.asked = Some(Asked::Undrain);
                 if let Some(session) = worker.session {
-                    draft.send(session, Asked::Undrain.message(self.now));
+                    draft.send(session, Asked::Undrain.message(now));
                 }
                 let record = Asked::Undrain.record(worker.incarnation);
                 draft.decided(format!("a user lets worker `{name}` accept tasks again"));
