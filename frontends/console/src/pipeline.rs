@@ -126,7 +126,7 @@ async fn of_run(visit: &Visit, run: RecordOf<PipelineRun>, page: &mut Page) -> R
                 td { (took(status).unwrap_or_default()) @if status.attempts > 1 { ", " (status.attempts) " attempts" } }
                 td.prose {
                     @if !status.reason.is_empty() || status.cache.is_empty() { (parts::sentence(&status.reason)) }
-                    @else { @if status.from_run.is_none() { "not cached: " } (parts::sentence(&status.cache_note())) }
+                    @else { @if status.from_run.is_none() { "not cached: " } (parts::sentence(&status.cache)) }
                 }
             }
         }

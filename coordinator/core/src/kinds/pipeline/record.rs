@@ -172,7 +172,7 @@ pub struct StepStatus {
     /// That other run, if the result is cached or reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_run: Option<String>,
-    /// Why the cache had its result, or had not.
+    /// Why the cache had its result, or had not. It ends with `unkept`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cache: String,
     /// Why the cache has not taken its result.
@@ -193,12 +193,6 @@ pub struct StepStatus {
 }
 
 impl StepStatus {
-    /// All that there is to say about the cache.
-    pub fn cache_note(&self) -> String {
-        let separator = if self.unkept.is_empty() { "" } else { "; " };
-        format!("{}{separator}{}", self.cache, self.unkept)
-    }
-
     /// The list of a step with `each`.
     pub fn list(&self) -> Option<&[Value]> {
         self.arguments.as_array().filter(|_| self.token.is_none()).map(Vec::as_slice)

@@ -318,7 +318,9 @@ impl<'a> Engine<'a> {
             match self.ask(unit, (&KEEP, ""), keep) {
                 None => return Ok(()),
                 Some(Ok(Some(why)) | Err(why)) => {
-                    self.step(&unit.name).unkept = short(&format!("its result is not kept: {why}"));
+                    let status = self.step(&unit.name);
+                    status.unkept = short(&format!("its result is not kept: {why}"));
+                    status.cache += &format!("; {}", status.unkept);
                 }
                 Some(Ok(None)) => {}
             }

@@ -137,7 +137,7 @@ pub(super) async fn show_run(
         let step = |Node { name, kind, after, status, .. }: &Node| {
             json!({
                 "name": name, "kind": kind, "after": after, "state": status.state, "reason": status.reason,
-                "cache": status.cache_note(), "attempts": status.attempts, "record": status.record,
+                "cache": status.cache, "attempts": status.attempts, "record": status.record,
                 "from_run": status.from_run, "token": status.token, "arguments": status.arguments,
                 "properties": status.properties, "started_ms": status.started_ms, "ended_ms": status.ended_ms,
             })
