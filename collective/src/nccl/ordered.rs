@@ -11,8 +11,8 @@ use crate::call::Operation;
 use crate::checks::invalid;
 use crate::error::Outcome;
 use crate::nccl::comm::Call;
-use crate::nccl::exchanges::lock;
 use crate::nccl::group::{NcclGroup, Pending, logged_sum, place_of_sum};
+use crate::queue::lock;
 use crate::sums::combine::Plan;
 use crate::sums::lane_tree::LaneTree;
 
