@@ -284,12 +284,8 @@ async fn show(
     endpoint: &EndpointRecord,
     variant: &Variant,
 ) -> Result<()> {
-    let status = client
-        .replicas(&variant.workload)
-        .await
-        .optional()?
-        .map(|it| it.status)
-        .unwrap_or_default();
+    let replicas = client.replicas(&variant.workload).await.optional()?;
+    let status = replicas.map(|it| it.status).unwrap_or_default();
     let (spec, usage) = (&variant.spec, Usage::of(&status));
     let scaling = endpoint.spec.scaling.get(&spec.name);
     if global.json {
