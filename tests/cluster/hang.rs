@@ -139,7 +139,8 @@ fn frames(dump: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Makes a process slow: it only runs for a fifth of the time, in short slices.
+/// Makes a process slow: it only runs for a fifteenth of the time, in short slices. A fifth would be too much on
+/// a busy machine, where the other rank gets little more.
 struct Slowed {
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -152,7 +153,7 @@ impl Slowed {
         let thread = std::thread::spawn(move || {
             // The rank may have been replaced.
             while !stopped.load(Ordering::Relaxed) && kill(pid, Signal::SIGSTOP).is_ok() {
-                std::thread::sleep(Duration::from_millis(8));
+                std::thread::sleep(Duration::from_millis(28));
                 let _ = kill(pid, Signal::SIGCONT);
                 std::thread::sleep(Duration::from_millis(2));
             }

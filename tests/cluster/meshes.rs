@@ -63,6 +63,16 @@ fn assert_close(found: &[f32], expected: &[f32], what: &str) {
 
 #[test]
 fn any_mesh_gives_the_same_weights() {
+    check_meshes([GPT, LLAMA]);
+}
+
+#[test]
+fn any_mesh_gives_the_same_weights_in_more_rounds() {
+    check_meshes([LLAMA, GPT]);
+}
+
+/// Trains the two models in turns.
+fn check_meshes(models: [&[&str]; 2]) {
     let meshes: [(&str, &[&str]); 8] = [
         ("resources.ranks=3", &["parallel.zero=1"]),
         ("resources.ranks=2", &["parallel.zero=2"]),
@@ -80,9 +90,9 @@ fn any_mesh_gives_the_same_weights() {
         ("resources.ranks=2", &["parallel.pipeline=2", "parallel.schedule=interleaved"]),
         ("resources.ranks=4", &["parallel.pipeline=2", "parallel.zero=3"]),
     ];
-    for model in [GPT, LLAMA] {
+    for (first, model) in models.into_iter().enumerate() {
         let expected = digest(model, "resources.ranks=1", &[]);
-        for (ranks, mesh) in meshes {
+        for (ranks, mesh) in meshes.into_iter().skip(first).step_by(2) {
             assert_eq!(digest(model, ranks, mesh), expected, "{model:?} {ranks} {mesh:?}");
         }
     }
@@ -95,12 +105,21 @@ fn ranks_that_divide_matrices_give_nearly_the_same_weights() {
         "hyperparameters.heads=4",
         "hyperparameters.key_value_heads=2",
     ];
+    check_divided_matrices(&[GROUPED]);
+}
+
+#[test]
+fn ranks_that_divide_matrices_give_nearly_the_same_weights_in_more_rounds() {
+    check_divided_matrices(&[GPT, LLAMA]);
+}
+
+fn check_divided_matrices(models: &[&[&str]]) {
     let meshes: [(&str, &[&str]); 3] = [
         ("resources.ranks=2", &["parallel.tensor=2", "evaluate.every_steps=5"]),
         ("resources.ranks=4", &["parallel.tensor=2", "parallel.pipeline=2"]),
         ("resources.ranks=4", &["parallel.tensor=2", "parallel.zero=3"]),
     ];
-    for model in [GPT, LLAMA, GROUPED] {
+    for &model in models {
         let (_, expected) = trained(model, "resources.ranks=1", &[]);
         let mut first = None;
         for (ranks, mesh) in meshes {
@@ -127,21 +146,31 @@ pub fn expect_no_step_back(running: &mut Running, mut last: u64, end: u64) {
     });
 }
 
+/// A number of ranks, and settings of `[parallel]`.
+type Mesh<'a> = (&'a str, &'a [&'a str]);
+const DIVIDED: Mesh<'_> = ("resources.ranks=2", &["parallel.tensor=2"]);
+
 #[test]
 fn a_lost_rank_costs_at_most_one_step_although_it_had_the_only_part() {
-    const STEPS: &str = "stop.max_steps=150";
-    let one = &digest(LLAMA, "resources.ranks=1", &[STEPS]);
-    let divided = &digest(LLAMA, "resources.ranks=2", &[STEPS, "parallel.tensor=2"]);
-    let meshes: [(&String, &str, &[&str]); 5] = [
-        (one, "resources.ranks=3", &[STEPS, "parallel.zero=3"]),
-        (one, "resources.ranks=2", &[STEPS, "parallel.pipeline=2"]),
-        (one, "resources.ranks=4", &[STEPS, "parallel.pipeline=2", "parallel.zero=1"]),
-        (divided, "resources.ranks=2", &[STEPS, "parallel.tensor=2"]),
-        (divided, "resources.ranks=4", &[STEPS, "parallel.tensor=2", "parallel.zero=3"]),
-    ];
-    for (expected, ranks, mesh) in meshes {
+    let stages: Mesh<'_> = ("resources.ranks=2", &["parallel.pipeline=2"]);
+    lose_a_rank(("resources.ranks=1", &[]), &[("resources.ranks=3", &["parallel.zero=3"]), stages]);
+    lose_a_rank(DIVIDED, &[DIVIDED]);
+}
+
+#[test]
+fn a_lost_rank_costs_at_most_one_step_in_more_rounds() {
+    let four = "resources.ranks=4";
+    lose_a_rank(("resources.ranks=1", &[]), &[(four, &["parallel.pipeline=2", "parallel.zero=1"])]);
+    lose_a_rank(DIVIDED, &[(four, &["parallel.tensor=2", "parallel.zero=3"])]);
+}
+
+/// Each of the meshes loses a rank, and ends with the weights of an undisturbed job on `reference`.
+fn lose_a_rank(reference: Mesh<'_>, meshes: &[Mesh<'_>]) {
+    const STEPS: &[&str] = &["stop.max_steps=150"];
+    let expected = &digest(LLAMA, reference.0, &[STEPS, reference.1].concat());
+    for (ranks, mesh) in meshes {
         let folder = &*scratch();
-        let mut running = started(folder, ranks, mesh);
+        let mut running = started(folder, ranks, &[STEPS, mesh].concat());
         running.wait_for_step(10);
         let victim = running.ranks().pop().expect("ranks run");
         kill(victim.1, Signal::SIGKILL).expect("killed");
@@ -154,14 +183,22 @@ fn a_lost_rank_costs_at_most_one_step_although_it_had_the_only_part() {
 
 #[test]
 fn a_checkpoint_is_restored_on_another_mesh() {
+    let stages: Mesh<'_> = ("resources.ranks=2", &["parallel.pipeline=2"]);
+    change_meshes(&[(("resources.ranks=3", &["parallel.zero=3"]), stages)]);
+}
+
+#[test]
+fn a_checkpoint_is_restored_on_another_mesh_in_more_rounds() {
+    change_meshes(&[
+        (DIVIDED, ("resources.ranks=1", &["parallel.tensor=1"])),
+        (("resources.ranks=2", &["parallel.zero=1"]), DIVIDED),
+    ]);
+}
+
+fn change_meshes(changes: &[(Mesh<'_>, Mesh<'_>)]) {
     const STEPS: &[&str] = &["stop.max_steps=80", "checkpoint.every_steps=5"];
     let (digest, expected) = trained(LLAMA, "resources.ranks=1", STEPS);
-    let meshes: [(&str, &[&str], &str, &[&str]); 3] = [
-        ("resources.ranks=3", &["parallel.zero=3"], "resources.ranks=2", &["parallel.pipeline=2"]),
-        ("resources.ranks=2", &["parallel.tensor=2"], "resources.ranks=1", &["parallel.tensor=1"]),
-        ("resources.ranks=2", &["parallel.zero=1"], "resources.ranks=2", &["parallel.tensor=2"]),
-    ];
-    for (ranks, mesh, other_ranks, other) in meshes {
+    for &((ranks, mesh), (other_ranks, other)) in changes {
         let folder = &*scratch();
         let mut running = started(folder, ranks, &[STEPS, mesh].concat());
         running.wait_for_step(10);
