@@ -54,7 +54,8 @@ DESTROYS = re.compile(
 BROKEN = "the row is wrong, or its answer does not come: "
 FLOW = "[source]\nuri = 's3://zz-bucket/KEY'"
 KEYS, COOKIES, VALUES = {}, {}, {}
-SOURCES = (f"127.1.{number // 250}.{number % 250 + 1}" for number in itertools.count())
+# Threads can share a counter, but not a generator.
+EXCHANGES = itertools.count()
 
 
 @dataclass(frozen=True)
@@ -161,7 +162,8 @@ def send_command(row, caller):
 
 
 def exchange(method, path, headers, body):
-    source = next(SOURCES)
+    number = next(EXCHANGES)
+    source = f"127.1.{number // 250}.{number % 250 + 1}"
     link = http.client.HTTPConnection(VALUES["http"], None, GUARD_SECONDS, (source, 0))
     link.request(method, path, body.encode(), headers)
     got = link.getresponse()
