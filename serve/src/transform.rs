@@ -268,7 +268,7 @@ impl Work {
                     continue;
                 }
             };
-            let mut progress = lock(&progress);
+            let mut progress = lock(progress);
             (progress.records, progress.bytes) =
                 (progress.records + records, progress.bytes + bytes);
             progress.sent += sent;

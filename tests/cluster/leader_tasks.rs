@@ -25,6 +25,10 @@ struct Cluster {
 
 impl Cluster {
     fn start(folder: &Path, coordinators: usize) -> Option<Self> {
+        Self::with_memory(folder, coordinators, "256MiB")
+    }
+
+    fn with_memory(folder: &Path, coordinators: usize, memory: &str) -> Option<Self> {
         let python = python("COHORT_MOTO_SERVER")?;
         roles::make_certificates(folder);
         let (hub, ports) =
@@ -36,7 +40,10 @@ impl Cluster {
             let path =
                 roles::write_config(folder, &format!("c{node}"), node, ("127.0.0.1", &ports), http);
             let text = fs::read_to_string(&path).expect("read");
-            let text = text.replace("[coordinator]\n", "[coordinator]\ntask_memory = \"256MiB\"\n");
+            let text = text.replace(
+                "[coordinator]\n",
+                &format!("[coordinator]\ntask_memory = \"{memory}\"\n"),
+            );
             fs::write(&path, text).expect("written");
             let coordinator = cluster.role(&path, &["coordinator"]);
             cluster.coordinators.push(coordinator);
@@ -118,6 +125,17 @@ fn an_import_that_exhausts_its_memory_fails_and_no_coordinator_notices() {
     assert!(status["imported"].is_object(), "{status}");
     assert!(worker.is_running() && cluster.coordinators.iter_mut().all(Running::is_running));
     assert_eq!(cluster.leadership(), Some(before));
+}
+
+#[test]
+fn a_task_without_memory_for_its_threads_ends() {
+    for memory in ["8B", "16MiB", "24MiB"] {
+        let folder = &*scratch();
+        let Some(cluster) = Cluster::with_memory(folder, 1, memory) else { return };
+        cluster.create("greedy");
+        let status = cluster.imported("greedy");
+        assert!(status["failure"].as_str().is_some_and(|it| it.contains(memory)), "{status}");
+    }
 }
 
 #[test]

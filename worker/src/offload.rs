@@ -9,6 +9,7 @@ use std::mem::ManuallyDrop;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::time::Duration;
 
 use api::config::{ClusterConfig, StoreSection, TlsSection};
 use api::protocol::offload::{Offload, Outcome, TaskError};
@@ -25,6 +26,8 @@ use crate::tasks::task::store_for_ranks;
 
 /// Their stacks count against the limit of memory, so their number must not grow with the host.
 const THREADS: usize = 4;
+/// After this time, a task that is cancelled ends without cleaning up.
+const CANCEL_WITHIN: Duration = Duration::from_secs(10);
 
 /// How the processes of this host reach the cluster and its store.
 #[derive(Clone, Serialize, Deserialize)]
@@ -142,16 +145,25 @@ pub fn serve(handle: impl AsyncFnOnce(Order) -> Result<Value, TaskError>) -> io:
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let order: Order = serde_json::from_str(&line)?;
+    // At the limit no thread can start, and tokio would wait for ever. So one for blocking work starts now, and stays.
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(THREADS).thread_keep_alive(Duration::from_secs(u32::MAX.into()));
+    // Dropping it, as a panic would, waits for blocking work.
+    let runtime = ManuallyDrop::new(runtime.enable_all().build()?);
+    runtime.block_on(runtime.spawn_blocking(|| ()))?;
+    let (cancel, cancelled) = tokio::sync::oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        let _ = io::stdin().read(&mut [0]);
+        drop(cancel);
+        std::thread::sleep(CANCEL_WITHIN);
+        std::process::exit(1)
+    });
     let limit = order.task.memory.0.min(getrlimit(Resource::RLIMIT_DATA)?.1);
     setrlimit(Resource::RLIMIT_DATA, limit, limit)?;
     // A dump would have the token.
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     // If the host itself runs out of memory, the kernel kills this process first. Not every sandbox has the file.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // Dropping it, as a panic would, waits for the end of the input. The parent would wait for ever.
-    let runtime = ManuallyDrop::new(runtime.worker_threads(THREADS).enable_all().build()?);
-    let cancelled = runtime.spawn_blocking(|| io::stdin().read(&mut [0]));
     let scratch = order.scratch.clone();
     let result = runtime.block_on(async {
         tokio::select! {

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use algorithms::{ModelDescriptor, Response};
 use api::job::ModelSection;
+use api::protocol::connect::REQUEST_ID_KEY;
 use api::records::{KIND_MODEL, ModelRecord};
 use api::spec::model::TARGET_CONTAINER;
 use api::spec::serving::TARGET_MODEL;
@@ -494,10 +495,12 @@ async fn successful(who: &str, answer: reqwest::Response) -> Result<reqwest::Res
         400..500 => ExitClass::Usage,
         _ => ExitClass::Unavailable,
     };
+    let id = answer.headers().get(REQUEST_ID_KEY).filter(|_| status.is_server_error());
+    let id = id.and_then(|id| Some(format!(" (request {})", worker::plain(id.to_str().ok()?))));
     let text = answer.text().await.map_err(|error| http::no_answer(who, &error))?;
     let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
     let why = worker::plain(parts::error_in(&refusal).unwrap_or(text.trim()));
-    Err(CliError::new(class, format!("{who} answered {status}: {why}")))
+    Err(CliError::new(class, format!("{who} answered {status}: {why}{}", id.unwrap_or_default())))
 }
 
 async fn predict_remote(

@@ -174,7 +174,6 @@ impl Leader {
     }
 
     /// Ends a generation: asks the processes that `still` run to end, and waits for them.
-    #[expect(clippy::too_many_arguments, reason = "each is used once")]
     fn end_processes(
         &mut self,
         draft: &mut Draft,
