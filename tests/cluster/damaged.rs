@@ -51,7 +51,9 @@ fn goes_back(ranks: usize, mesh: &[&str], files: &str) {
         assert_eq!(weights_digest(&ended), expected, "{case}");
         let history = ended.last_json()["history"].to_string();
         let back = history.matches("going back to the checkpoint at step 2").count();
-        assert_eq!(back, 1, "{case}: {history}");
+        // A rank of a small model can own no tensor. Nobody needs its shard, which has only a header.
+        let is_empty = fs::metadata(file).expect("it is there").len() == 16;
+        assert!(back == 1 || (back == 0 && is_empty), "{case}: {history}");
         fs::remove_dir_all(&dir).expect("removed");
     }
 }
