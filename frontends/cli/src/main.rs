@@ -36,6 +36,8 @@ use api::ExitClass;
 use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use crate::args::Global;
 use crate::commands::{Cli, Command};
@@ -112,9 +114,16 @@ fn start_logging(global: &Global) {
     let filter = EnvFilter::try_from_env("COHORT_LOG").unwrap_or_else(|_| EnvFilter::new(level));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
+        .with_timer(stamp as fn(&mut Writer<'_>) -> _)
         .with_writer(std::io::stderr)
         // If the terminal has closed, the logger's own errors cannot be printed either.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
+}
+
+/// The start of a line of the log: the time, and the request that is being answered.
+fn stamp(line: &mut Writer<'_>) -> std::fmt::Result {
+    SystemTime.format_time(line)?;
+    gateway::RequestId::current().map_or(Ok(()), |id| write!(line, " request{{id={id}}}"))
 }

@@ -61,11 +61,11 @@ pub(crate) async fn answer(router: Router, mut request: Request) -> Result<Respo
         request.headers().get(HEADER).and_then(RequestId::parse).unwrap_or_else(RequestId::next);
     let (header, method, uri) = (id.header(), request.method().clone(), request.uri().clone());
     request.headers_mut().insert(HEADER, header.clone());
-    // At this level, warnings show the id too.
-    let span = tracing::error_span!("request", %id);
-    let mut response = CURRENT.scope(id, router.oneshot(request)).instrument(span.clone()).await?;
+    // Recording a span takes a tenth of a small prediction's time. So at other levels, the log asks for the id.
+    let span = tracing::debug_span!("request", %id);
+    let mut response = CURRENT.scope(id, router.oneshot(request)).instrument(span).await?;
     if response.status().as_u16() >= 400 || grpc_code(&response).is_some() {
-        span.in_scope(|| log_failure(&method, &uri, &response));
+        CURRENT.sync_scope(id, || log_failure(&method, &uri, &response));
     }
     // An answer that the leader has given keeps the id of the leader's log.
     response.headers_mut().entry(HEADER).or_insert(header);
