@@ -96,7 +96,17 @@ impl ConnectionLimits {
 
 /// Serves until `finish`. Then running requests get the drain time to finish, and a new connection
 /// gets one more answer. Handlers find the address of the caller as [`ConnectInfo`].
-pub async fn serve(
+pub fn serve(
+    listener: TcpListener,
+    router: Router,
+    limits: ConnectionLimits,
+    finish: CancellationToken,
+) -> future::BoxFuture<'static, ()> {
+    // Boxed, so that the HTTP server is compiled once, and at the level of this crate.
+    Box::pin(listen(listener, router, limits, finish))
+}
+
+async fn listen(
     listener: TcpListener,
     router: Router,
     limits: ConnectionLimits,
