@@ -67,5 +67,6 @@ fn a_thousand_requests_with_cancellations_get_their_own_tokens_and_leak_no_page(
     eventually("no page is used", || (pages("used") == 0).then_some(()));
     assert!(metric("preemptions_total") > 0 && metric("tokens_total{kind=\"cached\"}") > 0);
     let generated = metric("tokens_total{kind=\"generated\"}");
-    assert!(generated < 1050 * 23, "texts were completed for clients who had left: {generated}");
+    // About 100 clients leave in each way, and each has asked for 8,192 tokens.
+    assert!(generated < 20 * 8192, "texts were completed for clients who had left: {generated}");
 }
