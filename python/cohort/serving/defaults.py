@@ -46,6 +46,10 @@ class Defaults:
         if is_predicting or not self.is_image:
             models.set_evaluating(model)
 
+    def layout(self, model: Any) -> dict[str, Any] | None:
+        """The columns that `decode` needs, and under `answers` what the answers mean."""
+        return None
+
     def accept(self, model: Any) -> str:
         return CSV if boosters.is_booster(model) and not self.is_image else JSON
 

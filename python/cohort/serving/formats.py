@@ -10,6 +10,8 @@ import json
 import re
 from typing import Any
 
+from .tables import Refused as Refused  # noqa: PLC0414
+
 JSON, JSON_LINES, CSV = "application/json", "application/jsonlines", "text/csv"
 NPY, LIBSVM = "application/x-npy", "text/libsvm"
 ALIASES = {"csv": CSV, "libsvm": LIBSVM, "text/x-libsvm": LIBSVM}
@@ -19,10 +21,6 @@ MANY_ROWS = 16
 
 # A body and its content type.
 Answer = tuple[Any, str]
-
-
-class Refused(Exception):
-    """A mistake of the caller: an HTTP status and a text."""
 
 
 @functools.lru_cache(maxsize=32)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from . import defaults, graphs, optimized, pipelines, script
+from . import defaults, graphs, optimized, pipelines, script, tables
 from .formats import CSV, JSON, Answer, Refused, plain, write_json
 
 ATTRIBUTES = "X-Amzn-SageMaker-Custom-Attributes"
@@ -72,7 +72,14 @@ class Handler:
         self.is_joining = not any(runner.mixes_rows for runner in runners)
         self.batch = batch_size(declared, is_own, is_known) if self.is_joining else 1
         self.checks = CHECKS if declared is None else 0
-        self.given, self.reads_header = given, given.reads_header and not is_own
+        self.given, self.layout = given, None
+        # A script's own functions get the columns as the caller has sent them.
+        is_reading = not (self.decode or self.transform)
+        if is_reading:
+            self.layout = given.layout(model)
+        self.reads_header = is_reading and (given.reads_header or bool(self.layout))
+        if self.layout and (predict or self.encode):
+            self.layout = self.layout | {"answers": {"kind": "other"}}
         self.accept = os.environ.get("SAGEMAKER_DEFAULT_INVOCATIONS_ACCEPT") or given.accept(model)
         predict = predict or given.predict
         self.predict = predict
@@ -81,6 +88,10 @@ class Handler:
 
     def answer(self, requests: list[tuple[Head, bytes]]) -> list[tuple[int, Any]]:
         """Pairs of a status and a body with its type. A body can be an iterator of bytes."""
+        if any(head.get("is_layout") for head, _ in requests):
+            others = [request for request in requests if not request[0].get("is_layout")]
+            rest = iter(self.answer(others))
+            return [self.describe() if it.get("is_layout") else next(rest) for it, _ in requests]
         for head, _ in requests:
             if head["accept"] in ("", "*/*"):
                 head["accept"] = self.accept
@@ -97,6 +108,12 @@ class Handler:
         for number, data in zip(good, together or inputs):  # noqa: B905
             answers[number] = guard(function, requests[number][0], data)
         return answers
+
+    def describe(self) -> tuple[int, Any]:
+        """The answer to `GET /layout`."""
+        if not self.layout:
+            return 404, ("the model does not know the columns of its requests", "text/plain")
+        return 200, (write_json(self.layout), JSON)
 
     def guard(self, function: Callable[[Head, Any], Any], head: Head, data: Any) -> tuple[int, Any]:
         """Calls a function for a request."""
@@ -137,7 +154,11 @@ class Handler:
     def read(self, head: Head, body: bytes) -> Any:
         if self.decode:
             return self.decode(self.content(head, body), head["content_type"])
-        return self.given.decode(body, head["content_type"], self.model)
+        try:
+            return self.given.decode(body, head["content_type"], self.model)
+        finally:
+            if headers := tables.take_headers():
+                head.setdefault("reply", {}).update(headers)
 
     def finish(self, head: Head, data: Any) -> Answer:
         return self.write(head, self.predict(data, self.model))
