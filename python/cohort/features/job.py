@@ -2,12 +2,14 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from ..files import Refusal, listed, shown
 from ..monitor.tables import paths
-from ..reading import Column, Database, Frame, literal, quoted, read
+from ..reading import Database, Frame, literal, quoted, read
+from ..reading.database import NUMBERS
 
 Json = dict[str, Any]
 # Each type of a feature in SQL, and for the reader of tables.
@@ -17,6 +19,21 @@ OWN_COLUMNS = {"write_time": "TIMESTAMP", "api_invocation_time": "TIMESTAMP", "i
 READ_KEYS = ("delimiter", "encoding", "skip", "decimal", "date_format", "missing")
 # Larger numbers are no seconds: this is in the year 5138, but as milliseconds in 1973.
 SECONDS_MAX = 1e11
+# Smaller ones are before 1974.
+SECONDS_USUAL = 1e8
+YEAR, MONTH, DAY = r"(19|20|21)\d\d", "(0[1-9]|1[0-2])", r"(0[1-9]|[12]\d|3[01])"
+# Whole numbers that are the digits of a calendar. A first zero is lost.
+CALENDAR = (
+    # With nothing, or with a quarter, a month, a week or a day of the year.
+    rf"{YEAR}([1-9]|0[1-9]|[1-4]\d|5[0-3]|[0-2]\d\d|3[0-6]\d)?",
+    rf"{YEAR}{MONTH}{DAY}([01]\d|2[0-3])?",
+    rf"([1-9]|1[0-2]){DAY}?{YEAR}",
+    rf"([1-9]|[12]\d|3[01]){MONTH}{YEAR}",
+    rf"(1[5-9]|[23]\d){MONTH}",
+    rf"[1-39]\d{MONTH}{DAY}",
+)
+# As a `date_format`, it says that the numbers are seconds, whatever they look like.
+SECONDS = "%s"
 
 
 def sql_type(feature: Json) -> str:
@@ -92,6 +109,8 @@ class Job:
                 raise Refusal(f"--read has {shown(key)}: expected one of {', '.join(READ_KEYS)}")
             if key == "skip" and not value.isdecimal():
                 raise Refusal(f"--read skip is {shown(value)}: expected a number of lines")
+            if (key, value) == ("date_format", SECONDS):
+                continue
             several = [*options.get(key, ()), value] if key == "missing" else value
             options[key] = int(value) if key == "skip" else several
         return read(self.db, self.channels["table"], options, limit)
@@ -106,13 +125,26 @@ class Job:
         if frame.columns[time].type in ("text", "boolean"):
             # This names the row that is no time.
             frame = self.read({**types, time: "timestamp"})
+        given = dict(self.task["read"]).get("date_format")
+        if given != SECONDS and (is_date := self.find_dates(frame, time)):
+            if not given:
+                advice = (
+                    "that looks like a date or a month, not like seconds since 1970: say how it "
+                    f"is written, as in --read date_format=%Y%m, or {SECONDS} for seconds"
+                )
+                self.refuse_first(frame, time, is_date, advice)
+            frame = self.read({**types, time: "timestamp"})
         column = frame.columns[time]
         self.refuse_first(frame, time, f"{column.sql} IS NULL", "expected a time")
-        if column.type in ("integer", "number"):
+        if column.type in NUMBERS:
             advice = "expected seconds since 1970, or a time such as 2024-01-31T12:00:00Z"
             self.refuse_first(frame, time, f"abs({column.sql}) >= {SECONDS_MAX}", advice)
-            if self.are_days(frame, column):
-                self.refuse_first(frame, time, "true", f"that looks like a date; {advice}")
+            (last,) = self.db.one(f"SELECT max({column.sql}) FROM {frame.sql}")
+            if given != SECONDS and last is not None and 0 <= last < SECONDS_USUAL:
+                day = datetime.fromtimestamp(last, UTC).date()
+                self.notes.append(
+                    f"{shown(time)} was read as seconds since 1970, so its last time is on {day}"
+                )
         self.refuse_leading_zeros(frame)
         self.notes += frame.notes
         return frame
@@ -130,14 +162,19 @@ class Job:
                 has_zeros = f"regexp_full_match(trim({texts.columns[name].sql}), '[-+]?0[0-9]+')"
                 self.refuse_first(texts, name, has_zeros, advice)
 
-    def are_days(self, frame: Frame, column: Column) -> bool:
-        """Whether all numbers look like 20240131, or like the days that spreadsheets count."""
-        day = f"try_strptime(CAST({column.sql} AS VARCHAR), '%Y%m%d')"
-        is_day = f"{column.sql} BETWEEN 19000101 AND 22000101 AND {day} IS NOT NULL"
+    def find_dates(self, frame: Frame, name: str) -> str | None:
+        """If most numbers look like 202401 or 20240131, or all like the days that spreadsheets
+        count: SQL for the rows that show it."""
+        column = frame.columns[name]
+        if column.type not in NUMBERS:
+            return None
+        digits = f"TRY_CAST(floor({column.sql}) AS BIGINT)::VARCHAR"
+        is_date = f"regexp_full_match({digits}, {literal('|'.join(CALENDAR))})"
         is_serial = f"{column.sql} BETWEEN 20000 AND 70000"
-        return any(
-            self.db.one(f"SELECT bool_and({is_day}), bool_and({is_serial}) FROM {frame.sql}")
-        )
+        different = f"SELECT DISTINCT {column.sql} FROM (FROM {frame.sql} LIMIT 100000)"
+        (are_dates,) = self.db.one(f"SELECT avg(({is_date})::INTEGER) > 0.5 FROM ({different})")
+        (are_serial,) = self.db.one(f"SELECT bool_and({is_serial}) FROM {frame.sql}")
+        return is_date if are_dates else is_serial if are_serial else None
 
     def refuse_first(self, frame: Frame, name: str, is_wrong: str, advice: str) -> None:
         value = f"CAST({frame.columns[name].sql} AS VARCHAR)"

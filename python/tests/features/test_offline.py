@@ -139,6 +139,40 @@ def test_a_wrong_table_is_refused(do, table, words):
     assert all(it in error for it in words), error
 
 
+@pytest.mark.parametrize(
+    "times",
+    [
+        "202401 202402 999912",
+        "202401.0",
+        "2023 2024",
+        "2024.01 2024.02",
+        "20241 20244",
+        "202413 202452",
+        "2024031 2024366",
+        "2024013112",
+        "12024 122024",
+        "31012024 1022024",
+        "1312024 12312024",
+        "2401 2412",
+        "240131 991231",
+    ],
+)
+def test_digits_of_a_calendar_are_no_seconds(do, times):
+    table, first = "id,at\n" + "".join(f"a,{it}\n" for it in times.split()), times.split()[0]
+    for error in (do("load", table), do("join", table, keys=["id"], time="at")):
+        assert "looks like a date" in error and first.removesuffix(".0") in error
+    seconds = [it[1]["at"] for it in do("load", table, read=[["date_format", "%s"]])]
+    assert seconds == sorted(map(float, times.split()))
+
+
+def test_seconds_stay_event_times(do):
+    for times in ([1704067200, 1706745600], [2024013112, 2024019999, 2024020000], [1000, 2000]):
+        table = "id,at\n" + "".join(f"a,{it}\n" for it in times)
+        assert [it[1]["at"] for it in do("load", table)] == times
+    months = do("load", "id,at\na,202402\n", read=[["date_format", "%Y%m"]])
+    assert months[0][1]["at"] == 1706745600
+
+
 # The values follow from the descriptions of these functions in Trino's manual.
 ATHENA = {
     "-7 / 2": "-3",
