@@ -158,7 +158,7 @@ class Report(xgboost.callback.TrainingCallback):
         self.watched = boosting.metrics_of(given)[-1:]
         # The other boosters change their earlier rounds.
         self.is_sliced = given.get("booster", "gbtree") == "gbtree"
-        self.kept, self.values = None, {}
+        self.kept, self.values, self.last = None, {}, {}
 
     def keep(self, model, rounds):
         self.kept = rounds, model.num_boosted_rounds(), None if self.is_sliced else model.copy()
@@ -180,7 +180,7 @@ class Report(xgboost.callback.TrainingCallback):
 
     def after_iteration(self, model, epoch, evals_log):
         epoch += self.done
-        last = {f"{data}-{name}": found[-1] for data, log in evals_log.items() for name, found in log.items()}
+        self.last = last = {f"{data}-{name}": found[-1] for data, log in evals_log.items() for name, found in log.items()}
         report(epoch, last, is_recorded=bool(self.job))
         if not self.best:
             self.values = last
@@ -217,7 +217,7 @@ class Report(xgboost.callback.TrainingCallback):
 
 
 def fit(given, data, types, former, job=None, done=0, name=MODEL):
-    """Trains and saves a model. Returns it with its metrics."""
+    """Trains and saves a model. Returns it with its metrics, and those of the last round."""
     parameters = {name: value for name, value in given.items() if name not in boosting.OWN}
     metrics = boosting.metrics_of(given)
     own = [name for name in metrics if name in boosting.CUSTOM]
@@ -236,7 +236,7 @@ def fit(given, data, types, former, job=None, done=0, name=MODEL):
         callbacks=[callback],
     )
     save(booster, folder / "model" / name)
-    return booster, callback.values
+    return booster, callback.values, callback.last
 
 
 def cross_validate(given, data, tables, former):
@@ -250,31 +250,40 @@ def cross_validate(given, data, tables, former):
         parts = [{"weight": numpy.ones(len(part["label"]))} | part for part in parts]
     join = lambda values: sparse.vstack(values, "csr") if sparse.issparse(values[0]) else numpy.concatenate(values)
     rows = {name: join([part[name] for part in parts]) for name in parts[0]}
-    metrics, predictions = [], []
+    metrics, predictions, models, scores = [], [], [], []
     for number, places in enumerate(boosting.folds(rows, given)):
         seen, held = ({name: values[place] for name, values in rows.items()} for place in places)
-        booster, values = fit(given, {"train": seen, "validation": held}, tables.types(), former, name=f"{MODEL}-{number}")
+        booster, values, _ = fit(given, {"train": seen, "validation": held}, tables.types(), former, name=f"{MODEL}-{number}")
         metrics.append(values)
         predictions.append((places[1], booster.predict(xgboost.DMatrix(held["data"], **tables.types()))))
+        models.append(booster)
+        scores.append(tables.predict([booster], held["data"]))
     table = numpy.concatenate(gather(boosting.held_out(rows["label"], predictions, given.get("objective", ""))))
-    tables.draw("cross-validation", table)
+    order = numpy.concatenate([places for places, _ in predictions]).argsort(kind="stable")
+    scores = numpy.concatenate(scores)[order].reshape(len(rows["label"]), -1, *scores[0].shape[1:]).mean(axis=1)
+    measured = [tables.measure("validation", rows, scores)]
+    if "test" in data:
+        measured.append(tables.measure("test", data["test"], tables.predict(models, data["test"]["data"])))
     if rank == 0:
         print(f"the mean metrics of {len(metrics)} folds:")
         (folder / "output/data").mkdir(parents=True, exist_ok=True)
         numpy.savetxt(folder / "output/data/predictions.csv", table, delimiter=",", fmt="%f")
-    report(int(given["num_round"]), {name: float(numpy.mean([one[name] for one in metrics])) for name in metrics[0]})
+    means = {name: float(numpy.mean([one[name] for one in metrics])) for name in metrics[0]}
+    report(int(given["num_round"]), means, is_recorded=False)
+    tables.finish(int(given["num_round"]) + 1, means, models, measured)
 
 
 def train_one(given, data, tables, former, job, done):
     """Trains one model, and draws its errors."""
-    booster, values = fit(given, data, tables.types(), former, job, done)
-    if not JOB.is_requested and "early_stopping_rounds" in given:
-        # A search compares the models that are kept.
-        report(int(given["num_round"]), values)
-    if tables.is_described:
-        name, rows = list(data.items())[-1]
-        found = [(numpy.arange(len(rows["label"])), booster.predict(xgboost.DMatrix(rows["data"], **tables.types())))]
-        tables.draw(name, numpy.concatenate(gather(boosting.held_out(rows["label"], found, given.get("objective", "")))))
+    booster, values, last = fit(given, data, tables.types(), former, job, done)
+    is_early = "early_stopping_rounds" in given
+    if is_early and not JOB.is_requested:
+        report(int(given["num_round"]), values, is_recorded=False)
+    names = [[name for name in data if name != "test"][-1], *data.keys() & {"test"}]
+    measured = [tables.measure(name, data[name], tables.predict([booster], data[name]["data"])) for name in names]
+    # A search compares the models that are kept. In SageMaker's API, the final metrics of the training are those of its last round.
+    last = {name: value for name, value in last.items() if JOB.is_requested and not name.startswith("test-")}
+    tables.finish(int(given["num_round"]) + is_early, values | last, [booster], measured)
 
 
 def train():
@@ -294,12 +303,12 @@ def train():
     channels = JOB.channels
     if "train" not in channels:
         sys.exit("the channel train is missing")
-    # Validation comes last, because it is what stops the training.
-    names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name))
+    # Validation comes last, because it is what stops the training. Test must never do that.
+    names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name != "test", name))
     tables = Data(JOB, given, gather)
     data = {name: read(name, channels[name].content_type or channels["train"].content_type, tables) for name in names}
     has_folds = "_kfold" in given
-    if len(names) == 1 and not has_folds and given.pop("early_stopping_rounds", None):
+    if set(names) <= {"train", "test"} and not has_folds and given.pop("early_stopping_rounds", None):
         print("early_stopping_rounds has no effect, because there is no channel validation")
     job = None if has_folds else identity(written)
     former, done = gather(former_model(job, int(given["num_round"])) if rank == 0 else None)[0]

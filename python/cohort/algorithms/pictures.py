@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy
 
-POINTS_MAX, CLASSES_MAX = 2500, 50
+POINTS_MAX, CLASSES_MAX, BARS_MAX = 2500, 50, 200
+CURVES_MAX, CURVE_POINTS_MAX = 10, 500
 
 
 def confusion(channel: str, truth: Any, guesses: Any, classes: Sequence[str]) -> dict[str, Any]:
@@ -25,6 +26,29 @@ def confusion(channel: str, truth: Any, guesses: Any, classes: Sequence[str]) ->
     numpy.add.at(counts, (truth, guesses), 1)
     title = f"Confusion matrix ({channel})"
     return {"title": title, "type": "confusion", "labels": labels, "counts": counts.tolist()}
+
+
+def roc(channel: str, curves: Sequence[tuple[str, float, Any]]) -> dict[str, Any]:
+    """`curves`: the class, the area and the points of each, the most important first."""
+
+    def thinned(points: Any) -> Any:
+        # At even distances along the curve, which keeps its corners, too.
+        steps = numpy.linspace(0, 2, CURVE_POINTS_MAX // 2)
+        after = numpy.searchsorted(points.sum(axis=1), steps).clip(1, len(points) - 1)
+        return points[numpy.union1d(after - 1, after)].round(4).tolist()
+
+    drawn = [
+        {"label": label, "area": area, "points": thinned(points)}
+        for label, area, points in curves[:CURVES_MAX]
+    ]
+    which = f", the {CURVES_MAX} largest classes" * (len(curves) > CURVES_MAX)
+    return {"title": f"ROC curve ({channel}{which})", "type": "roc", "curves": drawn}
+
+
+def bars(title: str, amounts: Sequence[tuple[str, float]]) -> dict[str, Any]:
+    """`amounts`: the largest first."""
+    which = f" (the largest {BARS_MAX} of {len(amounts):,})" * (len(amounts) > BARS_MAX)
+    return {"title": title + which, "type": "bars", "bars": list(amounts[:BARS_MAX])}
 
 
 def residuals(channel: str, truth: Any, predictions: Any) -> dict[str, Any]:

@@ -119,6 +119,10 @@ class Preparation:
     def title(self, column: int) -> str:
         return f"column {shown(self.names[column]) if self.names else column + 1}"
 
+    def name(self, feature: int) -> str:
+        column = self.features[feature]
+        return self.names[column] if self.names else f"column {column + 1}"
+
     def value(self, feature: int, cell: Any) -> float:
         """A category that training has not seen counts as missing."""
         if (codes := self.codes[feature]) is not None:

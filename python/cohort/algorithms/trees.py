@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy
 
 from ..files import head, listed
-from . import pictures, tables
+from . import results, tables
 from .job import Job
 from .tables import Gather, Rows
 
@@ -42,15 +43,15 @@ def categorical_columns(files: list[Path]) -> list[int]:
 
 
 class Problem:
-    """The rows of a job. Each instance has its own for training, and all for validation."""
+    """The rows of a job. Each instance has its own for training, and all the others."""
 
     def __init__(self, job: Job, implied: str | None, gather: Gather = lambda it: [it]) -> None:
         """`implied`: what the labels must be for the job's other hyperparameters."""
         self.job, channels = job, job.channels
         if unknown := sorted(
-            channels.keys() - {"train", "training", "validation", "model", "code"}
+            channels.keys() - {"train", "training", "validation", "test", "model", "code"}
         ):
-            sys.exit(f"unknown channel {listed(unknown)}: expected train and validation")
+            sys.exit(f"unknown channel {listed(unknown)}: expected train, validation and test")
         if len(names := channels.keys() & {"train", "training"}) != 1:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
@@ -96,27 +97,38 @@ class Problem:
             held[order[: max(1, int(fraction * len(order)))]] = True
             self.train, self.validation = self.train[~held], self.train[held]
             job.say(f"{fraction:.0%} of the rows are kept for validation")
-        if self.validation and is_held_shared and job.count > 1:
-            parts = gather([self.validation.features.tolist(), self.validation.labels.tolist()])
-            self.validation = Rows(*map(numpy.concatenate, zip(*parts, strict=True)))
 
-    def measured(self) -> tuple[str, Rows]:
-        return ("validation", self.validation) if self.validation else ("train", self.train)
+        def whole(rows: Rows, is_sharded: bool) -> Rows:
+            if not is_sharded or job.count == 1:
+                return rows
+            parts = gather([rows.features.tolist(), rows.labels.tolist()])
+            return Rows(*map(numpy.concatenate, zip(*parts, strict=True)))
 
-    def finish(self, step: int, metrics: dict[str, float], predictions: Any, accuracy: str) -> None:
-        """`predictions`: for the rows of `measured`. `accuracy`: the name of that metric."""
-        channel, rows = self.measured()
-        if self.classes:
-            guesses = predictions.argmax(axis=1)
-            metrics = metrics | {f"{channel}:{accuracy}": (guesses == rows.labels).mean()}
-            picture = pictures.confusion(channel, rows.labels, guesses, self.classes)
-        else:
-            picture = pictures.residuals(channel, rows.labels, predictions)
-        self.job.report(step, metrics, line_of("the model:", metrics))
+        self.validation = self.validation and whole(self.validation, is_held_shared)
+        self.test: Rows | None = None
+        if test := channels.get("test"):
+            self.test = whole(reader.read("test", test.files()), test.is_sharded)
+
+    def measured(self) -> dict[str, Rows]:
+        """By channel. The first is watched during the training."""
+        found = {"validation": self.validation} if self.validation else {"train": self.train}
+        return found | ({"test": self.test} if self.test else {})
+
+    def finish(
+        self,
+        step: int,
+        metrics: Mapping[str, float],
+        predict: Callable[[Any], Any],
+        gains: Sequence[float],
+        names: Mapping[str, str],
+    ) -> None:
+        """`gains`: of each feature. `names`: as for `results.report`."""
+        measured = [
+            results.Measured(channel, rows.labels, predict(rows.features))
+            for channel, rows in self.measured().items()
+        ]
+        results.report(self.job, step, metrics, measured, names)
+        named = [(self.preparation.name(at), gain) for at, gain in enumerate(gains)]
+        drawn = [picture for one in measured for picture in one.drawn(self.classes)]
         self.preparation.save(self.job.model)
-        self.job.finish([picture])
-
-
-def line_of(start: str, metrics: dict[str, float]) -> str:
-    """In it, SageMaker's patterns such as `auc: ([0-9.]+)` find the values."""
-    return "\t".join([start, *(f"{name}: {value:.6f}" for name, value in metrics.items())])
+        self.job.finish(drawn + results.importances(self.job, named))

@@ -17,6 +17,7 @@ CHECKPOINT_SECONDS = 30
 # These are not for the library.
 OWN = (*tables.OPTIONS, "predictor_type", "validation_fraction")
 AMOUNTS = ("RMSE", "MAE", "MedianAbsoluteError", "R2", "MAPE", "SMAPE", "MSLE", "Quantile", "Huber")
+NAMES = {"accuracy": "Accuracy", "auc": "AUC", "rmse": "RMSE", "mae": "MAE", "r2": "R2"}
 
 
 def parameters_of(job: Job, problem: trees.Problem) -> dict[str, Any]:
@@ -104,8 +105,19 @@ def train(job: Job, scratch: str) -> None:
     model.save_model(str(job.model / MODEL))
     curves = model.get_evals_result()
     rounds = max(len(values) for own in curves.values() for values in own.values())
-    predictions = predict(model, problem.measured()[1].features, problem.preparation, job.threads)
-    problem.finish(rounds, metrics_at(curves, model.tree_count_ - 1), predictions, "Accuracy")
+    metrics = metrics_at(curves, model.tree_count_ - 1)
+    if test := problem.test:
+        rows = pool(test.features, problem.preparation, test.labels.astype(kind))
+        names = list({name: None for own in curves.values() for name in own})
+        found = model.eval_metrics(rows, names, eval_period=model.tree_count_, tmp_dir=scratch)
+        metrics |= metrics_at({"test": found}, -1)
+    problem.finish(
+        rounds,
+        metrics,
+        lambda features: predict(model, features, problem.preparation, job.threads),
+        model.get_feature_importance(type="PredictionValuesChange", thread_count=job.threads),
+        NAMES,
+    )
     if progress.is_stopped:
         # The library writes its snapshot also after the last round.
         job.say(f"stopped at round {rounds}, checkpoint saved")

@@ -12,6 +12,7 @@ import lightgbm
 
 from .. import tables, trees
 from ..job import STOPPED, Job
+from ..results import line_of
 from .peers import Peers
 from .serve import MODEL, predict
 
@@ -86,8 +87,10 @@ class Progress:
         results, state = round_.evaluation_result_list, self.state
         metrics = {f"{one[0]}:{one[1]}": one[2] for one in results}
         state["rounds"] += 1
-        line = trees.line_of(f"[{state['rounds']}]", metrics)
-        self.job.report(state["rounds"], metrics, line * (self.job.settings["verbosity"] > 0))
+        # The channel test is reported only for the model that is kept.
+        seen = {name: value for name, value in metrics.items() if not name.startswith("test:")}
+        line = line_of(f"[{state['rounds']}]", seen)
+        self.job.report(state["rounds"], seen, line * (self.job.settings["verbosity"] > 0))
         name, sign = next(
             (f"{a}:{b}", 1 if up else -1) for a, b, _, up, *_ in results if b == self.watched
         )
@@ -115,9 +118,10 @@ class Progress:
 def train(job: Job) -> None:
     settings, peers = job.settings, Peers(job.rank, job.count)
     named = dict.fromkeys([settings["metric"], trees.tuned_metric(job)])
-    metrics = [name for name in named if name and name != "accuracy"]
+    metrics = [name for name in named if name and name not in ("accuracy", "r2")]
     implied = tables.CLASSES if metrics else None
-    implied = tables.NUMBERS if settings["objective"] or set(metrics) & set(AMOUNTS) else implied
+    is_regression = settings["objective"] or named.keys() & {*AMOUNTS, "r2"}
+    implied = tables.NUMBERS if is_regression else implied
     problem = trees.Problem(job, implied, peers.gather)
     parameters, rows = parameters_of(job, len(problem.classes), metrics), problem.train
     has_patience = problem.validation and settings["boosting"] != "dart"
@@ -134,15 +138,18 @@ def train(job: Job) -> None:
         parameters |= peers.network() | {"tree_learner": learner, "pre_partition": True}
     categorical = problem.preparation.categorical()
     data = lightgbm.Dataset(rows.features, rows.labels, categorical_feature=categorical)
-    channel, held = problem.measured()
+    measured = problem.measured()
     former = progress.state["model"]
     booster = lightgbm.train(
         # The library's own lines of information say little.
         parameters | {"verbosity": parameters["verbosity"] if parameters["verbosity"] > 1 else -1},
         data,
         settings["num_boost_round"] - progress.state["rounds"],
-        valid_sets=[data if held is rows else data.create_valid(held.features, held.labels)],
-        valid_names=[channel],
+        valid_sets=[
+            data if held is rows else data.create_valid(held.features, held.labels)
+            for held in measured.values()
+        ],
+        valid_names=list(measured),
         init_model=former and lightgbm.Booster(model_str=former),
         callbacks=[progress],
         keep_training_booster=True,
@@ -155,8 +162,13 @@ def train(job: Job) -> None:
         if job.is_requested:
             # Programs for SageMaker load this file with joblib.
             (job.model / "model.pkl").write_bytes(pickle.dumps(kept))
-        predictions = predict(kept, held.features, problem.preparation, job.threads)
-        problem.finish(progress.state["rounds"], progress.state["metrics"], predictions, "accuracy")
+        problem.finish(
+            progress.state["rounds"],
+            progress.state["metrics"],
+            lambda features: predict(kept, features, problem.preparation, job.threads),
+            kept.feature_importance("gain"),
+            {"mae": "l1"},
+        )
     if progress.is_stopped:
         # The others wait for the model.
         peers.gather(None)

@@ -1,20 +1,23 @@
-"""What XGBoost does beyond SageMaker's image: names, texts, defaults and pictures."""
+"""What XGBoost does beyond SageMaker's image: names, texts, defaults and results."""
 
 from __future__ import annotations
 
 import json
 import re
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy
 import pandas
+import xgboost
+from scipy import special
 
 from ... import boosting
 from ...files import Refusal, head
-from .. import pictures, tables
+from ...serving import boosters
+from .. import results, tables
 from ..frames import Frame
 from ..job import Job
 from ..preparation import FILE, Preparation, category
@@ -74,6 +77,7 @@ class Data:
         self.reader = tables.Reader(given, target, gather, job.say)
         self.reader.has_weights = given.get("csv_weights") == "1"
         self.reader.preparation = former_preparation(job)
+        self.is_libsvm = False
 
     def table(self, channel: str, files: Sequence[Path], kind: str) -> dict[str, Any]:
         """Arguments of DMatrix."""
@@ -86,7 +90,7 @@ class Data:
 
     def labels(self, channel: str, labels: Any, width: int) -> Any:
         """Those of libsvm, as the library needs them."""
-        reader = self.reader
+        reader, self.is_libsvm = self.reader, True
         with tables.about(channel):
             # Indices can begin with 0 or with 1.
             if (most := reader.options["feature_dim"]).isdecimal() and width - 1 > int(most):
@@ -136,14 +140,57 @@ class Data:
         kinds = ["q" if texts is None else "c" for texts in self.preparation.categories]
         return {"feature_types": kinds, "enable_categorical": True} if "c" in kinds else {}
 
-    def draw(self, channel: str, table: Any) -> None:
-        """`table`: as `boosting.held_out` returns it."""
-        if not self.is_described:
+    def predict(self, models: Sequence[Any], features: Any) -> Any:
+        """Amounts, or the probabilities of the classes. Several models answer as an endpoint does."""
+        objective, found = self.given.get("objective", ""), []
+        has_classes = objective.startswith(("binary:", "multi:"))
+        rows = xgboost.DMatrix(features, **self.types())
+        for model in models:
+            scores = model.predict(rows, output_margin=has_classes).astype(float)
+            if has_classes:
+                scores = scores if scores.ndim == 2 else numpy.column_stack([0 * scores, scores])
+                scores = special.softmax(scores, axis=1)
+            if len(models) > 1 and objective in boosters.VOTING:
+                scores = numpy.eye(scores.shape[1])[scores.argmax(axis=1)]
+            found.append(scores)
+        return numpy.mean(found, axis=0)
+
+    def measure(self, channel: str, rows: Mapping[str, Any], predictions: Any) -> results.Measured:
+        """Joins the rows of all instances."""
+        parts = self.gather((rows["label"], predictions, rows.get("weight")))
+        labels, predictions = (numpy.concatenate([it[at] for it in parts]) for at in (0, 1))
+        weights = [numpy.ones(len(own)) if it is None else it for own, _, it in parts]
+        # The objectives for two classes also learn probabilities.
+        if predictions.ndim == 2 and (labels % 1).any():
+            predictions = predictions[:, -1]
+        return results.Measured(channel, labels, predictions, numpy.concatenate(weights))
+
+    def finish(
+        self,
+        step: int,
+        metrics: Mapping[str, float],
+        models: Sequence[Any],
+        measured: Sequence[results.Measured],
+    ) -> None:
+        """`metrics`: those by the library, as its log names them."""
+        job, given = self.job, self.given
+        if job.rank != 0:
             return
-        count = int(self.given.get("num_class", 2))
-        if table.shape[1] == 3 and numpy.isin(table[:, 0], range(count)).all():
-            classes = self.preparation.classes or list(map(str, range(count)))
-            picture = pictures.confusion(channel, table[:, 0], table[:, 2], classes)
-        else:
-            picture = pictures.residuals(channel, table[:, 0], table[:, 1])
-        self.job.finish([picture])
+        known = {name.replace("-", ":", 1): value for name, value in metrics.items()}
+        # The scores of these objectives are no estimates of the label.
+        is_estimate = not given.get("objective", "").startswith(("rank:", "survival:"))
+        results.report(job, step, known, measured if is_estimate else [], {})
+        gains = numpy.zeros(len(self.preparation.features))
+        kind = "weight" if given.get("booster") == "gblinear" else "total_gain"
+        for model in models:
+            places = {name: at for at, name in enumerate(model.feature_names or ())}
+            for name, gain in model.get_score(importance_type=kind).items():
+                gains[places[name] if places else int(name[1:])] += numpy.abs(gain).sum()
+        name = "index {}".format if self.is_libsvm else self.preparation.name
+        used = [(name(at), gain) for at, gain in enumerate(gains) if gain or not self.is_libsvm]
+        importances = results.importances(job, used)
+        if self.is_described:
+            classes = self.preparation.classes or list(
+                map(str, range(int(given.get("num_class", 2))))
+            )
+            job.finish([it for one in measured for it in one.drawn(classes)] + importances)
