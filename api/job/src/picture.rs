@@ -26,6 +26,11 @@ pub enum Figure {
         /// For each true class, how often each class was predicted.
         counts: Vec<Vec<u64>>,
     },
+    /// ROC curves of a classifier.
+    Roc {
+        /// One for the second of two classes, or one for each class against all others.
+        curves: Vec<Curve>,
+    },
     /// The errors of a regression.
     Residuals {
         /// The prediction and the true value of some rows.
@@ -77,6 +82,17 @@ pub enum Figure {
         /// What was found, and what is true.
         boxes: Vec<Found>,
     },
+}
+
+/// The ROC curve of a class.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Curve {
+    /// The class.
+    pub label: String,
+    /// The area under the whole curve, of which `points` may be a part.
+    pub area: f32,
+    /// The rates of false and of true positives, from 0 to 1.
+    pub points: Vec<[f32; 2]>,
 }
 
 /// An object in an image.

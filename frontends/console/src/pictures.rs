@@ -122,6 +122,7 @@ fn draw(Picture { title, figure }: &Picture, image: &str) -> Markup {
     let content = match figure {
         Figure::Confusion { labels, counts } => tables::confusion(&title, labels, counts),
         Figure::Bars { bars } => tables::bars(&title, bars),
+        Figure::Roc { curves } => plots::roc(curves),
         Figure::Residuals { points } => plots::residuals(points),
         Figure::Clusters { points, groups, names, centres } => {
             plots::clusters(points, groups, names, centres)

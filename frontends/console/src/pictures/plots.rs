@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use api::count;
-use api::picture::POINTS_MAX;
+use api::picture::{Curve, POINTS_MAX};
 use api::shown::{clip, metric};
 use history::axis::{Axis, Scale};
 use maud::{Markup, html};
@@ -16,6 +16,7 @@ const HEIGHT: f64 = 260.0;
 /// More groups get no legend.
 const NAMED_MAX: usize = 20;
 const BANDS_MAX: usize = 5;
+const CURVES_MAX: usize = 10;
 /// The width of a letter of a point's name, and the height of its line.
 const LETTER: (f64, f64) = (6.5, 12.0);
 
@@ -106,6 +107,33 @@ pub(super) fn residuals(pairs: &[[f32; 2]]) -> Markup {
         (scatter.draw(&format!("Errors against predictions: {summary}"), "prediction", marks))
         (left_out(points.len(), pairs.len()))
         figcaption { (summary) " Above the line, the prediction is too low." }
+    }
+}
+
+pub(super) fn roc(all: &[Curve]) -> Markup {
+    let (curves, diagonal) = (&all[..all.len().min(CURVES_MAX)], [[0.0; 2], [1.0; 2]]);
+    let scatter = frame(Scale::Linear, 340.0, diagonal.iter());
+    let path = |curve: &Curve| {
+        let mut points = finite(&curve.points).1;
+        points.retain(|point| point.iter().all(|rate| (0.0..=1.0).contains(rate)));
+        line(&scatter, points.iter())
+    };
+    let name = |curve: &Curve| match curve.area {
+        area if area.is_finite() => format!("{}: AUC {area:.4}", clip(&curve.label, 24)),
+        _ => clip(&curve.label, 24).to_string(),
+    };
+    let names = Vec::from_iter(curves.iter().map(name));
+    let marks = html! {
+        (up(&scatter, "true positive rate"))
+        path.guide d=(line(&scatter, diagonal.iter())) {}
+        @for (at, curve) in curves.iter().enumerate() { path class=(colour(at)) d=(path(curve)) {} }
+    };
+    let key = names.iter().enumerate().map(|(at, name)| (colour(at), name.as_str()));
+    html! {
+        (scatter.draw(&format!("ROC curves. {}", names.join(", ")), "false positive rate", marks))
+        (legend(key.chain([("dashed".to_owned(), "chance")])))
+        (cut(curves.len(), all.len(), "curves"))
+        figcaption { "A curve shows one class against all others, for every threshold of its score." }
     }
 }
 

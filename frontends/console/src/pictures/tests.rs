@@ -24,6 +24,10 @@ fn captions_sum_up_the_data() {
             json!({"type": "clusters", "points": [[0, 0], [1, 1]], "groups": [7, 2]}),
             "2 points in 2 groups",
         ),
+        (
+            json!({"type": "roc", "curves": [{"label": "yes", "area": 0.75, "points": [[0, 0], [0, 0.5], [1, 1]]}]}),
+            "yes: AUC 0.7500",
+        ),
         (json!({"type": "bars", "bars": [["a", -1], ["b", 3]]}), r#"x="25.0%" width="75.0%""#),
         (
             json!({"type": "forecast", "values": [9, 1, null, 5], "start": 1, "quantiles": [[0.5, [2, 7, 2, 8]]]}),
@@ -56,6 +60,7 @@ fn any_sizes_numbers_and_texts_give_a_bounded_page() {
         for picture in [
             json!({"type": "confusion", "labels": texts, "counts": list(&|at| json!(vec![u64::MAX; at % 5]))}),
             json!({"type": "residuals", "points": points}),
+            json!({"type": "roc", "curves": list(&|at| json!({"label": text, "area": 1e300, "points": [[at, 0], [1, -3e38], [1, 1]]}))}),
             json!({"type": "clusters", "points": points, "groups": [u32::MAX], "names": texts, "centres": points}),
             json!({"type": "bars", "bars": list(&|at| json!([text, number(at)]))}),
             json!({"type": "forecast", "values": list(&|at| json!(number(at))), "start": usize::MAX / (seed + 1), "quantiles": levels}),
