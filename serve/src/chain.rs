@@ -8,11 +8,13 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use gateway::{CONTAINER_HEADER, Fault, HeldBody, Intake, refuse};
-use serde_json::Value;
+use learners::Remarks;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::container::{ATTRIBUTES, Around, Container, Payload, Preferences, length_of};
 use crate::error::ServeError;
+use crate::remarks::{self, remarks_of};
 
 /// An answer of this size goes to the next container piece by piece, if its length is known.
 const STREAMED_BYTES_MIN: u64 = 8 << 20;
@@ -84,6 +86,7 @@ impl Containers {
             Payload::Held(held) => held.share.split(held.share.num_permits()),
             Payload::Streamed(..) => None,
         };
+        let mut remarked = Remarks::default();
         for one in others {
             let mut own = head.clone();
             own.headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
@@ -93,6 +96,7 @@ impl Containers {
                 return answer;
             }
             let (said, content) = answer.into_parts();
+            remarked.add(remarks_of(&said.headers));
             head.headers.remove(header::CONTENT_TYPE);
             for name in [header::CONTENT_TYPE, ATTRIBUTES] {
                 if let Some(value) = said.headers.get(&name) {
@@ -114,7 +118,10 @@ impl Containers {
                 },
             };
         }
-        last.answer(head, body).await
+        let mut answer = last.answer(head, body).await;
+        remarked.add(remarks_of(answer.headers()));
+        remarks::write(&remarked, answer.headers_mut());
+        answer
     }
 }
 
@@ -178,8 +185,22 @@ impl Container for Containers {
                 records_max: all.iter().filter_map(|one| one.records_max).min(),
                 payload: payloads.min_by_key(|bytes| (*bytes == 0, *bytes)),
                 reads_header: all.first().is_some_and(|one| one.reads_header),
-                reads_tables: all.iter().all(|one| one.reads_tables),
+                reads_tables: all.last().is_some_and(|one| one.reads_tables),
             }
+        })
+    }
+
+    /// The first container reads the request, and the last one answers.
+    fn layout(&self) -> BoxFuture<'_, Option<Value>> {
+        Box::pin(async {
+            let first = self.all.first().filter(|_| !self.is_direct || self.all.len() == 1)?;
+            let mut layout = first.container.layout().await?;
+            if let [_, .., last] = &self.all[..] {
+                let answers = last.container.layout().await.map(|it| it["answers"].clone());
+                let answers = answers.unwrap_or_else(|| json!({ "kind": "other" }));
+                layout.as_object_mut()?.insert("answers".into(), answers);
+            }
+            Some(layout)
         })
     }
 

@@ -6,11 +6,12 @@ use api::config::{ServeSection, StoreSection};
 use api::spec::serving::Serving;
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, header};
-use axum::response::Response;
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use cuda::Gpu;
 use futures::future::BoxFuture;
-use gateway::HeldBody;
+use gateway::{HeldBody, refuse};
+use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::error::ServeError;
@@ -24,9 +25,22 @@ pub(crate) trait Container: Send + Sync {
     /// How a transform should ask it.
     fn preferences(&self) -> BoxFuture<'_, Preferences>;
 
+    /// How it reads tables, and what its answers mean. Absent unless it is known to read tables.
+    fn layout(&self) -> BoxFuture<'_, Option<Value>> {
+        Box::pin(async { None })
+    }
+
     /// The requests that wait for it.
     fn depth(&self) -> usize {
         0
+    }
+}
+
+/// The answer to `GET /layout`.
+pub(crate) async fn show_layout(container: &dyn Container) -> Response {
+    match container.layout().await {
+        Some(layout) => axum::Json(layout).into_response(),
+        None => refuse(StatusCode::NOT_FOUND, "the model has no layout: its columns are not known"),
     }
 }
 

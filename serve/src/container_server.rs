@@ -19,7 +19,9 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::{Around, Container, Payload, Preferences, Unbuffered, length_of};
+use crate::container::{
+    Around, Container, Payload, Preferences, Unbuffered, length_of, show_layout,
+};
 use crate::error::ServeError;
 use crate::example::Examples;
 use crate::front::Front;
@@ -78,6 +80,7 @@ impl ContainerServer {
         let router = Router::new()
             .route("/ping", get(ping))
             .route("/invocations", post(invoke))
+            .route("/layout", get(layout))
             .route("/metrics", get(render_metrics))
             .with_state(self.state);
         tokio::select! {
@@ -92,6 +95,10 @@ async fn ping(State(state): State<Arc<ContainerState>>) -> Response {
         return refuse(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
     }
     axum::Json(serde_json::json!({ "status": "ok" })).into_response()
+}
+
+async fn layout(State(state): State<Arc<ContainerState>>) -> Response {
+    show_layout(&*state.container).await
 }
 
 async fn render_metrics(State(state): State<Arc<ContainerState>>) -> Response {
@@ -122,7 +129,7 @@ async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> R
         }
         Err(unread) => unread.into_response(),
     };
-    attended.answered(response.status(), begin.elapsed());
+    attended.answered(&response, begin.elapsed());
     response
 }
 

@@ -7,11 +7,12 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream as StdStream;
 use std::sync::Arc;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::StreamExt;
 use futures::future::try_join_all;
+use gateway::{HeldBody, Intake};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,7 @@ use crate::error::ServeError;
 use crate::metrics::Metrics;
 use crate::program;
 use crate::queue::Refusal;
+use crate::remarks::{NOTES, UNKNOWN};
 use crate::server::refuse_queue;
 
 /// Names the descriptor of the socket to this process.
@@ -56,7 +58,7 @@ struct Ask {
 }
 
 /// What a handler needs to know besides the body.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct AskHead {
     content_type: String,
     accept: String,
@@ -65,6 +67,9 @@ struct AskHead {
     /// A signal follows the body.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_streamed: bool,
+    /// It asks for the model's layout, and has no body.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_layout: bool,
 }
 
 #[derive(Deserialize)]
@@ -72,6 +77,9 @@ struct ReplyHead {
     status: u16,
     content_type: String,
     attributes: Option<String>,
+    /// The values of these two headers.
+    notes: Option<String>,
+    unknown_categories: Option<String>,
     /// The length of the body; absent: not known yet.
     bytes: Option<u64>,
     /// The body comes in parts, after those of the other replies.
@@ -158,7 +166,8 @@ impl Handlers {
         };
         let [content_type, accept, attributes] =
             [header::CONTENT_TYPE, header::ACCEPT, ATTRIBUTES].map(|it| header_text(headers, it));
-        let head = AskHead { content_type, accept, attributes, bytes, is_streamed };
+        let head =
+            AskHead { content_type, accept, attributes, bytes, is_streamed, is_layout: false };
         let (reply, answer) = oneshot::channel();
         match self.asks.try_send(Ask { head, body, reply }) {
             Ok(()) => {}
@@ -166,6 +175,16 @@ impl Handlers {
             Err(mpsc::error::TrySendError::Closed(_)) => return None,
         }
         answer.await.ok()
+    }
+
+    /// The model's layout, if it has one.
+    pub(crate) async fn layout(&self) -> Option<Value> {
+        let (head, (reply, answer)) =
+            (AskHead { is_layout: true, ..AskHead::default() }, oneshot::channel());
+        let body = Payload::Held(HeldBody { bytes: Vec::new(), share: Intake::no_share() });
+        self.asks.send(Ask { head, body, reply }).await.ok()?;
+        let answer = answer.await.ok().filter(|answer| answer.status().is_success())?;
+        serde_json::from_slice(&to_bytes(answer.into_body(), usize::MAX).await.ok()?).ok()
     }
 
     /// The number of processes.
@@ -349,8 +368,12 @@ impl ReplyHead {
         let mut response = Response::new(body);
         *response.status_mut() =
             StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let texts =
-            [(header::CONTENT_TYPE, Some(self.content_type)), (ATTRIBUTES, self.attributes)];
+        let texts = [
+            (header::CONTENT_TYPE, Some(self.content_type)),
+            (ATTRIBUTES, self.attributes),
+            (NOTES, self.notes),
+            (UNKNOWN, self.unknown_categories),
+        ];
         for (name, text) in texts {
             if let Some(value) = text.and_then(|text| HeaderValue::try_from(text).ok()) {
                 response.headers_mut().insert(name, value);

@@ -12,8 +12,12 @@ use axum::response::{IntoResponse, Response};
 use gateway::{Exposition, Latencies, Responses};
 use inference::Load;
 
+use crate::remarks::{UNKNOWN, remarks_of};
+
 /// The percentiles of an interval are those of this many requests, the latest ones.
 const LATENCIES_MAX: usize = 65_536;
+/// Most columns whose unknown categories are counted. A user's server could name any number.
+const COLUMNS_MAX: usize = 1000;
 
 /// All counters of one server.
 #[derive(Debug, Default)]
@@ -27,6 +31,8 @@ struct Counters {
     batches: u64,
     batched: u64,
     abandoned: u64,
+    /// Cells with a category that the model does not know, by their columns.
+    unknown: BTreeMap<String, u64>,
     /// Only if a language model is served.
     texts: Option<Texts>,
     interval: Interval,
@@ -138,9 +144,12 @@ impl<'a> Attended<'a> {
     }
 
     /// It was answered.
-    pub fn answered(mut self, status: StatusCode, took: Duration) {
+    pub fn answered(mut self, response: &Response, took: Duration) {
         self.is_answered = true;
-        self.metrics.answered(status.as_u16(), took);
+        self.metrics.answered(response.status().as_u16(), took);
+        if response.headers().contains_key(UNKNOWN) {
+            self.metrics.unknown(remarks_of(response.headers()).unknown);
+        }
     }
 }
 
@@ -174,6 +183,9 @@ impl Metrics {
         ] {
             page.counter(name, help).add(&[], value);
         }
+        let help = "Cells with a category that training lacked.";
+        let mut unknown = page.counter("cohort_serve_unknown_categories_total", help);
+        counters.unknown.iter().for_each(|(name, count)| unknown.add(&[("column", name)], count));
         page.gauge("cohort_serve_queue_depth", "Requests waiting now.").add(&[], waiting.depth);
         let help = "Bytes of request bodies held now.";
         page.gauge("cohort_serve_queue_bytes", help).add(&[], waiting.bytes);
@@ -186,6 +198,18 @@ impl Metrics {
         let mut counters = lock(&self.inner);
         counters.responses.add(status, took);
         counters.interval.add(status, took.as_secs_f64());
+    }
+
+    /// A request had so many unknown categories in these columns.
+    fn unknown(&self, found: BTreeMap<String, u64>) {
+        let mut counters = lock(&self.inner);
+        for (name, count) in found {
+            counters.interval.events.entry("unknown_categories").or_default().0 += count as f64;
+            if counters.unknown.len() < COLUMNS_MAX || counters.unknown.contains_key(&name) {
+                let sum = counters.unknown.entry(name).or_default();
+                *sum = sum.saturating_add(count);
+            }
+        }
     }
 
     /// A batch of `size` requests was computed.

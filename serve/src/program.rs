@@ -120,6 +120,15 @@ impl Container for Program {
         })
     }
 
+    fn layout(&self) -> BoxFuture<'_, Option<Value>> {
+        Box::pin(async move {
+            match self {
+                Self::Handlers(handlers) => handlers.layout().await,
+                Self::Http(_) => None,
+            }
+        })
+    }
+
     fn depth(&self) -> usize {
         match self {
             Self::Handlers(handlers) => handlers.depth(),

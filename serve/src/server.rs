@@ -1,4 +1,4 @@
-//! The HTTP server of one model: `GET /ping`, `POST /invocations`, `GET /metrics`, and OpenAI's
+//! The HTTP server of one model: `GET /ping`, `POST /invocations`, `GET /layout`, `GET /metrics`, and OpenAI's
 //! routes below `/v1/`.
 //!
 //! A caller's mistake is answered with 4xx and a JSON body that says what was found and expected; a
@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::answer::{AnswerForm, write_answers};
-use crate::container::{Container, Payload, Preferences, header_text};
+use crate::container::{Container, Payload, Preferences, header_text, show_layout};
 use crate::content::text;
 use crate::dialect::Dialect;
 use crate::error::ServeError;
@@ -81,8 +81,8 @@ pub(crate) struct BuiltIn {
     answers_with_list: bool,
     /// The model reads whole bodies, one at a time.
     is_learned: bool,
-    /// If it reads tables: whether it finds their columns by their names.
-    has_names: Option<bool>,
+    /// If it reads tables: how.
+    layout: Option<Value>,
     /// The format of `/invocations`, if it is not ours.
     dialect: Option<Dialect>,
     body_max: u64,
@@ -103,6 +103,7 @@ impl BuiltIn {
         let types = model.predictor.request_types();
         let answers_with_list = model.descriptor.answers_with_list;
         let is_learned = model.predictor.learned().is_some();
+        let layout = model.predictor.learned().and_then(|model| model.layout());
         let options = QueueOptions::of(section, is_learned);
         let queue = Queue::start(model.predictor, options, metrics)
             .map_err(|e| ServeError::Server(format!("cannot start the computing thread: {e}")))?;
@@ -111,7 +112,7 @@ impl BuiltIn {
             types,
             answers_with_list,
             is_learned,
-            has_names: has_names(&model.descriptor.parameters),
+            layout,
             dialect: model.dialect,
             body_max: section.body_max.0,
         })
@@ -140,17 +141,11 @@ impl BuiltIn {
         Preferences {
             concurrency: Some(8),
             records_max,
-            reads_header: self.has_names == Some(true),
-            reads_tables: self.has_names.is_some(),
+            reads_header: self.layout.as_ref().is_some_and(|it| it["layout"]["has_header"] == true),
+            reads_tables: self.layout.is_some(),
             ..Preferences::default()
         }
     }
-}
-
-/// If the parameters of a model hold the preparation of a table: whether that had a header.
-fn has_names(parameters: &Value) -> Option<bool> {
-    let deeper = || parameters.as_object()?.values().find_map(has_names);
-    parameters["has_names"].as_bool().or_else(deeper)
 }
 
 impl Container for BuiltIn {
@@ -171,6 +166,10 @@ impl Container for BuiltIn {
 
     fn preferences(&self) -> BoxFuture<'_, Preferences> {
         Box::pin(async { self.limits() })
+    }
+
+    fn layout(&self) -> BoxFuture<'_, Option<Value>> {
+        Box::pin(async { self.layout.clone() })
     }
 
     fn depth(&self) -> usize {
@@ -234,6 +233,7 @@ impl Server {
             .route(COMPLETIONS_PATH, post(invoke))
             .route("/v1/models", get(list_models))
             .route("/v1/models/{*id}", get(show_model))
+            .route("/layout", get(layout))
             .route("/metrics", get(render_metrics))
             .layer(from_fn(openai_errors))
             .with_state(Arc::clone(&self.state));
@@ -270,6 +270,10 @@ async fn show_model(State(state): State<Arc<ServerState>>, Path(id): Path<String
     axum::Json(state.models.find(&id)).into_response()
 }
 
+async fn layout(State(state): State<Arc<ServerState>>) -> Response {
+    show_layout(&state.model).await
+}
+
 async fn render_metrics(State(state): State<Arc<ServerState>>) -> Response {
     let waiting = Waiting { depth: state.model.queue.depth(), bytes: state.intake.held_bytes() };
     state.metrics.response(waiting)
@@ -299,7 +303,7 @@ async fn invoke(
         }
         Err(unread) => unread.into_response(),
     };
-    attended.answered(response.status(), begin.elapsed());
+    attended.answered(&response, begin.elapsed());
     response
 }
 
@@ -311,7 +315,10 @@ async fn answer_whole(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> R
     let answers = state.queue.ask(vec![request], body.share).await;
     match answers.map(|mut answers| answers.pop()) {
         Ok(Some(algorithms::Response::Body(Ok(answer)))) => {
-            ([(header::CONTENT_TYPE, answer.content_type)], answer.body).into_response()
+            let mut response =
+                ([(header::CONTENT_TYPE, answer.content_type)], answer.body).into_response();
+            crate::remarks::write(&answer.remarks, response.headers_mut());
+            response
         }
         Ok(Some(algorithms::Response::Body(Err(refusal)))) => {
             let status = match refusal {

@@ -87,8 +87,8 @@ async fn admit(gate: &Gate, head: &Parts, shown: Shown) -> Result<bool, Refused>
     match first {
         "ping" => {}
         "metrics" => pass.allow(Action::Enter).await?,
-        // The list of models is for callers: it can start a replica.
-        "endpoints" if method.is_safe() && !rest.starts_with("v1/") => {
+        // The list of models and the layout are for callers: they can start a replica.
+        "endpoints" if method.is_safe() && !rest.starts_with("v1/") && rest != "layout" => {
             // The list has the ids of other callers' requests, with which their results can be read.
             if rest == "async-invocations" {
                 pass.allow(Action::Enter).await?;

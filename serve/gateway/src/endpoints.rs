@@ -1,4 +1,4 @@
-//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/…` and `/endpoints/NAME/ping`: chooses a variant,
+//! Answers `/endpoints/NAME/invocations`, `/endpoints/NAME/v1/…`, `/endpoints/NAME/layout` and `/endpoints/NAME/ping`: chooses a variant,
 //! and sends the request to one of its replicas after another until one answers.
 //!
 //! Inference has no side effects, so a request can be sent again even if a replica has begun to
@@ -64,6 +64,7 @@ impl Endpoints {
             .route("/endpoints/{name}/v1/completions", post(invoke))
             .route("/endpoints/{name}/v1/models", get(models))
             .route("/endpoints/{name}/v1/models/{*id}", get(models))
+            .route("/endpoints/{name}/layout", get(models))
             .route("/endpoints/{name}/ping", get(ping))
             .with_state(Arc::new(self))
     }
@@ -205,7 +206,7 @@ fn at_replica(uri: &Uri) -> String {
     format!("/{}{query}", uri.path().splitn(4, '/').nth(3).unwrap_or_default())
 }
 
-/// Only a replica knows the adapters of its model.
+/// Only a replica knows the adapters and the layout of its model.
 async fn models(
     State(endpoints): State<Arc<Endpoints>>,
     Path(parts): Path<Vec<String>>,

@@ -10,20 +10,22 @@ use super::list;
 use crate::common::{ask_json, http, repository, scratch, small_job, start, submit, up};
 
 // A router cannot list its routes, so the test sends a request to each. Add new ones here.
-const SERVE: [&str; 7] = [
+const SERVE: [&str; 8] = [
     "GET /ping",
     "GET /metrics",
+    "GET /layout",
     "POST /invocations",
     "POST /v1/chat/completions",
     "POST /v1/completions",
     "GET /v1/models",
     "GET /v1/models/ID",
 ];
-const COORDINATOR: [&str; 12] = [
+const COORDINATOR: [&str; 13] = [
     "GET /open/NAME",
     "GET /ping",
     "GET /metrics",
     "GET /endpoints/NAME/ping",
+    "GET /endpoints/NAME/layout",
     "POST /endpoints/NAME/invocations",
     "POST /endpoints/NAME/v1/chat/completions",
     "POST /endpoints/NAME/v1/completions",
@@ -188,8 +190,8 @@ fn no_route_disappears() {
 
     let mut found: BTreeSet<String> = grpc_methods().into_iter().collect();
     let has_route = |address, route: &str| {
-        let (status, _) = http(address, &route.replace("NAME", "small"), "", b"");
-        ![404, 405].contains(&status)
+        let (status, body) = http(address, &route.replace("NAME", "small"), "", b"");
+        ![404, 405].contains(&status) || body.contains("the model has no layout")
     };
     for (name, address, routes) in
         [("serve", server, &SERVE[..]), ("coordinator", coordinator, &COORDINATOR)]

@@ -64,8 +64,7 @@ impl Predictor for LearnedPredictor {
     fn predict(&mut self, requests: Vec<Request>) -> Vec<Result<Response, RequestError>> {
         let answer = |request| match request {
             Request::Body { content_type, accept, bytes } => {
-                let (content_type, accept, body) = (&*content_type, &*accept, &*bytes);
-                let request = learners::Request { content_type, accept, body };
+                let request = learners::Request::new(&content_type, &accept, &bytes);
                 Ok(Response::Body(self.model.answer(&request)))
             }
             _ => Err(self.unread()),

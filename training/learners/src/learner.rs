@@ -182,6 +182,11 @@ pub trait Model: Send {
     /// Answers all records of a request, in their order.
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal>;
 
+    /// For a model of tables: how it reads them, and what its answers mean.
+    fn layout(&self) -> Option<serde_json::Value> {
+        None
+    }
+
     /// The names of the files in which other software reads it.
     fn exports(&self) -> Vec<&'static str> {
         Vec::new()

@@ -35,7 +35,7 @@ pub use learner::{Learner, Method, Metrics, Model, Saved, Step, Tensor, Trained}
 pub use measures::Confusion;
 pub use random::{Random, Shuffle};
 pub use state::Layout;
-pub use tables::{Answer, Refusal, Request};
+pub use tables::{Answer, Refusal, Remarks, Request};
 
 /// Every algorithm of this crate.
 #[rustfmt::skip]

@@ -101,7 +101,8 @@ impl Request<'_> {
             }
         }
         let body = write(format, wrapper, &fields).expect("memory takes all that is written");
-        Ok(Answer { content_type: format.content_type(), body })
+        let remarks = self.remarks.get().cloned().unwrap_or_default();
+        Ok(Answer { remarks, ..Answer::new(format, body) })
     }
 }
 

@@ -25,7 +25,7 @@ mod tests;
 
 pub use answer::Field;
 pub use formats::{CONTENT_TYPES, Format, request_types};
-pub use message::{Answer, Refusal, Request};
+pub use message::{Answer, Refusal, Remarks, Request};
 pub use open::{check, holds_records};
 pub use options::{Options, Target, hyperparameters};
 pub use preparation::Preparation;

@@ -1,7 +1,9 @@
 //! A request to a model, and what comes back.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::io::Read;
+use std::sync::OnceLock;
 
 use data::{Decoded, excerpt};
 use encoding_rs::{Encoding, UTF_8};
@@ -9,7 +11,7 @@ use encoding_rs::{Encoding, UTF_8};
 use crate::formats::{Format, essence, parameter, request_types};
 
 /// The body of an invocation.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub struct Request<'a> {
     /// The header `content-type` with its parameters; empty: the content tells the type.
     pub content_type: &'a str,
@@ -17,9 +19,16 @@ pub struct Request<'a> {
     pub accept: &'a str,
     /// The bytes, unpacked.
     pub body: &'a [u8],
+    /// Set when its rows are read, and passed on with the answer.
+    pub(crate) remarks: OnceLock<Remarks>,
 }
 
-impl Request<'_> {
+impl<'a> Request<'a> {
+    /// A request that was not read yet.
+    pub fn new(content_type: &'a str, accept: &'a str, body: &'a [u8]) -> Self {
+        Self { content_type, accept, body, remarks: OnceLock::new() }
+    }
+
     /// The format of the body, if its content type tells one.
     pub fn format(&self) -> Result<Option<Format>, Refusal> {
         // Clients send these when their user has named no type.
@@ -92,6 +101,47 @@ pub struct Answer {
     pub content_type: &'static str,
     /// Its bytes.
     pub body: Vec<u8>,
+    /// What the caller should know about how the request was read.
+    pub remarks: Remarks,
+}
+
+impl Answer {
+    /// An answer without remarks.
+    pub fn new(format: Format, body: Vec<u8>) -> Self {
+        Self { content_type: format.content_type(), body, remarks: Remarks::default() }
+    }
+}
+
+/// How a request was read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Remarks {
+    /// What was guessed or skipped.
+    pub notes: Vec<String>,
+    /// For each column, the cells with a category that training lacked.
+    pub unknown: BTreeMap<String, u64>,
+}
+
+impl Remarks {
+    /// Adds those of another request. A note is kept once.
+    pub fn add(&mut self, other: Self) {
+        for note in other.notes {
+            if !self.notes.contains(&note) {
+                self.notes.push(note);
+            }
+        }
+        for (name, count) in other.unknown {
+            let sum = self.unknown.entry(name).or_default();
+            *sum = sum.saturating_add(count);
+        }
+    }
+
+    /// A sentence about the unknown categories, if there are any.
+    pub fn warning(&self) -> Option<String> {
+        let columns = self.unknown.iter().map(|(name, it)| format!("`{}` ({it})", excerpt(name)));
+        let columns = columns.collect::<Vec<_>>().join(", ");
+        (!columns.is_empty())
+            .then(|| format!("cells with a category that the model does not know: {columns}"))
+    }
 }
 
 /// A caller's mistake: what was found, and what was expected.

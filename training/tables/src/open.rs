@@ -1,6 +1,7 @@
 //! Reads the files of a channel, or the body of a request, and says what was found.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
 
@@ -10,7 +11,7 @@ use data::{Channel, DataError, Findings, excerpt, has_extension};
 use crate::collected::Collected;
 use crate::columns::{Columns, Kind, Role, listed};
 use crate::formats::{self, Format, Input};
-use crate::message::{Refusal, Request};
+use crate::message::{Refusal, Remarks, Request};
 use crate::options::{Options, Target, items};
 use crate::plan::{Plan, Purpose};
 use crate::preparation::Preparation;
@@ -163,7 +164,11 @@ impl Preparation {
         if found.store.rows == 0 {
             return Err(Refusal::Mistake("the request has no rows".into()));
         }
-        Ok(Rows::new(&mut found, self, Vec::new()))
+        let rows = Rows::new(&mut found, self, Vec::new());
+        let unknown = unknown(self, &rows, &found);
+        let notes = found.findings.described(0, "").notes;
+        request.remarks.get_or_init(|| Remarks { notes, unknown });
+        Ok(rows)
     }
 }
 
@@ -285,6 +290,16 @@ fn describe_columns(preparation: &Preparation, findings: &mut Findings) {
     }
 }
 
+/// For each column that has any, the rows with a category that training lacked.
+fn unknown(preparation: &Preparation, rows: &Rows, found: &Collected) -> BTreeMap<String, u64> {
+    let columns = preparation.columns.of_kind(Kind::Category).zip(&rows.features);
+    let counts = columns.zip(&found.dictionaries[1..]).map(|((column, features), dictionary)| {
+        let unknown = features.iter().zip(&dictionary.rows).filter(|(it, _)| **it == NO_FEATURE);
+        (column.name.clone(), unknown.map(|(_, rows)| rows).sum())
+    });
+    counts.filter(|(_, count)| *count > 0).collect()
+}
+
 fn describe_cells(preparation: &Preparation, rows: &Rows, found: &mut Collected) {
     let text = match preparation.means.is_empty() {
         true => "empty cells are read as 0",
@@ -296,18 +311,13 @@ fn describe_cells(preparation: &Preparation, rows: &Rows, found: &mut Collected)
             names.get(*slot).map_or_else(|| format!("feature {slot}"), |it| listed([&it.name]));
         found.findings.note_file(text, &format!("{name} ({count})"));
     }
-    let columns = preparation.columns.of_kind(Kind::Category);
-    for ((column, features), dictionary) in
-        columns.zip(&rows.features).zip(&found.dictionaries[1..])
-    {
-        let unknown = features.iter().zip(&dictionary.rows).filter(|(it, _)| **it == NO_FEATURE);
-        let unknown: u64 = unknown.map(|(_, rows)| rows).sum();
-        let name = excerpt(&column.name);
+    for (name, unknown) in unknown(preparation, rows, found) {
+        let name = excerpt(&name);
         if unknown * 2 > rows.store.rows {
             found
                 .findings
                 .warn(format!("most rows of column `{name}` have categories that training lacks"));
-        } else if unknown > 0 {
+        } else {
             let text = "rows with a category that training lacks, which sets no feature";
             found.findings.note_file(text, &format!("`{name}` ({unknown})"));
         }

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use data::excerpt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
 
 use crate::collected::{CATEGORIES_MAX, Collected, Dictionary, MEANS_MAX, TEXTS_MAX};
 use crate::columns::{Columns, Kind, listed};
@@ -72,6 +73,32 @@ impl Preparation {
             None => self.columns.of_kind(Kind::Number).nth(at).map(|column| column.name.clone()),
         };
         name.filter(|_| self.columns.has_names).unwrap_or_else(|| format!("feature {at}"))
+    }
+
+    /// What a replica answers to `GET /layout`, with the meaning of the model's `answers`.
+    pub fn layout(&self, answers: Value) -> Value {
+        let (list, mut categories) = (&self.columns.list, self.categories.iter());
+        let columns = list.iter().enumerate().map(|(at, column)| {
+            let name = if self.columns.has_names { column.name.clone() } else { format!("_c{at}") };
+            match column.kind {
+                Kind::Number => json!({ "name": name, "type": "number" }),
+                Kind::Label if self.classes.is_empty() => json!({ "name": name, "type": "number" }),
+                Kind::Category => {
+                    json!({ "name": name, "type": "text", "categories": categories.next() })
+                }
+                Kind::Label | Kind::LeftOut => json!({ "name": name, "type": "text" }),
+            }
+        });
+        let columns: Vec<Value> = columns.collect();
+        let is_needed = |at: &usize| matches!(list[*at].kind, Kind::Number | Kind::Category);
+        json!({
+            "layout": {
+                "separator": ",", "has_header": self.columns.has_names, "missing": [], "columns": columns,
+            },
+            "needed": (0..list.len()).filter(is_needed).collect::<Vec<_>>(),
+            "label": list.iter().position(|column| column.kind == Kind::Label),
+            "answers": answers,
+        })
     }
 
     /// The plan for rows like those of training.

@@ -36,7 +36,7 @@ fn ask(
     content_type: &str,
     body: impl AsRef<[u8]>,
 ) -> Result<Vec<f32>, String> {
-    let request = Request { content_type, accept: "", body: body.as_ref() };
+    let request = Request::new(content_type, "", body.as_ref());
     preparation.dense(&request).map(|rows| rows.values).map_err(|refusal| refusal.to_string())
 }
 

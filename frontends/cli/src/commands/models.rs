@@ -322,8 +322,9 @@ pub async fn predict(global: &Global, args: &Predict) -> Result<()> {
     }
     let mut model = load(global, &args.model, args.gpu).await?;
     if let Some(model) = model.predictor.learned() {
-        let request = learners::Request { content_type, accept: "application/json", body: &body };
+        let request = learners::Request::new(content_type, "application/json", &body);
         let answer = model.answer(&request).map_err(|e| CliError::usage(e.to_string()))?;
+        print_remarks(&answer.remarks);
         output::line(String::from_utf8_lossy(&answer.body).trim_end());
         return Ok(());
     }
@@ -372,6 +373,12 @@ fn print_answer(args: &Predict, answer: &Response) {
             output::line(&format!("{}{text}", args.text.as_deref().unwrap_or_default()));
         }
     }
+}
+
+/// Says how a model has read its request.
+fn print_remarks(remarks: &learners::Remarks) {
+    remarks.notes.iter().for_each(|note| eprintln!("note: {}", output::cell(note)));
+    remarks.warning().iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
 
 fn warn_of_forgotten(tokens: u64) {
@@ -523,6 +530,7 @@ async fn predict_remote(
         .send()
         .await
         .map_err(unreachable)?;
+    print_remarks(&serve::remarks_of(answer.headers()));
     let status = answer.status();
     if status.is_success() && answer.content_length().is_none() {
         return parts::follow(global, args, answer).await;

@@ -132,7 +132,7 @@ impl Model for TextModel {
             body.extend((format == Format::JsonLines).then_some(b'\n'));
         }
         body.extend((format == Format::Json).then_some(b']'));
-        Ok(Answer { content_type: format.content_type(), body })
+        Ok(Answer::new(format, body))
     }
 
     fn exports(&self) -> Vec<&'static str> {

@@ -223,6 +223,6 @@ impl Model for Forecasts {
             Format::Json => format!("{{\"predictions\":[{}]}}", predictions.join(",")),
             _ => predictions.join("\n") + "\n",
         };
-        Ok(Answer { content_type: format.content_type(), body: body.into_bytes() })
+        Ok(Answer::new(format, body.into_bytes()))
     }
 }

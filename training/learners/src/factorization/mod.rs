@@ -63,6 +63,10 @@ struct Factorized {
 }
 
 impl Model for Factorized {
+    fn layout(&self) -> Option<serde_json::Value> {
+        Some(self.parameters.head.layout())
+    }
+
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
         let Parameters { head, num_factors } = &self.parameters;
         let weights = |at: usize| (1.0, self.linear[at], &self.factors[at * num_factors..]);

@@ -167,6 +167,12 @@ impl Forest {
 }
 
 impl Model for Forest {
+    fn layout(&self) -> Option<serde_json::Value> {
+        Some(
+            self.shape.preparation.layout(serde_json::json!({ "kind": "other", "score": "score" })),
+        )
+    }
+
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
         let mut rows = self.shape.preparation.dense(request)?.values;
         // A request that is refused must teach nothing.

@@ -78,6 +78,13 @@ impl Clusters {
 }
 
 impl Model for Clusters {
+    fn layout(&self) -> Option<serde_json::Value> {
+        let answers = serde_json::json!({
+            "kind": "other", "class": "closest_cluster", "score": "distance_to_cluster",
+        });
+        Some(self.preparation.layout(answers))
+    }
+
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
         let block = self.origin.parse(&self.preparation, request)?;
         // In parts, because a search holds a score for each row and centre.

@@ -165,6 +165,16 @@ impl Neighbours {
 }
 
 impl Model for Neighbours {
+    fn layout(&self) -> Option<serde_json::Value> {
+        let preparation = &self.embedding.parameters.preparation;
+        Some(preparation.layout(match preparation.classes() {
+            [] => serde_json::json!({ "kind": "regression", "score": "predicted_label" }),
+            classes => serde_json::json!({
+                "kind": "classification", "class": "predicted_label", "classes": classes,
+            }),
+        }))
+    }
+
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
         let Parameters { ref preparation, k, index_metric, .. } = self.embedding.parameters;
         let block = self.embedding.origin.parse(preparation, request)?;

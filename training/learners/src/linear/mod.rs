@@ -49,6 +49,10 @@ struct Linear {
 }
 
 impl Model for Linear {
+    fn layout(&self) -> Option<serde_json::Value> {
+        Some(self.head.layout())
+    }
+
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
         let rows = self.head.preparation.sparse(request)?;
         let (most, outputs) = (1 << 26, self.bias.len());

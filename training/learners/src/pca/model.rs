@@ -83,6 +83,10 @@ impl Projection {
 }
 
 impl Model for Projection {
+    fn layout(&self) -> Option<serde_json::Value> {
+        Some(self.preparation.layout(serde_json::json!({ "kind": "other" })))
+    }
+
     fn answer(&mut self, request: &Request<'_>) -> Result<Answer, Refusal> {
         let block = self.origin.parse(&self.preparation, request)?;
         let (rows, most) = (block.rows(), MATRIX_MAX / self.bias.len());

@@ -114,6 +114,17 @@ impl Head {
         }
     }
 
+    /// How the model reads tables, and the fields of [`Head::answer`].
+    pub fn layout(&self) -> serde_json::Value {
+        self.preparation.layout(match self.predictor_type {
+            Task::Regression => serde_json::json!({ "kind": "regression", "score": "score" }),
+            _ => serde_json::json!({
+                "kind": "classification", "class": "predicted_label", "score": "score",
+                "classes": self.preparation.classes(),
+            }),
+        })
+    }
+
     /// The answer for the raw scores of a request's rows.
     pub fn answer(&self, request: &Request<'_>, mut scores: Vec<f32>) -> Result<Answer, Refusal> {
         if self.predictor_type == Task::Regression {

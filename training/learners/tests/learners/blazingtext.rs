@@ -146,7 +146,7 @@ fn an_exported_model_is_read_back_and_a_damaged_one_never_panics() {
     };
     let mut again = load(BLAZINGTEXT, &import(&bytes).unwrap());
     assert!(exported(&*again, "model.bin") == bytes);
-    let request = Request { content_type: "text/plain", accept: "", body: b"cat the1 ships" };
+    let request = Request::new("text/plain", "", b"cat the1 ships");
     assert_eq!(again.answer(&request), model.answer(&request));
     let mut random = Random::new(0, "test", &[]);
     for round in 0..2000 {

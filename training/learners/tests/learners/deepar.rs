@@ -73,14 +73,13 @@ fn it_learns_seasons_and_features_and_answers_the_same_each_time() {
     let mut named = request.clone();
     named["instances"][0]["item_id"] = "shop 20".into();
     let body: Vec<u8> = named.to_string().encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let same = model.answer(&Request { content_type: "", accept: "", body: &body }).unwrap();
+    let same = model.answer(&Request::new("", "", &body)).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&same.body).unwrap(), answer);
 
     trained.parameters["environment"] =
         json!({"DEEPAR_INFERENCE_CONFIG": configuration.to_string()});
     let body = format!("{record}\r\n\n{record}\n");
-    let request =
-        Request { content_type: "application/jsonlines", accept: "", body: body.as_bytes() };
+    let request = Request::new("application/jsonlines", "", body.as_bytes());
     let lines = load(DEEPAR, &trained).answer(&request).unwrap().body;
     let lines: Vec<Value> =
         serde_json::Deserializer::from_slice(&lines).into_iter().map(Result::unwrap).collect();

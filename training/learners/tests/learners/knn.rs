@@ -10,7 +10,7 @@ const KNN: &str = "knn";
 fn verbose(settings: &str, rows: &str, query: &str) -> Value {
     let trained = train(KNN, settings, &[("train.csv", rows.as_bytes())]).unwrap();
     let accept = "application/json; verbose=true";
-    let request = Request { content_type: "text/csv", accept, body: query.as_bytes() };
+    let request = Request::new("text/csv", accept, query.as_bytes());
     let answer = load(KNN, &trained).answer(&request).unwrap();
     serde_json::from_slice::<Value>(&answer.body).unwrap()["predictions"][0].clone()
 }

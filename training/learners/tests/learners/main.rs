@@ -78,7 +78,7 @@ fn try_load(algorithm: &str, trained: &Trained) -> Result<Box<dyn Model>, LearnE
 
 /// The answer as JSON, or the refusal.
 fn ask(model: &mut dyn Model, content_type: &str, body: &str) -> Result<serde_json::Value, String> {
-    let request = Request { content_type, accept: "application/json", body: body.as_bytes() };
+    let request = Request::new(content_type, "application/json", body.as_bytes());
     let answer = model.answer(&request).map_err(|error| error.to_string())?;
     Ok(serde_json::from_slice(&answer.body).expect("JSON"))
 }

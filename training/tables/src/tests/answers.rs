@@ -8,7 +8,7 @@ fn answer(accept: &str, classes: [&str; 2], score: f32) -> Result<Vec<u8>, Refus
         ("score", Field::Vectors(&[score, 1., 2., 3.], 2)),
         ("label", Field::Classes(&[1, 0], &classes)),
     ];
-    Request { content_type: "", accept, body: b"" }.answer("all", &fields).map(|answer| answer.body)
+    Request::new("", accept, b"").answer("all", &fields).map(|answer| answer.body)
 }
 
 #[test]
