@@ -242,12 +242,15 @@ impl Flow {
                 keys.remove("uri");
             }
         }
+        // Schedules and pipelines store commands. Those of a4043d3 lack this key, and keep its reading.
+        let mut plain = json!(plain);
+        plain["reading"] = json!(2);
         Ok(CommandSpec {
             channels,
             outputs: Vec::from_iter(published),
             environment: claim
                 .into_iter()
-                .chain([(VARIABLE.to_owned(), json!(plain).to_string())])
+                .chain([(VARIABLE.to_owned(), plain.to_string())])
                 .collect(),
             ..CommandSpec::of_module(name, MODULE, [""; 0])
         })

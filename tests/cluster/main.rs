@@ -53,6 +53,7 @@ mod logs;
 mod lora;
 mod losses;
 mod many;
+mod matrix;
 mod members;
 mod meshes;
 mod metrics;

@@ -30,6 +30,7 @@ pub struct FlowSpec {
 
 impl Kind for Flow {
     const NAME: &'static str = "flow";
+    const FORMAT: u32 = 2;
     const COLUMNS: &'static [&'static str] = &["source", "steps", "updated"];
     const IS_ACTIVE: bool = false;
     const FIRST: [&'static str; 2] = [
@@ -49,6 +50,22 @@ impl Kind for Flow {
         Ok(())
     }
 
+    /// A flow of a4043d3 keeps reading its tables as that release did.
+    fn upgrade(_format: u32, mut record: Value) -> serde_json::Result<Value> {
+        let file = record.pointer_mut("/spec/file").and_then(Value::as_object_mut);
+        for (key, value) in file.into_iter().flatten() {
+            let sources = match (key.as_str(), value) {
+                ("source", source) => vec![source],
+                ("tables", Value::Object(tables)) => tables.values_mut().collect(),
+                _ => Vec::new(),
+            };
+            for keys in sources.into_iter().filter_map(Value::as_object_mut) {
+                keys.insert("legacy".into(), true.into());
+            }
+        }
+        Ok(record)
+    }
+
     fn row(flow: &RecordOf<Self>) -> Row {
         let file = &flow.spec.file;
         let source = file.get("source").and_then(|source| source["uri"].as_str());
@@ -56,5 +73,27 @@ impl Kind for Flow {
         let values = [json!(source.unwrap_or_default()), json!(steps), json!(flow.status)];
         let columns = Self::COLUMNS.iter().zip(values);
         Row::new(Phase::Succeeded, "saved", flow.created_ms, Some(flow.status)).with(columns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kinds::kind::AnyKind;
+
+    #[test]
+    fn only_a_flow_of_the_first_format_keeps_the_former_reading() {
+        let file = json!({ "source": { "uri": "a" }, "tables": { "b": {} }, "steps": [{}] });
+        let spec: FlowSpec = serde_json::from_value(json!({ "file": file })).expect("valid");
+        let mut record = RecordOf::<Flow>::of("f".to_owned(), "f".parse().expect("valid"), spec, 0);
+        let mut upgraded = |format| {
+            record.format = format;
+            let stored = serde_json::to_vec(&record).expect("JSON");
+            let found = AnyKind::upgrade(&Flow, &stored).expect("readable")?;
+            Some(serde_json::from_slice::<Value>(&found).expect("JSON")["spec"]["file"].take())
+        };
+        let (source, other) = (json!({ "uri": "a", "legacy": true }), json!({ "legacy": true }));
+        let expected = json!({ "source": source, "tables": { "b": other }, "steps": [{}] });
+        assert_eq!([upgraded(1), upgraded(2)], [Some(expected), None]);
     }
 }
