@@ -54,7 +54,7 @@ impl TaskHandlers {
             is_http_local: config.http.listen.ip().is_loopback(),
         };
         let mut handlers = Self { heavy: Some(heavy), ..Self::default() };
-        pipeline::add(&mut handlers, &store);
+        pipeline::add(&mut handlers, &store, token);
         handlers.add(&PROPOSE, &(), async |(), Question { search, count }| {
             Ok(sampler::propose(&search, count as usize))
         });

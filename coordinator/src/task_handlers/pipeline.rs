@@ -5,27 +5,33 @@
 //! pipelines/NAME/cache/last/STEP.json   the newest result of a step, to explain a miss
 //! ```
 
-use std::cell::RefCell;
+mod code;
+mod named;
+
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use api::Name;
 use api::config::StoreSection;
 use api::json_path::JsonPath;
 use api::protocol::offload::TaskError;
 use api::protocol::tenant::Reach;
 use api::spec::buckets::{Rule, Selection};
 use api::spec::command::SourceId;
+use api::{Name, Secret};
 use coordinator_core::kinds::pipeline::{
-    CacheEntry, Candidate, Data, Found, InFile, Inputs, KEEP, Keep, LOOK_UP, Lookup, READ, Scope,
-    StepState, StepStatus, Unresolved, cache_folder, digest, runs_folder,
+    CacheEntry, Candidate, Data, Found, InFile, Inputs, KEEP, Keep, LOOK_UP, Lookup, Parts, READ,
+    Scope, StepState, StepStatus, Unresolved, cache_folder, digest, runs_folder,
 };
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use store::buckets::{folder_of, path_of, split};
-use store::{Bucket, Buckets, Entry, Store, StoreError, Tree, digest_content, reach};
+use store::{
+    Bucket, Buckets, Store, StoreError, derive_secret, digest_content, open_secret, reach,
+};
 
+use self::code::{Chosen, Code};
 use super::{TaskHandlers, of_store};
 
 /// Steps that are looked up at the same time.
@@ -33,12 +39,9 @@ const AT_ONCE: usize = 16;
 /// Largest property file, and largest entry of the cache.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// The digests of the files in a source folder, by their paths.
-type Code = BTreeMap<String, String>;
-
 /// Adds the handlers that runs of pipelines need.
-pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection) {
-    handlers.add(&LOOK_UP, section, look_up);
+pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection, token: &Secret) {
+    handlers.add(&LOOK_UP, &(section.clone(), token.clone()), look_up);
     handlers.add(&KEEP, section, async |section, keep| {
         Ok(Content::open(section)?.keep(keep).await.err())
     });
@@ -47,7 +50,10 @@ pub(super) fn add(handlers: &mut TaskHandlers, section: &StoreSection) {
     });
 }
 
-async fn look_up(section: StoreSection, lookup: Lookup) -> Result<Vec<Found>, TaskError> {
+async fn look_up(
+    (section, token): (StoreSection, Secret),
+    lookup: Lookup,
+) -> Result<Vec<Found>, TaskError> {
     let mut content = Content::open(section)?;
     content.reach = lookup.tenant.as_ref().map(|tenant| {
         let store = content.section.uri.trim_end_matches('/');
@@ -58,7 +64,7 @@ async fn look_up(section: StoreSection, lookup: Lookup) -> Result<Vec<Found>, Ta
             .push(folder.map_or(format!("{store}/{runs}/"), |it| reach::address(&it.join(&runs))));
         own
     });
-    Ok(content.look_up(lookup).await)
+    Ok(content.look_up(lookup, &token).await)
 }
 
 /// The store, and what one task has read of it.
@@ -70,17 +76,18 @@ struct Content {
     /// The output of one step is the input of the next.
     digests: RefCell<BTreeMap<String, String>>,
     code: RefCell<BTreeMap<String, Rc<Code>>>,
+    packages: OnceCell<BTreeSet<String>>,
 }
 
 impl Content {
     fn open(section: StoreSection) -> Result<Self, TaskError> {
         let store = Store::open(&section, &section.uri).map_err(of_store)?;
-        let (digests, code) = Default::default();
-        Ok(Self { section, store, reach: None, digests, code })
+        let (digests, code, packages) = Default::default();
+        Ok(Self { section, store, reach: None, digests, code, packages })
     }
 
     /// Looks up the steps that are ready, then those that their hits have made ready, and so on.
-    async fn look_up(&self, mut lookup: Lookup) -> Vec<Found> {
+    async fn look_up(&self, mut lookup: Lookup, token: &Secret) -> Vec<Found> {
         let (mut left, mut all) = (std::mem::take(&mut lookup.steps), Vec::new());
         loop {
             let is_ready =
@@ -89,11 +96,13 @@ impl Content {
             if ready.is_empty() {
                 return all;
             }
-            let found = stream::iter(&ready).map(|step| self.find(step, &lookup));
+            let found = stream::iter(&ready).map(|step| self.find(step, &lookup, token));
             for found in found.buffered(AT_ONCE).collect::<Vec<_>>().await {
-                if let Ok(CacheEntry { properties, .. }) = &found.entry {
+                if let Ok(CacheEntry { properties, record, run, .. }) = &found.entry {
                     let (state, properties) = (StepState::Cached, properties.clone());
-                    let status = StepStatus { state, properties, ..StepStatus::default() };
+                    let (record, from_run) = (Some(record.clone()), Some(run.clone()));
+                    let status =
+                        StepStatus { state, properties, record, from_run, ..StepStatus::default() };
                     lookup.before.insert(found.name.clone(), status);
                 }
                 all.push(found);
@@ -101,18 +110,24 @@ impl Content {
         }
     }
 
-    async fn find(&self, step: &Candidate, lookup: &Lookup) -> Found {
-        let step = &mut step.clone();
-        let inputs = self.inputs(step, lookup).await;
-        let entry = match &inputs {
-            Ok(inputs) => self.result(step, inputs, lookup).await,
-            Err(why) => Err(why.clone()),
+    async fn find(&self, step: &Candidate, lookup: &Lookup, token: &Secret) -> Found {
+        let (inputs, entry) = match self.inputs(step, lookup, token).await {
+            Ok((inputs, chosen)) => {
+                let entry = self.result(step, &inputs, &chosen, lookup).await;
+                (Some(inputs), entry)
+            }
+            Err(why) => (None, Err(why)),
         };
-        Found { name: step.name.clone(), inputs: inputs.ok(), entry }
+        Found { name: step.name.clone(), inputs, entry }
     }
 
-    /// Also adds the paths that the step names to its code.
-    async fn inputs(&self, step: &mut Candidate, lookup: &Lookup) -> Result<Inputs, String> {
+    /// What a step depends on, and which files are its code.
+    async fn inputs(
+        &self,
+        step: &Candidate,
+        lookup: &Lookup,
+        token: &Secret,
+    ) -> Result<(Inputs, Chosen), String> {
         let mut files = BTreeMap::new();
         let action = loop {
             let (steps, item) = (&lookup.before, step.item.as_ref());
@@ -128,22 +143,42 @@ impl Content {
                 }
             }
         };
-        if let Some(code) = &mut step.cache.code {
-            code.extend(paths_in(&action, false).into_iter().map(str::to_owned));
+        let mut chosen = Chosen::new(step.cache.code.as_ref(), &lookup.not_code, &action);
+        let mut parts = Parts::of(step, action, lookup)?;
+        if let Some(source) = parts.inputs.source.clone() {
+            let unreadable = |error: StoreError| format!("its code cannot be read: {error}");
+            let code = self.code(&source).await.map_err(unreadable)?;
+            code.add_imports(&self.store, &mut chosen).await.map_err(unreadable)?;
+            let files = code.of(&chosen);
+            let mut links_out = files.iter().filter(|(_, target)| target.starts_with('/'));
+            links_out.try_for_each(|(_, target)| parts.mention(target))?;
+            parts.inputs.code = digest(&json!(files));
         }
-        let mut inputs = Inputs::of(step, action, lookup);
-        if let Some(source) = &inputs.source {
-            let all =
-                self.code(source).await.map_err(|e| format!("its code cannot be read: {e}"))?;
-            inputs.code = digest(&json!(code_of(&all, step, lookup).collect::<Vec<_>>()));
-        }
+        let Parts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
+        // Without the token, the digest of a secret lets nobody test a guess.
+        let secret = |(name, sealed): &(String, String)| {
+            let value = open_secret(token, name, sealed);
+            let value = value.as_ref().map_or(sealed.as_str(), Secret::reveal);
+            derive_secret(token, &format!("cache {name} {value}")).reveal().to_owned()
+        };
+        let secrets = Vec::from_iter(secrets.iter().map(secret));
+        let shell = uses_shell
+            .then(|| (&lookup.shell, self.packages.get_or_init(|| code::packages(&lookup.shell))));
+        inputs.environment = digest(&json!([secrets, shell, env!("CARGO_PKG_VERSION")]));
         for data in &mut inputs.data {
             data.digest = self.digest(data).await?;
             if data.digest.is_empty() {
                 return Err(format!("the leader finds nothing at {}", data.uri));
             }
         }
-        Ok(inputs)
+        self.look_at_named(&mut inputs).await?;
+        if has_program
+            && inputs.data.is_empty()
+            && inputs.named.iter().all(|it| it.digest.is_empty())
+        {
+            inputs.leave_out("what it reads by itself (it names no data)".into());
+        }
+        Ok((inputs, chosen))
     }
 
     /// The entry for these inputs, or why there is none.
@@ -151,15 +186,16 @@ impl Content {
         &self,
         step: &Candidate,
         inputs: &Inputs,
+        chosen: &Chosen,
         lookup: &Lookup,
     ) -> Result<CacheEntry, String> {
         if lookup.is_fresh {
             return Err("the run does not use the cache".into());
         }
-        let Some(entry) = self.entry(&key(&lookup.pipeline, &inputs.key())).await? else {
+        let Some(mut entry) = self.entry(&key(&lookup.pipeline, &inputs.key())).await? else {
             let last = self.entry(&last_key(&lookup.pipeline, &step.name)).await?;
             let last = last.ok_or("it has no earlier result")?;
-            let changes = self.changes(step, inputs, &last.inputs, lookup).await;
+            let changes = self.changes(inputs, &last.inputs, chosen).await;
             return Err(format!("changed since run `{}`: {}", last.run, changes.join(", ")));
         };
         if step.cache.expire_ms.is_some_and(|age| entry.time_ms.saturating_add(age) < lookup.now_ms)
@@ -174,44 +210,54 @@ impl Content {
             };
             return Err(format!("its output of run `{}` was {what}: {}", entry.run, output.uri));
         }
+        entry.inputs.unchecked.clone_from(&inputs.unchecked);
+        if let Some(uri) = self.changed_named(&mut entry.inputs, inputs).await? {
+            return Err(format!("changed since run `{}`: its data ({uri})", entry.run));
+        }
+        if let Some(paths) = self.edited(inputs, &entry.inputs, |it| chosen.leaves_out(it)).await {
+            entry
+                .inputs
+                .leave_out(format!("the changed files that its `code` leaves out ({paths})"));
+        }
         Ok(entry)
     }
 
-    async fn changes(
-        &self,
-        step: &Candidate,
-        now: &Inputs,
-        last: &Inputs,
-        lookup: &Lookup,
-    ) -> Vec<String> {
-        let mut changes = Vec::new();
-        changes.extend((now.settings != last.settings).then(|| "its settings".to_owned()));
+    async fn changes(&self, now: &Inputs, last: &Inputs, chosen: &Chosen) -> Vec<String> {
+        let parts = [
+            ("its settings", &now.settings, &last.settings),
+            ("its secrets, shell or packages", &now.environment, &last.environment),
+            ("its model or baseline", &now.meant, &last.meant),
+            ("a step that it waits for has run again", &now.waited, &last.waited),
+        ];
+        let parts = parts.into_iter().filter(|(_, now, last)| now != last);
+        let mut changes = Vec::from_iter(parts.map(|(what, ..)| what.to_owned()));
         if now.code != last.code {
-            let mut files = Vec::new();
-            for source in now.source.iter().chain(&last.source) {
-                let all = self.code(source).await.ok();
-                let own = |all: Rc<Code>| -> BTreeSet<_> {
-                    code_of(&all, step, lookup)
-                        .map(|(path, it)| (path.clone(), it.clone()))
-                        .collect()
-                };
-                files.extend(all.map(own));
-            }
-            let paths: BTreeSet<&str> = match files.as_slice() {
-                [now, last] => now.symmetric_difference(last).map(|(path, _)| &**path).collect(),
-                _ => BTreeSet::new(),
-            };
-            let shown: Vec<&str> = paths.iter().copied().take(3).collect();
-            changes.push(match paths.len() {
-                0 => "its code".to_owned(),
-                1..=3 => format!("its code ({})", shown.join(", ")),
-                _ => format!("its code ({}, …)", shown.join(", ")),
-            });
+            let paths = self.edited(now, last, |it| chosen.has(it)).await;
+            changes.push(paths.map_or("its code".to_owned(), |it| format!("its code ({it})")));
         }
+        let pairs = now.data.iter().zip(&last.data);
         let differ =
-            now.data.iter().zip(&last.data).filter(|(now, last)| now.digest != last.digest);
+            pairs.filter(|(now, last)| (&now.label, &now.digest) != (&last.label, &last.digest));
         changes.extend(differ.take(3).map(|(now, _)| format!("its data ({})", now.uri)));
         changes
+    }
+
+    /// The first of the files that differ between the folders of two runs, if any are known to.
+    async fn edited(
+        &self,
+        now: &Inputs,
+        last: &Inputs,
+        counts: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        let (now, last) =
+            now.source.as_ref().zip(last.source.as_ref()).filter(|(now, last)| now != last)?;
+        let (now, last) = (self.code(now).await.ok()?, self.code(last).await.ok()?);
+        let mut paths =
+            Vec::from_iter(now.differences(&last).into_iter().filter(|it| counts(it)).take(4));
+        if let Some(fourth) = paths.get_mut(3) {
+            *fourth = "…";
+        }
+        (!paths.is_empty()).then(|| paths.join(", "))
     }
 
     /// The error says why the result is not kept.
@@ -222,6 +268,7 @@ impl Content {
                 return Err(format!("{} has changed while it ran", data.uri));
             }
         }
+        self.settle_named(&mut entry.inputs).await?;
         for output in &mut entry.outputs {
             output.digest = self.digest(output).await?;
         }
@@ -241,7 +288,7 @@ impl Content {
         }
     }
 
-    /// Empty if nothing is there.
+    /// Empty if nothing is there. That of a single file begins with its size and a space.
     async fn digest(&self, Data { uri, rule, .. }: &Data) -> Result<String, String> {
         let known = format!("{rule:?} {uri}");
         if let Some(digest) = self.digests.borrow().get(&known) {
@@ -256,9 +303,8 @@ impl Content {
         let path = uri.strip_prefix("file://").map(Path::new);
         let is_absent = path.is_some_and(|path| !path.exists());
         let digest = match digest_content(uri.clone(), selection, self.section.clone()).await {
-            // A program sees the name of a single file, too, and a transform names its output after it.
             Ok(found) if found.files == 1 && !path.is_some_and(Path::is_dir) => {
-                digest(&json!([found.digest, uri.rsplit('/').next()]))
+                format!("{} {}", found.bytes, found.digest)
             }
             Ok(found) if found.files > 0 => found.digest,
             Ok(_) | Err(StoreError::Address(_)) => String::new(),
@@ -273,16 +319,7 @@ impl Content {
         if let Some(code) = self.code.borrow().get(&source.digest) {
             return Ok(Rc::clone(code));
         }
-        let tree = Tree::of_source(&self.store, source).await?;
-        // The code of a step can be a link to files that it does not name.
-        let followed = tree.without_links().0.entries;
-        let entries = tree.entries.into_iter().chain(followed);
-        let code = entries.filter_map(|(path, entry)| match entry {
-            Entry::File(file) => Some((path, format!("{} {}", file.hash(), file.mode & 0o100))),
-            Entry::Link { target } => Some((path, target)),
-            Entry::Folder => None,
-        });
-        let code = Rc::new(code.collect());
+        let code = Rc::new(Code::read(&self.store, source).await?);
         self.code.borrow_mut().insert(source.digest.clone(), Rc::clone(&code));
         Ok(code)
     }
@@ -324,38 +361,6 @@ impl Content {
         let path: JsonPath = path.parse().map_err(|problem| wrong(&problem))?;
         path.get(&document).cloned().map_err(|problem| wrong(&problem))
     }
-}
-
-/// The words of a resolved action that may be paths in its folder, as in `--config=a.yaml` or `sh -c './a.sh; ./b.sh'`.
-fn paths_in(value: &Value, has_paths: bool) -> Vec<&str> {
-    const WITH_PATHS: [&str; 5] = ["argv", "environment", "image", "python", "space"];
-    match value {
-        Value::String(text) if has_paths => {
-            let words = text.split(|it: char| it.is_whitespace() || "=,:;&|<>()'\"".contains(it));
-            let words = words.chain([text.as_str()]).map(|word| word.trim_start_matches("./"));
-            words.filter(|word| !word.is_empty()).collect()
-        }
-        Value::Array(all) => all.iter().flat_map(|it| paths_in(it, has_paths)).collect(),
-        Value::Object(members) => members
-            .iter()
-            .flat_map(|(name, it)| paths_in(it, has_paths || WITH_PATHS.contains(&name.as_str())))
-            .collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// The files of a source folder that are the code of a step.
-fn code_of<'a>(
-    all: &'a Code,
-    step: &'a Candidate,
-    lookup: &'a Lookup,
-) -> impl Iterator<Item = (&'a String, &'a String)> {
-    let is_among =
-        |path: &str, places: &[String]| places.iter().any(|it| Path::new(path).starts_with(it));
-    all.iter().filter(move |(path, _)| match &step.cache.code {
-        Some(code) => is_among(path, code),
-        None => !is_among(path, &lookup.not_code),
-    })
 }
 
 fn key(pipeline: &Name, name: &str) -> String {

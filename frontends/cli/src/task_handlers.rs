@@ -9,10 +9,10 @@ use api::JobSpec;
 use api::protocol::offload::TaskError;
 use api::spec::buckets::Publication;
 use client::ClusterClient;
-use coordinator::task_handlers::TaskHandlers;
+use coordinator::task_handlers::{TaskHandlers, of_store};
 use coordinator_core::kinds::analysis::{GATHER, READ_FINDINGS};
 use coordinator_core::kinds::child::PREPARE;
-use coordinator_core::kinds::model::{IMPORT, IMPORT_LOGGED};
+use coordinator_core::kinds::model::{COMBINE, IMPORT, IMPORT_LOGGED};
 use coordinator_core::kinds::pipeline::{CHECK_JOB, DESCRIBE};
 use coordinator_core::kinds::publish::PUBLISH;
 use coordinator_core::kinds::recommendation::SEND_LOAD;
@@ -53,6 +53,10 @@ pub async fn run_heavy(Order { task, host, scratch }: Order) -> Result<Value, Ta
     handlers.add(&IMPORT_LOGGED, &options, async |options: ApiOptions, input| {
         let store = Store::open(&options.store, &options.store.uri).map_err(TaskError::lasting)?;
         mlflow::import_logged(&store, &options.staging, input).await
+    });
+    handlers.add(&COMBINE, &options, async |options: ApiOptions, input| {
+        let store = Store::open(&options.store, &options.store.uri).map_err(TaskError::lasting)?;
+        crate::commands::combine::join(&store, &options.staging, input).await.map_err(of_store)
     });
     handlers.add(&SEND_LOAD, &options, async |options, test| {
         load::test(options, test).await.map_err(TaskError::lasting)

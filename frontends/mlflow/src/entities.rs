@@ -183,15 +183,16 @@ pub(crate) struct Info<'a> {
 
 impl<'a> Info<'a> {
     pub(crate) fn of(run: &'a Run) -> Self {
+        let (phase, end_time) = crate::job::state(run);
         Self {
             run_id: &run.id,
             run_uuid: &run.id,
             run_name: &run.name,
             experiment_id: &run.experiment,
             user_id: user(run),
-            status: status(run.phase),
+            status: status(phase),
             start_time: run.created_ms,
-            end_time: run.ended_ms,
+            end_time,
             artifact_uri: artifact_uri(run),
             lifecycle_stage: lifecycle_stage(run.tracking.is_discarded),
         }

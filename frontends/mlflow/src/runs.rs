@@ -151,12 +151,13 @@ async fn read(caller: Caller, fields: Fields) -> Result<Response> {
 
 async fn update(caller: Caller, fields: Fields) -> Result<Response> {
     let id = id_in(&fields)?;
-    let log = Log {
+    let mut log = Log {
         title: name_in(&fields)?,
         phase: fields.choice("status", &STATUSES)?,
         ended_ms: fields.time("end_time")?,
         ..Log::default()
     };
+    job::note_state(&caller, id, &mut log).await?;
     let run = change(&caller.client, id, log).await?;
     Ok(Json(json!({ "run_info": Info::of(&run) })).into_response())
 }

@@ -91,10 +91,16 @@ async fn list_trials(call: Call<'_>, search: &Search) -> Result<Value> {
     let Call { api, caller, request, .. } = call;
     let entry = |trial: &Trial| {
         let status = jobs::status_of(trial.phase);
+        let is_rising = search.spec.loss(1.0) > 0.0;
         // Names and times of creation are in the order of the numbers.
         let key = match text(request, "SortBy") {
             "Status" => status.to_owned(),
-            "FinalObjectiveMetricValue" => values::sortable(trial.value()?),
+            "FinalObjectiveMetricValue" => {
+                // From its better end, this is `TuningSpec::order`: the first one is `BestTrainingJob`.
+                let class = u8::from(trial.is_cut_short == is_rising);
+                let number = if is_rising { trial.number } else { u32::MAX - trial.number };
+                format!("{class} {} {number:010}", values::sortable(trial.value()? + 0.0))
+            }
             _ => String::new(),
         };
         let is_listed = trial.submitted_ms.or(trial.ended_ms).is_some()

@@ -7,6 +7,7 @@
 
 mod admit;
 mod approval;
+mod combination;
 mod entry;
 mod registry;
 pub mod shared;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::approval::{approval, check_approved};
+pub use self::combination::{COMBINE, Combination, Combine, member};
 pub use self::entry::{About, Approval, Edit, Review, Served};
 use super::KINDS;
 use super::endpoint::record::EndpointRecord;
@@ -65,6 +67,9 @@ pub struct ModelSpec {
     /// Data that must be imported.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
+    /// The versions that become its containers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub combines: Option<Combination>,
     /// The version whose files it shares. A request can also give `NAME` or `NAME@ALIAS`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
@@ -182,7 +187,7 @@ pub fn state(model: &RecordOf<Model>) -> State<'_> {
     match (model.spec.files.as_ref().or(imported), &model.status.failure) {
         (Some(files), _) => State::Ready(files),
         (None, Some(failure)) => State::Failed(failure),
-        (None, None) if is_logged(model) => State::Importing,
+        (None, None) if is_logged(model) || model.spec.combines.is_some() => State::Importing,
         (None, None) if model.spec.source.is_none() => State::Failed(NO_FILES),
         (None, None) if fingerprint(model).is_none() => State::Failed(NOT_READ),
         (None, None) => State::Importing,
@@ -487,6 +492,12 @@ impl Kind for Model {
         let result = match IMPORT.result(view, &name) {
             Some(result) => result,
             None if model.desired == Desired::Stopped => Err("its import was stopped".to_owned()),
+            None if let Some(models) = &model.spec.combines => {
+                match models.import((&model.name, key), view, &mut plan) {
+                    Some(result) => result,
+                    None => return plan,
+                }
+            }
             None => {
                 let uri = model.spec.about.uri.clone();
                 plan.tasks.push(match model.spec.source.clone() {

@@ -9,7 +9,9 @@ mod definition;
 mod engine;
 mod expression;
 mod graph;
+mod inputs;
 mod lookup;
+mod mentions;
 mod properties;
 pub(crate) mod record;
 mod step;
@@ -33,6 +35,8 @@ pub use self::expression::{
     json_get, references, text,
 };
 pub use self::graph::{Node, element, graph};
+pub use self::inputs::Parts;
+pub use self::mentions::is_marker;
 pub use self::properties::{ANSWERED, FILES, OUTCOME};
 pub use self::record::{
     CHECK_JOB, DESCRIBE, Data, Describe, Inputs, KIND_PIPELINE, KIND_PIPELINE_COPY,

@@ -26,6 +26,9 @@ use crate::records::Records;
 use crate::text::quoted;
 use crate::transaction::RecordKey;
 
+/// The detail of a job that says whether the first run of its script stands for it, and whether the script has started more.
+pub const ADOPTION: &str = "mlflow.adoption";
+
 /// A run outside the cluster.
 #[derive(Debug)]
 pub struct Outside;

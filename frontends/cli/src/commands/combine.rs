@@ -2,18 +2,21 @@
 
 use std::path::Path;
 
+use api::protocol::command::Apply;
 use api::protocol::events::ModelFact;
-use api::records::ModelRecord;
-use api::spec::model::{CONTAINERS_MAX, Chain, Member};
+use api::records::KIND_MODEL;
+use api::spec::model::Chain;
 use api::{Name, now_ms};
 use clap::Args;
-use coordinator_core::kinds::model::name_in;
-use store::{Store, Tree, keys};
+use coordinator_core::kinds::child::Child;
+use coordinator_core::kinds::model::{self, Combination, ModelSpec};
+use serde_json::json;
+use store::{Store, StoreError, Tree, keys};
 
-use super::{import, models, versions};
+use super::{import, models, table, versions};
 use crate::args::Global;
 use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
 
@@ -33,34 +36,19 @@ pub struct Combine {
 
 /// Copies the files of the models, so the new one does not depend on them.
 pub async fn combine(global: &Global, args: &Combine) -> Result<()> {
-    let count = args.models.len();
-    if count > CONTAINERS_MAX {
-        let text = format!("found {count} models, expected at most {CONTAINERS_MAX}");
-        return Err(CliError::usage(text));
-    }
+    let asked = Combination { models: args.models.clone(), is_direct: args.direct };
+    let containers = asked.containers().map_err(CliError::usage)?;
     let (access, section) = Access::find(global)?;
     let client = Reader::open(global, &access).await?;
-    let mut found: Vec<(Name, ModelRecord)> = Vec::new();
-    for text in &args.models {
-        let (name, model) = text.split_once('=').unwrap_or((text, text));
-        let name = name_in(name).or_usage(format!("`{text}`"))?;
-        if found.iter().any(|(other, _)| *other == name) {
-            return Err(CliError::usage(format!("two containers have the name `{name}`"))
-                .with_hint(format!("give one its own name, as in second={model}")));
-        }
-        let model = models::ready(global, &client, model, client.is_live()).await?;
-        found.push((name, usable(model)?));
-    }
-    let store = Store::open(&section, &section.uri)?;
-    let key = keys::imported_model(&format!("{}-{}-{}", args.name, now_ms(), store::nonce()));
     let mut chain = Chain { is_direct: args.direct, containers: Vec::new() };
-    for (index, (name, model)) in found.into_iter().enumerate() {
-        let (from, folder) = (Some(model.id().to_string()), import::staging(global, &access)?);
-        let fact = copy(&store, model.fact, Chain::key(&key, index), folder.path()).await?;
-        chain.containers.push(Member { name: name.to_string(), from, fact });
+    for (name, text) in containers {
+        let found = models::ready(global, &client, text, client.is_live()).await?;
+        chain.containers.push(model::member(&name, found).map_err(CliError::usage)?);
     }
-    let names = chain.to_string();
-    let fact = store::join_models(&args.name, key, chain);
+    let (store, names) = (Store::open(&section, &section.uri)?, chain.to_string());
+    let key = keys::imported_model(&format!("{}-{}-{}", args.name, now_ms(), store::nonce()));
+    let (name, staging) = (args.name.clone(), import::staging(global, &access)?);
+    let fact = join(&store, staging.path(), model::Combine { name, key, chain }).await?;
     let record = client.register(args.name.clone(), "", fact).await?;
     let id = &record.id;
     let text = format!("combined `{id}`: {names}; serve it with: cluster deploy {id}");
@@ -68,19 +56,44 @@ pub async fn combine(global: &Global, args: &Combine) -> Result<()> {
     Ok(())
 }
 
-fn usable(model: ModelRecord) -> Result<ModelRecord> {
-    let why = match &model.fact {
-        ModelFact { chain: Some(_), .. } => "it has several itself; name their models",
-        ModelFact { program: None, .. } if model.algorithm.is_empty() => {
-            "it was made in a container image, or by an older version"
-        }
-        _ => return Ok(model),
-    };
-    Err(CliError::usage(format!("model `{}` cannot be a container: {why}", model.id())))
+/// The step `combine` of a pipeline.
+pub(super) fn step(origin: &str, mut keys: toml::Table) -> Result<Child> {
+    let models = keys.remove("models").and_then(|it| it.try_into::<Vec<String>>().ok());
+    let models =
+        models.ok_or_else(|| CliError::usage("expected models = [\"FIRST\", \"SECOND\"]"))?;
+    let Combine { models, name, direct } = table::options(origin, "combine", &keys, models)?;
+    let asked = Combination { models, is_direct: direct };
+    asked.containers().map_err(CliError::usage)?;
+    let spec = ModelSpec { combines: Some(asked), ..ModelSpec::default() };
+    Ok(Child::Record(Apply::new(KIND_MODEL, name, json!(spec))))
+}
+
+/// Copies the containers below the folder of the new model. `staging`: an empty folder of this host.
+pub async fn join(
+    store: &Store,
+    staging: &Path,
+    model::Combine { name, key, mut chain }: model::Combine,
+) -> Result<ModelFact, StoreError> {
+    for (index, member) in chain.containers.iter_mut().enumerate() {
+        let folder = staging.join(index.to_string());
+        let failed = |error: std::io::Error| StoreError::Host {
+            path: folder.display().to_string(),
+            problem: error.to_string(),
+        };
+        std::fs::create_dir_all(&folder).map_err(failed)?;
+        member.fact = copy(store, member.fact.clone(), Chain::key(&key, index), &folder).await?;
+        std::fs::remove_dir_all(&folder).map_err(failed)?;
+    }
+    Ok(store::join_models(&name, key, chain))
 }
 
 /// Copies the files of a model to the folder `key` of the store. `staging`: an empty folder of this host.
-async fn copy(store: &Store, fact: ModelFact, key: String, staging: &Path) -> Result<ModelFact> {
+async fn copy(
+    store: &Store,
+    fact: ModelFact,
+    key: String,
+    staging: &Path,
+) -> Result<ModelFact, StoreError> {
     if fact.program.is_some() {
         Tree::of_model(store, &fact.key).await?.restore(store, staging, false).await?;
         store::import_model(store, staging, key.clone()).await?;

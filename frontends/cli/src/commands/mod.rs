@@ -11,7 +11,7 @@ mod certs;
 mod chaos;
 mod check;
 mod checkpoints;
-mod combine;
+pub(crate) mod combine;
 mod compare;
 mod console;
 mod cost;

@@ -1,7 +1,8 @@
 //! Turns a search into queries of the index.
 //!
 //! The index compares in its own way: `1e-3` equals `0.001`, and texts that are numbers sort as numbers. So a query may
-//! return more runs than the filter accepts, but never fewer, and only numbers are sorted there.
+//! return more runs than the filter accepts, but never fewer, and only numbers are sorted there. It has the state and the end
+//! of a job, not those that its script has given to its run.
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::tracking::{KIND_RUN, Number, RUN_KINDS};
@@ -57,7 +58,8 @@ fn column(field: &Field) -> Option<String> {
 fn condition(Clause { field, test }: &Clause) -> Option<Condition> {
     if field.parts() == (Entity::Attribute, "status") {
         let states = STATES.iter().filter(|phase| test.accepts(entities::status(**phase)));
-        return Some(Condition::new("state", Operator::In, json!(states.collect::<Vec<_>>())));
+        let state = Condition::new("state", Operator::In, json!(states.collect::<Vec<_>>()));
+        return Some(Condition { kind: Some(KIND_RUN.to_owned()), ..state });
     }
     let present = (Operator::NotEqual, Value::Null);
     let (operator, value) = match test {
@@ -80,7 +82,7 @@ fn condition(Clause { field, test }: &Clause) -> Option<Condition> {
         _ => present,
     };
     let is_derived = field.entity == Entity::Tag && entities::is_derived_tag(&field.key);
-    let kind = is_derived.then(|| KIND_RUN.to_owned());
+    let kind = (is_derived || *field == Field::attribute("end_time")).then(|| KIND_RUN.to_owned());
     Some(Condition { kind, ..Condition::new(&column(field)?, operator, value) })
 }
 
@@ -89,7 +91,7 @@ pub(super) fn scans(query: &Query, orders: &[Order], after: Option<&[Key]>) -> V
     let is_start = |at: usize| orders[at].field.parts() == (Entity::Attribute, "start_time");
     let first = &orders[0];
     let is_metric = first.field.entity == Entity::Metric;
-    let is_number = is_metric || is_start(0) || first.field == Field::attribute("end_time");
+    let is_number = is_metric || is_start(0);
     let Some(column) = column(&first.field).filter(|_| is_number) else {
         return vec![Scan { query: query.clone(), sorted_fields: 0 }];
     };
@@ -109,7 +111,7 @@ pub(super) fn scans(query: &Query, orders: &[Order], after: Option<&[Key]>) -> V
     }
     let (reached, mut scans) = (after.map(|keys| &keys[0]), Vec::new());
     if !matches!(reached, Some(Key::NaN | Key::Absent)) {
-        let lowest = if is_metric { json!(Number(f64::NEG_INFINITY)) } else { json!(0) };
+        let lowest = json!(Number(f64::NEG_INFINITY));
         let all = || Condition::new(&column, Operator::GreaterOrEqual, lowest);
         // The index sorts equal values by their start, in the same direction.
         let fields = if is_start(1) && orders[1].descending == first.descending { 2 } else { 1 };
@@ -120,7 +122,7 @@ pub(super) fn scans(query: &Query, orders: &[Order], after: Option<&[Key]>) -> V
             fields,
         ));
     }
-    let has_nan = is_metric && reached != Some(&Key::Absent);
+    let has_nan = reached != Some(&Key::Absent);
     let nan = has_nan.then(|| (Key::NaN, json!(Number(f64::NAN))));
     for (key, value) in nan.into_iter().chain([(Key::Absent, Value::Null)]) {
         let mut conditions = vec![Condition::new(&column, Operator::Equal, value)];

@@ -33,6 +33,15 @@ pub(super) fn id(name: &Name, spec: &ModelSpec, view: &View<'_>) -> Result<Strin
         }
         _ if spec.is_registered => registered_already(name, spec, view),
         None if spec.job.is_some() => None,
+        // Each run of a pipeline asks again.
+        None if let Some(models) = &spec.combines => {
+            let (asked, newest) =
+                (models.resolved(view)?, find(view.records(), name.as_str()).ok());
+            let newest = newest.filter(|it| {
+                it.desired != Desired::Deleted && !matches!(state(it), State::Failed(_))
+            });
+            newest.filter(|it| it.spec.combines.as_ref() == Some(&asked)).map(|it| it.id)
+        }
         None => {
             let is_same = |known: &RecordOf<Model>| {
                 ModelSpec { about: spec.about.clone(), ..known.spec.clone() } == *spec
@@ -133,6 +142,12 @@ pub(super) fn admit(
 /// Checks where the files of a new version come from. Those of another version are shared, not copied.
 fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusal> {
     let (name, spec) = (&model.name, &mut model.spec);
+    if let (Some(models), None, None, None) =
+        (&spec.combines, &spec.files, &spec.source, &spec.from)
+    {
+        spec.combines = Some(models.resolved(view)?);
+        return Ok(());
+    }
     let Some(from) = &spec.from else {
         return match (&spec.files, &spec.source) {
             (None, None) if spec.is_registered => Ok(()),

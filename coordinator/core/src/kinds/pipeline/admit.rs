@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use api::records::{KIND_ENDPOINT, KIND_MODEL, Phase};
 use serde_json::json;
 
-use super::cache::models_in;
 use super::check::{check_parallel, not_among, parameters};
 use super::definition::{Definition, StepAction};
 use super::expression::{Context, Root, Unresolved, references};
 use super::graph::element;
+use super::inputs::models_in;
 use super::record::{KIND_PIPELINE, KIND_PIPELINE_RUN, RunSpec, StepState, StepStatus};
 use super::{Pipeline, PipelineRun};
 use crate::decision::Refusal;

@@ -2,14 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::spec::command::ACTIVE_ENVIRONMENT;
+use api::records::{Desired, KIND_MODEL};
+use api::spec::transform::KIND_TRANSFORM;
+use serde_json::{Value, json};
 
-use super::cache::{CacheEntry, Candidate, Found, LOOK_UP, Lookup};
+use super::cache::{CacheEntry, Candidate, Found, LOOK_UP, Lookup, digest};
 use super::engine::{Engine, RawStep, Unit};
+use super::expression::{Root, Scope, references, text};
 use super::graph::element;
-use super::record::{StepState, StepStatus};
+use super::inputs::members_in;
+use super::record::{Inputs, StepState, StepStatus};
 use super::step::short;
+use crate::kinds::analysis::Analysis;
+use crate::kinds::model::{self, Approval, Model};
+use crate::kinds::{Kind, RecordOf};
 
+/// The members of a request whose names stand for files that can change: a model, and the baselines of a group.
+const NAMES: [&str; 2] = ["ModelName", "ModelPackageGroupName"];
 /// The names of these tasks begin with it, and go on with their steps. No step has such a name.
 const TASK: &str = "(cache) ";
 
@@ -48,8 +57,13 @@ impl<'a> Engine<'a> {
         let (now, entry) = (self.view.now.0, entry.and_then(|entry| self.accept(entry)));
         let status = self.step(&name);
         match entry {
-            Ok(CacheEntry { run, record, properties, .. }) => {
-                status.cache = format!("same code, data and settings as in run `{run}`");
+            Ok(CacheEntry { run, record, properties, inputs, .. }) => {
+                let unchecked = match inputs.unchecked.join(", ") {
+                    all if all.is_empty() => all,
+                    all => format!("; not checked: {all}"),
+                };
+                status.cache =
+                    short(&format!("same code, data and settings as in run `{run}`{unchecked}"));
                 (status.record, status.from_run) = (Some(record), Some(run));
                 (status.properties, status.started_ms) = (properties, Some(now));
                 self.end(&name, StepState::Cached, "");
@@ -60,16 +74,81 @@ impl<'a> Engine<'a> {
 
     /// Checks what only the leader knows about a hit.
     fn accept(&self, entry: CacheEntry) -> Result<CacheEntry, String> {
-        let has_moved =
-            |(name, id): &(&String, &String)| self.version_of(name).as_ref() != Some(*id);
-        if let Some((name, id)) = entry.inputs.models.iter().find(has_moved) {
-            return Err(format!("the model `{name}` is no longer `{id}`"));
-        }
         let made = entry.properties["model"].as_str();
-        if let Some(model) = made.filter(|model| self.version_of(model).is_none()) {
+        if let Some(model) = made.filter(|model| self.version_of(model).is_empty()) {
             return Err(format!("its model `{model}` was deleted"));
         }
+        let needs_approval = [KIND_TRANSFORM, Analysis::NAME].contains(&entry.record.kind.as_str());
+        for (name, version) in &entry.inputs.models {
+            if self.version_of(name) != *version {
+                return Err(format!("`{name}` means another model than in run `{}`", entry.run));
+            }
+            if let Some(found) = self.model(name).filter(|_| needs_approval) {
+                model::check_approved(self.view.records(), &found).map_err(|it| it.to_string())?;
+            }
+        }
         self.check_size(&entry.properties).map(|()| entry)
+    }
+
+    fn model(&self, name: &str) -> Option<RecordOf<Model>> {
+        // SageMaker's names can have capitals, and so can aliases.
+        let (name, alias) = name.split_at(name.find('@').unwrap_or(name.len()));
+        model::find(self.view.records(), &(name.to_lowercase() + alias)).ok()
+    }
+
+    /// The version that the name of a model means now, or nothing. An id alone can be used again after a deletion.
+    pub(super) fn version_of(&self, name: &str) -> String {
+        let is_usable = |it: &RecordOf<Model>| {
+            it.desired != Desired::Deleted && !matches!(model::state(it), model::State::Failed(_))
+        };
+        let found = self.model(name).filter(is_usable);
+        found.map(|it| format!("{} {}", it.id, it.created_ms)).unwrap_or_default()
+    }
+
+    /// What the [`NAMES`] of a request mean now. The cache reads the files at the addresses in it.
+    fn meant(&self, unit: &Unit<'_>, action: &Value) -> Result<Vec<Value>, String> {
+        let (steps, item) = (&self.status.steps, unit.item.as_ref());
+        let scope = Scope { steps, item, ..self.context.scope() };
+        let meant = |(key, name): (&str, &Value)| {
+            let unknown = |_| format!("its {key} is not known before it begins");
+            let name = text(&scope.resolve(name).map_err(unknown)?).to_lowercase();
+            let versions: Vec<RecordOf<Model>> = self.view.list(KIND_MODEL, &format!("{name}:"));
+            if key == NAMES[0] {
+                // A model with a source gets a new version when its data have changed.
+                let spec = model::of_sagemaker(&versions).map(|it| &it.spec);
+                let request = spec.and_then(|it| it.source.as_ref()).map(|it| &it.request);
+                return Ok(json!([request, spec.map(|it| &it.from)]));
+            }
+            let approved = versions.iter().filter(|it| model::approval(it) == Approval::Approved);
+            let newest = approved.max_by_key(|it| model::id(it).version);
+            let details = newest.iter().flat_map(|it| &it.spec.about.details);
+            let baselines = details.filter(|(name, _)| name.ends_with("DriftCheckBaselines"));
+            Ok(baselines.map(|(_, it)| it.clone()).collect::<Value>())
+        };
+        members_in(&action["request"], &NAMES).into_iter().map(meant).collect()
+    }
+
+    /// Whether the names in a request still mean what they meant when it was looked up.
+    pub(super) fn means_the_same(&self, unit: &Unit<'_>, inputs: &Inputs) -> bool {
+        inputs.meant.is_empty()
+            || self
+                .meant(unit, &action_of(unit.step))
+                .is_ok_and(|it| digest(&json!(it)) == inputs.meant)
+    }
+
+    fn candidate(&self, unit: Unit<'_>) -> Candidate {
+        let (step, action) = (unit.step, action_of(unit.step));
+        let read = [&action].into_iter().chain(&step.each).flat_map(references).flatten();
+        let read = BTreeSet::from_iter(read.filter(|it| it.root == Root::Steps).map(|it| it.name));
+        Candidate {
+            after: step.after.clone(),
+            only_after: step.after.iter().filter(|it| !read.contains(*it)).cloned().collect(),
+            meant: self.meant(&unit, &action),
+            action,
+            name: unit.name,
+            item: unit.item,
+            cache: step.cache.clone().unwrap_or_default(),
+        }
     }
 
     /// Starts one task for these steps.
@@ -101,22 +180,15 @@ impl<'a> Engine<'a> {
             before.extend(elements.chain([name.clone()]).filter_map(with_status));
         }
         before.retain(|_, status: &mut StepStatus| status.state.is_success());
-        let candidate = |Unit { step, name, item }| Candidate {
-            name,
-            after: step.after.clone(),
-            action: serde_json::from_str(step.action.get()).unwrap_or_default(),
-            item,
-            cache: step.cache.clone().unwrap_or_default(),
-        };
-        let active = ACTIVE_ENVIRONMENT.iter().filter_map(|name| definition.shell.get(*name));
         let lookup = Lookup {
             pipeline: self.spec.pipeline.clone(),
             run: self.id.to_owned(),
             context: self.context.clone(),
             before,
-            steps: units.into_iter().map(candidate).collect(),
+            steps: units.into_iter().map(|unit| self.candidate(unit)).collect(),
             not_code: definition.not_code.clone(),
-            environment: active.cloned().collect(),
+            shell: definition.shell.clone(),
+            outputs: definition.outputs.clone(),
             is_fresh: self.spec.is_fresh,
             now_ms: self.view.now.0,
             tenant: None,
@@ -132,5 +204,10 @@ impl<'a> Engine<'a> {
             && step.after.iter().any(is_reached)
             && step.after.iter().all(|name| is_reached(name) || self.state(name).is_success())
             && self.state(&step.name) == StepState::Pending
+            && members_in(&action_of(step)["request"], &NAMES).is_empty()
     }
+}
+
+fn action_of(step: &RawStep) -> Value {
+    serde_json::from_str(step.action.get()).unwrap_or_default()
 }

@@ -1,5 +1,7 @@
 //! How the record of a step has ended, and what later steps can read of it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use api::json_path::Step as Part;
 use api::protocol::session::ExitCause;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, Phase, Workload};
@@ -9,10 +11,13 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::check::not_among;
-use super::definition::{Step, StepAction, Type};
+use super::definition::{Condition, Step, StepAction, Type};
+use super::expression::{Root, references};
+use super::graph::element;
+use super::record::StepStatus;
 use crate::kinds::optimization::KIND_OPTIMIZATION;
-use crate::kinds::publish;
-use crate::kinds::{Row, View};
+use crate::kinds::{Row, View, publish, run};
+use crate::text::quoted;
 use crate::transaction::RecordKey;
 
 /// The property with the addresses of a step's files.
@@ -131,6 +136,44 @@ pub(super) fn is_fault(view: &View<'_>, key: &RecordKey) -> bool {
         );
         is_lost || publish::has_failed(&status)
     })
+}
+
+/// The end of the reason of a gate: the runs whose metrics its conditions have read.
+pub(super) fn runs_read(
+    view: &View<'_>,
+    steps: &BTreeMap<String, StepStatus>,
+    conditions: &[Condition],
+) -> String {
+    const METRICS: [&str; 4] = ["metrics", "best", "FinalMetricDataList", "BestTrainingJob"];
+    let all = references(&json!(conditions)).unwrap_or_default().into_iter().filter(|get| {
+        get.root == Root::Steps
+            && matches!(get.path.first(), Some(Part::Name(name)) if METRICS.contains(&name.as_str()))
+    });
+    let names = BTreeSet::from_iter(all.map(|get| get.name)).into_iter().flat_map(|name| {
+        let count = steps.get(&name).and_then(StepStatus::list).map_or(0, <[_]>::len);
+        Vec::from_iter((0..count).map(|at| element(&name, at)).chain([name.clone()]))
+    });
+    let told = |StepStatus { record, properties, .. }: &StepStatus| {
+        let (record, best) = (record.as_ref()?, &properties["BestTrainingJob"]["TrainingJobName"]);
+        if let Some(trial) = properties["trial"].as_str().or(best.as_str()) {
+            return Some(format!("`{trial}`, the best trial"));
+        }
+        let is_workload = Spec::KINDS.contains(&record.kind.as_str());
+        let found = is_workload.then(|| view.get::<Workload<IgnoredAny>>(&record.kind, &record.id));
+        let tracking = found.flatten().map(|it| it.status.tracking).unwrap_or_default();
+        let title =
+            tracking.title.as_ref().map(|it| format!(" ({})", quoted(it))).unwrap_or_default();
+        let note =
+            match tracking.details.get(run::ADOPTION).is_some_and(|it| it["has_others"] == true) {
+                true => ", the first of several runs that its script has started with MLflow",
+                false => "",
+            };
+        Some(format!("`{}`{title}{note}", record.id))
+    };
+    match Vec::from_iter(names.filter_map(|name| told(steps.get(&name)?))).join(" and ") {
+        none if none.is_empty() => none,
+        runs => format!("; read from {runs}"),
+    }
 }
 
 /// The properties of a record that has succeeded. A command has its last metrics once its results are published.

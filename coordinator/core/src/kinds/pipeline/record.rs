@@ -262,6 +262,15 @@ pub struct Describe {
 pub struct Inputs {
     /// The digest of its settings.
     pub settings: String,
+    /// That of its secrets, its shell and its packages.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub environment: String,
+    /// That of what the names of models and groups in its request mean.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub meant: String,
+    /// That of the records of the steps that it only waits for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub waited: String,
     /// That of its code.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub code: String,
@@ -271,13 +280,19 @@ pub struct Inputs {
     /// Its data, in the order of its settings.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<Data>,
+    /// The files that its arguments and variables name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub named: Vec<Data>,
+    /// What else it may depend on, which the cache cannot see.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unchecked: Vec<String>,
     /// The versions that the names of its models meant. Only the leader can check them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub models: BTreeMap<String, String>,
 }
 
 /// Files that a step reads or has written.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Data {
     /// Their address.
     pub uri: String,
@@ -286,4 +301,13 @@ pub struct Data {
     pub rule: Option<Rule>,
     /// Of their content; empty: nothing is there.
     pub digest: String,
+    /// The address without what differs from run to run.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub label: String,
+    /// The address is a word that may be no path at all.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_guess: bool,
+    /// The step has created it, or added to it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_written: bool,
 }

@@ -10,15 +10,16 @@ use api::spec::buckets::{Form, Output, SAVED_OUTPUT, When};
 use serde_json::{Value, json};
 
 use super::answer::PipelineAnswer;
-use super::cache::{self, CacheEntry, KEEP, Keep, READ, digest, models_in};
+use super::cache::{self, CacheEntry, KEEP, Keep, READ, digest};
 use super::definition::StepAction;
 use super::engine::{Engine, Unit};
 use super::expression::{InFile, Scope, Unresolved, shown, text};
+use super::inputs::models_in;
 use super::properties::{self, ANSWERED, OUTCOME};
 use super::record::{CHECK_JOB, DESCRIBE, Describe, StepState, TAGS};
 use crate::kinds::child::{Child, PREPARE, Request, Sender};
 use crate::kinds::task::TaskType;
-use crate::kinds::{self, Action, Kind, RecordOf, model};
+use crate::kinds::{self, Action, Kind, RecordOf};
 use crate::names;
 use crate::transaction::RecordKey;
 
@@ -191,7 +192,8 @@ impl<'a> Engine<'a> {
             StepAction::Condition(all) => {
                 let (outcomes, told) = self.in_scope(unit, "", |scope| scope.test_all(all))?;
                 let outcome = !outcomes.contains(&false);
-                let reason = format!("{outcome}: {}", told.join(" and "));
+                let read = properties::runs_read(self.view, &self.status.steps, all);
+                let reason = format!("{outcome}: {}{read}", told.join(" and "));
                 self.succeed(unit, json!({ OUTCOME: outcome }), &reason)
             }
             StepAction::Fail(message) => Err(text(&resolve("", message)?).into()),
@@ -240,8 +242,8 @@ impl<'a> Engine<'a> {
                 if is_unowned { Action::ApplyUnowned(apply) } else { Action::Apply(apply) }
             }
         };
-        let version = |name: &str| Some((name.to_owned(), self.version_of(name)?));
-        let models: BTreeMap<_, _> = models_in(resolved).into_iter().filter_map(version).collect();
+        let version = |name: &str| (name.to_owned(), self.version_of(name));
+        let models: BTreeMap<_, _> = models_in(resolved).into_iter().map(version).collect();
         let status = self.step(&unit.name);
         status.record = Some(Reference { kind, id });
         if let Some(inputs) = &mut status.inputs {
@@ -250,13 +252,6 @@ impl<'a> Engine<'a> {
         self.action_bytes += bytes;
         self.actions.push((unit.clone(), action));
         Ok(())
-    }
-
-    /// The id of the version that the name of a model means now.
-    pub(super) fn version_of(&self, name: &str) -> Option<String> {
-        let found = model::find(self.view.records(), &name.to_lowercase()).ok()?;
-        matches!(model::state(&found), model::State::Ready(_) | model::State::Importing)
-            .then_some(found.id)
     }
 
     /// Ends the step if its record has ended and its result is read.
@@ -308,7 +303,11 @@ impl<'a> Engine<'a> {
             _ => properties::of_record(view, &key, &row),
         };
         let inputs = self.status.steps.get(&unit.name).and_then(|status| status.inputs.clone());
-        if let Some(inputs) = inputs.filter(|_| !self.is_stopping) {
+        if let Some(mut inputs) =
+            inputs.filter(|it| !self.is_stopping && self.means_the_same(unit, it))
+        {
+            let made = properties["model"].as_str();
+            inputs.models.extend(made.map(|id| (id.to_owned(), self.version_of(id))));
             let keep = || {
                 let (run, outputs) = (self.id.to_owned(), cache::outputs(&properties));
                 let (time_ms, properties) = (view.now.0, properties.clone());

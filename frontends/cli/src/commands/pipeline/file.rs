@@ -22,13 +22,14 @@ use crate::context::{Access, DIR_DEFAULT};
 use crate::error::{CliError, Context, Result};
 
 /// The keys that say what a step does. It has one of them.
-const ACTIONS: [&str; 15] = [
+const ACTIONS: [&str; 16] = [
     "run",
     "flow",
     "job",
     "tune",
     "transform",
     "optimize",
+    "combine",
     "register",
     "approve",
     "deploy",

@@ -97,7 +97,7 @@ pub(super) async fn action(
             *output = get(&format!("Execution.{OWN_OUTPUT}"));
         }
     }
-    let is_unowned = matches!(kind, "register" | "approve" | "deploy" | "monitor");
+    let is_unowned = matches!(kind, "combine" | "register" | "approve" | "deploy" | "monitor");
     Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, unsent))
 }
 
@@ -248,6 +248,7 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             transform::child(global, &transform::of_table(ORIGIN, &keys)?).await?
         }
         "optimize" => crate::commands::optimize::step(ORIGIN, &keys)?,
+        "combine" => crate::commands::combine::step(ORIGIN, keys)?,
         "monitor" => create::step(global, ORIGIN, keys).await?,
         "compare" | "clarify" => {
             keys.entry("output").or_insert(OWN_ADDRESS.into());

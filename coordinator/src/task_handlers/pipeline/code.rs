@@ -1,0 +1,191 @@
+//! Which files of its folder are the code of a step, and which packages it finds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::LazyLock;
+
+use api::spec::command::{ACTIVE_ENVIRONMENT, SourceId};
+use regex::Regex;
+use serde_json::Value;
+use store::{Entry, Store, StoreError, Tree};
+
+use super::FILE_BYTES_MAX;
+
+/// The files of a source folder, by their paths.
+#[derive(Default)]
+pub(super) struct Code {
+    /// The hash of each, or the target of a link.
+    digests: BTreeMap<String, String>,
+    /// The keys of Python's files in the store.
+    scripts: BTreeMap<String, String>,
+}
+
+/// The part of a folder that is the code of a step.
+pub(super) struct Chosen {
+    /// Absent: all but `others`.
+    pub(super) only: Option<Vec<String>>,
+    /// What is no code, unless the step names it.
+    pub(super) others: Vec<String>,
+}
+
+impl Chosen {
+    /// `only`: what the step lists. The paths that its action names count in any case.
+    pub(super) fn new(only: Option<&Vec<String>>, not_code: &[String], action: &Value) -> Self {
+        let named = paths_in(action, false);
+        let is_named = |place: &&String| named.iter().any(|it| Path::new(it).starts_with(place));
+        let others = not_code.iter().filter(|it| !is_named(it)).cloned().collect();
+        Self { only: only.map(|only| [only.clone(), named].concat()), others }
+    }
+
+    pub(super) fn has(&self, path: &str) -> bool {
+        match &self.only {
+            Some(only) => is_among(path, only),
+            None => !is_among(path, &self.others),
+        }
+    }
+
+    /// Whether only the step's `code` keeps a file out.
+    pub(super) fn leaves_out(&self, path: &str) -> bool {
+        !self.has(path) && !is_among(path, &self.others)
+    }
+}
+
+fn is_among(path: &str, places: &[String]) -> bool {
+    places.iter().any(|place| Path::new(path).starts_with(place))
+}
+
+impl Code {
+    pub(super) async fn read(store: &Store, source: &SourceId) -> Result<Self, StoreError> {
+        let (tree, mut code) = (Tree::of_source(store, source).await?, Self::default());
+        // The code of a step can be a link to files that it does not name.
+        let followed = tree.without_links().0;
+        for (path, entry) in tree.entries.iter().chain(&followed.entries) {
+            let digest = match entry {
+                Entry::File(file) => {
+                    let is_script = path.ends_with(".py") && file.bytes > 0;
+                    code.scripts.extend(is_script.then(|| (path.clone(), file.key.clone())));
+                    format!("{} {}", file.hash(), file.mode & 0o100)
+                }
+                Entry::Link { target } => target.clone(),
+                Entry::Folder => {
+                    let inside = tree.entries.range(format!("{path}/")..format!("{path}0"));
+                    if inside.count() > 0 {
+                        continue;
+                    }
+                    String::new()
+                }
+            };
+            code.digests.insert(path.clone(), digest);
+        }
+        Ok(code)
+    }
+
+    /// The chosen paths with their digests. That of a link out of the folder is its target.
+    pub(super) fn of(&self, chosen: &Chosen) -> Vec<(&String, &String)> {
+        self.digests.iter().filter(|(path, _)| chosen.has(path)).collect()
+    }
+
+    /// The paths at which two folders differ.
+    pub(super) fn differences<'a>(&'a self, other: &'a Self) -> BTreeSet<&'a str> {
+        let paths = self.digests.keys().chain(other.digests.keys());
+        paths
+            .filter(|it| self.digests.get(*it) != other.digests.get(*it))
+            .map(String::as_str)
+            .collect()
+    }
+
+    /// Adds the modules of the folder that the chosen scripts import, directly or not.
+    pub(super) async fn add_imports(
+        &self,
+        store: &Store,
+        chosen: &mut Chosen,
+    ) -> Result<(), StoreError> {
+        let Some(only) = &mut chosen.only else { return Ok(()) };
+        let mut left = Vec::from_iter(&self.scripts);
+        while let Some(at) = left.iter().position(|(path, _)| is_among(path, only)) {
+            let (path, key) = left.swap_remove(at);
+            let script = store.get_bounded(key, FILE_BYTES_MAX).await?;
+            for module in imports(&String::from_utf8_lossy(&script)) {
+                // Any folder may be in the search path.
+                for other in self.scripts.keys() {
+                    let parts = Vec::from_iter(other.trim_end_matches(".py").split('/'));
+                    let is_meant = match module {
+                        "" => Path::new(path)
+                            .parent()
+                            .is_some_and(|it| Path::new(other).starts_with(it)),
+                        name => parts.contains(&name),
+                    };
+                    if is_meant && !is_among(other, only) {
+                        only.push(other.clone());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The first parts of the modules that a script imports. That of `from . import a` is empty.
+fn imports(script: &str) -> BTreeSet<&str> {
+    static IMPORT: LazyLock<Regex> = LazyLock::new(|| {
+        let import =
+            r"(?m)(?:^|[;:])[ \t]*(?:from[ \t]+([\w.]+)[ \t]+import\b|import[ \t]+([^;#\n]+))";
+        Regex::new(import).expect("a valid expression")
+    });
+    let lists =
+        IMPORT.captures_iter(script).filter_map(|it| Some(it.get(1).or(it.get(2))?.as_str()));
+    let names =
+        lists.flat_map(|list| list.split(',')).filter_map(|it| it.split_whitespace().next());
+    names.filter_map(|name| name.trim_start_matches('.').split('.').next()).collect()
+}
+
+/// The words of a resolved action that may be paths in its folder, as in `--config=a.yaml`, `sh -c './a.sh; ./b.sh'` or
+/// `python -m lib.train`.
+fn paths_in(value: &Value, has_paths: bool) -> Vec<String> {
+    const WITH_PATHS: [&str; 5] = ["argv", "environment", "image", "python", "space"];
+    match value {
+        Value::String(text) if has_paths => {
+            let words = text.split(|it: char| it.is_whitespace() || "=,:;&|<>()'\"".contains(it));
+            let words = words.chain([text.as_str()]).map(|word| word.trim_start_matches("./"));
+            let forms = |word: &str| {
+                // A pattern stands for all of its folder.
+                let fixed = word
+                    .find(['*', '?'])
+                    .map(|at| word[..at].rsplit_once('/').map_or("", |it| it.0));
+                let module = word.replace('.', "/");
+                let package =
+                    module.split('/').next().filter(|_| !word.contains('/')).unwrap_or_default();
+                [fixed.unwrap_or(word).to_owned(), format!("{module}.py"), package.to_owned()]
+            };
+            words.flat_map(forms).filter(|word| !word.is_empty()).collect()
+        }
+        Value::Array(all) => all.iter().flat_map(|it| paths_in(it, has_paths)).collect(),
+        Value::Object(members) => members
+            .iter()
+            .flat_map(|(name, it)| paths_in(it, has_paths || WITH_PATHS.contains(&name.as_str())))
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// The packages with their versions in the Python environment that a shell has activated.
+pub(super) fn packages(shell: &BTreeMap<String, String>) -> BTreeSet<String> {
+    let inside = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let active = ACTIVE_ENVIRONMENT.iter().filter_map(|name| shell.get(*name));
+    let pythons = active.flat_map(|folder| inside(&Path::new(folder).join("lib")));
+    let all = pythons.flat_map(|python| inside(&python.path().join("site-packages")));
+    let names = all.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    names.filter(|name| name.ends_with("-info")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn imports_are_found_in_all_forms() {
+        let script = "import a.b as c, d  # e\nfrom f.g import (\n    h,\n)\ntry: import i; from .j import k\n\
+            def l():\n    from . import m\nprint('important n')";
+        assert_eq!(Vec::from_iter(imports(script)), ["", "a", "d", "f", "i", "j"]);
+    }
+}
