@@ -1,5 +1,7 @@
 //! `pipeline.toml` and `cluster pipeline`.
 
+mod cache;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::Path;
@@ -121,14 +123,18 @@ input = "one.txt"
 [steps.a]
 code = []
 run = { command = "python3 log.py --config=link.txt", data = { in = "{parameters.input}" } }
+[steps.gate]
+condition = "{steps.a.metrics.auc} > 0.5"
 "#;
     const LOG: &str = r#"
 import http.client, json, os
 point = {"run_id": os.environ["COHORT_JOB"], "key": "auc", "value": 0.75, "timestamp": 1}
 headers = {"Authorization": "Bearer " + os.environ["MLFLOW_TRACKING_TOKEN"], "Content-Type": "application/json"}
 server = http.client.HTTPConnection(os.environ["MLFLOW_TRACKING_URI"].split("/")[2])
-server.request("POST", "/api/2.0/mlflow/runs/log-metric", json.dumps(point), headers)
-assert server.getresponse().status == 200
+for route, body in [("create", {"run_name": "one"}), ("log-metric", point), ("create", {"run_name": "two"})]:
+    server.request("POST", "/api/2.0/mlflow/runs/" + route, json.dumps(body), headers)
+    answer = server.getresponse()
+    assert answer.read() and answer.status == 200
 "#;
     let folder = &*scratch();
     let (dir, flow) = (&folder.join("c"), folder.join("flow"));
@@ -145,7 +151,11 @@ assert server.getresponse().status == 200
     let _up = up(dir, &["--config", config.to_str().expect("UTF-8")]);
     let file = flow.join("pipeline.toml").display().to_string();
     let again = |input| ask_json(dir, &["pipeline", "run", &file, "-p", input]).expect_code(0);
-    assert_eq!(steps(&again("input=one.txt"))["a"]["properties"]["metrics"]["auc"], 0.75);
+    let first = steps(&again("input=one.txt"));
+    let (id, reason) =
+        (first["a"]["record"]["id"].as_str().expect("an id"), &first["gate"]["reason"]);
+    let told = format!("true: 0.75 > 0.5; read from `{id}` (`one`), the first of several runs");
+    assert!(reason.as_str().is_some_and(|it| it.starts_with(&told)), "{reason}");
     let entry = fs::read(dir.join("store/pipelines/flow/cache/last/a.json")).expect("kept");
     assert!(!String::from_utf8_lossy(&entry).contains("one.txt"), "it is not encrypted");
     assert_eq!(steps(&again("input=one.txt"))["a"]["state"], "cached");
@@ -225,6 +235,46 @@ fn a_job_gets_numbers_from_parameters_and_its_model_is_registered() {
 }
 
 #[test]
+fn a_step_combines_models_once_and_the_result_answers() {
+    const STEPS: &str = r#"
+[parameters]
+first = "a"
+[steps.last]
+run = ["sh", "-c", 'sed s/MARK/z/ handlers > "$CLUSTER_MODEL_DIR/inference.py"']
+code = "handlers"
+[steps.first]
+run = ["sh", "-c", 'sed s/MARK/$0/ handlers > "$CLUSTER_MODEL_DIR/inference.py"', "{parameters.first}"]
+code = "handlers"
+[steps.both]
+combine = { models = ["{steps.first.model}", "{steps.last.model}"], name = "both" }
+[steps.score]
+transform = { model = "{steps.both.model}", data = "rows.txt" }
+"#;
+    const HANDLERS: &str = "model_fn = lambda _: 1\n\
+        def transform_fn(model, body, kind, accept):\n    \
+            return (body if isinstance(body, str) else body.decode()).strip() + 'MARK', 'text/plain'";
+    let folder = &*scratch();
+    let (dir, flow) = (&folder.join("c"), folder.join("flow"));
+    fs::create_dir(&flow).expect("a folder");
+    for (name, text) in [("pipeline.toml", STEPS), ("handlers", HANDLERS), ("rows.txt", "row\n")] {
+        fs::write(flow.join(name), text).expect("written");
+    }
+    let _up = up(dir, &[]);
+    let file = flow.join("pipeline.toml").display().to_string();
+    for (first, version, state) in
+        [("a", 1, "succeeded"), ("a", 1, "cached"), ("b", 2, "succeeded")]
+    {
+        let line = ["pipeline", "run", &file, "-p", &format!("first={first}")];
+        let done = steps(&ask_json(dir, &line).expect_code(0));
+        assert_eq!(done["both"]["properties"]["model"], format!("both:{version}"));
+        assert_eq!(done["score"]["state"], state);
+        let output = done["score"]["properties"]["output"].as_str().expect("an address");
+        let answer = fs::read_to_string(format!("{}/rows.txt.out", &output["file://".len()..]));
+        assert_eq!(answer.expect("written").trim(), format!("row{first}z"));
+    }
+}
+
+#[test]
 fn files_pass_between_steps_on_s3() {
     let Ok(address) = std::env::var("COHORT_MOTO_ADDRESS") else {
         return eprintln!(
@@ -257,6 +307,11 @@ fn a_mistake_is_refused_with_its_step_and_key() {
         ("a = { run = 'x', retrys = 1 }", "step `a`: unknown key `retrys`"),
         ("a = { run = { command = 'x', cache = false } }", "unknown key `cache`"),
         ("a = { transform = { model = 'm', input_filter = '$' } }", "did you mean `input-filter`?"),
+        (
+            "a = { combine = { models = ['m', 'm:2'], name = 'n' } }",
+            "two containers have the name `m`",
+        ),
+        ("a = { combine = { model = 'm', name = 'n' } }", "expected models = ["),
         ("a = { run = 'x > y' }", "the command has `>`, but no shell runs it"),
         ("a = { run = 'x', fail = 'y' }", "found run and fail"),
         ("a = { run = { command = 'x', gpus = '{parameters.text}' } }", "{parameters.text}"),

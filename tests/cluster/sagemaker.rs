@@ -278,6 +278,11 @@ fn a_pipeline_of_sagemaker_branches_waits_deploys_and_uses_its_cache() {
 }
 
 #[test]
+fn a_cached_step_of_sagemaker_sees_addresses_markers_and_the_data_of_its_model() {
+    check("cache");
+}
+
+#[test]
 fn a_labeling_job_checks_its_data_and_keeps_the_labels_that_are_there() {
     check("labeling");
 }

@@ -22,6 +22,8 @@ job = client.get_run("fit")
 assert job.info.experiment_id in experiment and job.info.status == "FINISHED", job.info
 assert (job.data.params["attempt"], job.data.params["best_max_depth"]) == ("2", "3"), job.data
 assert job.data.tags["team"] == "a"
+client.set_terminated("fit", "FAILED")
+assert [run.info.run_id for run in client.search_runs(experiment, "status = 'FAILED'")] == ["fit"]
 assert [point.value for point in client.get_metric_history("fit", "loss")] == [1, 0.5]
 nested = client.search_runs(experiment, "tags.mlflow.parentRunId = 'fit'")
 depths = {run.data.params.get("max_depth", run.info.run_name) for run in nested}

@@ -7,6 +7,7 @@ import mlflow
 
 attempt = os.environ["COHORT_GENERATION"]
 with mlflow.start_run(tags={"team": "a"}):
+    assert mlflow.get_run("fit").info.status == "RUNNING"
     mlflow.log_param("attempt", attempt)
     mlflow.log_metric("loss", 1 / int(attempt), step=int(attempt))
     if attempt == "1":
@@ -23,6 +24,10 @@ with mlflow.start_run(tags={"team": "a"}):
     mlflow.log_text("0123456789" * 2_000_000, "large.txt")
     mlflow.log_text(os.environ["MLFLOW_TRACKING_TOKEN"], "token.txt")
 assert "fit" in set(mlflow.search_runs()["run_id"]) and len(mlflow.search_logged_models()) == 2
+# The run has ended, although its job has not.
+for wanted, count in [("status = 'FINISHED' AND end_time > 0", 1), ("status = 'RUNNING'", 0)]:
+    found = mlflow.search_runs(filter_string=wanted, order_by=["end_time"], output_format="list")
+    assert [run.info.run_id for run in found].count("fit") == count, (wanted, found)
 mlflow.delete_run("fit")
 with mlflow.start_run(run_name="second"):
     mlflow.log_metric("loss", 7)

@@ -9,7 +9,7 @@ from support import *
 # Fails for x = 3, and if it finds the checkpoint of another trial.
 SCRIPT = b"""
 [ "$2" != 3 ] && [ ! -e /opt/ml/checkpoints/x ] || exit 1
-[ "$2" != 9 ] || exec sleep 1000
+[ "$2" != 9 ] || { echo score=-1000; exec sleep 1000; }
 echo "$2" > /opt/ml/checkpoints/x
 echo "score=$(( $2 * -5 ))"
 """
@@ -134,9 +134,25 @@ create("both", None, TrainingJobDefinitions=both)
 same(ended("both")["BestTrainingJob"]["TrainingJobDefinitionName"], "b")
 same(ended("both")["TrainingJobDefinitions"][0]["ResourceConfig"], instances(1))
 
-create("long", between(9, 9))
+
+def has_values(name):
+    listed = sagemaker.list_training_jobs_for_hyper_parameter_tuning_job(
+        HyperParameterTuningJobName=name, StatusEquals="InProgress"
+    )["TrainingJobSummaries"]
+    jobs = [sagemaker.describe_training_job(TrainingJobName=it["TrainingJobName"]) for it in listed]
+    has_ended = trials(name, StatusEquals="Completed")
+    return has_ended and jobs and all(job.get("FinalMetricDataList") for job in jobs)
+
+
+# A trial that was cut short comes after the best one, whatever its value is.
+create("long", between(8, 9))
+while not has_values("long"):
+    time.sleep(0.1)
 sagemaker.stop_hyper_parameter_tuning_job(HyperParameterTuningJobName="long")
 same(ended("long")["HyperParameterTuningJobStatus"], "Stopped")
+same(ended("long")["BestTrainingJob"]["TunedHyperParameters"], {"x": "8"})
+same(trials("long", SortBy="FinalObjectiveMetricValue"), ["8", "9"])
+same(trials("long", SortBy="FinalObjectiveMetricValue", SortOrder="Descending"), ["9", "8"])
 refused(
     "in status Stopped",
     sagemaker.stop_hyper_parameter_tuning_job,

@@ -7,8 +7,8 @@ use api::records::Reference;
 use api::spec::buckets::Rule;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use super::definition::{Cache, StepAction};
 use super::expression::Context;
