@@ -141,7 +141,8 @@ pub(crate) async fn layer(
 ) -> Response {
     let is_invocation =
         matches!(request.uri().path(), "/invocations" | "/v1/chat/completions" | "/v1/completions");
-    if !(is_invocation && capture.is_chosen()) {
+    let is_probe = request.headers().contains_key(gateway::PROBE_HEADER);
+    if !is_invocation || is_probe || !capture.is_chosen() {
         return next.run(request).await;
     }
     let headers = request.headers();

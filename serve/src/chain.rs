@@ -7,7 +7,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use gateway::{CONTAINER_HEADER, Fault, HeldBody, Intake, refuse};
+use gateway::{CONTAINER_HEADER, Fault, HeldBody, Intake, PROBE_HEADER, refuse};
 use learners::Remarks;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -80,7 +80,10 @@ impl Containers {
 
     /// Only the last container gets the caller's `Accept`. The others answer in their own format, as in SageMaker.
     async fn in_series(&self, mut head: Parts, mut body: Payload) -> Response {
-        let Some((last, others)) = self.all.split_last() else { return Response::default() };
+        // A monitor asks for what the last container would get.
+        let wants_features = head.headers.get(PROBE_HEADER).is_some_and(|it| it == "features");
+        let asked = &self.all[..self.all.len() - usize::from(wants_features && self.all.len() > 1)];
+        let Some((last, others)) = asked.split_last() else { return Response::default() };
         // The share of the request stands for the answers between the containers, too.
         let _share = match &mut body {
             Payload::Held(held) => held.share.split(held.share.num_permits()),
@@ -199,6 +202,7 @@ impl Container for Containers {
                 let answers = last.container.layout().await.map(|it| it["answers"].clone());
                 let answers = answers.unwrap_or_else(|| json!({ "kind": "other" }));
                 layout.as_object_mut()?.insert("answers".into(), answers);
+                layout.as_object_mut()?.insert("has_features".into(), true.into());
             }
             Some(layout)
         })

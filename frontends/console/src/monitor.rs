@@ -11,7 +11,7 @@ use axum::http::header;
 use axum::response::{Html, IntoResponse, Response};
 use client::Entry;
 use coordinator_core::kinds::alarm::{Alarm, State};
-use coordinator_core::kinds::analysis::{Analysis, Findings, Outcome};
+use coordinator_core::kinds::analysis::{Analysis, Findings, Outcome, Violation};
 use coordinator_core::kinds::monitor::{Input, Monitor};
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
@@ -64,16 +64,44 @@ fn report_link(run: &Run, text: &str, is_button: bool) -> Markup {
     html! { @if has_report { a.button[is_button] href={ "/reports/" (segment(&run.id)) } { (text) } } }
 }
 
-fn violations(found: &Findings) -> Markup {
+fn checks(title: &str, all: &[Violation]) -> Markup {
     let rows = html! {
-        @for it in &found.violations {
+        @for it in all {
             tr { th scope="row" { (parts::clipped(&it.name, 60)) } td { code { (it.check) } } td.prose { (it.description) } }
         }
     };
+    parts::table(title, ["Of", "Check", "What was found"], rows)
+}
+
+fn violations(found: &Findings) -> Markup {
     let more = found.count.saturating_sub(found.violations.len() as u64);
     html! {
-        (parts::table("Violations", ["Of", "Check", "What was found"], rows))
+        (checks("Violations", &found.violations))
         @if more > 0 { p.muted { "The report has " (more) " more." } }
+    }
+}
+
+/// The figure beside the verdict that says what it leaves out.
+fn untested(found: &Findings) -> Markup {
+    let columns = found.untested.len() + found.more_untested;
+    html! { @if columns > 0 { (figure("Not tested", columns, &shown::clip(&found.untested_names(), 80))) } }
+}
+
+/// What has changed without an alarm, and what could change unseen.
+fn reservations(found: &Findings) -> Markup {
+    let rows = html! {
+        @for it in &found.untested {
+            tr { th scope="row" { (parts::clipped(&it.name, 60)) } td.prose { (parts::sentence(&it.reason)) } }
+        }
+    };
+    html! {
+        @if !found.warnings.is_empty() { (card("Changed without an alarm", checks("Warnings", &found.warnings))) }
+        @if !found.untested.is_empty() {
+            (card("Not tested", html! {
+                (parts::table("Not tested", ["Column", "Why"], rows))
+                @if found.more_untested > 0 { p.muted { "The report has " (found.more_untested) " more." } }
+            }))
+        }
     }
 }
 
@@ -124,11 +152,13 @@ pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
             (figure("Alarm", alarm(status.alarm), &status.drifting))
             (figure("Last run", html! { @if let Some(last) = last { (outcome(Some(last.outcome))) } @else { "none" } },
                 &last.map(|it| shown::ago(it.ended_ms)).unwrap_or_default()))
+            @if let Some((_, found)) = checked { (untested(found)) }
             (figure("Runs", status.runs, &spec.when()))
         }
         @if let Some((run, found)) = checked.filter(|(_, found)| !found.violations.is_empty()) {
             (card(&format!("Violations of {}", shown::ago(time_of(run))), violations(found)))
         }
+        @if let Some((_, found)) = checked { (reservations(found)) }
         @if !runs.is_empty() {
             (card("History", html! { (strip(&runs)) (charts(&runs)) }))
             (card("Runs", html! {
@@ -241,9 +271,11 @@ pub(crate) async fn analysis(_: &Visit, entry: &Entry, page: &mut Page) -> Resul
                 (figure("Outcome", outcome(status.outcome()), &found.names()))
                 @if let Some(rows) = found.rows { (figure("Rows", rows, &format!("{} could not be read", found.unreadable))) }
                 @if found.outcome.is_verdict() { (figure("Violations", found.count, "")) }
+                (untested(found))
             }
             @for note in &found.notes { p.notice { (parts::sentence(note)) } }
             @if !found.violations.is_empty() { (card("Violations", violations(found))) }
+            (reservations(found))
             @if !found.metrics.is_empty() {
                 details.card open[found.metrics.len() <= 40] {
                     summary { "Numbers" }

@@ -58,6 +58,10 @@ pub(crate) async fn admit<'a>(
                 404 => runtime::missing(endpoint),
                 _ => refused.into(),
             })?;
+            // Otherwise a mere caller could keep its requests out of the capture.
+            if head.headers.contains_key(gateway::PROBE_HEADER) {
+                pass.allow_changes().await?;
+            }
         }
         None if only_reads => pass.allow(coordinator_core::rights::Action::Enter).await?,
         None => pass.allow_changes().await?,

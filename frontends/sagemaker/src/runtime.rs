@@ -20,6 +20,8 @@ use crate::values::name_of;
 
 /// The gateway names the replica in its answers, but not in its own errors.
 const REPLICA_HEADER: &str = "x-cohort-replica";
+/// The end of the path at which a model describes its columns and its answers.
+const LAYOUT: &str = "/layout";
 /// The end of the path of `InvokeEndpointWithResponseStream`.
 const STREAM: &str = "-response-stream";
 /// `Accept` and `Content-Type` of the model, if the answer is a stream of events.
@@ -34,10 +36,11 @@ const DISCARD_TIME: Duration = Duration::from_secs(30);
 /// So much of an answer in parts is held back, so that its failure is still an error of `InvokeEndpoint`.
 const HELD_BYTES_MAX: usize = 25 << 20;
 
-/// The endpoint that a path such as `/endpoints/NAME/invocations` names.
+/// The endpoint that a path such as `/endpoints/NAME/invocations` names. Monitors also ask for `/endpoints/NAME/layout`.
 pub(crate) fn endpoint_of(path: &str) -> Option<&str> {
-    let path = path.strip_suffix(STREAM).unwrap_or(path);
-    path.strip_prefix("/endpoints/")?.strip_suffix("/invocations")
+    let rest = path.strip_prefix("/endpoints/")?;
+    let invoked = rest.strip_suffix(STREAM).unwrap_or(rest).strip_suffix("/invocations");
+    invoked.or_else(|| rest.strip_suffix(LAYOUT))
 }
 
 /// Reads the body of a request for an endpoint.
@@ -65,8 +68,12 @@ pub(crate) async fn invoke(
 ) -> Result<Response> {
     let gateway = head.extensions.get::<Router>().cloned();
     let gateway = gateway.ok_or_else(|| ApiError::validation("there is no gateway"))?;
-    let path = format!("/endpoints/{}/invocations", name_of(name).map_err(|_| missing(name))?);
-    let mut request = Request::post(path).body(Body::from(body)).unwrap_or_default();
+    let root = format!("/endpoints/{}", name_of(name).map_err(|_| missing(name))?);
+    let request = match head.uri.path().ends_with(LAYOUT) {
+        true => Request::get(format!("{root}{LAYOUT}")),
+        false => Request::post(format!("{root}/invocations")).extension(gateway::MayProbe),
+    };
+    let mut request = request.body(Body::from(body)).unwrap_or_default();
     let (is_stream, mut headers) = (head.uri.path().ends_with(STREAM), head.headers);
     headers.remove(header::AUTHORIZATION);
     if is_stream {

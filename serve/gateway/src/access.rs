@@ -7,7 +7,7 @@ use std::sync::Arc;
 use api::Secret;
 use api::caller::Proof;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use subtle::ConstantTimeEq;
@@ -18,6 +18,14 @@ use crate::refusal::refuse;
 /// An extension of a request whose caller has shown the cluster's token or a user's key, or has proved to a front who it is.
 #[derive(Clone, Copy, Debug)]
 pub struct Trusted;
+
+/// The header of a request that a monitor has made up. It is not captured, counted or sent to a shadow. With the value
+/// `features`, a chain answers with what its last container would get.
+pub const PROBE_HEADER: HeaderName = HeaderName::from_static("x-cohort-probe");
+
+/// An extension of a request whose caller may send [`PROBE_HEADER`]. The gateway removes the header from all others.
+#[derive(Clone, Copy, Debug)]
+pub struct MayProbe;
 
 /// What a caller has shown, unless it is a key: the token, or that it is on this host. The error is a message for it.
 pub type Shown = Result<Proof, &'static str>;

@@ -17,6 +17,7 @@ use axum::routing::{get, post};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
+use crate::access::{MayProbe, PROBE_HEADER};
 use crate::body::{HeldBody, Intake};
 use crate::demand::{Demands, Ticket};
 use crate::directory::{Choice, Directory, Lookup};
@@ -162,12 +163,18 @@ async fn invoke(
     request: Request,
 ) -> Response {
     let (begun, point) = (Instant::now(), endpoints.spread.next(&name));
+    let (mut head, body) = request.into_parts();
+    if head.extensions.get::<MayProbe>().is_none() {
+        head.headers.remove(PROBE_HEADER);
+    }
+    let is_probe = head.headers.contains_key(PROBE_HEADER);
     let noted = |mut answer: Response, choice: Choice<'_>| {
-        let meant = || endpoints.directory.workload_id(&name, choice);
-        endpoints.meter.answered(&mut answer, begun.elapsed(), meant);
+        if !is_probe {
+            let meant = || endpoints.directory.workload_id(&name, choice);
+            endpoints.meter.answered(&mut answer, begun.elapsed(), meant);
+        }
         answer
     };
-    let (mut head, body) = request.into_parts();
     let choice = target(&head.headers).map_or(Choice::Weighted(point), Choice::Named);
     let completion = endpoints.directory.completion(&name, choice);
     let held = match completion {
@@ -188,7 +195,7 @@ async fn invoke(
     let path = at_replica(&head.uri);
     let size = bytes.len();
     let question = Question::new(head.method, path, head.headers, bytes.into());
-    let shadow = endpoints.directory.shadow(&name);
+    let shadow = endpoints.directory.shadow(&name).filter(|_| !is_probe);
     let copy = shadow.and_then(|shadow| endpoints.shadows.copy(shadow, &question, size));
     let answer = endpoints.ask(&name, &question, point, endpoints.wait).await;
     let answer = noted(answer, question.target().map_or(Choice::Weighted(point), Choice::Named));

@@ -28,7 +28,7 @@ mod shadow;
 mod spread;
 mod tls;
 
-pub use access::{Shown, Trusted, bearer, drop_sessions, unauthorized};
+pub use access::{MayProbe, PROBE_HEADER, Shown, Trusted, bearer, drop_sessions, unauthorized};
 pub use api::protocol::tls::TlsError;
 pub use body::{HeldBody, Intake, Unread};
 pub use breaks::explain_breaks;

@@ -11,7 +11,9 @@ use api::spec::command::{CommandSpec, SourceId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-pub use self::findings::{Findings, Outcome, READ_FINDINGS, Read, VIOLATIONS_MAX, Violation};
+pub use self::findings::{
+    Findings, Outcome, READ_FINDINGS, Read, Untested, VIOLATIONS_MAX, Violation,
+};
 pub use self::window::{
     Cursor, DATA, GATHER, Gather, Gathered, HOUR_MS, LABELS, SETTLE_MS, Selects, Source, Window,
     hour_folder,
@@ -46,6 +48,9 @@ pub struct AnalysisSpec {
     /// A model that the program asks. It is served only for this analysis, so that no endpoint captures these requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
+    /// Its program gets its owner's keys, if the cluster has an HTTP port. With them, it asks a monitor's endpoint.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_keys: bool,
     /// The captured requests that it checks, if it is an execution of a monitor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<Window>,
@@ -60,7 +65,8 @@ pub struct AnalysisSpec {
 impl AnalysisSpec {
     /// Only a program.
     pub fn of(command: CommandSpec) -> Self {
-        Self { command, output: None, model: None, window: None, must_pass: false, request: None }
+        let (output, model, window, request) = Default::default();
+        Self { command, output, model, wants_keys: false, window, must_pass: false, request }
     }
 }
 

@@ -195,5 +195,9 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
         record = wait(&client, &record.id, |it| it.status.phase == Phase::Running).await?;
     }
     starter::tell::<Monitor>(global, &record);
+    if let Some((id, _)) = record.status.baseline.as_ref().filter(|_| !global.json) {
+        let baseline = client.record::<Analysis>(id).await?;
+        baseline.status.findings.iter().for_each(analysis::print_reservations);
+    }
     Ok(())
 }

@@ -8,7 +8,7 @@ use client::{ClientError, ClusterClient};
 use coordinator::task_handlers::{of_store, window};
 use coordinator_core::kinds::alarm::Metric;
 use coordinator_core::kinds::analysis::{
-    Findings, Gather, Gathered, Outcome, Read, VIOLATIONS_MAX, Violation,
+    Findings, Gather, Gathered, Outcome, Read, Untested, VIOLATIONS_MAX, Violation,
 };
 use sagemaker::ApiOptions;
 use serde::Deserialize;
@@ -23,7 +23,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 /// So many numbers are in a record, and so many go to CloudWatch.
 const METRICS_KEPT: usize = 200;
 const METRICS_MAX: usize = 5_000;
-const NOTES_MAX: usize = 5;
+const NOTES_MAX: usize = 10;
 const TEXT_CHARS_MAX: usize = 400;
 /// Where a processing job leaves numbers for CloudWatch, among what it saves.
 const OWN_METRICS: &str = "output/metrics/";
@@ -64,9 +64,10 @@ pub async fn gather(options: ApiOptions, input: Gather) -> Result<Gathered, Task
     if let Some(user) = input.user.filter(|_| gathered.lacks.is_none()) {
         let status = client(&options)?.status().await.map_err(of_client)?;
         let url = http::url_among(&options.coordinators, &status.coordinators);
-        let url = url.ok_or_else(|| {
-            TaskError::lasting(format!("{}, so it cannot ask the model", http::NO_HTTP))
-        })?;
+        let Some(url) = url else {
+            let text = format!("{}, so it cannot ask the model", http::NO_HTTP);
+            return input.are_keys_optional.then_some(gathered).ok_or(TaskError::lasting(text));
+        };
         let user = if user.is_empty() { "user" } else { &user };
         // With roles, the worker adds the keys of the job.
         let has_own = client(&options)?.whoami().await.map_err(of_client)?.are_roles_on;
@@ -88,6 +89,9 @@ struct Summary {
     rows: Option<u64>,
     unreadable: u64,
     violations: Vec<Violation>,
+    warnings: Vec<Violation>,
+    untested: Vec<Untested>,
+    is_reference: bool,
     notes: Vec<String>,
     metrics: BTreeMap<String, Option<f64>>,
 }
@@ -163,11 +167,15 @@ fn findings(summary: Summary, is_checked: bool) -> Findings {
         _ if is_checked => Outcome::Passed,
         _ => Outcome::Described,
     };
-    let violations = summary.violations.iter().take(VIOLATIONS_MAX).map(|it| Violation {
-        name: short(&it.name),
-        check: short(&it.check),
-        description: short(&it.description),
-    });
+    let first = |all: &[Violation]| {
+        Vec::from_iter(all.iter().take(VIOLATIONS_MAX).map(|it| Violation {
+            name: short(&it.name),
+            check: short(&it.check),
+            description: short(&it.description),
+        }))
+    };
+    let untested = summary.untested.iter().take(VIOLATIONS_MAX);
+    let untested = untested.map(|it| Untested { name: short(&it.name), reason: short(&it.reason) });
     let metrics = summary.metrics.iter().filter(|(name, _)| name.len() <= TEXT_CHARS_MAX);
     Findings {
         outcome,
@@ -175,7 +183,11 @@ fn findings(summary: Summary, is_checked: bool) -> Findings {
         rows: summary.rows,
         unreadable: summary.unreadable,
         count: summary.violations.len() as u64,
-        violations: violations.collect(),
+        violations: first(&summary.violations),
+        warnings: first(&summary.warnings),
+        untested: untested.collect(),
+        more_untested: summary.untested.len().saturating_sub(VIOLATIONS_MAX),
+        is_reference: summary.is_reference,
         metrics: metrics.filter_map(|(name, value)| Some((name.clone(), (*value)?))).collect(),
         notes: summary.notes.iter().take(NOTES_MAX).map(|note| short(note)).collect(),
         report: None,

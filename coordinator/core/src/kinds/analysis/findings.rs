@@ -14,6 +14,8 @@ use crate::text::{count, list};
 pub static READ_FINDINGS: TaskType<Read, Findings> = TaskType::light("read the findings");
 /// So many violations are in a record. The files have all of them.
 pub const VIOLATIONS_MAX: usize = 20;
+/// So many untested columns are named beside the verdict.
+const UNTESTED_NAMED: usize = 5;
 
 /// Asks for the findings of a command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,12 +81,38 @@ pub struct Findings {
     pub count: u64,
     /// The first of them.
     pub violations: Vec<Violation>,
+    /// Changes that raise no alarm.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Violation>,
+    /// The first of the columns whose drift it could not test.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub untested: Vec<Untested>,
+    /// The number of further ones.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub more_untested: usize,
+    /// The baseline lacks something, and later windows are to be compared with this one instead.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_reference: bool,
     /// What else its reader should know.
     pub notes: Vec<String>,
     /// Its numbers, by their names in CloudWatch.
     pub metrics: BTreeMap<String, f64>,
     /// The path of the readable report among what the command has saved.
     pub report: Option<String>,
+}
+
+fn is_zero(number: &usize) -> bool {
+    *number == 0
+}
+
+/// A column that could change without a violation.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Untested {
+    /// Its name.
+    pub name: String,
+    /// Why it cannot be tested.
+    pub reason: String,
 }
 
 /// Something that does not keep to the baseline.
@@ -104,17 +132,30 @@ pub struct Violation {
 impl Findings {
     /// The columns or metrics with violations: "age, income".
     pub fn names(&self) -> String {
-        let mut names = Vec::new();
-        for Violation { name, .. } in &self.violations {
-            if !name.is_empty() && !names.contains(&name.as_str()) {
-                names.push(name.as_str());
-            }
+        names_of(&self.violations)
+    }
+
+    /// The columns that were not tested: "id, comment".
+    pub fn untested_names(&self) -> String {
+        let names = Vec::from_iter(self.untested.iter().take(UNTESTED_NAMED).map(|it| &*it.name));
+        match self.untested.len() + self.more_untested - names.len() {
+            0 => names.join(", "),
+            more => format!("{} and {more} more", names.join(", ")),
         }
-        list(&names)
     }
 }
 
-/// "2 violations in 500 rows: age, income".
+fn names_of(violations: &[Violation]) -> String {
+    let mut names = Vec::new();
+    for Violation { name, .. } in violations {
+        if !name.is_empty() && !names.contains(&name.as_str()) {
+            names.push(name.as_str());
+        }
+    }
+    list(&names)
+}
+
+/// "2 violations in 500 rows: age, income; not tested: id".
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.rows.map(|rows| count(rows, "row"));
@@ -131,6 +172,12 @@ impl fmt::Display for Findings {
                 let names = Some(self.names()).filter(|names| !names.is_empty());
                 names.map_or(Ok(()), |names| write!(f, ": {names}"))?;
             }
+        }
+        if !self.warnings.is_empty() {
+            write!(f, "; changed without an alarm: {}", names_of(&self.warnings))?;
+        }
+        if !self.untested.is_empty() {
+            write!(f, "; not tested: {}", self.untested_names())?;
         }
         match self.unreadable {
             0 => Ok(()),

@@ -90,13 +90,14 @@ fn start(
         (status.reason, plan.wake) = ("waiting for the last requests".into(), Some(Millis(time)));
         return Ok(None);
     }
-    let needs_keys = spec.model.is_some() && spec.command.secrets.is_empty();
+    let gets_keys = (spec.model.is_some() || spec.wants_keys) && spec.command.secrets.is_empty();
     let (window, output) = (spec.window.clone(), spec.output.clone());
     let mut channels = spec.command.channels.clone();
     channels
         .retain(|name, it| it.starts_with("s3://") && !spec.command.selections.contains_key(name));
-    let gather =
-        Gather { window, channels, user: needs_keys.then(|| record.owner.clone()), output };
+    let user = gets_keys.then(|| record.owner.clone());
+    let are_keys_optional = gets_keys && spec.model.is_none();
+    let gather = Gather { window, channels, user, are_keys_optional, output };
     let Some(gathered) = ask(&GATHER, &gather, view, plan)? else {
         status.reason = "gathering its inputs".into();
         return Ok(None);

@@ -99,6 +99,9 @@ pub struct Gather {
     pub window: Option<Window>,
     /// The user in whose name it calls its model.
     pub user: Option<String>,
+    /// The command also runs without that user's keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub are_keys_optional: bool,
     /// The addresses in `s3://` of its channels that select by no rule, by their names. They must exist.
     pub channels: BTreeMap<String, String>,
     /// Where it publishes its results.

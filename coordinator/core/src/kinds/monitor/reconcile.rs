@@ -5,12 +5,13 @@ use api::protocol::command::{Apply, Expected};
 use api::records::{Desired, KIND_ENDPOINT, Phase};
 use serde_json::json;
 
-use super::record::{BASELINE, Input, Last, MonitorSpec, MonitorStatus};
+use super::record::{BASELINE, Input, Last, MonitorSpec, MonitorStatus, Subject};
 use super::{Monitor, PERIODS_MAX};
 use crate::decision::Millis;
 use crate::kinds::alarm::{Alarm, Metric, State, Verdict};
 use crate::kinds::analysis::{
-    Analysis, AnalysisSpec, Findings, HOUR_MS, Outcome, Selects, Source, Window, hour_folder,
+    ANALYZER, Analysis, AnalysisSpec, Findings, HOUR_MS, Outcome, Selects, Source, Window,
+    hour_folder,
 };
 use crate::kinds::endpoint::EndpointRecord;
 use crate::kinds::kind::{Action, Envelope, Kind, Plan, RecordOf};
@@ -102,7 +103,7 @@ fn follow(record: &mut RecordOf<Monitor>, view: &View<'_>) {
             None => status.failure = Some(reason),
         }
     } else {
-        let of = found.map(|it| it.status).unwrap_or_default();
+        let (of, output) = found.map(|it| (it.status, it.spec.output)).unwrap_or_default();
         // Too few rows wait for more.
         let is_read = !matches!(outcome, Outcome::NoData | Outcome::Failed);
         if let Some(cursor) = of.cursor.filter(|_| is_read || of.files == Some(0)) {
@@ -110,6 +111,9 @@ fn follow(record: &mut RecordOf<Monitor>, view: &View<'_>) {
         }
         if outcome.is_verdict() {
             status.drifting = of.findings.as_ref().map(Findings::names).unwrap_or_default();
+            if of.findings.as_ref().is_some_and(|it| it.is_reference) {
+                status.reference = output;
+            }
             status.recent.push(outcome == Outcome::Violations);
             status.recent.drain(..status.recent.len().saturating_sub(PERIODS_MAX));
         }
@@ -245,7 +249,14 @@ fn start(
         model(spec.asks_model).map(|model| AnalysisSpec { model, ..plain })
     };
     match view.refusal.clone().map_or(analysis, Err) {
-        Ok(analysis) => {
+        Ok(mut analysis) => {
+            if spec.subject == Subject::Data && analysis.command.module() == Some(ANALYZER) {
+                // The endpoint itself is asked, because a copy of its model would need a free slot.
+                let watched = endpoint.map(|it| ("watched_endpoint".into(), it.id.clone()));
+                let reference = status.reference.clone().map(|uri| ("reference_uri".into(), uri));
+                analysis.command.environment.extend(watched.into_iter().chain(reference));
+                analysis.wants_keys = true;
+            }
             status.running = Some(name.to_string());
             let apply = Apply::new(Analysis::NAME, name, json!(analysis));
             return Some(Apply { expected: Expected::Absent, ..apply });

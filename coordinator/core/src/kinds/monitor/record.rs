@@ -234,7 +234,10 @@ pub struct MonitorStatus {
     pub baseline: Option<(String, String)>,
     /// Since when it has this baseline.
     pub baseline_ms: u64,
-    /// Why it has none.
+    /// The folder of the run with which windows are compared in what the baseline lacks, such as the answers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reference: Option<String>,
+    /// Why it has no baseline.
     pub failure: Option<String>,
     /// Where the requests are. It includes variants that the endpoint no longer has.
     pub source: Option<Source>,
@@ -280,7 +283,7 @@ impl MonitorStatus {
 
     /// What was found with another baseline says nothing about the present one.
     pub(super) fn forget_results(&mut self, now_ms: u64) {
-        (self.recent, self.drifting, self.last) = Default::default();
+        (self.recent, self.drifting, self.last, self.reference) = Default::default();
         (self.baseline_ms, self.owes_alarm) = (now_ms, true);
     }
 }

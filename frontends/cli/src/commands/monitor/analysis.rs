@@ -7,7 +7,9 @@ use api::records::Phase;
 use api::{ExitClass, Name};
 use clap::Args;
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::analysis::{ANALYZER, Analysis, AnalysisSpec, BIAS, CLARIFY, Outcome};
+use coordinator_core::kinds::analysis::{
+    ANALYZER, Analysis, AnalysisSpec, BIAS, CLARIFY, Findings, Outcome,
+};
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::monitor::{BASELINE, Monitor};
 use coordinator_core::kinds::{Kind, RecordOf};
@@ -46,8 +48,7 @@ pub struct Common {
 /// Two tables.
 #[derive(Clone, Debug, Args)]
 pub struct Compare {
-    /// The table that says what is usual: a file or a folder with CSV, JSON Lines or Parquet, as a path or as
-    /// s3://bucket/key.
+    /// The table that says what is usual: a file or a folder, as a path or as s3://bucket/key.
     baseline: String,
     /// The table that is checked.
     data: String,
@@ -126,6 +127,9 @@ impl Clarify {
                 "name a model to explain, or groups to compare with --facet",
             ));
         }
+        if !has_facet && self.columns.positive.is_some() {
+            return Err(CliError::usage("--positive is only for bias: add --facet"));
+        }
         let explains = self.explain || !has_facet;
         let methods = [
             ("pre_training_bias", has_facet),
@@ -135,6 +139,7 @@ impl Clarify {
         let methods = Vec::from_iter(methods.into_iter().filter(|it| it.1).map(|it| it.0));
         let (module, name) = (if explains { CLARIFY } else { BIAS }, self.common.name("clarify")?);
         let mut program = Program::new(module, &name, Some(&self.data))?
+            .finds_answers(&self.columns)
             .with("analysis_config", Some(self.columns.config(&methods)?))
             .with("max_rows", Some(self.max_rows));
         if let Some(uri) = &self.baseline {
@@ -241,12 +246,23 @@ fn print(global: &Global, analysis: &RecordOf<Analysis>) {
             .map(|(name, it)| vec![name.clone(), api::shown::metric(*it)]);
         output::rows(rows.collect());
     }
-    found.notes.iter().for_each(|note| output::line(&format!("note: {}", output::cell(note))));
+    print_reservations(found);
     if found.report.is_some() {
         output::line(&format!(
             "`cluster monitor report {id} --open` shows the whole report, with charts"
         ));
     }
+}
+
+/// Prints what the verdict leaves out, and what was guessed.
+pub(super) fn print_reservations(found: &Findings) {
+    for it in &found.warnings {
+        output::line(&output::cell(&format!("warning: {}: {}", it.name, it.description)));
+    }
+    for it in &found.untested {
+        output::line(&output::cell(&format!("not tested: {}: {}", it.name, it.reason)));
+    }
+    found.notes.iter().for_each(|note| output::line(&format!("note: {}", output::cell(note))));
 }
 
 /// The analysis of the last run of a monitor.

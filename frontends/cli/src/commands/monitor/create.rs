@@ -31,12 +31,12 @@ pub struct Create {
     /// not seen.
     #[arg(long, value_name = "URI")]
     pub(super) baseline: String,
-    /// The drift of the requests, the quality of the answers, their bias, or the drift of the columns that decide them.
+    /// The drift of the requests and the answers, the quality of the answers, their bias, or the drift of the columns that decide them.
     #[arg(long, default_value = "data", value_parser = one_of::<Subject>(&["data", "quality", "bias", "attributions"]))]
     watch: Subject,
     #[command(flatten)]
     columns: Columns,
-    /// For quality: what the model does [default: as the labels suggest].
+    /// For quality: what the model does [default: as the model says, or else a guess, which is reported].
     #[arg(long, value_parser = PROBLEMS.map(|(name, _)| name))]
     problem: Option<String>,
     /// The name of the monitor and of its alarm [default: ENDPOINT for data, else such as ENDPOINT-quality].

@@ -20,9 +20,17 @@ pub struct Columns {
     /// a fraction above which it begins, such as `age=60.5`. May be repeated.
     #[arg(long, value_name = "COLUMN[=VALUE]")]
     pub facet: Vec<String>,
-    /// For bias: the label that is the good outcome, or a fraction above which it is good [default: 1].
-    #[arg(long, value_name = "VALUE", requires = "facet")]
-    positive: Option<String>,
+    /// For bias: the label that is the good outcome, or a fraction above which it is good [default: 1]. For quality: the
+    /// positive one of two classes.
+    #[arg(long, value_name = "VALUE")]
+    pub positive: Option<String>,
+    /// Where an answer has its class: a name, a position from 0, or a JMESPath expression [default: as the model says, or
+    /// else a guess, which is reported].
+    #[arg(long, value_name = "FIELD")]
+    class: Option<String>,
+    /// Where it has its score, its list of scores, or the value of a regression.
+    #[arg(long, value_name = "FIELD")]
+    score: Option<String>,
 }
 
 /// A program with its variables and channels.
@@ -41,6 +49,12 @@ impl Program {
     pub fn with(mut self, name: &str, value: Option<impl ToString>) -> Self {
         self.0.environment.extend(value.map(|value| (name.to_owned(), value.to_string())));
         self
+    }
+
+    /// Says where the answers of the model have their class and their score.
+    pub fn finds_answers(self, columns: &Columns) -> Self {
+        self.with("answer_class", columns.class.as_ref())
+            .with("answer_score", columns.score.as_ref())
     }
 
     /// Gives a variable the path of a channel. Only arguments can name it.
@@ -114,19 +128,24 @@ pub fn of_monitor(
         _ if subject != Subject::Quality && problem.is_some() => {
             return refuse("--problem is only for --watch quality");
         }
+        Subject::Data | Subject::Attributions if columns.positive.is_some() => {
+            return refuse("--positive is only for --watch quality and --watch bias");
+        }
         _ => {}
     }
     let start = |source| match subject {
         Subject::Data => Program::new(ANALYZER, name, source),
         Subject::Quality => Ok(Program::new(ANALYZER, name, source)?
             .with("analysis_type", Some("MODEL_QUALITY"))
-            .with("problem_type", problem)),
+            .with("problem_type", problem)
+            .with("positive_class", columns.positive.as_ref())),
         Subject::Bias => Ok(Program::new(BIAS, name, source)?
             .with("analysis_config", Some(columns.config(&["post_training_bias"])?))),
         Subject::Attributions => Ok(Program::new(CLARIFY, name, source)?
             .with("analysis_config", Some(columns.config(&["shap"])?))
             .with("max_rows", Some(1_000))),
     };
+    let start = |source| start(source).map(|program| program.finds_answers(columns));
     let is_of_analyzer = matches!(subject, Subject::Data | Subject::Quality);
     let label = columns.label.as_ref().filter(|_| is_of_analyzer);
     let command = start(Some(data))?.with("ground_truth_attribute", label).command();
