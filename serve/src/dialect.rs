@@ -212,7 +212,7 @@ mod tests {
         assert_eq!([tgi.framing, djl.framing], [Some(Framing::Events), Some(Framing::Lines)]);
         let token = |text: &str| {
             let part =
-                Part { text: text.into(), logprobs: vec![Scored::default()], prompt: vec![] };
+                Part { text: text.into(), logprobs: vec![Scored::default()], ..Part::default() };
             Piece::Part { at: 0, part }
         };
         let pieces = [token("b"), token(""), Piece::End { at: 0, written }];

@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use algorithms::{
-    GenerateInput, Part, Predictor, Reader, Request, RequestError, Response, Written,
+    Adapter, GenerateInput, Part, Predictor, Reader, Request, RequestError, Response, Written,
 };
 use api::config::ServeSection;
 use api::lock;
@@ -35,6 +35,8 @@ pub enum Refusal {
         /// What is wrong with it.
         error: RequestError,
     },
+    /// It names an adapter that has been removed; the text says so.
+    Removed(String),
     /// The model failed while it computed this job.
     Broken,
     /// The GPU failed or had too little memory for this job.
@@ -177,6 +179,13 @@ impl Queue {
         inputs: Vec<GenerateInput>,
         wants_parts: bool,
     ) -> Result<mpsc::UnboundedReceiver<Piece>, Refusal> {
+        let removed = |input: &GenerateInput| match &input.adapter {
+            Adapter::Named(name) => reader.removed_adapter(name),
+            Adapter::Default => None,
+        };
+        if let Some(message) = inputs.iter().find_map(removed) {
+            return Err(Refusal::Removed(message));
+        }
         let (came, reader) = (Instant::now(), Arc::clone(reader));
         let read = self.prepare(move || reader.read(inputs)).await?;
         let drafts = read.map_err(|(at, error)| Refusal::Mistake { at, error })?;

@@ -20,10 +20,8 @@ use crate::rows::parse_rows;
 
 /// Most requests in one body.
 pub const REQUESTS_MAX: usize = 1024;
-/// Generated tokens unless the request says otherwise.
+/// Generated tokens after a text, unless the request says otherwise. An answer in a conversation ends by itself.
 const MAX_TOKENS_DEFAULT: u32 = 64;
-/// The same for an answer in a conversation, which usually ends by itself.
-pub(crate) const CHAT_TOKENS_DEFAULT: u32 = 512;
 /// Most tokens that the requests of one body may ask for together: so many take minutes.
 const BODY_TOKENS_MAX: u64 = 64 << 10;
 // A full body with the default number of tokens is always allowed.
@@ -267,11 +265,11 @@ pub(crate) fn check_count(count: usize, what: &str) -> Result<(), String> {
     }
 }
 
-/// Refuses a body whose requests ask for more tokens than one body may.
+/// Refuses a body whose requests ask for more tokens than one body may. Those without a limit ask for no number.
 pub(crate) fn check_tokens<'a>(
     inputs: impl Iterator<Item = &'a GenerateInput>,
 ) -> Result<(), String> {
-    let asked: u64 = inputs.map(|input| u64::from(input.max_tokens)).sum();
+    let asked: u64 = inputs.filter(|it| !it.is_unlimited).map(|it| u64::from(it.max_tokens)).sum();
     if asked <= BODY_TOKENS_MAX {
         return Ok(());
     }
@@ -296,13 +294,10 @@ fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
         Some(Input::Text(text)) => text.into(),
         Some(Input::Prompt(prompt)) => prompt,
     };
-    let max_tokens = match prompt {
-        Prompt::Text(_) | Prompt::Tokens(_) => MAX_TOKENS_DEFAULT,
-        Prompt::Chat(_) => CHAT_TOKENS_DEFAULT,
-    };
     Ok(Request::Generate(GenerateInput {
+        is_unlimited: matches!(prompt, Prompt::Chat(_)) && document.max_tokens.is_none(),
         prompt,
-        max_tokens: document.max_tokens.unwrap_or(max_tokens),
+        max_tokens: document.max_tokens.unwrap_or(MAX_TOKENS_DEFAULT),
         temperature: document.temperature,
         top_k: document.top_k,
         seed: document.seed,
@@ -314,7 +309,7 @@ fn request(document: Document, takes_prompts: bool) -> Result<Request, String> {
 /// A prompt as the JSON document that [`parse_body`] reads, if it has that form.
 pub(crate) fn prompt_json(input: &GenerateInput) -> Option<String> {
     let mut document = serde_json::json!({
-        "max_tokens": input.max_tokens.max(1),
+        "max_tokens": if input.is_unlimited { MAX_TOKENS_DEFAULT } else { input.max_tokens.max(1) },
         "temperature": input.temperature,
         "top_k": input.top_k,
         "seed": input.seed,

@@ -69,6 +69,7 @@ impl Failure {
                 return format!("request {}: {error}", at + 1).into();
             }
             Refusal::Mistake { error, .. } => return error.to_string().into(),
+            Refusal::Removed(message) => (StatusCode::NOT_FOUND, message.clone()),
             Refusal::Broken => {
                 (broken, "the model failed while it computed this request: the server ends".into())
             }

@@ -151,6 +151,20 @@ fn adapters_are_added_merged_and_refused() {
         assert!(foreign.stderr.contains("first run `cluster import"), "{foreign:?}");
     }
 
+    let named = |model: &str, adapter: &str| {
+        let body = folder.join("body.json");
+        let request = json!({"prompt": "let", "max_tokens": 1, "adapter": adapter});
+        std::fs::write(&body, request.to_string()).expect("written");
+        ask(&dir, &["predict", model, "--input", text(&body)])
+    };
+    refused(named("merged", "mine"), "`mine` has been removed");
+    adapt(&["both", "--remove", "mine", "--name", "less"]).expect_code(0);
+    refused(named("less", "mine"), "`mine` has been removed");
+    std::fs::write(peft.join("chat_template.jinja"), "{{ messages }}").expect("written");
+    let said = adapt(&["less", "--add", &add]).expect_code(0).stderr;
+    assert!(said.contains("its chat template"), "{said}");
+    named("less", "mine").expect_code(0);
+
     let file = format!("{add}/adapter_model.safetensors");
     refused(adapt(&["both", "--add", &file]), "has an adapter `mine` already");
     refused(adapt(&["merged", "--add", &add]), "would be applied twice");

@@ -50,3 +50,28 @@ pub(crate) fn pattern(format: &str) -> Option<String> {
     };
     Some(format!("^({pattern})$"))
 }
+
+/// A pattern that also allows the rare spellings, for judging what a model has written by itself.
+pub(crate) fn wide_pattern(format: &str) -> Option<String> {
+    let date = format!(r"(\d{{4}}-{DAY}|{LEAP_YEAR}-02-29)");
+    let time = r"([01]\d|2[0-3]):[0-5]\d:([0-5]\d|60)(\.\d+)?([Zz]|[+-]([01]\d|2[0-3]):[0-5]\d)";
+    let wide = match format {
+        "date" => date,
+        "time" => time.to_owned(),
+        "date-time" => format!("{date}[Tt ]{time}"),
+        "duration" => r"P(T?\d+([.,]\d+)?[YMWDHS])+".to_owned(),
+        "email" => r"[^@]+@[^@\s]+".to_owned(),
+        "hostname" => r"([A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?\.?)+".to_owned(),
+        "ipv6" => format!(r"[0-9a-fA-F:]*:({OCTET}\.){{3}}{OCTET}|{}", inner(&pattern(format)?)),
+        "uri" => r"[A-Za-z][A-Za-z0-9+.-]*:\S*".to_owned(),
+        "uri-reference" => r"\S*".to_owned(),
+        "uuid" => "#{8}-#{4}-#{4}-#{4}-#{12}".replace('#', "[0-9a-fA-F]"),
+        _ => return pattern(format),
+    };
+    Some(format!("^({wide})$"))
+}
+
+/// A pattern without its anchors.
+fn inner(pattern: &str) -> &str {
+    pattern.trim_start_matches('^').trim_end_matches('$')
+}

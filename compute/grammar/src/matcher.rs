@@ -107,6 +107,16 @@ impl Matcher {
         Ok(())
     }
 
+    /// Adds a text if it is allowed, and says whether it was.
+    pub fn skip(&mut self, text: &str) -> bool {
+        let start = self.automaton.begin(self.rest);
+        let state = text.bytes().fold(start, |state, byte| self.automaton.next(state, byte));
+        if state != DEAD {
+            self.rest = self.automaton.rest(state);
+        }
+        state != DEAD
+    }
+
     /// Only free text can have a byte that is no UTF-8.
     fn is_free(&mut self, state: State) -> bool {
         self.automaton.next(state, u8::MAX) != DEAD

@@ -36,6 +36,16 @@ impl Step {
         let fits = (1..100_000_000).contains(&digits) && fraction.len() <= 8;
         fits.then_some(Self { digits, scale: fraction.len() as u32 })
     }
+
+    /// Whether `value` is a multiple, as a decimal.
+    pub(crate) fn divides(self, value: &Number) -> bool {
+        let text = decimal(value);
+        let (whole, fraction) = parts(text.trim_start_matches('-'));
+        let scale = self.scale as usize;
+        let next =
+            |rest: u64, digit: u8| (rest * 10 + u64::from(digit - b'0')) % u64::from(self.digits);
+        fraction.len() <= scale && format!("{whole}{fraction:0<scale$}").bytes().fold(0, next) == 0
+    }
 }
 
 /// Without an exponent.
@@ -48,6 +58,17 @@ fn parts(decimal: &str) -> (&str, &str) {
 }
 
 impl Bound {
+    /// Whether `value` is on the allowed side.
+    pub(crate) fn allows(&self, value: &Number) -> bool {
+        let order = match value.as_i128().zip(self.value.as_i128()) {
+            Some((value, bound)) => Some(value.cmp(&bound)),
+            None => value.as_f64().partial_cmp(&self.value.as_f64()),
+        };
+        order.is_some_and(
+            |it| if it.is_eq() { !self.is_exclusive } else { it.is_gt() == self.is_lower },
+        )
+    }
+
     /// The bound as a decimal, and whether it is allowed itself.
     fn limit(&self, is_integer: bool) -> (String, bool) {
         let float = self.value.as_f64().unwrap_or_default();

@@ -88,12 +88,15 @@ impl Counts {
     }
 }
 
+/// Gives the pattern of a `format`.
+pub(crate) type Formats = fn(&str) -> Option<String>;
+
 /// The nodes that can be reached from the root.
-pub(crate) fn read(text: &str) -> Result<Vec<Node>> {
+pub(crate) fn read(text: &str, formats: Formats) -> Result<Vec<Node>> {
     let root = serde_json::from_str(text);
     let root = root.map_err(|error| Error::new(format!("the schema is no valid JSON: {error}")))?;
     let mut reader =
-        Reader { root: &root, ids: HashMap::new(), found: Vec::new(), pattern_bytes: 0 };
+        Reader { root: &root, ids: HashMap::new(), found: Vec::new(), pattern_bytes: 0, formats };
     reader.id(&root, "#".into());
     let mut nodes = vec![Node { excluded: ALL & !NULL, ..Node::default() }];
     while let Some((json, place)) = reader.found.get(nodes.len() - ROOT).cloned() {
@@ -110,6 +113,7 @@ struct Reader<'a> {
     ids: HashMap<*const Json, Id>,
     found: Vec<(&'a Json, String)>,
     pattern_bytes: usize,
+    formats: Formats,
 }
 
 type Parsed<T> = std::result::Result<T, String>;
@@ -184,7 +188,9 @@ impl<'a> Reader<'a> {
                 }
                 node.patterns.push(pattern(text)?);
             }
-            "format" => return format(node, text(value)?, schema.get("pattern").is_some()),
+            "format" => {
+                return format(node, text(value)?, schema.get("pattern").is_some(), self.formats);
+            }
             "minItems" => node.count.min = count(value)?,
             "maxItems" => node.count.max = count(value)?,
             "prefixItems" if !has_tuple() => node.prefix = self.ids(value, &place)?,
@@ -314,8 +320,8 @@ fn pattern(text: &str) -> Parsed<Pattern> {
     Pattern::read(text).map_err(|why| format!("cannot be used: {why}"))
 }
 
-fn format(node: &mut Node, name: &str, has_pattern: bool) -> Parsed<Types> {
-    let (least, most) = match (name, formats::pattern(name)) {
+fn format(node: &mut Node, name: &str, has_pattern: bool, known: Formats) -> Parsed<Types> {
+    let (least, most) = match (name, known(name)) {
         (_, Some(text)) => {
             node.patterns.push(pattern(&text)?);
             return Ok(STRING);

@@ -28,30 +28,21 @@ pub enum Shape {
     OneOf(Vec<Shape>),
     /// Any number of times, also none.
     Repeat(Box<Shape>),
-    /// Any text. If `trigger` appears in it, the rest is `then`.
-    TextUntil {
-        /// Ends the free text.
-        trigger: String,
-        /// What follows the trigger.
-        then: Box<Shape>,
-    },
-    /// Any text. If it begins with `start`, also after white space, the rest is `then`.
-    TextUnless {
-        /// Counts only at the beginning.
-        start: String,
-        /// What follows it.
-        then: Box<Shape>,
-    },
+    /// Any text, also none.
+    Text,
+    /// Any text that ends where this one appears for the first time.
+    Through(String),
+    /// A little white space, or none.
+    Space,
 }
 
 impl Shape {
     fn bytes(&self) -> usize {
         match self {
-            Self::Object => 0,
-            Self::Schema(text) | Self::Literal(text) => text.len(),
+            Self::Object | Self::Text | Self::Space => 0,
+            Self::Schema(text) | Self::Literal(text) | Self::Through(text) => text.len(),
             Self::Sequence(parts) | Self::OneOf(parts) => parts.iter().map(Self::bytes).sum(),
             Self::Repeat(part) => part.bytes(),
-            Self::TextUntil { then, .. } | Self::TextUnless { then, .. } => then.bytes(),
         }
     }
 
@@ -75,23 +66,15 @@ impl Shape {
             Self::Sequence(parts) => all(parts).map(|parts| make.sequence(&parts))?,
             Self::OneOf(parts) => all(parts).map(|parts| make.any_of(&parts))?,
             Self::Repeat(part) => part.language(make).map(|part| make.repeat(part, 0, MANY))?,
-            Self::TextUntil { trigger, then } => {
-                let (trigger, then) = (make.text(trigger), then.language(make)?);
-                let ending = make.sequence(&[ANYTHING, trigger]);
-                let containing = make.sequence(&[ending, ANYTHING]);
+            Self::Text => ANYTHING,
+            Self::Through(end) => {
+                let end = make.text(end);
+                let ending = make.sequence(&[ANYTHING, end]);
                 let going_on = make.sequence(&[ending, ExprRef::NON_EMPTY_BYTE_STRING]);
-                let (free, stopping) = (make.not(containing), make.not(going_on));
-                let first = make.all_of(&[ending, stopping]);
-                let triggered = make.sequence(&[first, then]);
-                make.any_of(&[free, triggered])
+                let stopping = make.not(going_on);
+                make.all_of(&[ending, stopping])
             }
-            Self::TextUnless { start, then } => {
-                let (space, start) = (make.regex(r"\s*")?, make.text(start));
-                let begun = make.sequence(&[space, start, ANYTHING]);
-                let (free, then) = (make.not(begun), then.language(make)?);
-                let triggered = make.sequence(&[space, start, then]);
-                make.any_of(&[free, triggered])
-            }
+            Self::Space => make.regex(r"[ \t\r\n]{0,8}")?,
         })
     }
 }

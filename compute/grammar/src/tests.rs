@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use serde_json::Value;
 
-use crate::{Grammar, Matcher, Shape, Vocabulary};
+use crate::{Grammar, Matcher, Shape, Vocabulary, meets};
 
 const END: u32 = 256;
 static TOKENS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
@@ -72,6 +72,7 @@ fn a_schema_accepts_the_first_texts_and_refuses_the_others() {
     for (text, valid, others) in cases {
         let grammar = schema(text);
         valid.iter().for_each(|one| assert!(accepts(&grammar, one), "{text} refuses {one}"));
+        valid.iter().for_each(|one| assert!(meets(text, one), "{one} does not meet {text}"));
         others.iter().for_each(|one| assert!(!accepts(&grammar, one), "{text} accepts {one}"));
     }
 }
@@ -90,7 +91,8 @@ fn bounds_agree_with_arithmetic() {
     ];
     for (keyword, holds) in keywords {
         for (bound, kind) in points.iter().flat_map(|it| [(it, "number"), (it, "integer")]) {
-            let grammar = schema(&format!(r#"{{"type": "{kind}", "{keyword}": {bound}}}"#));
+            let text = format!(r#"{{"type": "{kind}", "{keyword}": {bound}}}"#);
+            let grammar = schema(&text);
             for point in &points {
                 let is_valid = holds(point, bound) && (kind == "number" || point.fract() == 0.0);
                 assert_eq!(
@@ -98,6 +100,7 @@ fn bounds_agree_with_arithmetic() {
                     is_valid,
                     "{point} {keyword} {bound}"
                 );
+                assert_eq!(meets(&text, &format!("{point:e}")), is_valid, "{point:e} {text}");
                 let padded = accepts(&grammar, &format!("{point:.3}"));
                 assert_eq!(padded, is_valid && kind == "number", "{point:.3} {keyword} {bound}");
             }
@@ -137,17 +140,54 @@ fn a_refusal_names_the_place_and_the_cause() {
 }
 
 #[test]
+fn a_value_meets_a_schema_in_any_spelling() {
+    let cases: &[(&str, &[&str], &[&str])] = &[
+        (
+            r#"{"properties": {"z": {"type": "null"}, "a": {"type": "integer"}}, "required": ["a"]}"#,
+            &["{ \"a\" : 1.0,\n\n\"z\":null, \"more\": 1}", r#"{"\u0061": 1e30}"#, "5"],
+            &["{}", r#"{"a": 1.5}"#, r#"{"a": 1, "z": 0}"#, r#"{"a": 1, "a": 2}"#, "{"],
+        ),
+        (
+            r#"{"additionalProperties": {"enum": ["ß", {"a": 1, "b": 2}]}, "propertyNames": {"maxLength": 1}}"#,
+            &[r#"{"é": "\u00df", "x": {"b": 2, "a": 1}}"#],
+            &[r#"{"x": "s"}"#, r#"{"xx": "ß"}"#],
+        ),
+        (
+            r#"{"prefixItems": [{"const": 1}], "items": false, "minItems": 1}"#,
+            &["[1]"],
+            &["[]", "[1,1]"],
+        ),
+        (r#"{"multipleOf": 0.05}"#, &["-1.15", "3e2", "0"], &["0.01", "0.051"]),
+        (r#"{"pattern": "^é\\d$"}"#, &[r#""\u00e91""#], &[r#""é12""#]),
+        (
+            r#"{"oneOf": [{"type": "integer"}, {"type": "string"}], "nullable": true}"#,
+            &["1", "null"],
+            &["[]"],
+        ),
+        (r#"{"format": "uri"}"#, &[r#""mailto:a@b.c""#, r#""file:///a""#], &[r#""a b""#]),
+        (r#"{"format": "date-time"}"#, &[r#""0999-12-31t23:59:60z""#], &[r#""tomorrow""#]),
+        (r#"{"format": "ipv6"}"#, &[r#""::ffff:1.2.3.4""#, r#""a::1""#], &[r#""a:1""#]),
+        (r#"{"format": "duration"}"#, &[r#""P1DT0.5S""#], &[r#""1 day""#]),
+        (r#"{"format": "email"}"#, &[r#""o'hara@b.c""#], &[r#""o""#]),
+        (r#"{"format": "hostname"}"#, &[r#""xn--a.b""#], &[r#""-a""#]),
+        (r##"{"anyOf": [{"$ref": "#"}, {"$ref": "#"}]}"##, &[], &["1"]),
+    ];
+    for (text, valid, others) in cases {
+        valid.iter().for_each(|one| assert!(meets(text, one), "{text} refuses {one}"));
+        others.iter().for_each(|one| assert!(!meets(text, one), "{text} accepts {one}"));
+    }
+}
+
+#[test]
 fn free_text_ends_at_the_first_trigger() {
-    let call = Shape::Sequence(vec![Shape::Object, Shape::Literal("!".into())]);
-    let then = Box::new(Shape::Sequence(vec![call.clone(), Shape::Repeat(Box::new(call))]));
-    let grammar = Grammar::new(&Shape::TextUntil { trigger: "<<a".into(), then }).unwrap();
+    let parts = vec![Shape::Through("<<a".into()), Shape::Space, Shape::Object];
+    let grammar = Grammar::new(&Shape::Sequence(parts)).unwrap();
     for (text, is_valid) in [
-        ("", true),
-        ("x <<", true),
-        (r#"<<<a{"b": "<<a"}!{}!"#, true),
+        ("x <<", false),
+        ("<<<a\n\n{\"b\": \"<<a\"}", true),
         ("<<a", false),
-        ("<<a <<a{}!", false),
-        ("<<a{}!x", false),
+        ("<<a <<a{}", false),
+        ("<<a{}x", false),
     ] {
         assert_eq!(accepts(&grammar, text), is_valid, "{text}");
     }
@@ -155,20 +195,16 @@ fn free_text_ends_at_the_first_trigger() {
     let mut matcher = Matcher::new(&grammar, VOCABULARY.clone());
     let tokens = [b'<'.into(), END, b'<'.into(), b'a'.into(), END];
     assert_eq!(tokens.map(|token| matcher.advance(token).is_ok()), [true, true, true, true, false]);
-
-    let then = Box::new(Shape::Object);
-    let grammar = Grammar::new(&Shape::TextUnless { start: "f(".into(), then }).unwrap();
-    let texts = ["f", "a f(", "\n f({}", " f(", "f({}x"];
-    assert_eq!(texts.map(|text| accepts(&grammar, text)), [true, true, true, false, false]);
+    assert_eq!(["{x", "{", "}"].map(|text| matcher.skip(text)), [false, true, true]);
+    assert!(matcher.must_end());
 }
 
 #[test]
 fn any_choice_among_the_allowed_tokens_ends_in_a_valid_answer() {
-    let grammar = schema(
-        r#"{"properties": {"code": {"pattern": "^(ab|é)+$", "minLength": 3, "maxLength": 5}, "free": {"maxLength": 4},
+    let form = r#"{"properties": {"code": {"pattern": "^(ab|é)+$", "minLength": 3, "maxLength": 5}, "free": {"maxLength": 4},
             "marks": {"items": {"type": "integer", "multipleOf": 7, "minimum": 10, "maximum": 99}, "maxItems": 3},
-            "done": {"type": "boolean"}}, "required": ["code", "marks"]}"#,
-    );
+            "done": {"type": "boolean"}}, "required": ["code", "marks"]}"#;
+    let grammar = schema(form);
     let mut random = 1u64;
     for _ in 0..50 {
         let (mut matcher, mut text) = (Matcher::new(&grammar, VOCABULARY.clone()), Vec::new());
@@ -191,6 +227,7 @@ fn any_choice_among_the_allowed_tokens_ends_in_a_valid_answer() {
             text.extend(&TOKENS[token as usize]);
         }
         let answer: Value = serde_json::from_slice(&text).unwrap();
+        assert!(meets(form, &answer.to_string()), "{answer}");
         let length = |key: &str| answer[key].as_str().unwrap_or_default().chars().count();
         assert!((3..=5).contains(&length("code")) && length("free") <= 4, "{answer}");
         let is_mark = |mark: &Value| (14..99).step_by(7).any(|it| *mark == it);

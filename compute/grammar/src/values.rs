@@ -21,7 +21,7 @@ const DEPTH_MAX: usize = 20;
 const SPACE: &str = r"( |\n( {0,80}|\t{1,20}))?";
 
 pub(crate) fn of_schema(languages: &mut Languages, text: &str) -> Result<ExprRef> {
-    let nodes = schema::read(text)?;
+    let nodes = schema::read(text, crate::formats::pattern)?;
     let space = languages.regex(SPACE)?;
     let (comma, colon) = (languages.regex(&format!(",{SPACE}"))?, languages.regex(": ?")?);
     let mut cases = Cases { nodes: &nodes, languages };

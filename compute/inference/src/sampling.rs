@@ -41,6 +41,12 @@ impl Sampler {
         Self { settings, seen: prompt.iter().map(|token| (*token, 0)).collect() }
     }
 
+    /// Forgets the tokens that it has chosen, except those of `answer`.
+    pub fn rewind(&mut self, prompt: &[u32], answer: &[u32]) {
+        *self = Self::new(self.settings.clone(), prompt);
+        answer.iter().for_each(|token| *self.seen.entry(*token).or_default() += 1);
+    }
+
     /// Applies the bias and the penalties.
     pub fn shape(&self, logits: &mut [f32]) {
         let Sampling { repetition_penalty, presence_penalty, frequency_penalty, .. } =

@@ -145,6 +145,12 @@ impl Scheduler {
         }
     }
 
+    /// Lets a sequence that has just ended go on from other tokens, before all jobs that wait.
+    pub fn resume(&mut self, id: Id, start: Start) {
+        self.sequences_ever += 1;
+        self.preempted.push_front(Sequence::new(id, self.sequences_ever, start));
+    }
+
     /// Ends all sequences of a job.
     pub fn cancel(&mut self, job: u64, backend: &mut dyn Backend) {
         self.jobs.retain(|waiting| waiting.name != job);

@@ -184,6 +184,9 @@ impl Hub {
                         false => download::remember(&absent.join(name), "").unwrap_or_default(),
                     }
                 }
+                if files.contains(import::TOOL_TEMPLATE) {
+                    get(import::TOOL_TEMPLATE).await?;
+                }
                 let first = if files.contains(WEIGHTS) { WEIGHTS } else { INDEX };
                 get(first).await?;
                 if first == INDEX {

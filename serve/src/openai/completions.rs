@@ -21,7 +21,7 @@ pub(crate) fn read(mut settings: Settings, reader: Option<&Reader>) -> Result<Or
         .or_else(|| Some(one_or_more(&raw)?.into_iter().map(Prompt::Tokens).collect()))
         .ok_or("`prompt` must be a text, a list of token ids, or a list of either")?;
     let (mut envelope, mut input) =
-        Envelope::read(&mut settings, reader, "cmpl-", prompts.len(), TOKENS_DEFAULT)?;
+        Envelope::read(&mut settings, reader, "cmpl-", prompts.len(), Some(TOKENS_DEFAULT))?;
     input.echo = settings.flag("echo")?;
     if input.echo && input.truncate.is_some() {
         return Err("`echo` cannot be used with `truncate_prompt_tokens`".into());

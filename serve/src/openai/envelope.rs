@@ -35,23 +35,25 @@ pub(super) struct Envelope {
 }
 
 impl Envelope {
-    /// Also gives the settings of an answer. The id begins with `prefix`.
+    /// Also gives the settings of an answer. The id begins with `prefix`. Without `tokens_default`, an answer has no limit unless it asks for one.
     pub(super) fn read(
         settings: &mut Settings,
         reader: Option<&Reader>,
         prefix: &str,
         prompts: usize,
-        tokens_default: u32,
+        tokens_default: Option<u32>,
     ) -> Result<(Self, GenerateInput), String> {
         let mut input = settings.sampling()?;
         let limits = [settings.count("max_tokens")?, settings.count("max_completion_tokens")?];
-        input.max_tokens = limits.into_iter().flatten().min().unwrap_or(tokens_default);
+        let limit = limits.into_iter().flatten().min().or(tokens_default);
+        (input.max_tokens, input.is_unlimited) = (limit.unwrap_or_default(), limit.is_none());
         input.truncate = settings.count("truncate_prompt_tokens")?;
         let mut model: String = settings.take("model")?.unwrap_or_default();
         let adapters = reader.map(Reader::adapters).unwrap_or_default();
+        let is_removed = reader.is_some_and(|reader| reader.removed_adapter(&model).is_some());
         match &input.adapter {
             Adapter::Named(name) => model.clone_from(name),
-            _ if model == BASE || adapters.contains(&model) => {
+            _ if model == BASE || adapters.contains(&model) || is_removed => {
                 input.adapter = Adapter::Named(model.clone());
             }
             _ if adapters.is_empty() => {}

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::envelope::now;
 
-/// The model as it was deployed. Every name that is no adapter's means the same.
+/// The model as it was deployed. Every name that was never an adapter's means the same.
 pub(super) const DEFAULT: &str = "default";
 /// The model without an adapter.
 pub(super) const BASE: &str = "base";

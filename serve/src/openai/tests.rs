@@ -1,9 +1,8 @@
-use algorithms::{CallForm, Part, Prompt, Scored, Written};
+use algorithms::{Part, Prompt, Scored, Written};
 use axum::http::StatusCode;
 use gateway::openai_error;
 use serde_json::{Value, json};
 
-use super::calls::{Calls, Said};
 use super::{chat, completions};
 use crate::queue::Piece;
 use crate::settings::Settings;
@@ -98,48 +97,6 @@ fn json_that_a_stop_sequence_cuts_has_not_stopped() {
             }
         }
     }
-}
-
-#[test]
-fn calls_are_found_however_the_answer_is_cut_into_pieces() {
-    let (hermes, llama, mistral) = (CallForm::HERMES, CallForm::LLAMA, CallForm::MISTRAL);
-    let arguments = r#"{"a": {"b": "}\"é\\"}, "name": "g"}"#;
-    let call = |form: CallForm, name: &str| format!("{}{arguments}}}", form.head(name));
-    let two = |form: CallForm| {
-        let (open, between) = (form.open, form.between.unwrap_or_default());
-        format!("{open}{}{between}{}{}", call(form, "f"), call(form, "fg"), form.close)
-    };
-    let both = format!("|f:{arguments}|fg:{arguments}");
-    let not_first = format!("So {}", call(llama, "f"));
-    for (form, text, expected, reason) in [
-        (hermes, format!("1 < 2 é\n{}", two(hermes)), format!("1 < 2 é{both}"), "tool_calls"),
-        (mistral, format!(" {}", two(mistral)), both.clone(), "tool_calls"),
-        (llama, call(llama, "f"), format!("|f:{arguments}"), "tool_calls"),
-        (llama, not_first.clone(), not_first, "stop"),
-        (llama, r#" {"name": "Ann"}"#.into(), r#" {"name": "Ann"}"#.into(), "stop"),
-        (hermes, " a \n<tool".into(), " a \n<tool".into(), "stop"),
-        (llama, llama.head("f") + "{\"a", "|f:{\"a".into(), "length"),
-    ] {
-        let letters: Vec<char> = text.chars().collect();
-        for size in 1..=letters.len() {
-            let mut calls =
-                Calls::new(form, vec!["f".into(), "fg".into()], form.tag.is_some(), false);
-            let pieces = letters.chunks(size).map(String::from_iter);
-            let said: Vec<Said> = pieces.flat_map(|piece| calls.push(&piece)).collect();
-            let (rest, found) = calls.finish("stop");
-            let shown = said.into_iter().chain(rest).map(|said| match said {
-                Said::Text(text) | Said::Arguments(text) => text,
-                Said::Call(name) => format!("|{name}:"),
-            });
-            assert_eq!((shown.collect::<String>(), found), (expected.clone(), reason), "{size}");
-        }
-    }
-}
-
-#[test]
-fn the_start_of_a_required_call_is_no_text() {
-    let mut calls = Calls::new(CallForm::HERMES, vec!["f".into()], false, true);
-    assert_eq!((calls.push("<tool_call>"), calls.finish("length")), (vec![], (None, "length")));
 }
 
 #[test]

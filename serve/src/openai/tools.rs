@@ -1,10 +1,12 @@
 //! `tools` and `tool_choice`: what the model is offered, and the grammar that its calls must follow.
+//!
+//! A grammar allows one spelling of a call, and so can change what the model says. So under `auto` the model writes freely, and
+//! only a call that is not valid is written again with a grammar.
 
-use algorithms::{CallForm, Tool, read_tools};
+use algorithms::{CallForm, Calling, Thought, Tool, read_tools};
 use grammar::{Grammar, Shape};
 use serde_json::Value;
 
-use super::calls::Calls;
 use super::format::compile;
 use crate::settings::Settings;
 
@@ -16,6 +18,14 @@ pub(super) struct Offer {
     is_parallel: bool,
     /// What an answer without calls must be; none: any text.
     format: Option<Shape>,
+}
+
+/// How an answer is kept to an offer.
+pub(super) struct Rules {
+    pub(super) grammar: Option<Grammar>,
+    pub(super) calling: Option<Calling>,
+    /// The places of the tools whose arguments may be any object.
+    pub(super) unchecked: Vec<usize>,
 }
 
 impl Offer {
@@ -58,30 +68,71 @@ impl Offer {
         self.is_required || self.format.is_some()
     }
 
-    /// What finds the calls in an answer.
-    pub(super) fn calls(&self) -> Calls {
-        let names = self.tools.iter().map(|tool| tool.name.clone()).collect();
-        let is_anywhere = self.form.tag.is_some() && !self.is_fixed();
-        Calls::new(self.form, names, is_anywhere, self.is_required)
-    }
-
-    /// The grammar of the answer, and the places of the tools whose arguments may be any object. One
-    /// schema that we cannot follow must not stop a conversation that may never call its tool.
-    pub(super) fn grammar(&self) -> Result<(Option<Grammar>, Vec<usize>), String> {
-        let format = self.format.as_ref().map(|it| compile("response_format", it)).transpose()?;
+    /// The rules for an answer that `may_think` first. One schema that we cannot follow must not stop a
+    /// conversation that may never call its tool.
+    pub(super) fn rules(&self, thought: Thought, may_think: bool) -> Result<Rules, String> {
+        let after_thought = |answer: Shape| {
+            let rest = [Shape::Through(thought.close.into()), Shape::Space];
+            let opened = [Shape::Space, text(thought.open)].into_iter().chain(rest.clone());
+            match (thought.is_open, may_think) {
+                (true, _) => Shape::Sequence(vec![Shape::Sequence(rest.into()), answer]),
+                (false, true) => {
+                    Shape::Sequence(vec![optional(Shape::Sequence(opened.collect())), answer])
+                }
+                (false, false) => answer,
+            }
+        };
+        let format = self.format.clone().map(|it| compile("response_format", &after_thought(it)));
+        let format = format.transpose()?;
         if self.tools.is_empty() {
-            return Ok((format, Vec::new()));
+            return Ok(Rules { grammar: format, calling: None, unchecked: Vec::new() });
         }
+        let heads = self.tools.iter().map(|tool| text(&self.form.head(&tool.name)));
+        let any_call =
+            Shape::Sequence(vec![Shape::OneOf(heads.collect()), Shape::Object, text("}")]);
+        let strict = |arguments: &[Shape]| {
+            let call = self.call(arguments);
+            match &self.format {
+                _ if self.is_required => after_thought(self.calls(&call)),
+                Some(_) => Shape::Sequence(vec![call, self.after_first(&any_call)]),
+                None => Shape::Sequence(vec![call, Shape::Text]),
+            }
+        };
         let shape = |tool: &Tool| match tool.parameters.as_str() {
-            "" => Shape::Literal("{}".into()),
+            "" => text("{}"),
             schema => Shape::Schema(schema.into()),
         };
         let mut arguments: Vec<Shape> = self.tools.iter().map(shape).collect();
-        if let Ok(grammar) = Grammar::new(&self.shape(&arguments)) {
-            return Ok((Some(grammar), Vec::new()));
-        }
+        let (strict, unchecked) = match Grammar::new(&strict(&arguments)) {
+            Ok(grammar) => (grammar, Vec::new()),
+            Err(_) => {
+                let unchecked = self.unchecked(&arguments)?;
+                unchecked.iter().for_each(|at| arguments[*at] = Shape::Object);
+                (compile("tools", &strict(&arguments))?, unchecked)
+            }
+        };
+        let (grammar, repair) = match self.format.clone() {
+            _ if self.is_required => (Some(strict), None),
+            Some(format) => {
+                let either = Shape::OneOf(vec![self.calls(&any_call), format]);
+                (Some(compile("tools", &after_thought(either))?), Some(strict))
+            }
+            None => (None, Some(strict)),
+        };
+        let schemas = arguments.into_iter().map(|shape| match shape {
+            Shape::Schema(schema) => schema,
+            Shape::Object => "{}".into(),
+            _ => r#"{"additionalProperties": false}"#.into(),
+        });
+        let tools = self.tools.iter().map(|tool| tool.name.clone()).zip(schemas).collect();
+        let calling = Calling { form: self.form, tools, is_parallel: self.is_parallel, repair };
+        Ok(Rules { grammar, calling: Some(calling), unchecked })
+    }
+
+    /// The places of the tools whose schemas cannot be used, unless the caller relies on one.
+    fn unchecked(&self, arguments: &[Shape]) -> Result<Vec<usize>, String> {
         let mut unchecked = Vec::new();
-        let faults = Grammar::faults(&arguments);
+        let faults = Grammar::faults(arguments);
         let faults = faults.map_err(|error| format!("`tools` cannot be used: {error}"))?;
         for (at, (tool, fault)) in self.tools.iter().zip(faults).enumerate() {
             let Some(error) = fault else { continue };
@@ -89,39 +140,41 @@ impl Offer {
                 let name = &tool.name;
                 return Err(format!("`tools` has `{name}`, whose schema cannot be used: {error}"));
             }
-            arguments[at] = Shape::Object;
             unchecked.push(at);
         }
-        Ok((Some(compile("tools", &self.shape(&arguments))?), unchecked))
+        Ok(unchecked)
     }
 
-    fn shape(&self, arguments: &[Shape]) -> Shape {
-        let form = self.form;
-        let text = |text: &str| Shape::Literal(text.into());
-        // A call after `before`, without its first `skipped` bytes.
-        let call = |before: &str, skipped: usize| {
-            let of_tool = |(tool, arguments): (&Tool, &Shape)| {
-                let head = format!("{before}{}", form.head(&tool.name));
-                Shape::Sequence(vec![text(&head[skipped..]), arguments.clone(), text("}")])
-            };
-            Shape::OneOf(self.tools.iter().zip(arguments).map(of_tool).collect())
+    /// The object of one call.
+    fn call(&self, arguments: &[Shape]) -> Shape {
+        let of_tool = |(tool, arguments): (&Tool, &Shape)| {
+            Shape::Sequence(vec![text(&self.form.head(&tool.name)), arguments.clone(), text("}")])
         };
-        let calls = |skipped: usize| {
-            let more = form.between.filter(|_| self.is_parallel);
-            let more = more.map(|between| Shape::Repeat(Box::new(call(between, 0))));
-            let all = [Some(call(form.open, skipped)), more, Some(text(form.close))];
-            Shape::Sequence(all.into_iter().flatten().collect())
-        };
-        match (&self.format, form.tag) {
-            _ if self.is_required => calls(0),
-            (Some(format), _) => Shape::OneOf(vec![calls(0), format.clone()]),
-            (None, Some(tag)) => {
-                Shape::TextUntil { trigger: tag.into(), then: Box::new(calls(tag.len())) }
-            }
-            (None, None) => {
-                let start = format!("{}{}", form.open, CallForm::BEFORE_NAME);
-                Shape::TextUnless { then: Box::new(calls(start.len())), start }
-            }
-        }
+        Shape::OneOf(self.tools.iter().zip(arguments).map(of_tool).collect())
     }
+
+    /// An answer of such calls.
+    fn calls(&self, call: &Shape) -> Shape {
+        let tag = self
+            .form
+            .optional_tag()
+            .map(|tag| optional(Shape::Sequence(vec![text(tag), Shape::Space])));
+        let rest = [text(self.form.open), call.clone(), self.after_first(call)];
+        Shape::Sequence(tag.into_iter().chain(rest).collect())
+    }
+
+    fn after_first(&self, call: &Shape) -> Shape {
+        let more = self.form.between.filter(|_| self.is_parallel);
+        let more = more.map(|between| Shape::Sequence(vec![text(between), call.clone()]));
+        let more = more.map(|one| Shape::Repeat(Box::new(one)));
+        Shape::Sequence(more.into_iter().chain([text(self.form.close)]).collect())
+    }
+}
+
+fn text(text: &str) -> Shape {
+    Shape::Literal(text.into())
+}
+
+fn optional(shape: Shape) -> Shape {
+    Shape::OneOf(vec![text(""), shape])
 }

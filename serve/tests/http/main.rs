@@ -446,6 +446,15 @@ async fn an_answer_names_the_adapter_that_has_written_it() {
         let body = answer.expect("an answer").text().await.expect("a body");
         assert!(body.contains(&format!(r#""model":"{expected}""#)), "{names}: {body}");
     }
+    for (path, key) in
+        [("v1/completions", "model"), ("v1/completions", "adapter"), ("invocations", "adapter")]
+    {
+        let request = running.client.post(format!("{}/{path}", running.url));
+        let answer = request.body(format!(r#"{{"prompt": "a", "{key}": "bank"}}"#)).send().await;
+        let answer = answer.expect("an answer");
+        assert_eq!(answer.status(), 404, "{path} {key}");
+        assert!(answer.text().await.expect("a body").contains("`bank` has been removed"));
+    }
     running.stop().await;
 }
 

@@ -34,6 +34,7 @@ pub(crate) fn writer(gate: Arc<Gate>) -> Writer {
         "chat_template": "{{ messages[-1].content }}",
         "end_tokens": [END],
         "adapters": {"shop": {"rank": 1, "alpha": 1.0, "targets": ["attn.c_proj"]}},
+        "removed_adapters": ["bank"],
     });
     let speller = Speller { gate, pages: 0, prompts: BTreeMap::new(), logits: Vec::new() };
     Writer::around(&ModelDescriptor::new("transformer", &parameters), Box::new(speller))

@@ -6,6 +6,7 @@ use data::Conversation;
 use serde::{Deserialize, Serialize};
 
 use crate::shaping::Shaping;
+use crate::transformer::{CallForm, Thought};
 
 /// What a language model continues.
 #[derive(Clone, Debug, PartialEq)]
@@ -68,6 +69,8 @@ pub struct GenerateInput {
     pub adapter: Adapter,
     /// Largest number of tokens to generate; 0 only with `echo`.
     pub max_tokens: u32,
+    /// Instead of `max_tokens`: as many as the context and the cache hold.
+    pub is_unlimited: bool,
     /// No end token and no stop sequence ends the answer before it has so many.
     pub min_tokens: u32,
     /// The model's end tokens do not end the answer.
@@ -92,6 +95,42 @@ pub struct GenerateInput {
     pub echo: bool,
     /// What the answer must match.
     pub grammar: Option<grammar::Grammar>,
+    /// How the answer is taken apart; absent: all of it is text.
+    pub splitting: Option<Arc<Splitting>>,
+}
+
+/// Which parts the answer in a conversation can have.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Splitting {
+    /// The tags around its thought, and whether the prompt has begun one.
+    pub thought: Thought,
+    /// Whether the thought is kept out of the text.
+    pub separates_thought: bool,
+    /// Absent: it has no calls.
+    pub calling: Option<Calling>,
+}
+
+/// The calls that an answer can have.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Calling {
+    /// How the model writes them.
+    pub form: CallForm,
+    /// The name of each tool, and the JSON Schema of its arguments.
+    pub tools: Vec<(String, String)>,
+    /// Whether the answer goes on after the first.
+    pub is_parallel: bool,
+    /// The model writes a call as it likes. If that is not valid, it writes it again, with this grammar from the opening
+    /// brace on. Absent: the grammar of the answer allows nothing but valid calls.
+    pub repair: Option<grammar::Grammar>,
+}
+
+/// A call of a tool, or a piece of one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Called {
+    /// Empty if it continues the call before it.
+    pub name: String,
+    /// As the model has written them.
+    pub arguments: String,
 }
 
 impl GenerateInput {
@@ -108,6 +147,15 @@ impl GenerateInput {
 pub struct Written {
     /// What was generated, without the prompt and the stop sequence.
     pub text: String,
+    /// With `splitting`: the thought, if it is kept out of the text.
+    #[serde(skip)]
+    pub thought: String,
+    /// With `splitting`: the calls.
+    #[serde(skip)]
+    pub calls: Vec<Called>,
+    /// What the chat template has left out of the prompt, such as `messages[0].name`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
     /// Tokens generated, without the end token.
     pub tokens: u32,
     /// Tokens of the prompt.
@@ -119,7 +167,8 @@ pub struct Written {
     /// Tokens at the beginning that the model did not see at the end, because its context was full.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub forgotten: u32,
-    /// `stop` at the end of the text, or `length` after `max_tokens` or at the end of the context.
+    /// `stop` at the end of the text, or `length` after `max_tokens` or at the end of the context. With
+    /// `splitting`, also `tool_calls`.
     pub finish_reason: String,
     /// The stop sequence that has ended it.
     #[serde(skip)]
@@ -136,6 +185,20 @@ pub struct Written {
     /// With `echo`: every token of the prompt.
     #[serde(skip)]
     pub prompt: Vec<Scored>,
+}
+
+impl Written {
+    /// Adds the next part.
+    pub(crate) fn add(&mut self, part: &Part) {
+        self.text.push_str(&part.text);
+        self.thought.push_str(&part.thought);
+        for call in &part.calls {
+            match self.calls.last_mut().filter(|_| call.name.is_empty()) {
+                Some(last) => last.arguments.push_str(&call.arguments),
+                None => self.calls.push(call.clone()),
+            }
+        }
+    }
 }
 
 fn is_zero(count: &u32) -> bool {
@@ -164,7 +227,11 @@ pub struct Scored {
 pub struct Part {
     /// Empty while a character is incomplete, or while the text may be the start of a stop sequence.
     pub text: String,
-    /// With `logprobs`: the new token, if there is one.
+    /// More of [`Written::thought`].
+    pub thought: String,
+    /// More of [`Written::calls`].
+    pub calls: Vec<Called>,
+    /// With `logprobs`: the new token, if there is one. Those of a call come together.
     pub logprobs: Vec<Scored>,
     /// With `echo`, in the first part: the tokens of the prompt.
     pub prompt: Vec<Scored>,

@@ -48,7 +48,9 @@ pub use engine::{
 pub use error::AlgorithmError;
 pub use export::{ExportedFile, ExportedModel};
 pub use frozen::Frozen;
-pub use generation::{Adapter, GenerateInput, Part, Prompt, Scored, Written};
+pub use generation::{
+    Adapter, Called, Calling, GenerateInput, Part, Prompt, Scored, Splitting, Written,
+};
 pub use learned_files::{import_learned, write_exports, write_model};
 pub use length::last_step;
 pub use parameters::{Entry, Table};
@@ -57,6 +59,6 @@ pub use request::{ImageInput, Request, RequestError, Response};
 pub use shaping::Shaping;
 pub use sizes::TransformerSizes;
 pub use sums::{PendingSums, SUMS, Sums};
-pub use transformer::{Adapting, CallForm, Loose, is_peft_folder};
+pub use transformer::{Adapting, CallForm, Loose, Preview, Thought, is_peft_folder};
 pub use transformer::{Draft, Event, Reader, Writer};
 pub use weights::WeightFile;

@@ -18,6 +18,8 @@ pub struct Findings {
     report: ChannelReport,
     /// Files that were converted, grouped by how.
     changed: Vec<LeftOut>,
+    /// Samples that look like mistakes, grouped by why.
+    doubted: Vec<LeftOut>,
     /// Unusable samples, such as lines of a table.
     unusable_samples: u64,
     /// Unusable files and classes, and the first unusable thing with its reason.
@@ -53,6 +55,11 @@ impl Findings {
     /// Something that looks like a mistake.
     pub fn warn(&mut self, text: impl Into<String>) {
         self.report.warnings.push(text.into());
+    }
+
+    /// The same for one sample, which is used; `place` is a file and a line.
+    pub(crate) fn warn_at(&mut self, text: &str, place: String) {
+        add(&mut self.doubted, text, place);
     }
 
     /// A file that is not data.
@@ -107,9 +114,9 @@ impl Findings {
     }
 
     fn finish(mut self) -> ChannelReport {
-        let notes =
-            self.changed.iter().map(|group| format!("{}: {}", group.reason, group.listed()));
-        self.report.notes.extend(notes);
+        let line = |group: &LeftOut| format!("{}: {}", group.reason, group.listed());
+        self.report.notes.extend(self.changed.iter().map(line));
+        self.report.warnings.extend(self.doubted.iter().map(line));
         self.report
     }
 

@@ -75,6 +75,7 @@ pub async fn adapt(global: &Global, args: &Adapt) -> Result<()> {
             }
             _ => {}
         }
+        loose.warnings.iter().for_each(|warning| eprintln!("warning: `{source}`: {warning}"));
         model.add(name, loose)?;
     }
     // An adapter that replaces the default one is the default.

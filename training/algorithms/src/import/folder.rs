@@ -26,6 +26,9 @@ const ONLY_POINTER: &str =
 const ADAPTER_FILES: [&str; 3] =
     ["adapter_config.json", "adapter_model.safetensors", "adapter_model.bin"];
 
+/// Where `transformers` saves the chat template for conversations with tools.
+pub const TOOL_TEMPLATE: &str = "additional_chat_templates/tool_use.jinja";
+
 /// Weights in PyTorch's own format, in one file or in several.
 pub const PICKLES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
 /// What is said about one of them.
@@ -38,23 +41,8 @@ pub const ONLY_PICKLES: &str = "holds the weights as a pickle, which can run cod
 /// If a file is missing or damaged; the message names it.
 pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
     let refuse = |name: &str, message: String| AlgorithmError::foreign(folder.join(name), message);
-    let text = |name: &str| match std::fs::read(folder.join(name)).map(sniff::decode) {
-        Ok(Content::Text(text, _)) if text.starts_with(LFS) => {
-            Err(refuse(name, ONLY_POINTER.into()))
-        }
-        // Python reads all line ends as one, so git's on Windows must not reach a prompt.
-        Ok(Content::Text(text, encoding)) if encoding.name().starts_with("UTF") => {
-            Ok(Some(text.replace("\r\n", "\n").replace('\r', "\n")))
-        }
-        Ok(_) => Err(refuse(name, "is not text in UTF-8".into())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(refuse(name, format!("cannot be read: {error}"))),
-    };
-    let json = |name: &str| match text(name)? {
-        None => Ok(Value::Null),
-        Some(text) => serde_json::from_str::<Value>(&text)
-            .map_err(|error| refuse(name, format!("is not JSON: {error}"))),
-    };
+    let documents = Documents(folder);
+    let json = |name: &str| documents.json(name);
     if let Some(name) = ADAPTER_FILES.into_iter().find(|name| folder.join(name).exists()) {
         let message = "belongs to an adapter: import the model that it was trained for, and add \
                        the adapter with `cluster adapt`";
@@ -99,23 +87,21 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
         }
         tensors.add(folder.join(name))?;
     }
-    let mut tokenizer_config = json("tokenizer_config.json")?;
-    // As in `transformers`, this older file counts only beside older settings.
-    if let Value::Object(older) = json("special_tokens_map.json")?
-        && tokenizer_config["added_tokens_decoder"].is_null()
-    {
-        let mut keys = tokenizer_config.as_object().cloned().unwrap_or_default();
-        keys.extend(older);
-        tokenizer_config = keys.into();
-    }
+    let tokenizer_config = documents.tokenizer_config()?;
     // Older models have these settings among the others.
     let generation = Some(json("generation_config.json")?).filter(Value::is_object);
     let generation = generation.unwrap_or_else(|| config.clone());
-    let chat_template = match text("chat_template.jinja")? {
-        Some(template) => Some(template),
-        None => chat_template(&tokenizer_config["chat_template"]),
-    };
-    let tokenizer = text("tokenizer.json")?;
+    let [chat_template, tool_template] = documents.templates()?;
+    if chat_template.is_none()
+        && (tool_template.is_some() || tokenizer_config["chat_template"].is_array())
+    {
+        left_out.push("none of the chat templates is called `default`, so none is used".into());
+    } else if chat_template.is_none() && folder.join("chat_template.json").exists() {
+        left_out.push(
+            "chat_template.json is not used: save its template as chat_template.jinja".into(),
+        );
+    }
+    let tokenizer = documents.text("tokenizer.json")?;
     let tensors = Box::new(tensors);
     Ok(ForeignModel {
         config,
@@ -124,16 +110,66 @@ pub fn open_folder(folder: &Path) -> Result<ForeignModel, AlgorithmError> {
         generation,
         left_out,
         chat_template,
+        tool_template,
         tensors,
         format: None,
     })
 }
 
-/// A template, or the one called `default` among several.
-fn chat_template(found: &Value) -> Option<String> {
-    let is_default = |template: &&Value| template["name"] == "default";
-    let named = found.as_array().and_then(|list| list.iter().find(is_default));
-    named.map_or(found, |named| &named["template"]).as_str().map(str::to_owned)
+/// The texts in the folder of a model or of an adapter.
+pub(crate) struct Documents<'a>(pub(crate) &'a Path);
+
+impl Documents<'_> {
+    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, AlgorithmError> {
+        let refuse = |message: String| Err(AlgorithmError::foreign(self.0.join(name), message));
+        match std::fs::read(self.0.join(name)).map(sniff::decode) {
+            Ok(Content::Text(text, _)) if text.starts_with(LFS) => refuse(ONLY_POINTER.into()),
+            // Python reads all line ends as one, so git's on Windows must not reach a prompt.
+            Ok(Content::Text(text, encoding)) if encoding.name().starts_with("UTF") => {
+                Ok(Some(text.replace("\r\n", "\n").replace('\r', "\n")))
+            }
+            Ok(_) => refuse("is not text in UTF-8".into()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => refuse(format!("cannot be read: {error}")),
+        }
+    }
+
+    /// Null if the file is missing.
+    pub(crate) fn json(&self, name: &str) -> Result<Value, AlgorithmError> {
+        let Some(text) = self.text(name)? else { return Ok(Value::Null) };
+        serde_json::from_str(&text).map_err(|error| {
+            AlgorithmError::foreign(self.0.join(name), format!("is not JSON: {error}"))
+        })
+    }
+
+    pub(crate) fn tokenizer_config(&self) -> Result<Value, AlgorithmError> {
+        let config = self.json("tokenizer_config.json")?;
+        // As in `transformers`, this older file counts only beside older settings.
+        if let Value::Object(older) = self.json("special_tokens_map.json")?
+            && config["added_tokens_decoder"].is_null()
+        {
+            let mut keys = config.as_object().cloned().unwrap_or_default();
+            keys.extend(older);
+            return Ok(keys.into());
+        }
+        Ok(config)
+    }
+
+    /// The chat templates called `default` and `tool_use`. As in `transformers`, files replace those of the settings.
+    pub(crate) fn templates(&self) -> Result<[Option<String>; 2], AlgorithmError> {
+        let files = [self.text("chat_template.jinja")?, self.text(TOOL_TEMPLATE)?];
+        if files[0].is_some() {
+            return Ok(files);
+        }
+        let ([_, of_file], config) = (files, self.json("tokenizer_config.json")?);
+        let found = &config["chat_template"];
+        let named = |name: &str| {
+            let listed = found.as_array().and_then(|all| all.iter().find(|it| it["name"] == name));
+            listed.map_or(&found[name], |it| &it["template"]).as_str().map(str::to_owned)
+        };
+        let default = found.as_str().map(str::to_owned).or_else(|| named("default"));
+        Ok([default, of_file.or_else(|| named("tool_use"))])
+    }
 }
 
 /// The tensors of some safetensors files.

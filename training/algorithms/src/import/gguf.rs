@@ -51,8 +51,9 @@ pub fn open_gguf(path: &Path) -> Result<ForeignModel, AlgorithmError> {
     let config = config(&file)?;
     let tokenizer =
         tokenizer::tokenizer_json(&file.metadata).map_err(|error| file.refuse(error))?;
-    let template = file.metadata.get("tokenizer.chat_template").and_then(Value::as_str);
-    let chat_template = template.map(str::to_owned);
+    let [chat_template, tool_template] =
+        ["tokenizer.chat_template", "tokenizer.chat_template.tool_use"]
+            .map(|key| file.metadata.get(key).and_then(Value::as_str).map(str::to_owned));
     let weights = file.tensors.keys().filter(|name| *name != LLAMA3_FACTORS);
     let names = weights.map(|name| (foreign_name(name), name.clone())).collect();
     let heads = |key: &str| config[key].as_u64().unwrap_or_default() as usize;
@@ -68,6 +69,7 @@ pub fn open_gguf(path: &Path) -> Result<ForeignModel, AlgorithmError> {
         generation,
         left_out,
         chat_template,
+        tool_template,
         format: None,
     })
 }

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::AlgorithmError;
 pub use crate::transformer::check_config;
-pub(crate) use folder::FolderTensors;
 use folder::open_folder;
-pub use folder::{ONLY_PICKLES, PICKLES};
+pub(crate) use folder::{Documents, FolderTensors};
+pub use folder::{ONLY_PICKLES, PICKLES, TOOL_TEMPLATE};
 use gguf::open_gguf;
 
 /// A model of other software.
@@ -36,6 +36,8 @@ pub struct ForeignModel {
     pub(crate) left_out: Vec<String>,
     /// The Jinja template that makes a prompt of a conversation, if the model has one.
     pub chat_template: Option<String>,
+    /// The template for conversations with tools, if that is another one.
+    pub(crate) tool_template: Option<String>,
     /// The weights.
     pub tensors: Box<dyn ForeignTensors>,
     /// The type that the matrices get; none: each keeps its own.

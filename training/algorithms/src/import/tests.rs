@@ -44,13 +44,13 @@ fn an_exported_model_can_be_imported() {
         let weights = safetensors(&model, &perturbed(&model, 0.1));
         let parameters = json!({
             "architecture": architecture, "tokenizer": json_with_start(), "start_token": 256,
-            "has_start": true, "chat_template": "{{ messages }}", "end_tokens": [5, 6],
+            "has_start": true, "chat_template": "{{ messages }}", "tool_template": "{{ tools }}", "end_tokens": [5, 6],
         });
         let folder = tempfile::tempdir().expect("a folder");
         let descriptor = ModelDescriptor::new("transformer", &parameters);
         let files = export(folder.path(), &descriptor, &weights);
         let (again, same) = import(folder.path()).expect("imports");
-        for key in ["chat_template", "start_token", "has_start", "end_tokens"] {
+        for key in ["chat_template", "tool_template", "start_token", "has_start", "end_tokens"] {
             assert_eq!(again.parameters[key], parameters[key]);
         }
         assert_eq!(export(folder.path(), &again, &same), files);

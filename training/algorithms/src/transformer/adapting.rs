@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::adapter::{Adapter, BASE, Pair};
 use super::parameters::{NAME, Parameters};
-use super::peft;
+use super::{beside, peft};
 use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
@@ -31,6 +31,8 @@ pub struct Loose {
     pub(super) base: Identity,
     /// `a` and `b` of each pair.
     pub(super) values: Vec<Vec<f32>>,
+    /// Sentences about what came with it, and is not used.
+    pub warnings: Vec<String>,
 }
 
 /// What is known of a model without its adapters.
@@ -110,6 +112,7 @@ impl Adapting {
     pub fn remove(&mut self, name: &str) -> Result<(), AlgorithmError> {
         self.parameters.default_adapter.take_if(|default| default == name);
         let removed = self.parameters.adapters.remove(name).map(drop);
+        self.parameters.removed_adapters.extend(removed.map(|()| name.to_owned()));
         removed.ok_or_else(|| refuse(format!("the model has no adapter `{name}` to remove")))
     }
 
@@ -118,7 +121,8 @@ impl Adapting {
     /// # Errors
     /// If the adapter is damaged, has the shapes of another model, or needs what is not computed here.
     pub fn read_peft(&self, folder: &Path) -> Result<Loose, AlgorithmError> {
-        peft::read(folder, &self.parameters.architecture)
+        let loose = peft::read(folder, &self.parameters.architecture)?;
+        Ok(Loose { warnings: beside::in_folder(folder, &self.parameters), ..loose })
     }
 
     /// The default adapter of another model.
@@ -148,7 +152,8 @@ impl Adapting {
         }
         let specs = pairs.iter().flat_map(|pair| [&pair.a, &pair.b]);
         let values = specs.map(|spec| other.values(spec)).collect::<Result<_, _>>()?;
-        Ok(Loose { adapter: adapter.clone(), base: other.identity(), values })
+        let warnings = beside::in_model(&other.parameters, &self.parameters);
+        Ok(Loose { adapter: adapter.clone(), base: other.identity(), values, warnings })
     }
 
     /// Whether an adapter is known to be trained on this model.
@@ -173,6 +178,7 @@ impl Adapting {
                 "the model has an adapter `{name}` already: remove that one, or use another name"
             )));
         }
+        self.parameters.removed_adapters.remove(name);
         let names = pairs.into_iter().flat_map(|pair| [pair.a.name, pair.b.name]);
         self.added.extend(names.zip(loose.values));
         self.parameters.check_adapters().map_err(refuse)
@@ -219,7 +225,12 @@ impl Adapting {
         })?;
         // It is no longer the model that was imported.
         self.descriptor.source.take_if(|_| !specs.is_empty());
-        (self.parameters.adapters, self.parameters.default_adapter) = Default::default();
+        // The name of the merged adapter still gets its answers.
+        let merged = self.parameters.default_adapter.take();
+        let others = std::mem::take(&mut self.parameters.adapters).into_keys();
+        self.parameters
+            .removed_adapters
+            .extend(others.filter(|name| Some(name) != merged.as_ref()));
         Ok(self.descriptor())
     }
 

@@ -1,8 +1,9 @@
 //! Makes a text of a conversation with the model's own template, as `transformers` does it. A
-//! message that the template would leave out is an error.
+//! message that the template would leave out is an error, and lesser parts are named.
 
 mod calls;
 mod json;
+mod thoughts;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use minijinja_contrib::pycompat::unknown_method_callback;
 
 pub use calls::CallForm;
 use data::{Conversation, Message, Tool, ToolCall};
+pub use thoughts::Thought;
 
 /// Steps of a template. Long conversations take thousands; a template without an end is stopped after
 /// milliseconds.
@@ -36,6 +38,15 @@ pub(super) enum Purpose {
     Training,
 }
 
+/// What a chat template makes of a conversation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Preview {
+    /// The parts that the model does not see, such as `messages[0].name`.
+    pub left_out: Vec<String>,
+    /// How the answer can think.
+    pub thought: Thought,
+}
+
 /// A template in Jinja2.
 pub(super) struct ChatTemplate {
     /// A model with a broken template still continues texts.
@@ -44,6 +55,8 @@ pub(super) struct ChatTemplate {
     source: String,
     /// How it writes calls, if it passes on tools, calls and results.
     own_form: Option<CallForm>,
+    /// Takes its place in conversations with tools.
+    for_tools: Option<Box<Self>>,
 }
 
 impl ChatTemplate {
@@ -51,34 +64,77 @@ impl ChatTemplate {
     pub(super) fn new(source: &str, tokens: BTreeMap<String, String>, purpose: Purpose) -> Self {
         let environment = compile(source, tokens, purpose)
             .map_err(|error| format!("the model's chat template cannot be read: {error}"));
-        let template = Self { environment, purpose, source: source.into(), own_form: None };
+        let template =
+            Self { environment, purpose, source: source.into(), own_form: None, for_tools: None };
         Self { own_form: template.find_form(), ..template }
+    }
+
+    /// With a second template for conversations with tools, if its calls can be read.
+    pub(super) fn with_tools(self, other: Option<Self>) -> Self {
+        Self { for_tools: other.filter(|it| it.own_form.is_some()).map(Box::new), ..self }
     }
 
     /// How the model is to write calls of tools.
     pub(super) fn call_form(&self) -> CallForm {
-        self.own_form.unwrap_or(CallForm::HERMES)
+        self.for_tools.as_deref().unwrap_or(self).own_form.unwrap_or(CallForm::HERMES)
+    }
+
+    /// The tags of the model's thoughts.
+    pub(super) fn thought(&self, is_token: impl Fn(&str) -> bool) -> Thought {
+        Thought::of(&self.source, is_token)
+    }
+
+    /// What becomes of a conversation, for a model with this `thought`.
+    pub(super) fn preview(&self, talk: &Conversation, thought: Thought) -> Result<Preview, String> {
+        let (prompt, left_out) = self.render_checked(talk)?;
+        let before = self.render_first(talk, usize::MAX, false).unwrap_or_else(|_| prompt.clone());
+        Ok(Preview { left_out, thought: thought.after(&prompt, &before) })
+    }
+
+    fn other_for(&self, talk: &Conversation) -> Option<&Self> {
+        self.for_tools.as_deref().filter(|_| !talk.tools.is_empty())
     }
 
     /// The text of a conversation.
     pub(super) fn render(&self, talk: &Conversation) -> Result<String, String> {
+        self.render_checked(talk).map(|(text, _)| text)
+    }
+
+    /// The same, and the parts that it lacks. Clients send these back as they have got them, so a prompt can do without them.
+    pub(super) fn render_checked(
+        &self,
+        talk: &Conversation,
+    ) -> Result<(String, Vec<String>), String> {
+        if let Some(other) = self.other_for(talk) {
+            return other.render_checked(talk);
+        }
         let asks = self.purpose == Purpose::Prompt;
         let text = self.render_first(talk, usize::MAX, asks)?;
-        let mut probed = talk.clone();
+        let (mut probed, count) = (talk.clone(), talk.messages.len());
         for (at, message) in probed.messages.iter_mut().enumerate() {
             // A template may write calls only if there is no text beside them.
             if message.tool_calls.is_empty() || !message.content.is_empty() {
                 message.content = probe_text(at);
             }
+            // A tool's name only repeats that of its call.
+            if let Some(name) = message.name.as_mut().filter(|_| message.role != "tool") {
+                name.push_str(&probe_mark(count + at));
+            }
+            if let Some(call) = message.tool_calls.last_mut() {
+                call.name.push_str(&probe_mark(2 * count + at));
+            }
         }
         let probed = self.render_first(&probed, usize::MAX, asks)?.to_lowercase();
         let number = |rest: &str| rest.split_once('x')?.0.parse::<usize>().ok();
         let shown: BTreeSet<usize> = probed.split(PROBE).skip(1).filter_map(number).collect();
+        let mut left_out = Vec::new();
         let mut known = BTreeSet::from(["system", "user", "assistant"]);
         known.extend(talk.uses_tools().then_some("tool"));
         for (at, message) in talk.messages.iter().enumerate() {
             let role = self.role(&message.role);
-            if !shown.contains(&at) && !message.content.is_empty() {
+            let has_calls = !message.tool_calls.is_empty();
+            let lacks_content = !shown.contains(&at) && !message.content.is_empty();
+            if lacks_content && !(asks && has_calls) {
                 return Err(format!(
                     "`messages[{at}]` has the role `{role}`, and the model's chat template leaves \
                      such a message out: put its text into another message"
@@ -91,14 +147,25 @@ impl ChatTemplate {
                      not know: use `system`, `user` or `assistant`"
                 ));
             }
-            if !message.reasoning.is_empty() && !self.source.contains("reasoning_content") {
+            let lacks_thought =
+                !message.reasoning.is_empty() && !self.source.contains("reasoning_content");
+            if lacks_thought && !asks {
                 return Err(format!(
                     "`messages[{at}]` has `reasoning_content`, which the model's chat template \
                      does not know: leave it out"
                 ));
             }
+            let is_named = message.name.is_some() && message.role != "tool";
+            let parts = [
+                ("content", lacks_content),
+                ("name", is_named && !shown.contains(&(count + at))),
+                ("reasoning_content", lacks_thought),
+                ("tool_calls", has_calls && !shown.contains(&(2 * count + at))),
+            ];
+            let lacking = parts.into_iter().filter(|(_, is_lacking)| *is_lacking);
+            left_out.extend(lacking.map(|(key, _)| format!("messages[{at}].{key}")));
         }
-        Ok(text)
+        Ok((text, left_out))
     }
 
     /// The text of the first `count` messages, unchecked. With `asks`, the assistant's turn begins.
@@ -108,6 +175,9 @@ impl ChatTemplate {
         count: usize,
         asks: bool,
     ) -> Result<String, String> {
+        if let Some(other) = self.other_for(talk) {
+            return other.render_first(talk, count, asks);
+        }
         let (messages, tools) = if self.own_form.is_none() && talk.uses_tools() {
             let takes_system =
                 self.probe(&["system", "user"]).is_ok_and(|text| text.contains(&probe_mark(0)));
@@ -368,6 +438,67 @@ mod tests {
                 text.starts_with(first) && text.contains(tool) && text.ends_with(&end),
                 "{text}"
             );
+        }
+    }
+
+    const CALLS: &str = r#"{{ tools | tojson }}{% for m in messages %}{% if m.tool_calls %}{% for c in m.tool_calls %}
+        {"name": "{{ c.function.name }}", "parameters": {{ c.function.arguments | tojson }}}{% endfor %}
+        {% else %}{{ m.content }}{% endif %}{% endfor %}"#;
+
+    fn template(source: &str, purpose: Purpose) -> ChatTemplate {
+        ChatTemplate::new(source, BTreeMap::new(), purpose)
+    }
+
+    #[test]
+    fn a_prompt_names_what_it_lacks_and_training_refuses_it() {
+        let messages = r#"[{"role": "user", "content": "Q", "name": "Ann"},
+            {"role": "assistant", "content": "So.", "reasoning_content": "hm", "tool_calls": [{"name": "f"}]},
+            {"role": "tool", "content": "R", "name": "f"}]"#;
+        let talk = Conversation::from(data::read_messages("messages", messages).expect("messages"));
+        let lacks =
+            |source: &str| template(source, Purpose::Prompt).render_checked(&talk).expect(source).1;
+        let all = ["messages[0].name", "messages[1].content", "messages[1].reasoning_content"];
+        assert_eq!(lacks(CALLS), all);
+        assert_eq!(lacks(&format!("{CALLS}{{{{ messages[0].name }}}}")), all[1..]);
+        assert_eq!(
+            lacks(&CALLS.replace("if m.tool_calls", "if not m.content"))[2],
+            "messages[1].tool_calls"
+        );
+        template(CALLS, Purpose::Training).render(&talk).expect_err("the text would not be learnt");
+    }
+
+    #[test]
+    fn the_template_for_tools_is_used_only_with_tools() {
+        let both = |other| {
+            template("plain{{ messages }}", Purpose::Prompt)
+                .with_tools(Some(template(other, Purpose::Prompt)))
+        };
+        let mut talk = Conversation::from(vec![Message::new("user", "Q")]);
+        let is_plain = |other, talk: &Conversation| {
+            both(other).render(talk).expect("a text").starts_with("plain")
+        };
+        assert!(is_plain(CALLS, &talk));
+        talk.tools = data::read_tools("tools", r#"[{"name": "f"}]"#).expect("tools");
+        assert!(!is_plain(CALLS, &talk) && both(CALLS).call_form() == CallForm::LLAMA);
+        assert!(is_plain("{{ messages[0].content }}", &talk), "its calls could not be read");
+    }
+
+    #[test]
+    fn only_the_start_of_the_answer_opens_or_ends_a_thought() {
+        for (start, expected) in [
+            ("{% if add_generation_prompt %}A:{% endif %}", ("<think>", false, false)),
+            ("{% if add_generation_prompt %}<think>\nOkay{% endif %}", ("<think>", true, false)),
+            (
+                "{% if add_generation_prompt %}<think>\n\n</think>\n\n{% endif %}",
+                ("<think>", false, true),
+            ),
+            ("[THINK]\n", ("[THINK]", true, false)),
+        ] {
+            let template =
+                template(&format!("{{{{ messages[0].content }}}}{start}"), Purpose::Prompt);
+            let talk = vec![Message::new("user", "What is <think>")].into();
+            let found = template.preview(&talk, template.thought(|_| false)).expect(start).thought;
+            assert_eq!((found.open, found.is_open, found.is_over), expected, "{start}");
         }
     }
 

@@ -128,6 +128,16 @@ mod tests {
 
     /// The problem of a model of bytes with this template. A setting without a value is one that the job lacks.
     fn open(template: &str, rows: &str, sets: &[(&str, Option<Value>)]) -> Result<Problem, String> {
+        open_with_twin(template, rows, sets, b'$')
+    }
+
+    /// The same, and the byte `twin` has the weights of the end token.
+    fn open_with_twin(
+        template: &str,
+        rows: &str,
+        sets: &[(&str, Option<Value>)],
+        twin: u8,
+    ) -> Result<Problem, String> {
         let folder = tempfile::tempdir().expect("a folder");
         let architecture = Architecture { vocabulary: 256, sequence_length: 64, ..TINY_LLAMA };
         let parameters = Parameters {
@@ -142,7 +152,11 @@ mod tests {
             folder.path().join(name)
         };
         write("model.json", &serde_json::to_vec(&descriptor).expect("JSON"));
-        write("model.safetensors", &safetensors(&model, &perturbed(&model, 0.1)));
+        // The embeddings come first.
+        let (mut values, at) =
+            (perturbed(&model, 0.1), |byte: u8| usize::from(byte) * architecture.width);
+        values.copy_within(at(b'$')..at(b'$' + 1), at(twin));
+        write("model.safetensors", &safetensors(&model, &values));
         let (rows, mut given) = (write("a.jsonl", rows.as_bytes()), BTreeMap::new());
         Transformer.adopt(&descriptor, &mut given).expect("it agrees");
         let mut spec = job(&Transformer, &rows, "");
@@ -221,6 +235,52 @@ mod tests {
         let joined = blake3::hash(["u:1$ a:2$ "; 9].join("\0").as_bytes()).to_hex();
         for earlier in [with(None), with(Some("windows"))] {
             assert!(!earlier.train.is_packed() && earlier.train.digest() == joined.as_str());
+        }
+    }
+
+    #[test]
+    fn what_is_not_learnt_is_named_with_its_line() {
+        let talk = |contents: &[&str]| json!({"messages": messages(contents)});
+        let with = |key: &str, value: &str| json!({"messages": messages(&["1", "2"]), key: value});
+        let cuts = PLAIN.replace("m.content", "m.content.split('|')[-1]");
+        let thinks = PLAIN.replace("%}a:{%", "%}a:<think>{%");
+        let mut greeting = talk(&["0", "1", "2", "3"]);
+        greeting["messages"].as_array_mut().expect("a list").remove(0);
+        for (template, row, loss_on, expected) in [
+            (FORGETS, talk(&["1", "x|2", "3", "y|4"]), "answers", ""),
+            (&thinks, talk(&["1", "<think>x</think>2"]), "answers", ""),
+            (PLAIN, with("id", "7"), "answers", ""),
+            (PLAIN, with("prompt", "1"), "answers", ""),
+            (&cuts, talk(&["1", "2|2"]), "answers", "cuts a part of an answer"),
+            (FORGETS, talk(&["1", "x|2", "3", "y|4"]), "all", "cuts a part of an answer"),
+            (&cuts, talk(&["1", "x|2 and so on"]), "windows", "cuts a part of an answer"),
+            (&thinks, talk(&["1", "2"]), "answers", "begins every answer with a thought"),
+            (PLAIN, greeting, "answers", "before the first message of the user"),
+            (PLAIN, talk(&["1", "2", "3"]), "answers", "after the last answer"),
+            (PLAIN, with("reasoning", "x"), "answers", "the key `reasoning` is not used"),
+            (PLAIN, json!({"prompt": "1", "completion": "2", "input": "3"}), "answers", "`input`"),
+        ] {
+            let sets = [
+                ("loss_on", Some(Value::Text(loss_on.into()))),
+                ("sequence_length", Some(Value::Integer(8))),
+            ];
+            let problem = open(template, &row.to_string(), &sets).expect("opens");
+            let mut found = Training::Network(problem).reports().remove(0).warnings;
+            found.retain(|warning| warning.ends_with("a.jsonl line 1"));
+            assert_eq!(found.len(), usize::from(!expected.is_empty()), "{row}: {found:?}");
+            assert!(found.iter().all(|warning| warning.contains(expected)), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn lora_names_an_end_token_that_the_model_cannot_tell_from_others() {
+        let row = json!({"messages": messages(&["1", "2"])}).to_string();
+        for (twin, rank, is_named) in [(b'#', 2, true), (b'#', 0, false), (b'$', 2, false)] {
+            let sets = [("lora_rank", Some(Value::Integer(rank)))];
+            let problem = open_with_twin(PLAIN, &row, &sets, twin).expect("opens");
+            let found = Training::Network(problem).reports().remove(0).warnings;
+            let names = |warning: &String| warning.contains("not been trained on the token `36`");
+            assert_eq!(found.iter().any(names), is_named, "{found:?}");
         }
     }
 

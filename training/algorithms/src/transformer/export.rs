@@ -36,7 +36,13 @@ pub(super) fn export(
         "model_max_length": architecture.sequence_length,
     });
     if let Some(template) = &parameters.chat_template {
-        settings["chat_template"] = template.as_str().into();
+        settings["chat_template"] = match &parameters.tool_template {
+            None => json!(template),
+            Some(other) => json!([
+                { "name": "default", "template": template },
+                { "name": "tool_use", "template": other },
+            ]),
+        };
     }
     // A name would make `transformers` cut texts in another way at an ordinary token.
     let added = tokenizer.added();

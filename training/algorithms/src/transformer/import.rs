@@ -52,6 +52,7 @@ pub(crate) fn convert(
     let (temperature, top_k) = model.sampling()?;
     let mut parameters = Parameters {
         chat_template: model.chat_template.clone(),
+        tool_template: model.chat_template.as_ref().and(model.tool_template.clone()),
         temperature,
         top_k,
         shaping: model.shaping()?,

@@ -4,6 +4,7 @@
 mod adapter;
 mod adapting;
 mod architecture;
+mod beside;
 mod blocks;
 mod chat;
 mod decoder;
@@ -20,6 +21,7 @@ mod peft;
 mod settings;
 mod special;
 mod tuning;
+mod untrained;
 pub(crate) mod writer;
 
 #[cfg(test)]
@@ -46,8 +48,8 @@ use crate::schema::setting;
 use crate::sizes::TransformerSizes;
 use crate::weights::WeightFile;
 pub use adapting::{Adapting, Loose};
-pub use chat::CallForm;
 use chat::Purpose;
+pub use chat::{CallForm, Preview, Thought};
 use data::{
     Channel, Conversation, DataError, Dataset, LocalChannels, Marks, Part, Render, TextLayout,
     TextTokenizer, TokenDataset, open_text,
@@ -131,6 +133,10 @@ impl Algorithm for Transformer {
         if base.is_some() {
             train.note(format!("the job trains {trained}"));
             tuning::doubts(spec, train.len())?.into_iter().for_each(|text| train.warn(text));
+        }
+        if let Some(base) = base.as_ref().filter(|_| lora.is_some()) {
+            let doubts = untrained::doubts(&parameters, &base.weights, &tokenizer, &train)?;
+            doubts.into_iter().for_each(|text| train.warn(text));
         }
         parameters.stop_at(train.separating_byte().filter(|_| !is_joined));
         Ok(Training::Network(Problem {

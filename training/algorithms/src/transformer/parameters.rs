@@ -1,6 +1,6 @@
 //! What `model.json` says of a language model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use data::TextTokenizer;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,9 @@ pub(super) struct Parameters {
     /// The Jinja template that makes a prompt of a conversation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) chat_template: Option<String>,
+    /// The one for conversations with tools, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) tool_template: Option<String>,
     /// The token that begins a text; templates call it `bos_token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) start_token: Option<u32>,
@@ -59,6 +62,9 @@ pub(super) struct Parameters {
     /// The one for requests that name none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) default_adapter: Option<String>,
+    /// Names of adapters that earlier versions had. A request with one must not get the answer of another adapter.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) removed_adapters: BTreeSet<String>,
 }
 
 impl Parameters {
@@ -68,6 +74,7 @@ impl Parameters {
             architecture,
             tokenizer: tokenizer.json().map(str::to_owned),
             chat_template: None,
+            tool_template: None,
             start_token: None,
             has_start: false,
             end_tokens: Vec::new(),
@@ -79,6 +86,7 @@ impl Parameters {
             is_imported: false,
             adapters: BTreeMap::new(),
             default_adapter: None,
+            removed_adapters: BTreeSet::new(),
         }
     }
 
@@ -106,7 +114,8 @@ impl Parameters {
 
     /// Its chat template, if it has one.
     pub(super) fn chat(&self, tokenizer: &TextTokenizer, purpose: Purpose) -> Option<ChatTemplate> {
-        Some(ChatTemplate::new(self.chat_template.as_ref()?, self.names(tokenizer), purpose))
+        let read = |source: &String| ChatTemplate::new(source, self.names(tokenizer), purpose);
+        Some(read(self.chat_template.as_ref()?).with_tools(self.tool_template.as_ref().map(read)))
     }
 
     /// The special token with which the template ends an answer. Often no setting names it.

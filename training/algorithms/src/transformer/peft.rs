@@ -56,7 +56,7 @@ fn names(pair: &Pair) -> [String; 2] {
 
 /// The files of an adapter's folder.
 pub(super) fn write(
-    Loose { adapter, base, values }: Loose,
+    Loose { adapter, base, values, .. }: Loose,
     architecture: &Architecture,
 ) -> Result<Vec<ExportedFile>, AlgorithmError> {
     let pairs = adapter.all_pairs("", architecture);
@@ -156,6 +156,7 @@ pub(super) fn read(folder: &Path, architecture: &Architecture) -> Result<Loose, 
         adapter,
         base: Identity { name, digest: text(&json(DIGEST)?["base_digest"]) },
         values,
+        warnings: Vec::new(),
     })
 }
 

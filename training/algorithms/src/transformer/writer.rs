@@ -3,6 +3,7 @@
 
 mod draft;
 mod reader;
+mod splitter;
 mod stops;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use crate::transformer::parameters::Parameters;
 use crate::transformer::settings;
 use crate::weights::WeightFile;
 pub use draft::Draft;
+use draft::Next;
 pub use reader::Reader;
 
 /// The cache unless `serve.cache_size` says otherwise.
@@ -108,19 +110,24 @@ impl Writer {
     pub fn add(
         &mut self,
         job: u64,
-        drafts: Vec<Draft>,
+        mut drafts: Vec<Draft>,
         now: Instant,
     ) -> Result<(), (usize, RequestError)> {
         if self.scheduler.is_none() {
             self.configure(&ServeSection::default());
         }
         let room = self.backend.pages() * PAGE_TOKENS;
+        drafts.iter_mut().for_each(|draft| draft.fit(room));
         let needs = drafts.iter().map(|draft| draft.length_max().min(self.backend.window()));
         if let Some((at, needed)) = needs.enumerate().find(|(_, needed)| *needed > room) {
             let bytes = needed.div_ceil(PAGE_TOKENS) * self.backend.page_bytes();
+            let [what, them] = match drafts[at].input.is_unlimited {
+                true => ["the prompt needs", "it"],
+                false => ["the prompt and `max_tokens` need", "them"],
+            };
             let message = format!(
-                "the prompt and `max_tokens` need a cache for {needed} tokens, but this server's \
-                 holds {room}: shorten them, or raise serve.cache_size to {}",
+                "{what} a cache for {needed} tokens, but this server's \
+                 holds {room}: shorten {them}, or raise serve.cache_size to {}",
                 ByteSize(bytes.next_multiple_of(1 << 20) as u64)
             );
             return Err((at, RequestError(message)));
@@ -163,16 +170,17 @@ impl Writer {
     /// Computes one step, and returns for how many texts.
     pub fn step(&mut self, emit: &mut dyn FnMut(Id, Event)) -> usize {
         let Some(scheduler) = &mut self.scheduler else { return 0 };
-        let mut failed = Vec::new();
+        let (mut failed, mut rewound) = (Vec::new(), Vec::new());
         let size = scheduler.step(&mut *self.backend, &mut |row| {
             let id = row.id;
             let draft = self.drafts.get_mut(&id).filter(|_| !failed.contains(&id.job))?;
-            if row.given.is_none() && draft.written.tokens == 0 {
+            if row.given.is_none() && draft.is_new() {
                 emit(id, Event::Begun);
             }
             match draft.advance(&self.reader, row, &mut |part| emit(id, Event::Part(part))) {
-                Ok(Some(token)) => return Some(token),
-                Ok(None) => emit(id, Event::End(Box::new(self.drafts.remove(&id)?.written))),
+                Ok(Next::Token(token)) => return Some(token),
+                Ok(Next::Rewind) => rewound.push((id, draft.start())),
+                Ok(Next::End) => emit(id, Event::End(Box::new(self.drafts.remove(&id)?.written))),
                 Err(message) => {
                     failed.push(id.job);
                     emit(id, Event::Failed(RequestError(message)));
@@ -180,6 +188,7 @@ impl Writer {
             }
             None
         });
+        rewound.into_iter().for_each(|(id, start)| scheduler.resume(id, start));
         failed.into_iter().for_each(|job| self.cancel(job));
         size
     }

@@ -3,6 +3,7 @@
 //! Each answer follows exactly the tokens that an endpoint makes of the messages before it. Usually that is one passage for the
 //! whole conversation. A template that rewrites earlier turns, as Qwen3's does, gives a passage for each answer.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use crate::text::conversation::{Conversation, Message};
@@ -15,6 +16,41 @@ const ANSWERS_MAX: usize = 1000;
 const ROLES: [&str; 6] = ["assistant", "system", "developer", "user", "tool", "ipython"];
 /// Stands for an answer, to see where the template puts it.
 const PROBE: &str = "cohortanswer";
+
+const CUT: &str = "the chat template cuts a part of an answer, such as its thought, so that part is not \
+                   learnt (import the model with a chat_template.jinja that keeps it)";
+const NO_CALL: &str = "the chat template leaves out a call of a tool, so that call is not learnt";
+const NO_NAME: &str = "the chat template leaves out the assistant's `name`";
+const NO_THOUGHT: &str = "the chat template begins every answer with a thought, but this one does not \
+                          end one with </think>, so the model will not learn to answer after it";
+const UNASKED: &str = "an answer before the first message of the user is not learnt";
+const UNANSWERED: &str = "the messages after the last answer are not learnt";
+
+/// Warnings about what a model will not learn.
+type Lost = BTreeSet<&'static str>;
+
+/// What `text`, the whole conversation, lacks of its answers.
+pub(crate) fn lost_in(talk: &Conversation, text: &str) -> Lost {
+    let (mut lost, mut rest) = (Lost::new(), text);
+    for answer in talk.messages.iter().filter(|message| message.role == "assistant") {
+        rest = find_answer(answer, text, rest, &mut lost);
+    }
+    lost
+}
+
+/// Looks for an answer in `rest`, the end of `text`, and returns what follows its content. Only words count, because
+/// templates change the white space and the tags around a thought.
+fn find_answer<'a>(answer: &Message, text: &str, rest: &'a str, lost: &mut Lost) -> &'a str {
+    let skip = |rest: &'a str, word: &str| Some(rest.split_once(word)?.1);
+    let said = [&answer.reasoning, &answer.content];
+    let words = said.into_iter().flat_map(|it| it.split(|letter: char| !letter.is_alphanumeric()));
+    let after = words.filter(|word| !word.eq_ignore_ascii_case("think")).try_fold(rest, skip);
+    lost.extend(after.is_none().then_some(CUT));
+    let calls = answer.tool_calls.iter().map(|call| call.name.as_str()).try_fold(rest, skip);
+    lost.extend(calls.is_none().then_some(NO_CALL));
+    lost.extend(answer.name.as_deref().filter(|name| !text.contains(name)).map(|_| NO_NAME));
+    after.unwrap_or(rest)
+}
 
 /// How rows with answers become whole examples.
 #[derive(Clone, Copy, Debug)]
@@ -71,9 +107,9 @@ impl Tuning<'_> {
         (talk, text): (&Conversation, &str),
         is_learnt: impl Fn(usize) -> bool,
         render: Render<'_>,
-    ) -> Result<Vec<Passage>, String> {
+    ) -> Result<(Vec<Passage>, Lost), String> {
         if self.counts_all {
-            return Ok(vec![self.whole(text, true)?]);
+            return Ok((vec![self.whole(text, true)?], lost_in(talk, text)));
         }
         let mut roles = talk.messages.iter().map(|message| message.role.as_str()).enumerate();
         if let Some((at, role)) = roles.find(|(at, role)| is_learnt(*at) && !ROLES.contains(role)) {
@@ -89,16 +125,22 @@ impl Tuning<'_> {
         if answers.len() > ANSWERS_MAX {
             return Err(format!("has {} answers, expected at most {ANSWERS_MAX}", answers.len()));
         }
-        let mut passages: Vec<Passage> = Vec::new();
+        let (mut passages, mut lost) = (Vec::<Passage>::new(), Lost::new());
+        lost.extend(is_answer(&0).then_some(UNASKED));
+        let is_unanswered = talk.messages.last().is_some_and(|last| last.role != "assistant");
+        lost.extend(is_unanswered.then_some(UNANSWERED));
         for &at in answers.iter().rev() {
             let Message { content, tool_calls, reasoning, .. } = &talk.messages[at];
             if content.trim().is_empty() && tool_calls.is_empty() && reasoning.is_empty() {
                 return Err(format!("has an empty answer: message {} says nothing", at + 1));
             }
-            let turn = match self.turn(talk, at, render) {
+            let turn = match self.turn(talk, at, render, &mut lost) {
                 Ok(turn) => turn,
                 // Some templates make no prompt without a user's message.
-                Err(_) if !talk.messages[..at].iter().any(|one| one.role == "user") => continue,
+                Err(_) if !talk.messages[..at].iter().any(|one| one.role == "user") => {
+                    lost.insert(UNASKED);
+                    continue;
+                }
                 Err(reason) => return Err(reason),
             };
             match passages.last_mut() {
@@ -106,7 +148,7 @@ impl Tuning<'_> {
                     later.answers.splice(..0, turn.answers);
                 }
                 // The caller refuses it.
-                _ if turn.tokens.len() > self.length_max => return Ok(vec![turn]),
+                _ if turn.tokens.len() > self.length_max => return Ok((vec![turn], lost)),
                 _ => passages.push(turn),
             }
         }
@@ -117,7 +159,7 @@ impl Tuning<'_> {
             );
         }
         passages.reverse();
-        Ok(passages)
+        Ok((passages, lost))
     }
 
     fn whole(&self, text: &str, is_rendered: bool) -> Result<Passage, String> {
@@ -127,7 +169,13 @@ impl Tuning<'_> {
     }
 
     /// The answer in message `at`, after its prompt.
-    fn turn(&self, talk: &Conversation, at: usize, render: Render<'_>) -> Result<Passage, String> {
+    fn turn(
+        &self,
+        talk: &Conversation,
+        at: usize,
+        render: Render<'_>,
+        lost: &mut Lost,
+    ) -> Result<Passage, String> {
         let (prompt, text) = (render(talk, Part::Prompt(at))?, render(talk, Part::First(at + 1))?);
         let border = if text.starts_with(&prompt) {
             prompt.len()
@@ -141,8 +189,13 @@ impl Tuning<'_> {
             let same = text.chars().zip(head.chars()).take_while(|(a, b)| a == b);
             same.map(|(letter, _)| letter.len_utf8()).sum()
         };
+        let answer = &talk.messages[at];
+        find_answer(answer, &text, &text[border..], lost);
+        let has_thought =
+            answer.content.contains("</think>") || text[border..].contains("</think>");
+        lost.extend((prompt.trim_end().ends_with("<think>") && !has_thought).then_some(NO_THOUGHT));
         let (mut tokens, start) = self.encode(&text[..border], &text[border..])?;
-        match self.end_of_turn(&tokens[start..], &talk.messages[at].content) {
+        match self.end_of_turn(&tokens[start..], &answer.content) {
             Some(end) => tokens.truncate(start + end + 1),
             None => tokens.extend(self.marks.ends.first()),
         }

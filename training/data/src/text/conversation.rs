@@ -58,7 +58,7 @@ pub struct Message {
     pub tool_calls: Vec<ToolCall>,
     /// The call whose result this is.
     pub tool_call_id: Option<String>,
-    /// The tool whose result this is, or the assistant's own name.
+    /// The tool whose result this is, or who speaks.
     pub name: Option<String>,
 }
 
@@ -132,9 +132,13 @@ fn message(json: &str) -> Result<Message, String> {
         Some(role) => role,
     };
     let mut message = Message::new(role, "");
+    // Agents sign their messages, whatever their role.
+    message.name = take_text(&mut keys, "name")?;
+    if !["assistant", "tool"].contains(&role) {
+        message.name.take_if(|name| name.is_empty());
+    }
     if role == "tool" {
         message.tool_call_id = take_text(&mut keys, "tool_call_id")?;
-        message.name = take_text(&mut keys, "name")?;
     } else if role == "assistant" {
         message.reasoning = take_text(&mut keys, "reasoning_content")?.unwrap_or_default();
         if keys.remove("tool_calls").is_some() {
@@ -142,8 +146,6 @@ fn message(json: &str) -> Result<Message, String> {
                 serde_json::from_str(json).map_err(|_| "has `tool_calls` twice")?;
             message.tool_calls = read_calls(calls.tool_calls.get())?;
         }
-        // An agent of LangChain signs its own messages.
-        message.name = take_text(&mut keys, "name")?;
         // OpenAI's client adds this copy of the content to an answer.
         keys.remove("parsed");
     }
@@ -213,6 +215,7 @@ mod tests {
         for message in [
             json!({"role": "assistant", "content": "", "tool_calls": [call], "reasoning_content": "a"}),
             json!({"role": "assistant", "content": "a", "name": "agent"}),
+            json!({"role": "user", "content": "a", "name": "Ann"}),
             json!({"role": "tool", "content": "b", "tool_call_id": "1", "name": "f"}),
         ] {
             assert_eq!(json!(read(&message).expect("a message")), json!([message]));
@@ -236,7 +239,7 @@ mod tests {
             (json!({"content": "ab"}), "has no `role`"),
             (json!({"role": "user", "content": null}), "has no `content`"),
             (json!({"role": "tool", "content": {"a": 1}}), "write JSON as a text"),
-            (json!({"role": "user", "content": "ab", "name": "Ann"}), "has `name`"),
+            (json!({"role": "user", "content": "ab", "name": 1}), "has a `name` that"),
             (json!({"role": "assistant", "tool_calls": [{}]}), "has `tool_calls[0]`"),
             (json!({"role": "user", "content": "", "tool_calls": [{}]}), "has `tool_calls`"),
             (json!({"role": "assistant", "tool_calls": [{"name": "f", "arguments": "{"}]}), "JSON"),

@@ -150,6 +150,15 @@ impl Examples {
         self.all.iter().flatten().map(|passage| passage.tokens.len() as u64).sum()
     }
 
+    /// The tokens that the loss counts.
+    pub(crate) fn targets(&self) -> BTreeSet<u32> {
+        let mut targets = BTreeSet::new();
+        for Passage { tokens, answers } in self.all.iter().flatten().map(Arc::as_ref) {
+            answers.iter().for_each(|answer| targets.extend(&tokens[answer.clone()]));
+        }
+        targets
+    }
+
     pub(crate) fn digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
         for example in &self.all {

@@ -9,6 +9,7 @@ use serde_json::error::Category;
 use serde_json::value::RawValue;
 use serde_json::{Deserializer, Map, Value};
 
+use crate::text::answers::lost_in;
 use crate::text::conversation::{Conversation, Message, is_blank, read_messages};
 use crate::text::layout::{Part, Text, TextLayout};
 use crate::text::tools::read_tools;
@@ -26,6 +27,13 @@ const EXCHANGES: [[&str; 2]; 7] = [
     ["input", "output"],
     ["chosen", "rejected"],
     ["role", "content"],
+];
+/// Keys that data sets have for parts of a prompt or of an answer. Others, such as `id`, only describe a row.
+#[rustfmt::skip]
+const MEANINGFUL: [&str; 28] = [
+    "answer", "chosen", "completion", "context", "conversation", "conversations", "documents", "enable_thinking", "history",
+    "images", "input", "instruction", "messages", "output", "prompt", "question", "reasoning", "reasoning_content", "rejected",
+    "response", "system", "system_prompt", "thinking", "thought", "thoughts", "tools", "weight", VARIABLES,
 ];
 /// The key with further variables of the chat template.
 const VARIABLES: &str = "chat_template_kwargs";
@@ -144,6 +152,30 @@ impl Shape {
         }
     }
 
+    /// The keys of a row that are meant for the model, and are not read.
+    pub(crate) fn unused(self, row: &str, layout: TextLayout<'_>) -> Vec<&'static str> {
+        // The corpus of a pack is too large to parse twice.
+        let keys = (layout.tuning.is_some() || !matches!(self, Self::Text(_)))
+            .then(|| serde_json::from_str::<Keys<'_>>(row).ok());
+        let Some(keys) = keys.flatten() else { return Vec::new() };
+        let is_used = |key: &str, value: &str| match (self, key) {
+            (Self::Text(_), _) => false,
+            (Self::Completion, "prompt" | "completion") | (_, "tools") => true,
+            (_, "system") => value.starts_with('"'),
+            (_, VARIABLES) => layout.tuning.is_some(),
+            // Many sets repeat their first question there.
+            (Self::Conversation(own), _) => {
+                key == own || keys.get(own).is_some_and(|all| all.get().contains(value))
+            }
+            (Self::Completion, _) => false,
+        };
+        let is_lost = |key: &&str| {
+            let value = keys.get(*key).map_or("null", |value| value.get());
+            !["null", "\"\"", "[]", "{}"].contains(&value) && !is_used(key, value)
+        };
+        MEANINGFUL.into_iter().filter(is_lost).collect()
+    }
+
     /// The text of a row, or why it has none.
     pub(crate) fn read(self, row: &str, layout: TextLayout<'_>) -> Result<Text, String> {
         if let Self::Text(key) = self {
@@ -186,6 +218,12 @@ impl Shape {
         if talk.messages.is_empty() {
             return Err("has no messages".into());
         }
+        // Earlier releases have left such rows out, and their jobs must find the same tokens.
+        let may_be_named = |one: &Message| ["assistant", "tool"].contains(&one.role.as_str());
+        if let Some(at) = talk.messages.iter().position(|it| it.name.is_some() && !may_be_named(it))
+        {
+            return Err(format!("message {} has a `name`: put it into the content", at + 1));
+        }
         let render = layout.render.ok_or(NO_TEMPLATE)?;
         let Some(tuning) = layout.tuning else {
             // Earlier releases have left such rows out, and their jobs must find the same tokens.
@@ -195,7 +233,12 @@ impl Shape {
                     "has tools or reasoning, which need `loss_on` = \"answers\" or \"all\"".into(),
                 );
             }
-            return Ok(Text { is_rendered: true, ..render(&talk, Part::Whole)?.into() });
+            let content = render(&talk, Part::Whole)?;
+            return Ok(Text {
+                is_rendered: true,
+                lost: lost_in(&talk, &content),
+                ..content.into()
+            });
         };
         if row.has("tools") {
             talk.tools = read_tools("tools", row.json("tools"))?;
@@ -207,9 +250,9 @@ impl Shape {
                 variables.into_iter().map(|(key, it)| (key, it.get().into())).collect();
         }
         let content = render(&talk, Part::Whole)?;
-        let passages =
+        let (passages, lost) =
             tuning.conversation((&talk, &content), |at| !left_out.contains(&at), render)?;
-        Ok(Text { content, is_rendered: true, passages })
+        Ok(Text { content, is_rendered: true, passages, lost })
     }
 }
 

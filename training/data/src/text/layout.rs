@@ -1,5 +1,7 @@
 //! How texts and conversations become one sequence of tokens.
 
+use std::collections::BTreeSet;
+
 use crate::text::answers::{Passage, Tuning};
 use crate::text::conversation::Conversation;
 use crate::tokenizer::TextTokenizer;
@@ -51,11 +53,13 @@ pub(crate) struct Text {
     pub(crate) is_rendered: bool,
     /// Its tokens, if it is a whole example.
     pub(crate) passages: Vec<Passage>,
+    /// What its row has and the model will not learn, as warnings.
+    pub(crate) lost: BTreeSet<&'static str>,
 }
 
 impl From<String> for Text {
     fn from(content: String) -> Self {
-        Self { content, is_rendered: false, passages: Vec::new() }
+        Self { content, is_rendered: false, passages: Vec::new(), lost: BTreeSet::new() }
     }
 }
 

@@ -60,8 +60,14 @@ impl TextRows<'_> {
             if batch.is_empty() {
                 return Ok(());
             }
-            let texts = batch.par_iter().map(|(at, row)| (*at, shape.read(row, layout)));
-            for (at, text) in texts.collect::<Vec<_>>() {
+            let texts = batch
+                .par_iter()
+                .map(|(at, row)| (*at, (shape.read(row, layout), shape.unused(row, layout))));
+            for (at, (text, unused)) in texts.collect::<Vec<_>>() {
+                for key in unused {
+                    let what = format!("the key `{key}` is not used, so its text is not learnt");
+                    self.findings.warn_at(&what, format!("{} {unit} {at}", self.file));
+                }
                 self.add(text, &format!("{unit} {at}"))?;
             }
         }
@@ -111,6 +117,7 @@ impl TextRows<'_> {
             Ok(text) => {
                 let length = text.passages.iter().map(|one| one.tokens.len()).max().unwrap_or(0);
                 let Some(tuning) = self.layout.tuning.filter(|it| length > it.length_max) else {
+                    text.lost.iter().for_each(|what| self.findings.warn_at(what, place()));
                     return (self.each)(text);
                 };
                 let what = format!("{} has {length} tokens", place());

@@ -5,6 +5,7 @@
 //!
 //! A channel with conversations or completions has whole examples instead, if the layout asks for them.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::sync::Arc;
@@ -316,6 +317,15 @@ impl TokenDataset {
     /// Tokens in the whole sequence, before any split.
     pub fn tokens(&self) -> u64 {
         self.report.tokens.unwrap_or_default()
+    }
+
+    /// Which of the `tokens` the model is to learn to write.
+    pub fn targets_among(&self, tokens: &BTreeSet<u32>) -> BTreeSet<u32> {
+        let Sequence { width, bytes, .. } = &*self.sequence;
+        match &self.examples {
+            Some(examples) => &examples.targets() & tokens,
+            None => width.decode(bytes).skip(1).filter(|token| tokens.contains(token)).collect(),
+        }
     }
 
     /// Adds a warning to its report.

@@ -7,9 +7,9 @@ use super::json::{parse, to_json};
 /// The text around a model's calls. Each call is `{"name": NAME, KEY: ARGUMENTS}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallForm {
-    /// Announces a call anywhere in an answer. None: calls can only be the whole answer.
+    /// Announces a call anywhere in an answer. None: a call can only begin the answer.
     pub tag: Option<&'static str>,
-    /// Before the first call, with the tag. It has no special token, as answers show none.
+    /// Before the first call. If it lacks the tag, it also counts alone, at the start of an answer.
     pub open: &'static str,
     /// Between two calls. None: a message has only one.
     pub between: Option<&'static str>,
@@ -31,14 +31,29 @@ impl CallForm {
     pub const LLAMA: Self =
         Self { tag: None, open: "", between: None, close: "", key: "parameters" };
     /// Of Mistral, after its special token `[TOOL_CALLS]`.
-    pub const MISTRAL: Self =
-        Self { tag: None, open: "[", between: Some(", "), close: "]", key: "arguments" };
+    pub const MISTRAL: Self = Self {
+        tag: Some("[TOOL_CALLS]"),
+        open: "[",
+        between: Some(", "),
+        close: "]",
+        key: "arguments",
+    };
     /// A call up to its tool's name.
-    pub const BEFORE_NAME: &str = "{\"name\": \"";
+    const BEFORE_NAME: &str = "{\"name\": \"";
 
     /// A call up to its arguments.
     pub fn head(self, name: &str) -> String {
         format!("{}{name}\", \"{}\": ", Self::BEFORE_NAME, self.key)
+    }
+
+    /// The tag, unless `open` has it.
+    pub fn optional_tag(self) -> Option<&'static str> {
+        self.tag.filter(|tag| !self.open.starts_with(tag))
+    }
+
+    /// What stands between the tag and the first call.
+    pub(crate) fn bracket(self) -> &'static str {
+        self.open.trim_start_matches(self.tag.unwrap_or_default()).trim()
     }
 
     /// The form of the call of `name` in `text`.

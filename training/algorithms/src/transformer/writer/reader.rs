@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use data::TextTokenizer;
+use data::{Conversation, TextTokenizer};
 use grammar::Vocabulary;
 
 use super::draft::Draft;
 use crate::generation::{Adapter, GenerateInput, Prompt, Scored};
 use crate::request::RequestError;
 use crate::transformer::adapter::BASE;
-use crate::transformer::chat::{CallForm, ChatTemplate, Purpose};
+use crate::transformer::chat::{CallForm, ChatTemplate, Preview, Purpose, Thought};
 use crate::transformer::parameters::Parameters;
 
 /// Longest prompt: encoding it must take no more than milliseconds.
@@ -33,6 +33,7 @@ pub struct Reader {
     pub(super) tokenizer: Arc<TextTokenizer>,
     pub(super) parameters: Parameters,
     chat: Option<ChatTemplate>,
+    thought: Thought,
     /// The bytes of every token, and whether it is special.
     spelling: OnceLock<Vec<(Vec<u8>, bool)>>,
     vocabulary: OnceLock<Arc<Vocabulary>>,
@@ -40,8 +41,11 @@ pub struct Reader {
 
 impl Reader {
     pub(super) fn new(parameters: Parameters, tokenizer: TextTokenizer) -> Self {
+        let chat = parameters.chat(&tokenizer, Purpose::Prompt);
+        let thought = chat.as_ref().map(|chat| chat.thought(|tag| tokenizer.id(tag).is_some()));
         Self {
-            chat: parameters.chat(&tokenizer, Purpose::Prompt),
+            chat,
+            thought: thought.unwrap_or_default(),
             parameters: Parameters { tokenizer: None, ..parameters },
             tokenizer: Arc::new(tokenizer),
             spelling: OnceLock::new(),
@@ -52,6 +56,39 @@ impl Reader {
     /// The names of the model's adapters.
     pub fn adapters(&self) -> Vec<String> {
         self.parameters.adapters.keys().cloned().collect()
+    }
+
+    /// What to tell a caller, if an earlier version of the model had an adapter of this name.
+    pub fn removed_adapter(&self, name: &str) -> Option<String> {
+        let Parameters { adapters, removed_adapters, .. } = &self.parameters;
+        (removed_adapters.contains(name) && !adapters.contains_key(name)).then(|| {
+            format!(
+                "the adapter `{name}` has been removed from this model: use one of `{}`",
+                self.names()
+            )
+        })
+    }
+
+    fn names(&self) -> String {
+        [vec![BASE.to_owned()], self.adapters()].concat().join("`, `")
+    }
+
+    /// What the chat template makes of a conversation. Nothing if it refuses it: [`Self::read`] says why.
+    pub fn preview(&self, talk: &Conversation) -> Preview {
+        let chat = self.chat.as_ref().filter(|_| talk.bytes() <= PROMPT_BYTES_MAX);
+        chat.and_then(|chat| chat.preview(talk, self.thought).ok()).unwrap_or_default()
+    }
+
+    pub(super) fn special_name(&self, token: u32) -> Option<String> {
+        self.tokenizer.token(token).filter(|_| self.tokenizer.is_special(token))
+    }
+
+    /// Whether a name stands around thoughts or calls. Some tokenizers make special tokens of those.
+    pub(super) fn is_tag(&self, name: &str) -> bool {
+        self.call_form().is_some_and(|form| {
+            [self.thought.open, self.thought.close, form.close.trim()].contains(&name)
+                || form.tag == Some(name)
+        })
     }
 
     /// Tokens of the longest context.
@@ -76,10 +113,13 @@ impl Reader {
     /// The place of the first request that the model cannot answer, and why.
     pub fn read(&self, inputs: Vec<GenerateInput>) -> Result<Vec<Draft>, (usize, RequestError)> {
         let mut drafts: Vec<Draft> = Vec::with_capacity(inputs.len());
-        let mut scored = 0;
+        let (mut scored, share) = (0, SCORED_MAX / inputs.len().max(1) as u64);
         for (at, input) in inputs.into_iter().enumerate() {
             let refuse = |message| (at, RequestError(message));
-            let draft = self.draft(input, drafts.last()).map_err(refuse)?;
+            let mut draft = self.draft(input, drafts.last()).map_err(refuse)?;
+            if let Some(top) = draft.input.logprobs {
+                draft.fit(draft.prompt.len() + (share / u64::from(1 + top)) as usize - 1);
+            }
             scored += draft.scored_max();
             if scored > SCORED_MAX {
                 return Err(refuse(format!(
@@ -97,22 +137,27 @@ impl Reader {
         let is_twin = |other: &&Draft| {
             (&other.input.prompt, other.input.truncate) == (&input.prompt, input.truncate)
         };
-        let tokens = match previous.filter(is_twin) {
-            Some(twin) => twin.prompt.clone(),
+        let (tokens, left_out) = match previous.filter(is_twin) {
+            Some(twin) => (twin.prompt.clone(), twin.written.left_out.clone()),
             None => self.encode(&input)?,
         };
-        if !self.slides() {
-            input.max_tokens = input.max_tokens.min((self.window() - tokens.len() + 1) as u32);
+        let room = (self.window() - tokens.len() + 1) as u32;
+        if input.is_unlimited || (!self.slides() && input.max_tokens > room) {
+            input.max_tokens = room;
         }
         // Now, and not between two steps.
         if input.echo || input.logprobs.is_some() {
             self.spelling();
         }
-        if input.grammar.is_some() {
+        if input.grammar.is_some()
+            || input.splitting.as_ref().is_some_and(|it| it.calling.is_some())
+        {
             self.vocabulary();
         }
         let adapter = self.adapter(&input.adapter)?;
-        Ok(Draft::new(self, input, tokens, adapter))
+        let mut draft = Draft::new(self, input, tokens, adapter);
+        draft.written.left_out = left_out;
+        Ok(draft)
     }
 
     /// Checks all that needs no tokenising.
@@ -128,9 +173,10 @@ impl Reader {
         if found > PROMPT_BYTES_MAX {
             return Err(format!("`{name}` has {found} bytes, expected at most {PROMPT_BYTES_MAX}"));
         }
+        let max_tokens = if input.is_unlimited { MAX_TOKENS_MAX } else { input.max_tokens };
         for (name, found, least, most) in [
-            ("max_tokens", input.max_tokens, u32::from(!input.echo), MAX_TOKENS_MAX),
-            ("min_tokens", input.min_tokens, 0, input.max_tokens),
+            ("max_tokens", max_tokens, u32::from(!input.echo), MAX_TOKENS_MAX),
+            ("min_tokens", input.min_tokens, 0, max_tokens),
             ("logprobs", input.logprobs.unwrap_or(0), 0, TOP_MAX),
         ] {
             if !(least..=most).contains(&found) {
@@ -182,23 +228,23 @@ impl Reader {
         let place = |name: &String| self.parameters.adapters.keys().position(|own| own == name);
         match wanted {
             Adapter::Named(name) if name == BASE || place(name).is_some() => Ok(place(name)),
-            Adapter::Named(name) => {
-                let names = [vec![BASE.to_owned()], self.adapters()].concat().join("`, `");
-                Err(format!("this model has no adapter {name:?}, expected one of `{names}`"))
-            }
+            Adapter::Named(name) => Err(self.removed_adapter(name).unwrap_or_else(|| {
+                format!("this model has no adapter {name:?}, expected one of `{}`", self.names())
+            })),
             Adapter::Default => Ok(self.parameters.default_adapter.as_ref().and_then(place)),
         }
     }
 
-    /// All tokens of a prompt, if they fit the context.
-    fn encode(&self, input: &GenerateInput) -> Result<Vec<u32>, String> {
+    /// All tokens of a prompt, if they fit the context, and what the chat template has left out.
+    fn encode(&self, input: &GenerateInput) -> Result<(Vec<u32>, Vec<String>), String> {
         let rendered;
+        let mut left_out = Vec::new();
         // The template of a conversation puts the start token where it belongs.
         let (name, text, start) = match &input.prompt {
             Prompt::Text(text) => ("prompt", text.as_str(), self.parameters.start()),
             Prompt::Tokens(_) => ("prompt", "", None),
             Prompt::Chat(talk) => {
-                rendered = self.template()?.render(talk)?;
+                (rendered, left_out) = self.template()?.render_checked(talk)?;
                 ("messages", rendered.as_str(), None)
             }
         };
@@ -225,7 +271,7 @@ impl Reader {
             Some(letter) => Err(format!(
                 "`{name}` has the character {letter:?}, for which the model's tokenizer has no token"
             )),
-            None => Ok(tokens),
+            None => Ok((tokens, left_out)),
         }
     }
 
@@ -252,7 +298,9 @@ impl Reader {
         Arc::clone(self.vocabulary.get_or_init(|| {
             let ends: BTreeSet<u32> = self.parameters.end_tokens.iter().copied().collect();
             let text = |(id, (bytes, is_special)): (u32, &(Vec<u8>, bool))| {
-                if *is_special || ends.contains(&id) { Vec::new() } else { bytes.clone() }
+                let is_hidden =
+                    *is_special && !str::from_utf8(bytes).is_ok_and(|it| self.is_tag(it));
+                if is_hidden || ends.contains(&id) { Vec::new() } else { bytes.clone() }
             };
             Arc::new(Vocabulary::new(&Vec::from_iter((0..).zip(self.spelling()).map(text))))
         }))

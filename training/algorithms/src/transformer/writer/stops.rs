@@ -4,35 +4,60 @@
 pub(super) struct Stops {
     stops: Vec<String>,
     held: String,
+    /// For each byte that is held: whether it is never shown.
+    hidden: Vec<bool>,
 }
 
 impl Stops {
     pub(super) fn new(stops: Vec<String>) -> Self {
-        Self { stops, held: String::new() }
+        Self { stops, held: String::new(), hidden: Vec::new() }
+    }
+
+    /// Adds the name of a special token, which is no part of the text, if a stop sequence has it. The next push looks at it.
+    pub(super) fn mention(&mut self, name: &str) {
+        if self.stops.iter().any(|stop| stop.contains(name)) {
+            self.held.push_str(name);
+            self.hidden.resize(self.held.len(), true);
+        }
+    }
+
+    pub(super) fn holds_text(&self) -> bool {
+        !self.held.is_empty()
     }
 
     /// Returns the text that can be shown now, and the stop sequence that follows it: the one that
     /// is complete first, and the longest of those.
     pub(super) fn push(&mut self, text: &str, may_stop: bool) -> (String, Option<String>) {
         self.held.push_str(text);
+        self.hidden.resize(self.held.len(), false);
         let found = self.stops.iter().filter(|_| may_stop).filter_map(|stop| {
             self.held.find(stop.as_str()).map(|start| (start + stop.len(), start, stop))
         });
         if let Some((_, start, stop)) = found.min() {
-            return (std::mem::take(&mut self.held)[..start].to_owned(), Some(stop.clone()));
+            let stop = stop.clone();
+            self.held.truncate(start);
+            self.hidden.truncate(start);
+            return (self.finish(), Some(stop));
         }
         let longest = self.stops.iter().map(String::len).max().unwrap_or(0);
         let open = (self.held.len().saturating_sub(longest)..self.held.len()).find(|start| {
             let is_start = |rest| self.stops.iter().any(|it| it != rest && it.starts_with(rest));
             self.held.get(*start..).is_some_and(is_start)
         });
-        let held = self.held.split_off(open.unwrap_or(self.held.len()));
-        (std::mem::replace(&mut self.held, held), None)
+        (self.take(open.unwrap_or(self.held.len())), None)
     }
 
     /// What was held back.
     pub(super) fn finish(&mut self) -> String {
-        std::mem::take(&mut self.held)
+        self.take(self.held.len())
+    }
+
+    fn take(&mut self, bytes: usize) -> String {
+        let shown = self.held[..bytes].char_indices().filter(|(at, _)| !self.hidden[*at]);
+        let shown = shown.map(|(_, letter)| letter).collect();
+        self.held.drain(..bytes);
+        self.hidden.drain(..bytes);
+        shown
     }
 }
 
@@ -66,5 +91,17 @@ mod tests {
         let mut finder = Stops::new(vec!["ab".into()]);
         assert_eq!(finder.push("xa", true), ("x".into(), None), "only `a` is held back");
         assert_eq!(finder.push("b", false), ("ab".into(), None));
+    }
+
+    #[test]
+    fn a_special_token_can_stop_a_text_and_is_never_shown() {
+        let stop = "<s>user";
+        for (next, expected) in [("user", ("", Some(stop))), ("used", ("used", None))] {
+            let mut finder = Stops::new(vec![stop.into(), "s".repeat(9)]);
+            finder.mention("<s>");
+            finder.mention("<pad>");
+            let (text, found) = finder.push(next, true);
+            assert_eq!((&*text, found.as_deref()), expected);
+        }
     }
 }
