@@ -61,6 +61,10 @@ fn main() -> ExitCode {
             let served = served.inspect_err(|error| eprintln!("error: {error}"));
             return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
+        Command::TableReader => {
+            let served = sniff::service::serve(std::io::stdin().lock(), std::io::stdout().lock());
+            return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         Command::Rank => return trainer::run_rank(),
         Command::Replica => return serve::run_replica(),
         Command::SelfTest { gpu } => return trainer::run_self_test(gpu),

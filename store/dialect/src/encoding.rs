@@ -2,7 +2,7 @@
 //! removed.
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, MACINTOSH, UTF_8, UTF_16BE, UTF_16LE};
 
 /// What a file holds.
 #[derive(Debug, PartialEq, Eq)]
@@ -112,7 +112,10 @@ fn not_utf8(bytes: &[u8], place: usize, has_mark: bool) -> Content {
     }
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
     detector.feed(bytes, true);
-    let encoding = detector.guess(None, Utf8Detection::Deny);
+    let encoding = match detector.guess(None, Utf8Detection::Deny) {
+        guess if guess.is_single_byte() && is_mac_roman(bytes) => MACINTOSH,
+        guess => guess,
+    };
     // Two letters in an older encoding may be valid UTF-8 by chance: rarely if a letter is one
     // byte, often if it is two.
     if has_mark || valid > broken * if encoding.is_single_byte() { 1 } else { 8 } {
@@ -125,6 +128,18 @@ fn not_utf8(bytes: &[u8], place: usize, has_mark: bool) -> Content {
         }
         _ => Content::Damaged(format!("text in an unknown encoding, from byte {place}")),
     }
+}
+
+/// Excel on a Mac has its small letters with accents where Windows has signs, capitals or nothing.
+fn is_mac_roman(bytes: &[u8]) -> bool {
+    let is_telling = |two: &[u8]| match two[1] {
+        0x87..=0x89 | 0x90 | 0x98 => two[0].is_ascii_alphabetic(),
+        0x8a | 0x8d..=0x8f | 0x9f => two[0].is_ascii_lowercase(),
+        _ => false,
+    };
+    let is_known = |byte: &u8| matches!(byte, 0..=0x9f | 0xa7 | 0xca | 0xd0..=0xd5 | 0xdb);
+    let is_u = |two: &[u8]| two[0].is_ascii_uppercase() && two[1] == 0x9f;
+    bytes.iter().all(is_known) && bytes.windows(2).any(|two| is_telling(two) || is_u(two))
 }
 
 #[cfg(test)]
@@ -157,6 +172,7 @@ mod tests {
         let korean = "모든 인간은 태어날 때부터 자유로우며 존엄하다.\n";
         for (text, label) in [
             (german, "windows-1252"),
+            ("Zürich,Genève,Köln\n", "macintosh"),
             (russian, "windows-1251"),
             (russian, "koi8-u"),
             (czech, "windows-1250"),

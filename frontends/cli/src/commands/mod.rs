@@ -370,6 +370,9 @@ pub enum Command {
     /// One part of `cluster check gpu`, which starts it.
     #[command(hide = true)]
     CheckPart,
+    /// Read tables for the Python code that has started it.
+    #[command(hide = true)]
+    TableReader,
 }
 
 /// Runs a command to its end.
@@ -475,6 +478,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         | Command::Rank
         | Command::Replica
         | Command::SelfTest { .. }
+        | Command::TableReader
         | Command::CheckPart => Ok(()),
     }
 }

@@ -1,0 +1,137 @@
+"""Gets typed rows from the one reader of tables, `cluster table-reader`. Nothing is guessed here.
+
+The options are those of store/dialect/src/options.rs. Cells are clean: plain numbers, `true` and
+`false`, dates as in ISO 8601, and None or nothing for a missing value.
+"""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import json
+import os
+import subprocess
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from .files import Refusal
+
+INPUTS_FILE = "layout.json"
+
+
+class Table:
+    """What the reader has decided. Its `notes` must be shown."""
+
+    def __init__(self, answer: Mapping[str, Any]) -> None:
+        done = answer["read"]
+        self.layout: dict[str, Any] = answer["layout"]
+        self.columns: list[dict[str, Any]] = self.layout["columns"]
+        self.names: list[str] = [column["name"] for column in self.columns]
+        self.cells: list[list[str | None]] = answer["cells"]
+        self.rows: int = done["rows"]
+        self.notes: list[str] = answer["notes"] + done["notes"]
+        self.unknown: dict[str, int] = done["unknown"]
+        self.misfits: dict[str, int] = done["misfits"]
+        self.skipped: int = done["skipped"]
+        # Files of Parquet that need no conversion, each with the values of its folders.
+        self.direct = [(Path(path), values) for path, values in answer["direct"] or ()]
+        self._origins, self._places = done["origins"], answer["places"]
+
+    def place(self, row: int) -> str:
+        """Such as `train.csv, line 17`, for a row that is counted from 0."""
+        if not self._origins:
+            return f"row {row + 1}"
+        first, part, line = self._origins[bisect.bisect_left(self._origins, [row + 1]) - 1]
+        return f"{self._places[part]}{line + row - first}"
+
+
+class _Reader:
+    """The process. It ends when this one closes the pipe."""
+
+    def __init__(self) -> None:
+        self.forget()
+        os.register_at_fork(after_in_child=self.forget)
+
+    def forget(self) -> None:
+        self.lock = threading.Lock()
+        self.process: Any = None
+        self.options: Mapping[str, Any] | None = None
+
+    def ask(self, question: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
+        with self.lock:
+            # A signal to the whole group may have ended it.
+            line = self.exchange(question, options, body) or self.exchange(question, options, body)
+        if not line:
+            raise OSError("the reader of tables has ended: is there enough memory?")
+        answer = json.loads(line)
+        if "error" in answer:
+            raise Refusal(answer["error"])
+        return answer
+
+    def exchange(self, question: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
+        if self.process is None:
+            command = [os.environ.get("COHORT_PROGRAM", "cluster"), "table-reader"]
+            self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            self.options = None
+        # A model's layout is long, so it is sent once. It must not be changed afterwards.
+        is_known = "like" in options and options == self.options
+        lines = f"{json.dumps(question)}\n{'' if is_known else json.dumps(options)}\n"
+        self.options, line = options, b""
+        try:
+            with contextlib.suppress(BrokenPipeError):
+                self.process.stdin.write(lines.encode() + body)
+                self.process.stdin.flush()
+                line = self.process.stdout.readline()
+        finally:
+            if not line.endswith(b"\n"):
+                self.process.kill()
+                self.process.wait()
+                self.process, line = None, b""
+        return line
+
+
+_READER = _Reader()
+
+
+def _given(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def read(
+    files: Sequence[Path],
+    output: Path | None,
+    root: Path | None = None,
+    direct: bool = False,
+    **options: Any,
+) -> Table:
+    """Writes the rows to `output` as CSV without a header, or else puts them into `cells`.
+
+    `root`: the folders below it can be partitions. `direct`: the caller can read Parquet.
+    """
+    paths = [os.path.abspath(file) for file in files]
+    question = {
+        "files": paths,
+        "root": os.path.abspath(root or (paths[0] if paths else "")),
+        "output": output and os.path.abspath(output),
+        "direct": direct,
+    }
+    return Table(_READER.ask(question, _given(options), b""))
+
+
+def parse(body: bytes, content_type: str, **options: Any) -> Table:
+    """The rows of a request, in `cells`."""
+    question = {"content_type": content_type or "", "bytes": len(body)}
+    return Table(_READER.ask(question, {"is_request": True, **_given(options)}, bytes(body)))
+
+
+def find(names: Sequence[str], name: str) -> int | None:
+    """Where a name is, or else the only one that differs from it in case, spaces and signs."""
+    found: int | None = _READER.ask({"find": [list(names), [name]]}, {}, b"")["found"][0]
+    return found
+
+
+def inputs(layout: Mapping[str, Any], needed: Sequence[int], label: int | None) -> dict[str, Any]:
+    """What a model stores in `INPUTS_FILE`, and gives as `like`."""
+    return {"layout": dict(layout), "needed": list(needed), "label": label}

@@ -1,0 +1,209 @@
+//! Columns of a Parquet file, read some rows at a time.
+//!
+//! The record reader of the `parquet` crate is not used: it copies the name of every column for
+//! every row.
+
+use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use parquet::basic::{LogicalType, TimeUnit};
+use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
+use parquet::data_type::DataType;
+use parquet::errors::{ParquetError, Result};
+use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::serialized_reader::SerializedPageReader;
+use parquet::record::Field;
+use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
+
+/// An open file.
+pub struct ParquetFile {
+    file: Arc<File>,
+    /// Its description.
+    pub metadata: ParquetMetaData,
+}
+
+impl ParquetFile {
+    /// Reads the description at the end of a file.
+    pub fn new(file: File) -> Result<Self> {
+        let metadata = ParquetMetaDataReader::new().parse_and_finish(&file)?;
+        Ok(Self { file: Arc::new(file), metadata })
+    }
+
+    /// The names of the table's columns, each with its reader. A struct has none.
+    pub fn columns(&self) -> Vec<(&str, Option<Column<'_>>)> {
+        let schema = self.metadata.file_metadata().schema_descr();
+        let fields = schema.root_schema().get_fields();
+        let mut places = vec![Vec::new(); fields.len()];
+        (0..schema.num_columns()).for_each(|at| places[schema.get_column_root_idx(at)].push(at));
+        let only = |places: Vec<usize>| (places.len() == 1).then(|| self.column(places[0]));
+        fields.iter().zip(places).map(|(field, places)| (field.name(), only(places))).collect()
+    }
+
+    /// The time zone of a column of times, if it has one.
+    pub fn zone(&self, name: &str) -> Option<String> {
+        let pairs = self.metadata.file_metadata().key_value_metadata()?;
+        let schema = pairs.iter().find(|pair| pair.key == "ARROW:schema")?.value.as_ref()?;
+        zone_in(BASE64_STANDARD.decode(schema).ok()?.get(8..)?, name)
+    }
+
+    /// A column by its place in the schema, where a struct has one column for each of its fields.
+    pub fn column(&self, place: usize) -> Column<'_> {
+        let kind = self.metadata.file_metadata().schema_descr().column(place);
+        Column { file: self, place, kind, row_group: 0, rows_read: 0, reader: None }
+    }
+}
+
+/// Parquet has no zones. Arrow keeps them in a FlatBuffer, at `Message.header.fields[].type.timezone`.
+fn zone_in(message: &[u8], name: &str) -> Option<String> {
+    const TIMESTAMP: u8 = 10;
+    let word = |at: usize| Some(u32::from_le_bytes(*message.get(at..)?.first_chunk()?));
+    let half =
+        |at: usize| Some(usize::from(u16::from_le_bytes(*message.get(at..)?.first_chunk()?)));
+    let follow = |at: usize| Some(at + word(at)? as usize);
+    let member = |table: usize, number: usize| {
+        let list = table.checked_add_signed(-(word(table)? as i32 as isize))?;
+        let offset = half(list + 4 + 2 * number).filter(|_| half(list) > Some(4 + 2 * number))?;
+        (offset > 0).then_some(table + offset)
+    };
+    let text = |table: usize, number: usize| {
+        let at = follow(member(table, number)?)?;
+        str::from_utf8(message.get(at + 4..at + 4 + word(at)? as usize)?).ok()
+    };
+    let fields = follow(member(follow(member(follow(0)?, 2)?)?, 1)?)?;
+    let mut fields = (0..word(fields)? as usize).map_while(|at| follow(fields + 4 + 4 * at));
+    let field = fields.find(|field| text(*field, 0) == Some(name))?;
+    (message.get(member(field, 2)?) == Some(&TIMESTAMP)).then_some(())?;
+    text(follow(member(field, 3)?)?, 1).map(String::from)
+}
+
+/// Reads one column from its first row to its last.
+pub struct Column<'a> {
+    file: &'a ParquetFile,
+    place: usize,
+    pub(crate) kind: ColumnDescPtr,
+    row_group: usize,
+    /// Of this row group.
+    rows_read: usize,
+    /// None before the first row of a row group.
+    reader: Option<ColumnReader>,
+}
+
+/// What a column holds in some rows.
+pub struct Cells<V> {
+    /// One value per row, or all values of its lists.
+    pub values: Vec<V>,
+    /// For each value, which of the nested lists it continues: 1 is the outermost one. 0 begins a
+    /// row.
+    pub continued: Vec<i16>,
+}
+
+impl Column<'_> {
+    /// How deep the lists in this column are nested; 0 where it has none.
+    pub fn depth(&self) -> usize {
+        usize::try_from(self.kind.max_rep_level()).unwrap_or(0)
+    }
+
+    /// The next rows, `rows` at most, and none only after the last one. Columns that are asked for
+    /// the same numbers of rows give the same rows.
+    pub fn read<V>(&mut self, rows: usize, convert: impl Fn(Field) -> V) -> Result<Cells<V>> {
+        while let Some(group) = self.file.metadata.row_groups().get(self.row_group) {
+            let group_rows = usize::try_from(group.num_rows()).unwrap_or(0);
+            let rows = rows.min(group_rows - self.rows_read);
+            if rows == 0 {
+                (self.row_group, self.rows_read, self.reader) = (self.row_group + 1, 0, None);
+                continue;
+            }
+            self.rows_read += rows;
+            // The decoders panic on some damaged pages.
+            let cells = catch_unwind(AssertUnwindSafe(|| {
+                let reader = match &mut self.reader {
+                    Some(reader) => reader,
+                    none => {
+                        let (file, chunk) = (self.file.file.clone(), group.column(self.place));
+                        let pages = SerializedPageReader::new(file, chunk, group_rows, None)?;
+                        none.insert(get_column_reader(self.kind.clone(), Box::new(pages)))
+                    }
+                };
+                read(reader, &self.kind, rows, convert)
+            }));
+            let damaged = || format!("column `{}` is damaged", self.kind.path().string());
+            return cells.unwrap_or_else(|_| Err(ParquetError::General(damaged())));
+        }
+        Ok(Cells { values: Vec::new(), continued: Vec::new() })
+    }
+}
+
+fn read<V>(
+    reader: &mut ColumnReader,
+    kind: &ColumnDescPtr,
+    rows: usize,
+    convert: impl Fn(Field) -> V,
+) -> Result<Cells<V>> {
+    match reader {
+        ColumnReader::BoolColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::Bool(value)))
+        }
+        ColumnReader::Int32ColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::convert_int32(kind, value)))
+        }
+        ColumnReader::Int64ColumnReader(reader) => {
+            // The crate takes times in nanoseconds for plain numbers.
+            let is_nanoseconds = matches!(kind.logical_type_ref(),
+                Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS);
+            cells(reader, kind, rows, convert, |value| {
+                Ok(match is_nanoseconds {
+                    true => Field::TimestampMicros(value / 1000),
+                    false => Field::convert_int64(kind, value),
+                })
+            })
+        }
+        ColumnReader::Int96ColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::convert_int96(kind, value)))
+        }
+        ColumnReader::FloatColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::Float(value)))
+        }
+        ColumnReader::DoubleColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| Ok(Field::Double(value)))
+        }
+        ColumnReader::ByteArrayColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| {
+                // The error of the crate holds the whole text.
+                let field = Field::convert_byte_array(kind, value);
+                field.map_err(|_| ParquetError::General("a text is not UTF-8".into()))
+            })
+        }
+        ColumnReader::FixedLenByteArrayColumnReader(reader) => {
+            cells(reader, kind, rows, convert, |value| {
+                Field::convert_byte_array(kind, value.into())
+            })
+        }
+    }
+}
+
+fn cells<T: DataType, V>(
+    reader: &mut ColumnReaderImpl<T>,
+    kind: &ColumnDescriptor,
+    rows: usize,
+    convert: impl Fn(Field) -> V,
+    field: impl Fn(T::T) -> Result<Field>,
+) -> Result<Cells<V>> {
+    let (mut found, mut definitions, mut continued) = (Vec::new(), Vec::new(), Vec::new());
+    let levels = (Some(&mut definitions), Some(&mut continued));
+    let (found_rows, _, count) = reader.read_records(rows, levels.0, levels.1, &mut found)?;
+    if found_rows != rows {
+        return Err(ParquetError::General(format!("{found_rows} rows, expected {rows}")));
+    }
+    // Both are empty where each row has one value.
+    let defined = kind.max_def_level();
+    definitions.resize(count, defined);
+    continued.resize(count, 0);
+    let mut found = found.into_iter();
+    let values = definitions.into_iter().map(|level| {
+        let value = if level == defined { found.next() } else { None };
+        Ok(convert(value.map_or(Ok(Field::Null), &field)?))
+    });
+    Ok(Cells { values: values.collect::<Result<_>>()?, continued })
+}

@@ -1,0 +1,502 @@
+//! One file of a table, as blocks of whole rows.
+
+use std::borrow::Cow;
+use std::io::{BufRead, Read};
+use std::ops::Range;
+use std::sync::Arc;
+
+use encoding_rs::{Encoding, UTF_8};
+
+use crate::decoded::Decoded;
+use crate::head::{Head, LINES};
+use crate::layout::Column;
+use crate::options::Options;
+use crate::rows::Rule;
+use crate::source::{Format, Source, unreadable};
+use crate::split::{Cells, Ends, whole_rows};
+use crate::{excerpt, json, listed, parquet, tail, xlsx};
+
+const BLOCK_BYTES: usize = 1 << 18;
+const ROW_BYTES_MAX: usize = 64 << 20;
+/// What a glance converts of a format with types.
+const GLANCE_ROWS: u64 = 2000;
+const LOOK_AGAIN: &str = "its first rows do not tell how to read it";
+
+/// Where a part has a column.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// In the cell with this index.
+    Cell(usize),
+    /// In the name of a folder.
+    Partition(String),
+    /// Nowhere, so it is missing.
+    Absent,
+}
+
+/// Whole rows in UTF-8, each with a line feed at its end. Titles, header and totals are not among them.
+#[derive(Clone, Debug)]
+pub struct Block {
+    /// The rows.
+    pub text: Vec<u8>,
+    /// The number of its first line.
+    pub line: u64,
+}
+
+/// A cell without its quotes, and the blanks around it.
+#[derive(Clone, Default)]
+pub(crate) struct Cell<'a> {
+    pub(crate) text: Cow<'a, str>,
+    pub(crate) is_quoted: bool,
+}
+
+/// A file of a table.
+#[derive(Clone)]
+pub struct Part {
+    /// For messages.
+    pub name: String,
+    /// Where it comes from.
+    pub source: Source,
+    /// How it was saved. The blocks of other formats than CSV have commas, and quotes around texts.
+    pub format: Format,
+    /// Between the cells of its blocks.
+    pub separator: u8,
+    /// `"`, or `\n` if quotes mean nothing.
+    pub quote: u8,
+    /// The cells of a row. Further ones must be empty.
+    pub width: usize,
+    /// A row must have so many; the rest is empty.
+    pub least: usize,
+    /// The names as it has them.
+    pub header: Option<Vec<String>>,
+    /// Whether the header could as well be a row of texts.
+    pub is_header_guessed: bool,
+    /// One for each column of the table.
+    pub places: Vec<Place>,
+    pub(crate) ends_empty: bool,
+    /// The columns of Parquet.
+    pub(crate) declared: Vec<Column>,
+    /// Lines that are no rows, in order.
+    pub(crate) holes: Vec<Range<u64>>,
+    /// Whether all its rows were looked at.
+    pub(crate) is_sure: bool,
+    pub(crate) rules: Arc<Vec<Rule>>,
+    /// For each column, the style of its own cells, if they tell one.
+    pub(crate) styles: Vec<Option<usize>>,
+    pub(crate) options: Arc<Options>,
+    text: Source,
+    /// Whether `text` has all rows.
+    pub(crate) is_converted: bool,
+    encoding: Option<&'static Encoding>,
+    start: (u64, usize),
+}
+
+impl Part {
+    /// Reads the first lines. `known`: the header of an earlier file, or an empty one.
+    pub(crate) fn open(
+        source: Source,
+        options: &Arc<Options>,
+        known: Option<&[String]>,
+        (is_glance, quote): (bool, u8),
+        notes: &mut Vec<String>,
+    ) -> Result<Self, String> {
+        let label = |name: &String| {
+            let other = name
+                .to_lowercase()
+                .replace('_', "-")
+                .replace("-sig", "")
+                .replace("latin-", "latin")
+                .replace("mac-roman", "mac")
+                .replace("macroman", "mac");
+            let found = [
+                name,
+                &other,
+                &other.replace("cp932", "sjis").replace("-le", "le").replace("-be", "be"),
+            ]
+            .into_iter()
+            .find_map(|it| Encoding::for_label(it.as_bytes()));
+            found.ok_or_else(|| {
+                format!("has the unknown encoding `{}`: save it as UTF-8", excerpt(name))
+            })
+        };
+        let mut it = Self {
+            name: source.name.clone(),
+            format: Format::Csv,
+            separator: b',',
+            quote,
+            width: 0,
+            least: 0,
+            header: None,
+            is_header_guessed: false,
+            places: Vec::new(),
+            ends_empty: false,
+            declared: Vec::new(),
+            holes: Vec::new(),
+            is_sure: false,
+            rules: Arc::default(),
+            styles: Vec::new(),
+            options: options.clone(),
+            text: source.clone(),
+            is_converted: true,
+            encoding: options
+                .encoding
+                .as_ref()
+                .filter(|it| !it.is_empty())
+                .map(label)
+                .transpose()?,
+            start: (1, 0),
+            source,
+        };
+        it.convert(if is_glance { GLANCE_ROWS } else { options.limit.unwrap_or(u64::MAX) }, notes)?;
+        if it.header.is_some() {
+            return Ok(it);
+        }
+        let (mut text, mut begin) = (it.decoded()?, Vec::new());
+        let wanted = 4 * LINES.0 + options.skip.unwrap_or(0);
+        while begin.len() < 1 << 16
+            || (begin.iter().filter(|it| **it == b'\n').count() < wanted && begin.len() < 4 << 20)
+        {
+            if text
+                .by_ref()
+                .take(begin.len().max(1 << 16) as u64)
+                .read_to_end(&mut begin)
+                .map_err(not_text)?
+                == 0
+            {
+                break;
+            }
+        }
+        text.take(ROW_BYTES_MAX as u64).read_until(b'\n', &mut begin).map_err(not_text)?;
+        begin.extend((begin.last() != Some(&b'\n')).then_some(b'\n'));
+        let hinted = known
+            .filter(|it| !it.is_empty())
+            .map(|names| Options { names: names.to_vec(), ..Options::clone(options) });
+        let separator = if it.format == Format::Csv { options.separator()? } else { Some(b',') };
+        let head = Head::find(
+            &begin,
+            (separator, quote),
+            known.is_none(),
+            hinted.as_ref().unwrap_or(options),
+            notes,
+        );
+        it.least = head.names.as_ref().map_or(head.width, |names| {
+            names.iter().rposition(|it| !it.is_empty()).map_or(0, |at| at + 1)
+        });
+        let Head {
+            separator,
+            width,
+            names: header,
+            is_guessed: is_header_guessed,
+            ends_empty,
+            start,
+        } = head;
+        Ok(Self { separator, width, header, is_header_guessed, ends_empty, start, ..it })
+    }
+
+    /// Finds the format, and makes a text of about `limit` rows.
+    fn convert(&mut self, limit: u64, notes: &mut Vec<String>) -> Result<(), String> {
+        let (bytes, begin, _) = self.source.open().map_err(unreadable)?;
+        let converted = match begin[..] {
+            [b'P', b'A', b'R', b'1', 0x15, ..] => {
+                let text;
+                (self.declared, text, self.is_converted) = parquet::convert(&self.source, limit)?;
+                self.header = Some(self.declared.iter().map(|it| it.name.clone()).collect());
+                self.format = Format::Parquet;
+                text
+            }
+            [b'P', b'K', 3, 4, ..] => {
+                let mut zip = Vec::new();
+                bytes.take(xlsx::BYTES_MAX).read_to_end(&mut zip).map_err(unreadable)?;
+                self.format = Format::Workbook;
+                xlsx::convert(&zip, self.options.sheet.as_deref(), notes)?
+            }
+            [0xd0, 0xcf, 0x11, 0xe0, ..] => {
+                return Err(
+                    "is an older workbook, or one with a password: save it as .xlsx or CSV".into(),
+                );
+            }
+            _ => {
+                self.text = self.source.clone();
+                let (mut text, options) = (self.decoded()?, self.options.clone());
+                let is_named = [".json", ".jsonl", ".ndjson"]
+                    .iter()
+                    .any(|it| self.name.trim_end_matches(".gz").ends_with(it));
+                if !(json::is_json(text.fill_buf().map_err(not_text)?)
+                    || is_named
+                    || options.format == Some(Format::Json))
+                {
+                    return Ok(());
+                }
+                let known = options
+                    .like
+                    .iter()
+                    .flat_map(|it| &it.layout.columns)
+                    .map(|it| it.name.as_str());
+                let mut rows = json::Rows::new(known.collect());
+                // Keys can appear in any row.
+                self.is_converted = rows.read(text, options.limit.unwrap_or(u64::MAX))?;
+                let rare = Vec::from_iter(
+                    rows.names
+                        .iter()
+                        .zip(&rows.given)
+                        .filter(|it| *it.1 < rows.count)
+                        .map(|it| it.0),
+                );
+                if !rare.is_empty() {
+                    notes.push(format!("some rows lack {}, which is missing there", listed(rare)));
+                }
+                (self.format, self.header) =
+                    (Format::Json, Some(rows.names).filter(|it| !it.is_empty()));
+                rows.cells
+            }
+        };
+        self.width = self.header.as_ref().map_or(0, Vec::len);
+        self.text = converted.finish()?;
+        Ok(())
+    }
+
+    fn decoded(&self) -> Result<Decoded<'static>, String> {
+        let bytes = self.text.open().map_err(unreadable)?.0;
+        Ok(match self.encoding {
+            _ if self.format != Format::Csv => Decoded::from(UTF_8, bytes),
+            Some(encoding) => Decoded::from(encoding, bytes),
+            None => Decoded::new(bytes),
+        })
+    }
+
+    /// A line, for a message.
+    pub fn place(&self, line: u64) -> String {
+        format!("{}, {} {line}", self.name, if self.format == Format::Csv { "line" } else { "row" })
+    }
+
+    /// Its rows. After a glance, an error can also mean that all rows must be looked at.
+    pub fn blocks(&self) -> impl Iterator<Item = Result<Block, String>> + Send + '_ {
+        let mut all = self.reader(false);
+        std::iter::from_fn(move || match &mut all {
+            Ok(reader) => reader.next().transpose(),
+            Err(error) => Some(std::mem::take(error)).filter(|it| !it.is_empty()).map(Err),
+        })
+    }
+
+    /// `is_scan`: only what is converted, and nothing is a reason to look again.
+    pub(crate) fn reader(&self, is_scan: bool) -> Result<Blocks<'_>, String> {
+        let open = || {
+            let mut text = if self.is_converted || is_scan || self.format != Format::Parquet {
+                self.decoded()?
+            } else {
+                let all = parquet::convert(&self.source, self.options.limit.unwrap_or(u64::MAX))?
+                    .1
+                    .finish()?;
+                Decoded::from(UTF_8, all.open().map_err(unreadable)?.0)
+            };
+            std::io::copy(&mut text.by_ref().take(self.start.1 as u64), &mut std::io::sink())
+                .map_err(unreadable)?;
+            Ok(text)
+        };
+        let text = open().map_err(|error: String| format!("{} {error}", self.name))?;
+        let is_wary = !(is_scan || self.is_sure) && self.format != Format::Parquet;
+        Ok(Blocks {
+            part: self,
+            text,
+            rest: Vec::new(),
+            line: self.start.0,
+            is_at_end: false,
+            is_wary,
+            has_line_breaks: false,
+        })
+    }
+
+    /// Calls `each` with the line, the offset and the cells of the rows of a block, until it returns false.
+    pub(crate) fn each_row<'a>(
+        &self,
+        text: &'a [u8],
+        mut line: u64,
+        mut each: impl FnMut(u64, usize, &[Cell<'a>]) -> Result<bool, String>,
+    ) -> Result<(), String> {
+        let whole = str::from_utf8(text).map_err(|error| {
+            let line =
+                line + text[..error.valid_up_to()].iter().filter(|it| **it == b'\n').count() as u64;
+            format!("{} is not UTF-8, unlike the rest: save the file as UTF-8", self.place(line))
+        })?;
+        let (mut quoted, mut ends) =
+            (Cells::new(text, self.separator, self.quote), Ends::new(text, self.separator));
+        let (mut cells, mut start, options) = (Vec::new(), 0, &self.options);
+        let has_records = matches!(self.format, Format::Json | Format::Parquet);
+        while start < text.len() {
+            let offset = start;
+            cells.clear();
+            loop {
+                let mut end = ends.next();
+                let mut cell = Cell { text: trimmed(&whole[start..end]).into(), is_quoted: false };
+                if cell.text.as_bytes().first() == Some(&self.quote) {
+                    let unclosed = || {
+                        format!(
+                            "{}: a quote is not closed; write a quote inside of a cell twice, and put the cell in quotes",
+                            self.place(line)
+                        )
+                    };
+                    let (inner, after) = quoted.at(start, end).ok_or_else(unclosed)?;
+                    let is_same =
+                        text[start + 1..after].starts_with(inner) && !inner.contains(&b'\r');
+                    cell.text = match whole
+                        .get(start + 1..start + 1 + inner.len())
+                        .filter(|_| is_same)
+                    {
+                        Some(same) => trimmed(same).into(),
+                        None => String::from_utf8_lossy(inner).trim().replace("\r\n", "\n").into(),
+                    };
+                    cell.is_quoted = true;
+                    if after != end {
+                        end = after;
+                        ends.seek(end + 1);
+                    }
+                }
+                cells.push(cell);
+                start = end + 1;
+                if text[end] == b'\n' {
+                    break;
+                }
+            }
+            let is_row = cells.iter().any(|cell| !cell.text.is_empty())
+                || has_records
+                || self.width == 1
+                || (cells.len() > 1 && (options.is_request || options.is_exact));
+            if is_row && !each(line, offset, &cells)? {
+                break;
+            }
+            line += 1 + std::mem::take(&mut quoted.line_breaks);
+        }
+        Ok(())
+    }
+
+    /// Whether a row has the cells that it should have.
+    pub(crate) fn is_even(&self, cells: &[Cell<'_>]) -> bool {
+        cells.len() >= self.least && cells.iter().skip(self.width).all(|cell| cell.text.is_empty())
+    }
+}
+
+#[inline(always)]
+fn trimmed(text: &str) -> &str {
+    let is_inner = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_graphic);
+    if is_inner(text.as_bytes().first()) && is_inner(text.as_bytes().last()) {
+        text
+    } else {
+        text.trim()
+    }
+}
+
+fn not_text(error: std::io::Error) -> String {
+    match error.to_string() == "it is not text" {
+        true => "is not text: expected CSV, JSON, Parquet or .xlsx".into(),
+        false => unreadable(error),
+    }
+}
+
+fn lines_in(text: &[u8]) -> u64 {
+    // Sums of bytes are added many at a time.
+    text.chunks(255)
+        .map(|it| u64::from(it.iter().fold(0_u8, |all, byte| all + u8::from(*byte == b'\n'))))
+        .sum()
+}
+
+/// Cuts the text of a part into blocks.
+pub(crate) struct Blocks<'a> {
+    part: &'a Part,
+    pub(crate) text: Decoded<'static>,
+    rest: Vec<u8>,
+    line: u64,
+    is_at_end: bool,
+    is_wary: bool,
+    /// Whether a cell so far has several lines.
+    pub(crate) has_line_breaks: bool,
+}
+
+impl Blocks<'_> {
+    pub(crate) fn next(&mut self) -> Result<Option<Block>, String> {
+        let next = self.cut();
+        if next.is_err() {
+            (self.is_at_end, self.rest) = (true, Vec::new());
+        }
+        next.map_err(|error| format!("{} {error}", self.part.name))
+    }
+
+    /// Reads until `rest` has whole rows, and returns where they end.
+    fn fill(&mut self) -> Result<usize, String> {
+        let part = self.part;
+        loop {
+            let wanted = BLOCK_BYTES.max(self.rest.len());
+            if !self.is_at_end {
+                self.rest.reserve(if self.line > part.start.0 { wanted + 1 } else { 0 });
+                let read = self.text.by_ref().take(wanted as u64).read_to_end(&mut self.rest);
+                self.is_at_end = read.map_err(not_text)? < wanted
+                    || self.text.fill_buf().map_err(not_text)?.is_empty();
+            }
+            if self.is_at_end {
+                // DOS ends a file with 0x1a.
+                let is_blank = |byte: &u8| {
+                    b"\r\n\x1a ".contains(byte) && !(part.options.is_exact && *byte == b'\n')
+                };
+                let end = self.rest.iter().rposition(|byte| !is_blank(byte)).map_or(0, |at| at + 1);
+                self.rest.truncate(end);
+                self.rest
+                    .extend(self.rest.last().is_some_and(|last| *last != b'\n').then_some(b'\n'));
+            }
+            let (mut end, has_line_breaks) = whole_rows(&self.rest, part.separator, part.quote);
+            self.has_line_breaks |= has_line_breaks;
+            if self.is_at_end {
+                return Ok(self.rest.len());
+            }
+            // Blank lines stay with the row after them, because those at the end are no rows.
+            let last = self.rest[..end].trim_ascii_end().len();
+            end = self.rest[last..end]
+                .iter()
+                .position(|byte| *byte == b'\n')
+                .filter(|_| last > 0)
+                .map_or(0, |at| last + at + 1);
+            if end > 0 {
+                return Ok(end);
+            } else if self.rest.len() > ROW_BYTES_MAX {
+                return Err(format!(
+                    "has no end of a row within {} MB after line {}: is a quote not closed?",
+                    ROW_BYTES_MAX >> 20,
+                    self.line
+                ));
+            }
+        }
+    }
+
+    fn cut(&mut self) -> Result<Option<Block>, String> {
+        let part = self.part;
+        loop {
+            let mut end = self.fill()?;
+            if end == 0 {
+                return Ok(None);
+            }
+            let hole = part.holes.iter().find(|hole| hole.end > self.line);
+            let is_skipped = hole.is_some_and(|hole| hole.start <= self.line);
+            if let Some(hole) = hole {
+                let lines = if is_skipped { hole.end } else { hole.start } - self.line;
+                let all = self.rest[..end].split_inclusive(|byte| *byte == b'\n');
+                end = all.take(usize::try_from(lines).unwrap_or(usize::MAX)).map(<[u8]>::len).sum();
+            }
+            let rest = self.rest.split_off(end);
+            let mut block =
+                Block { text: std::mem::replace(&mut self.rest, rest), line: self.line };
+            self.line += lines_in(&block.text);
+            if part.separator == b' ' {
+                let lines = String::from_utf8_lossy(&block.text);
+                block.text = String::from_iter(
+                    lines.lines().map(|it| Vec::from_iter(it.split_whitespace()).join(" ") + "\n"),
+                )
+                .into();
+            }
+            let has_stray_quote = part.separator == b'\t' && self.has_line_breaks;
+            if self.is_wary
+                && (has_stray_quote || (self.is_at_end && tail::is_doubtful(part, &block)))
+            {
+                return Err(LOOK_AGAIN.into());
+            } else if !is_skipped {
+                return Ok(Some(block));
+            }
+        }
+    }
+}
