@@ -16,6 +16,7 @@ use api::spec::buckets::{Form, Output, Publication, When};
 use futures::{StreamExt, TryStreamExt, stream};
 use tempfile::TempDir;
 
+use crate::SAVED_OUTPUT;
 use crate::archive::{pack, unpack};
 use crate::buckets::{Buckets, conflict, has_files, make_room, path_of, split};
 use crate::encryption::bucket_files::seal_for;
@@ -111,7 +112,19 @@ impl Publisher {
             Form::Mirror | Form::Objects => {}
         }
         // The worker has copied the targets of links that leave the folder, and named those that are left out here.
-        let (now, _) = tree.without_links();
+        let (now, left_out) = tree.without_links();
+        // Later steps would take what is there for everything.
+        let is_passed_on = output.folder == SAVED_OUTPUT && output.when == When::UnlessFailed;
+        let is_lost = |link: &&String| {
+            !tree.resolve(link).is_some_and(|to| to.is_empty() || tree.entries.contains_key(&to))
+        };
+        let mut lost =
+            left_out.iter().filter(|link| is_passed_on && tree.entries.contains_key(*link));
+        if let Some(link) = lost.find(is_lost) {
+            return Err(StoreError::Address(format!(
+                "{uri}: `{link}` in the output is a link without content: let it lead to a file, or delete it"
+            )));
+        }
         if output.form == Form::Objects && publication.is_last {
             return self.write_objects(&now, uri).await;
         }

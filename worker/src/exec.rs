@@ -17,8 +17,9 @@ mod notebook;
 mod opt_ml;
 mod python;
 mod replica;
-mod seccomp;
-mod start;
+pub(crate) mod seccomp;
+pub(crate) mod start;
+mod stored;
 pub(crate) mod subprocess;
 mod user;
 
@@ -56,8 +57,10 @@ pub use python::requirements;
 pub(crate) use python::{Added, PythonEnvironment, keep_requirements};
 use replica::Replica;
 pub(crate) use start::Start;
+pub(crate) use stored::StoredData;
 
 use crate::tasks::run_folder::view::offer_view;
+use crate::working::Working;
 
 /// Exit code if there is no such program, as in a shell.
 pub const EXIT_NOT_FOUND: u8 = 127;
@@ -138,6 +141,12 @@ pub struct ExecPlan {
     /// The processes that it reaches, if it is isolated.
     #[serde(default)]
     pub(crate) network: Option<Network>,
+    /// Its working folder, if other runs must not see what it writes there.
+    #[serde(default)]
+    pub(crate) working: Option<Working>,
+    /// The data that it must not change for others.
+    #[serde(default)]
+    pub(crate) stored: Option<StoredData>,
 }
 
 /// What a program needs from the store.
@@ -179,6 +188,11 @@ pub enum ExecError {
     /// It cannot become a program of its project.
     #[error("cannot start the program for its project: {0}")]
     Confinement(io::Error),
+    /// It cannot get a working folder of its own.
+    #[error(
+        "cannot give the run a working folder of its own: {0}; with --shared-folder it needs none"
+    )]
+    Working(io::Error),
     /// It cannot be cut off from the network.
     #[error("network isolation: {0}")]
     Network(io::Error),
@@ -271,6 +285,12 @@ impl ExecPlan {
         }
         if let Some(client) = &self.client {
             client.write().map_err(file_error(&client.folder))?;
+        }
+        if let Some(working) = &self.working {
+            working.enter().map_err(ExecError::Working)?;
+        }
+        if let Some(stored) = &self.stored {
+            stored.protect(&mut channels)?;
         }
         let isolated = self.replica.as_ref().filter(|_| self.network.is_some());
         let door = isolated.and_then(Replica::door).transpose().map_err(ExecError::Network)?;
@@ -419,6 +439,9 @@ impl ExecPlan {
             let _ = file.write_all(&serde_json::to_vec(&Prepared { image, packages })?);
         }
         offer_view();
+        if let Some(working) = &self.working {
+            working.offer_appends().map_err(ExecError::Working)?;
+        }
         if let Some(network) = &self.network {
             network.enter().map_err(ExecError::Network)?;
         }

@@ -23,6 +23,7 @@ mod tasks;
 mod tenant;
 mod tracking;
 mod worker;
+mod working;
 
 pub use api::terminal::plain;
 pub use error::WorkerError;
@@ -33,3 +34,4 @@ pub use host::procfs;
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use provenance::git::{git_changes, git_state};
 pub use worker::{Worker, WorkerOptions};
+pub use working::replaced_by_several;

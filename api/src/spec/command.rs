@@ -67,6 +67,9 @@ pub struct CommandSpec {
     /// The folder in which it was submitted. Without `source` it runs there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<PathBuf>,
+    /// How it is kept from the other runs in that folder; absent: they all write to it directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apart: Option<Apart>,
     /// The copy of the folder in which it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceId>,
@@ -168,6 +171,7 @@ impl CommandSpec {
             retries: 0,
             limits: BTreeMap::new(),
             folder: None,
+            apart: None,
             source: None,
             checkpoints: None,
             channels: BTreeMap::new(),
@@ -247,6 +251,16 @@ impl CommandSpec {
     pub fn gpus_wanted(&self) -> u32 {
         self.instance.as_ref().map_or(0, |instance| instance.size.gpus).max(self.resources.gpus)
     }
+}
+
+/// What a run sees of the others that work in the same folder. Its own changes reach the folder when it ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Apart {
+    /// It finds the files of those that ended before it started, as the run of a schedule or a trigger does.
+    Run,
+    /// It does not find what other trials of its search have created.
+    Trial,
 }
 
 /// A model on which a command works.
@@ -329,6 +343,15 @@ pub struct CommandAssignment {
     /// What the worker looks for in its points. It is not in `spec`, which earlier releases would refuse.
     #[serde(default, skip_serializing_if = "Watch::is_empty")]
     pub watch: Watch,
+    /// That of the command, for the same reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apart: Option<Apart>,
+    /// The id of the record that has started it, such as a search or the run of a pipeline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+    /// If it is a step, the address below which its pipeline keeps the outputs of all runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outputs: Option<String>,
 }
 
 /// The hyperparameters of a command line: of `--epochs 3 --lr=0.1`, 3 and 0.1.

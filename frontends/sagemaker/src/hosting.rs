@@ -35,6 +35,8 @@ const IMAGE_VARIABLE: &str = "COHORT_IMAGE";
 const MODEL_BUILDER: &str = "serve.pkl";
 /// Says which library has trained a model.
 const LIBRARY: &str = "algorithm.json";
+/// A larger archive has files with content.
+const EMPTY_ARCHIVE_BYTES_MAX: u64 = 64 << 10;
 /// Largest `model.json` that is served.
 const DESCRIPTOR_BYTES_MAX: u64 = 64 << 20;
 
@@ -58,6 +60,31 @@ pub(crate) async fn present_fingerprint(buckets: &Buckets, request: &Value) -> R
     let missing =
         || ApiError::validation(format!("Could not find model data at {}.", uris.join(" or ")));
     fingerprint(buckets, request).await?.ok_or_else(missing)
+}
+
+/// Refuses the data of a container if they have no content, as those of a job that was stopped before it saved its model.
+pub(crate) async fn refuse_empty(options: &ApiOptions, container: &Value) -> Result<()> {
+    let [Some(uri), _] = sources(container) else { return Ok(()) };
+    // Whoever imports them says what else is wrong.
+    let objects = options.buckets.objects(uri).await.unwrap_or_default();
+    let is_empty = match &objects[..] {
+        [] => false,
+        all if all.iter().all(|object| object.bytes == 0) => true,
+        [one] if one.bytes <= EMPTY_ARCHIVE_BYTES_MAX => {
+            fs::create_dir_all(&options.staging)?;
+            let folder = tempfile::tempdir_in(&options.staging)?;
+            unpack(options, uri, folder.path()).await.is_ok()
+                && Tree::of_folder(folder.path())?.bytes() == 0
+        }
+        _ => false,
+    };
+    match is_empty {
+        true => Err(ApiError::validation(format!(
+            "The model data at {uri} is empty: expected the files of a model. Its job may have been stopped before it \
+             wrote them to /opt/ml/model."
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Where the data and the code of all containers are in S3.
@@ -144,6 +171,13 @@ async fn import_container(
     }
     if let Some(settings) = text::Settings::of(container) {
         return text::import(options, (name, key), settings, folder.path()).await;
+    }
+    // A script or an image of the user may have the model itself, or fetch it.
+    if scripts.is_none()
+        && !environment.contains_key("HF_MODEL_ID")
+        && images::find(image).is_some()
+    {
+        refuse_empty(options, container).await?;
     }
     let code = folder.path().join(CODE);
     if code.symlink_metadata().is_ok_and(|found| !found.is_dir()) {

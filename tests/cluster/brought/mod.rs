@@ -1,5 +1,6 @@
 //! What people bring: their scripts, images, hosts and models.
 
+mod alone;
 mod folders;
 mod handlers;
 mod images;

@@ -1,13 +1,43 @@
 //! A mount namespace: what this process mounts is there for itself and its children only.
 
+#![allow(unsafe_code, reason = "only a child process can try something without a way back")]
+
+use std::ffi::OsString;
+use std::fs::Metadata;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use nix::errno::Errno;
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::stat::{Mode, SFlag, mknod};
 use nix::sys::statvfs::{FsFlags, statvfs};
-use nix::unistd::{getgid, getuid};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::{ForkResult, fork, getgid, getuid};
+
+/// Moves this process into a mount namespace of its own, once. If the host refuses that, the process stays as it is.
+pub(crate) fn ensure() -> Result<(), Errno> {
+    static ENTERED: OnceLock<Result<(), Errno>> = OnceLock::new();
+    // Some hosts, such as Ubuntu 24.04, grant a user namespace but no rights in it. Its user would be `nobody` for good.
+    *ENTERED.get_or_init(|| {
+        // SAFETY: `cluster exec` has no other threads that could hold a lock, and the child ends without returning.
+        match unsafe { fork() }? {
+            ForkResult::Child => {
+                let code = enter(None).map_or_else(|error| error as i32, |()| 0);
+                // SAFETY: it only ends the process.
+                unsafe { libc::_exit(code) }
+            }
+            ForkResult::Parent { child } => match waitpid(child, None)? {
+                WaitStatus::Exited(_, 0) => enter(None),
+                WaitStatus::Exited(_, code) => Err(Errno::from_raw(code)),
+                _ => Err(Errno::EPERM),
+            },
+        }
+    })
+}
 
 /// Moves this process into a mount namespace of its own. An ordinary user needs a user namespace for it, too. `seen`: the
 /// numbers that the program sees as its own user and group.
@@ -28,7 +58,8 @@ pub(super) fn enter(seen: Option<(u32, u32)>) -> Result<(), Errno> {
         write("gid_map", format!("{seen_group} {group} 1"))?;
     }
     let nothing = None::<&str>;
-    mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing)
+    // What the host mounts later, such as a folder of an automounter, still appears.
+    mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_SLAVE, nothing)
 }
 
 /// Shows a file or folder at another path.
@@ -40,23 +71,78 @@ pub(crate) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
 /// Shows a folder at `to`, where this process can change it without changing the folder itself. `changes`: for what it
 /// writes; [`crate::exec::container::delete_changes`] deletes it.
 pub(super) fn overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
+    // Only root may use the option with which folders can be renamed. User namespaces need the other one.
+    let own = if is_real_root() { ",redirect_dir=on" } else { ",userxattr" };
+    // Some file systems have neither.
+    mount_overlay(&[lower], changes, to, [own, ""])
+}
+
+/// The same with several folders, the first in front. Its [`upper`] has only whole files, and what [`is_hidden`] and
+/// [`is_opaque`] find.
+pub(crate) fn plain_overlay(lower: &[&Path], changes: &Path, to: &Path) -> Result<(), Errno> {
+    mount_overlay(lower, changes, to, [",userxattr", ",redirect_dir=off,metacopy=off"])
+}
+
+/// `more`: further options, and others for a kernel that refuses them.
+fn mount_overlay(lower: &[&Path], changes: &Path, to: &Path, more: [&str; 2]) -> Result<(), Errno> {
     let [upper, work] = [upper(changes), changes.join("work")];
     for folder in [&upper, &work] {
         fs::create_dir_all(folder).map_err(errno)?;
     }
-    let [lower, upper, work] = [lower, &upper, &work].map(escape);
+    let lower = lower.iter().map(|path| escape(path)).collect::<Vec<_>>().join(":");
+    let (upper, work) = (escape(&upper), escape(&work));
     let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
-    let mount_with = |options: &str| {
-        mount(Some("overlay"), to, Some("overlay"), MsFlags::empty(), Some(options))
+    let mount_with = |more: &str| {
+        let options = format!("{options}{more}");
+        mount(Some("overlay"), to, Some("overlay"), MsFlags::empty(), Some(options.as_str()))
     };
-    // Only root may use the option with which folders can be renamed. User namespaces need the other one.
-    let own = if is_real_root() { "redirect_dir=on" } else { "userxattr" };
-    // Some file systems have neither.
-    mount_with(&format!("{options},{own}")).or_else(|_| mount_with(&options))
+    mount_with(more[0]).or_else(|_| mount_with(more[1]))
+}
+
+/// Marks a path in a layer of an overlay as deleted.
+pub(crate) fn hide(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    Ok(mknod(path, SFlag::S_IFCHR, Mode::empty(), 0)?)
+}
+
+/// Whether a file in a layer is such a mark.
+pub(crate) fn is_hidden(file: &Metadata) -> bool {
+    file.file_type().is_char_device() && file.rdev() == 0
+}
+
+/// Whether a folder in a layer hides those of the same name behind it.
+pub(crate) fn is_opaque(folder: &Path) -> bool {
+    ["user.overlay.opaque", "trusted.overlay.opaque"].into_iter().any(|name| {
+        let mut value = [0_u8; 1];
+        rustix::fs::lgetxattr(folder, name, &mut value[..]).is_ok() && value == *b"y"
+    })
+}
+
+/// Removes what this process has mounted at a path, if there is something.
+pub(crate) fn unmount(path: &Path) {
+    let _ = umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+}
+
+/// The mount points below a folder.
+pub(crate) fn mounts_in(folder: &Path) -> Vec<PathBuf> {
+    let lines = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let fields =
+        lines.split(|it| *it == b'\n').filter_map(|line| line.split(|it| *it == b' ').nth(4));
+    let paths = fields.map(|field| {
+        // A blank is `\040`.
+        let mut parts = field.split(|byte| *byte == b'\\');
+        let mut path = parts.next().unwrap_or_default().to_vec();
+        for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
+            path.push(digits.iter().fold(0, |byte: u8, digit| (byte << 3) | (digit & 7)));
+            path.extend(rest);
+        }
+        PathBuf::from(OsString::from_vec(path))
+    });
+    paths.filter(|path| path.starts_with(folder) && path != folder).collect()
 }
 
 /// The folder with what an overlay shows in front of its own folder.
-pub(super) fn upper(changes: &Path) -> PathBuf {
+pub(crate) fn upper(changes: &Path) -> PathBuf {
     changes.join("upper")
 }
 

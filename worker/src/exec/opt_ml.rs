@@ -7,6 +7,7 @@
 mod config;
 mod data;
 mod mounts;
+mod scratch;
 mod variables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -168,9 +169,16 @@ impl WrittenOptMl<'_> {
             Some(model) => Some(model).filter(is_here).map(|_| MODEL),
             None => of.code.as_ref().filter(|_| of.is_code_copied).filter(is_here).map(|_| CODE),
         };
-        let private = if is_in_container { Ok(()) } else { namespace::enter(None) };
+        let private = if is_in_container { Ok(()) } else { namespace::ensure() };
         let python = environment.get(ENVIRONMENT_VARIABLE).map(Path::new).filter(|_| !is_module);
         self.mount(python, private.is_ok(), is_in_container)?;
+        // An image has all its files for itself.
+        let is_job = !of.request.is_null() && !of.is_replica && !is_in_container;
+        if is_job {
+            let changes = of.changes.join("scratch");
+            scratch::provide(&changes, private.is_ok(), environment)
+                .map_err(file_error(&changes))?;
+        }
         let shown = private.and_then(|()| mounts::show(&of.folder, is_in_container));
         let shown = shown.and_then(|()| bind(&of.changes.join("hosts"), Path::new(HOSTS)));
         let base = match shown {
@@ -187,6 +195,8 @@ impl WrittenOptMl<'_> {
         };
         // A mount may have covered it. In an image, `code` may be the image's own.
         let runs_in = runs_in.filter(|folder| !is_in_container || *folder == MODEL);
+        // A job without a script would run in the worker's folder.
+        let runs_in = runs_in.or((is_job && of.code.is_none()).then_some(CODE));
         let here = runs_in.map_or(here, |folder| base.join(folder));
         std::env::set_current_dir(&here).map_err(file_error(&here))?;
         self.add_variables(base, argv, environment, is_in_container);
@@ -206,9 +216,13 @@ impl WrittenOptMl<'_> {
             |name: &str| is_in_container && has_entries(&Path::new(OPT_ML).join(name));
         let copy = of.code.as_deref().filter(|_| of.is_code_copied);
         for (name, path) in [("source", copy), ("python", python)] {
-            if let Some(path) = path.filter(|_| can_mount) {
-                // If this fails, all processes share them.
-                let _ = namespace::overlay(path, &of.changes.join(name), path);
+            let Some(path) = path else { continue };
+            let is_own =
+                can_mount && namespace::overlay(path, &of.changes.join(name), path).is_ok();
+            if !is_own && name == "python" && !of.is_replica {
+                eprintln!(
+                    "cluster: no overlay here, so later jobs find the packages that this one installs"
+                );
             }
         }
         let code = of.folder.join(CODE);

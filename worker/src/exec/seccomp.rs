@@ -1,17 +1,23 @@
-//! Lets this process answer the calls of `bind` and `connect` that its children make.
+//! Lets this process answer some system calls of others: `bind` and `connect` of a server, or those that open a file for
+//! appending.
 //!
 //! Source: the manual page `seccomp_unotify(2)`. It needs Linux 5.6.
 
 #![allow(unsafe_code, reason = "these system calls have no safe form in our libraries")]
 
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::ffi::OsStr;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::{fs, io, mem, ptr};
 
 use libc::{c_long, sock_filter};
 use nix::errno::Errno;
-use nix::sys::prctl::set_pdeathsig;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::prctl::{set_no_new_privs, set_pdeathsig};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
@@ -36,11 +42,18 @@ const USER_CALLS: &[c_long] = &[
     libc::SYS_setgroups,
 ];
 
+/// The calls that open a file, and which of their arguments has the flags. The path is in front of that.
+const OPEN_CALLS: &[(c_long, usize)] = &[
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_open, 1),
+    (libc::SYS_openat, 2),
+];
+
 /// Where the calls arrive.
-pub(super) struct Calls(OwnedFd);
+pub(crate) struct Calls(OwnedFd);
 
 /// A call whose thread waits for the answer.
-pub(super) struct Call(libc::seccomp_notif);
+pub(crate) struct Call(libc::seccomp_notif);
 
 impl Calls {
     /// Intercepts the calls of this thread and of what it starts. Threads that exist already can answer them.
@@ -52,7 +65,45 @@ impl Calls {
             return Err(io::Error::other("it does not allow ptrace"));
         }
         copy_descriptor(own, libc::STDERR_FILENO)?;
-        let mut filter = filter();
+        Self::install(filter(server_steps()))
+    }
+
+    /// Intercepts the calls with which this thread, and what it starts, open files for appending.
+    pub(crate) fn of_appends() -> io::Result<Self> {
+        match Self::install(filter(append_steps())) {
+            // An ordinary user outside of a user namespace must give up programs such as sudo for it.
+            Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
+                set_no_new_privs()?;
+                Self::install(filter(append_steps()))
+            }
+            installed => installed,
+        }
+    }
+
+    /// Those that another process has intercepted. `descriptor`: its [`Self::descriptor`].
+    pub(crate) fn of_process(process: u32, descriptor: RawFd) -> io::Result<Self> {
+        copy_descriptor(process, descriptor).map(Self)
+    }
+
+    pub(crate) fn descriptor(&self) -> RawFd {
+        self.0.as_raw_fd()
+    }
+
+    /// Waits for a call. `None`: all processes that could make one have ended.
+    pub(crate) fn next_of_living(&self) -> Option<Call> {
+        loop {
+            let mut waiting = [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)];
+            // Otherwise a signal has arrived.
+            let _ = poll(&mut waiting, PollTimeout::NONE);
+            match waiting[0].revents()? {
+                events if events.contains(PollFlags::POLLHUP) => return None,
+                events if events.contains(PollFlags::POLLIN) => return self.next().ok(),
+                _ => {}
+            }
+        }
+    }
+
+    fn install(mut filter: Vec<sock_filter>) -> io::Result<Self> {
         let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
         let install = |more: libc::c_ulong| {
             let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER
@@ -107,7 +158,7 @@ impl Calls {
     }
 
     /// Lets the caller continue. Without a result, the kernel makes the call as it is.
-    pub(super) fn answer(&self, call: &Call, result: Option<Result<(), Errno>>) {
+    pub(crate) fn answer(&self, call: &Call, result: Option<Result<(), Errno>>) {
         let answer = libc::seccomp_notif_resp {
             id: call.0.id,
             val: 0,
@@ -123,6 +174,21 @@ impl Calls {
 }
 
 impl Call {
+    /// The absolute path of the file that it opens, as its process sees it.
+    pub(crate) fn opened(&self) -> Option<PathBuf> {
+        let libc::seccomp_notif { pid, data, .. } = &self.0;
+        let (_, flags) = OPEN_CALLS.iter().find(|(call, _)| *call == c_long::from(data.nr))?;
+        let mut bytes = [0; libc::PATH_MAX as usize];
+        let memory = fs::File::open(format!("/proc/{pid}/mem")).ok()?;
+        let length = memory.read_at(&mut bytes, data.args[flags - 1]).ok()?;
+        let path = OsStr::from_bytes(bytes[..length].split(|byte| *byte == 0).next()?);
+        let folder = match data.args[0] as RawFd {
+            folder if *flags == 2 && folder >= 0 => format!("/proc/{pid}/fd/{folder}"),
+            _ => format!("/proc/{pid}/cwd"),
+        };
+        Some(fs::read_link(folder).ok()?.join(path))
+    }
+
     /// Otherwise it is `connect`.
     pub(super) fn is_bind(&self) -> bool {
         c_long::from(self.0.data.nr) == libc::SYS_bind
@@ -149,19 +215,51 @@ pub(super) fn end_with_parent(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
 }
 
-/// The program that the kernel runs for each system call.
-fn filter() -> Vec<sock_filter> {
-    let step = |code: u32, k, jt, jf| sock_filter { code: code as u16, jt, jf, k };
-    let load =
-        |offset: usize| step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset as u32, 0, 0);
-    let compare = |value, equal, other| step(libc::BPF_JMP | libc::BPF_JEQ, value, equal, other);
-    let end = |action| step(libc::BPF_RET, action, 0, 0);
-    let mut filter = vec![
+fn step(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
+    sock_filter { code: code as u16, jt, jf, k }
+}
+
+fn load(offset: usize) -> sock_filter {
+    step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset as u32, 0, 0)
+}
+
+fn compare(value: u32, equal: u8, other: u8) -> sock_filter {
+    step(libc::BPF_JMP | libc::BPF_JEQ, value, equal, other)
+}
+
+fn end(action: u32) -> sock_filter {
+    step(libc::BPF_RET, action, 0, 0)
+}
+
+/// The program that the kernel runs for each system call. `steps` begin with its number.
+fn filter(steps: Vec<sock_filter>) -> Vec<sock_filter> {
+    let first = [
         load(mem::offset_of!(libc::seccomp_data, arch)),
         compare(ARCHITECTURE, 1, 0),
         end(libc::SECCOMP_RET_ALLOW),
         load(mem::offset_of!(libc::seccomp_data, nr)),
     ];
+    first.into_iter().chain(steps).chain([end(libc::SECCOMP_RET_ALLOW)]).collect()
+}
+
+fn append_steps() -> Vec<sock_filter> {
+    let (append, truncate) = (libc::O_APPEND.cast_unsigned(), libc::O_TRUNC.cast_unsigned());
+    let steps = OPEN_CALLS.iter().flat_map(|(call, flags)| {
+        [
+            compare(*call as u32, 0, 5),
+            // The lower half of the argument.
+            load(mem::offset_of!(libc::seccomp_data, args) + flags * 8),
+            step(libc::BPF_ALU | libc::BPF_AND | libc::BPF_K, append | truncate, 0, 0),
+            compare(append, 0, 1),
+            end(libc::SECCOMP_RET_USER_NOTIF),
+            end(libc::SECCOMP_RET_ALLOW),
+        ]
+    });
+    steps.collect()
+}
+
+fn server_steps() -> Vec<sock_filter> {
+    let mut filter = Vec::new();
     let mut add = |calls: &[c_long], action| {
         filter.extend(calls.iter().flat_map(|call| [compare(*call as u32, 0, 1), end(action)]));
     };
@@ -171,7 +269,6 @@ fn filter() -> Vec<sock_filter> {
     if geteuid().is_root() && users.split_whitespace().skip(2).eq(["1"]) {
         add(USER_CALLS, libc::SECCOMP_RET_ERRNO);
     }
-    filter.push(end(libc::SECCOMP_RET_ALLOW));
     filter
 }
 
@@ -183,7 +280,7 @@ fn status(thread: u32, field: &str) -> io::Result<String> {
     Ok(all.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default().trim().to_owned())
 }
 
-fn copy_descriptor(process: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
+pub(crate) fn copy_descriptor(process: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
     let (process, descriptor, flags) =
         (c_long::from(process), c_long::from(descriptor), c_long::from(0));
     // SAFETY: both calls take numbers, and return a new descriptor.

@@ -119,7 +119,7 @@ fn is_toolkit(program: &Path) -> bool {
 }
 
 /// Copies a folder over what the image has there. The image's other files stay, because its entrypoint may be among them.
-pub(super) fn copy_over(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy_over(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;

@@ -31,6 +31,7 @@ use crate::tasks::app::App;
 use crate::tasks::run_folder::Layout;
 use crate::tasks::surroundings::Surroundings;
 use crate::tenant::Tenancy;
+use crate::working::Working;
 
 /// A program and its part in the cluster.
 #[derive(Default)]
@@ -41,6 +42,8 @@ pub(crate) struct Program {
     pub(crate) input: Vec<u8>,
     /// Where it runs; absent: where the worker does.
     pub(crate) folder: Option<PathBuf>,
+    /// Set if what it writes there is its own until it ends.
+    pub(crate) working: Option<Working>,
     /// What is copied there before.
     pub(crate) source: Option<SourceId>,
     /// The checkpoints that it finds if nothing was saved before.

@@ -33,7 +33,7 @@ use api::{Generation, Name, Rank, TaskId};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use sha2::{Digest, Sha256};
-use store::{Locate, Store, StoreError, Tree, keys, restore_source};
+use store::{Entry, Locate, Store, StoreError, Tree, keys, restore_source};
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
@@ -42,11 +42,11 @@ use tracing::warn;
 pub(crate) use self::deleted::free_deleted;
 use self::layout::Part;
 pub(crate) use self::layout::{Layout, Owner};
-pub(crate) use self::listing::{Listing, Places};
+pub(crate) use self::listing::{Listing, Places, normal};
 pub(crate) use self::notes::Notes;
 pub(crate) use self::view::{METRICS_FILE, View};
 use crate::exec::container::delete_changes;
-use crate::exec::{HostCache, OPT_ML, keep_requirements};
+use crate::exec::{HostCache, OPT_ML, StoredData, keep_requirements};
 use crate::host::procfs::{OpenFiles, Stat, processes, variable};
 use crate::tasks::saved_files::{Ends, SavedFiles};
 use crate::tenant::acting::Acting;
@@ -64,6 +64,8 @@ const FOLDERS_MAX: usize = 8;
 
 /// The folder in a model with the requirements of the program that has made it.
 pub(crate) const ENVIRONMENT: &str = ".environment";
+/// The folder among the changes of a process with those to data that others read, too.
+pub(crate) const STORED: &str = "stored";
 /// How often to look for processes that are left, and the pause after each look.
 const KILL_ROUNDS: u32 = 100;
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
@@ -388,6 +390,11 @@ impl Counted {
 }
 
 impl FolderUse {
+    /// What the log of the process should say about its files.
+    pub(crate) fn notes(&self) -> Notes {
+        self.run.notes.clone()
+    }
+
     /// Prepares the folders. The first process of a generation restores what earlier ones have saved, and the others
     /// wait for it. While the store is down, all wait.
     pub(crate) async fn prepare(
@@ -554,6 +561,13 @@ impl FolderUse {
         let changes =
             views.keys().map(|rank| folders.changes(&TaskId { rank: *rank, ..task.clone() }));
         let changes: Vec<PathBuf> = changes.collect();
+        if changes.iter().any(|folder| StoredData::was_changed(&folder.join(STORED))) {
+            run.notes.add(
+                "the changes to its data are dropped, because other runs read them, too: results belong in \
+                 CLUSTER_OUTPUT_DIR"
+                    .into(),
+            );
+        }
         let cleaned = blocking(move || {
             // This ends the mounts of the processes.
             drop(views);
@@ -612,6 +626,10 @@ impl FolderUse {
     ) -> Result<Option<ModelFact>, StoreError> {
         let (task, store, notes) = (&self.task, &self.store, &self.run.notes);
         let mut listing = Listing::of(layout, view.clone(), notes).await?;
+        let is_empty = listing.tree.bytes() == 0;
+        if is_empty && listing.tree.entries.values().any(|entry| *entry != Entry::Folder) {
+            notes.add("empty files and links to nothing make no model, and CLUSTER_MODEL_DIR has nothing else".into());
+        }
         if listing.tree.files().next().is_none() {
             return Ok(None);
         }
@@ -648,6 +666,10 @@ impl FolderUse {
         {
             warn!(%task, %error, "cannot complete this host's copy of a model");
         }
+        // Its files still belong to a model that another host saves.
+        if is_empty {
+            return Ok(None);
+        }
         let mut hash = Sha256::new();
         for (path, file) in tree.files() {
             hash.update(format!("{} {path}\n", file.hash()));
@@ -668,7 +690,9 @@ fn instance(task: &TaskId) -> String {
     format!("algo-{}", task.rank.0 + 1)
 }
 
-async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 

@@ -49,7 +49,7 @@ use crate::rules::Watcher;
 use crate::tasks::memory;
 use crate::tasks::process::{Group, Launch, Started};
 use crate::tasks::program::{Control, Program};
-use crate::tasks::run_folder::{METRICS_FILE, RunFolders};
+use crate::tasks::run_folder::{METRICS_FILE, RunFolders, blocking};
 use crate::tasks::stacks::{self};
 use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
@@ -235,19 +235,35 @@ impl Task {
             prepared = folders.prepare(source.as_ref(), checkpoints.as_ref()) => prepared.map(|()| None),
             cause = &mut killed => Ok(Some(cause)),
         };
+        let (notes, own, mut working) = (folders.notes(), self.program.working.take(), None);
         let ended = match prepared {
-            Ok(None) => self.run_process(log).await,
+            Ok(None) => {
+                let notes = notes.clone();
+                match blocking(move || own.map(|own| own.begin(&notes)).transpose()).await {
+                    Ok(begun) => {
+                        working = begun;
+                        self.run_process(log).await
+                    }
+                    Err(error) => Err(error),
+                }
+            }
             Ok(Some(cause)) => Ok(cause),
             Err(error) => Err(io::Error::other(error)),
         };
         let cause = ended.unwrap_or_else(not_started);
         let left = folders.leave(&cause, requirements.as_deref()).await;
+        // Only now, because what it has saved may link to its working folder.
+        let merged = blocking(move || working.map_or(Ok(()), |working| working.end(&notes))).await;
         let metrics = log.as_ref().map(|log| log.recorder.last_values()).unwrap_or_default();
         let report = |report| {
             shared.ledger.report(&id, RankLine { generation: id.generation, report });
         };
         if !metrics.is_empty() {
             report(RankReport::Measured { metrics: metrics.clone() });
+        }
+        if let (Err(error), ExitCause::Completed) = (merged, &cause) {
+            let message = clip(&error.to_string());
+            return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged: None });
         }
         match left {
             Ok(None) => {}

@@ -1,5 +1,6 @@
 //! What each run of a schedule or a trigger is made from.
 
+use api::spec::command::Apart;
 use coordinator_core::kinds::child::Child;
 
 use super::{job_file, library, run, transform, tune};
@@ -48,5 +49,7 @@ pub async fn of_command(global: &Global, args: &Run) -> Result<Child> {
         return Err(CliError::usage("its runs need a name: add --name NAME, or `name` in [run]"));
     }
     let (command, (access, store)) = (run::read(args)?, Access::find(global)?);
-    Ok(Child::Workload(run::for_cluster(global, args, command, &access, &store).await?.into()))
+    let mut command = run::for_cluster(global, args, command, &access, &store).await?;
+    command.apart = (command.source.is_none() && !args.shared_folder).then_some(Apart::Run);
+    Ok(Child::Workload(command.into()))
 }

@@ -5,6 +5,8 @@ mod options;
 mod report;
 mod search;
 
+use std::path::Path;
+
 use api::protocol::command::{Apply, Command, Recorded};
 use client::ClusterClient;
 use coordinator_core::kinds::child::Child;
@@ -15,7 +17,7 @@ pub use self::file::{of_file, of_table};
 pub use self::options::Tune;
 use self::search::Search;
 use crate::args::Global;
-use crate::context::{Access, free_run_folder, load_config};
+use crate::context::{Access, DIR_DEFAULT, free_run_folder, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::Result;
 use crate::reader::Reader;
@@ -24,6 +26,8 @@ use crate::{follow, output};
 
 /// Trials that are listed at the end of a search.
 const TRIALS_SHOWN: usize = 10;
+/// The same for the files that several trials have replaced.
+const FILES_SHOWN: usize = 5;
 
 /// Checks a search and sends its folder. It creates nothing.
 pub async fn child(global: &Global, args: &Tune) -> Result<Child> {
@@ -60,8 +64,9 @@ pub async fn tune(global: &Global, args: &Tune) -> Result<()> {
         return Ok(());
     }
     let mut signals = Signals::new()?;
+    let dir = global.dir.as_deref().unwrap_or(Path::new(DIR_DEFAULT));
     tokio::select! {
-        concluded = conclude(global, &client, &name) => concluded,
+        concluded = conclude(global, &client, &name, dir) => concluded,
         () = signals.wait() => {
             eprintln!("\nsearch `{name}` continues: {continues}");
             std::process::exit(EXIT_INTERRUPTED)
@@ -81,7 +86,7 @@ async fn local(global: &Global, search: Search) -> Result<()> {
         if !global.json {
             eprintln!("its files are in `{0}`; other commands need --dir {0}", dir.display());
         }
-        let mut concluded = std::pin::pin!(conclude(global, &client, &name));
+        let mut concluded = std::pin::pin!(conclude(global, &client, &name, &dir));
         tokio::select! {
             concluded = &mut concluded => return concluded,
             () = signals.wait() => eprintln!("stopping; press Ctrl-C again to exit without waiting"),
@@ -96,12 +101,27 @@ async fn local(global: &Global, search: Search) -> Result<()> {
     .await
 }
 
-/// Shows the progress of a search, and then its result.
-async fn conclude(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
+/// Shows the progress of a search, and then its result. `dir`: the folder of the cluster, if that is on this machine.
+async fn conclude(global: &Global, client: &ClusterClient, name: &str, dir: &Path) -> Result<()> {
     if !global.json {
         eprintln!("started search `{name}`");
     }
     let ended = follow::record(client, Tuning::NAME, name, global.json).await?;
     report::print(global, client, &client.record::<Tuning>(name).await?, TRIALS_SHOWN).await?;
+    let here = std::env::current_dir().unwrap_or_default();
+    let replaced = worker::replaced_by_several(dir, &here, name);
+    for path in replaced.iter().take(FILES_SHOWN) {
+        eprintln!(
+            "warning: several trials have replaced `{}`, so it need not be that of the best one; write it to \
+             $CLUSTER_OUTPUT_DIR or $CLUSTER_MODEL_DIR",
+            worker::plain(path)
+        );
+    }
+    if replaced.len() > FILES_SHOWN {
+        eprintln!(
+            "warning: the logs of the trials name {} more such files",
+            replaced.len() - FILES_SHOWN
+        );
+    }
     follow::outcome_of(&ended).map_err(|error| error.told_by_result())
 }

@@ -130,6 +130,9 @@ pub(crate) fn servable(api: &Api, version: &Version) -> Result<()> {
 
 /// The data to import. A package that cannot be served here is registered all the same.
 async fn source(api: &Api, name: &Name, inference: &Value) -> Result<Option<Source>> {
+    for container in inference["Containers"].as_array().into_iter().flatten() {
+        hosting::refuse_empty(&api.options, container).await?;
+    }
     let Ok(request) = model_request(api, name, inference) else { return Ok(None) };
     let fingerprint = Some(hosting::present_fingerprint(&api.options.buckets, &request).await?);
     Ok(Some(Source { request, fingerprint, ..Source::default() }))

@@ -10,7 +10,7 @@ use api::protocol::app::SECRET_VARIABLE;
 use api::protocol::events::ModelFact;
 use api::protocol::session::ServeAssignment;
 use api::resources::TaskResources;
-use api::spec::command::{CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
+use api::spec::command::{Apart, CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
 use api::{Generation, Rank, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
@@ -21,17 +21,18 @@ use super::ranks::{self, Launcher};
 use super::{Control, Program, Serving, mlflow, shell};
 use crate::exec::{
     Added, Client, Container, ExecPlan, HostCache, Image, Kept, Module, Mpi, Network, Notebook,
-    OPT_ML, OptMl, PythonEnvironment, Start, StoredModel, is_mpi,
+    OPT_ML, OptMl, PythonEnvironment, Start, StoredData, StoredModel, is_mpi,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
 use crate::output::metrics::{EventFolders, Patterns, Sources};
 use crate::provenance::Inquiry;
 use crate::tasks::app::App;
-use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders};
+use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders, STORED};
 use crate::tasks::surroundings::Surroundings;
 use crate::tenant::jail::Jail;
 use crate::tenant::{Tenancy, is_replaced, open_for};
+use crate::working::Working;
 
 /// `replica`: its assignment as a replica, if it serves a model.
 pub(super) fn program(
@@ -61,7 +62,8 @@ pub(super) fn program(
     let is_alone = assignment.local_world_size <= 1;
     let is_only = is_alone && assignment.group_world_size <= 1;
     let is_first_on_host = assignment.local_rank == 0;
-    let CommandAssignment { spec, generation, rank, watch, .. } = assignment;
+    let CommandAssignment { spec, generation, rank, watch, apart, parent, outputs, .. } =
+        assignment;
     let identity =
         Identity { user: assignment.user, task: Some(TaskId { generation, rank, ..task.clone() }) };
     let mlflow = mlflow::variables(replica.is_none().then_some(&identity), &spec, shared);
@@ -93,11 +95,16 @@ pub(super) fn program(
     }
     let (folder, missing) = site.folder(&spec);
     let secrets = site.secrets(&spec, generation, client.as_ref());
-    let events = EventFolders {
+    let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
+    let working =
+        working.and_then(|(apart, folder)| site.working(folder, apart, parent.as_deref(), is_only));
+    let stored = site.stored(&spec, parent.is_some(), outputs.as_deref());
+    let mut events = EventFolders {
         claims: (!is_alone).then(|| folders.events(task).join("claims")),
         is_first_on_host,
         ..event_folders(task, &spec, folders, layout.as_ref(), folder.clone())
     };
+    events.working.extend(working.as_ref().map(Working::copy));
     let metrics =
         Sources { patterns: Patterns::new(&spec.metrics), file: folders.metrics(task), events };
     let start = Start::of(&spec);
@@ -156,6 +163,7 @@ pub(super) fn program(
         folders: [folders.folder(&task.workload)]
             .into_iter()
             .chain(python.as_ref().map(PythonEnvironment::pip_cache))
+            .chain(working.iter().flat_map(Working::folders))
             .collect(),
         environment: environment.clone(),
     });
@@ -188,6 +196,8 @@ pub(super) fn program(
         kept,
         models,
         network,
+        working: working.clone(),
+        stored,
         fetched: None,
     };
     Program {
@@ -196,6 +206,7 @@ pub(super) fn program(
         // Cannot fail: all keys are texts.
         input: serde_json::to_vec(&plan).unwrap_or_default(),
         folder,
+        working,
         source: spec.source,
         checkpoints: spec.checkpoints,
         layout,
@@ -265,6 +276,61 @@ impl Site<'_> {
         };
         let instead = if self.jail().is_some() { "project's home" } else { "worker's" };
         (None, Some(format!("the folder {why}; the command runs in the {instead} folder")))
+    }
+
+    /// Its own view of the user's folder. A project's user cannot write to that, and needs none.
+    fn working(
+        &self,
+        folder: &Path,
+        apart: Apart,
+        parent: Option<&str>,
+        is_one_process: bool,
+    ) -> Option<Working> {
+        let Surroundings { folders, scratch, .. } = self.shared;
+        let runs = folders.root();
+        let (worker, cluster) = (runs.parent()?, runs.ancestors().nth(2)?);
+        let caches = self.cache("environments").0;
+        let passed =
+            [Some(worker), Some(scratch.as_path()), caches.parent(), folders.store().folder()];
+        let passed = passed.into_iter().flatten().map(Path::to_owned).collect();
+        let run = (self.task, parent, apart);
+        self.jail().is_none().then(|| Working::new(folder, cluster, run, is_one_process, passed))
+    }
+
+    /// The data that other runs read, too. `outputs`: where its pipeline keeps those of the steps.
+    fn stored(
+        &self,
+        spec: &CommandSpec,
+        has_parent: bool,
+        outputs: Option<&str>,
+    ) -> Option<StoredData> {
+        // An instance of SageMaker has all its data for itself, and our own programs do not change theirs.
+        if spec.sagemaker || spec.module().is_some() || spec.app || self.replica.is_some() {
+            return None;
+        }
+        let store = self.shared.store.uri.trim_end_matches('/');
+        let roots = ["pipelines", "jobs", "imported"].map(|name| format!("{store}/{name}"));
+        let roots = roots.iter().map(String::as_str).chain(outputs);
+        let roots: Vec<&str> = roots.filter_map(|root| root.strip_prefix("file://")).collect();
+        let is_stored = |uri: &str| match uri.strip_prefix("file://") {
+            Some(path) => roots.iter().any(|root| Path::new(path).starts_with(root)),
+            None => has_parent,
+        };
+        let channels = spec.channels.iter().filter(|(_, uri)| is_stored(uri));
+        let is_named = |root: &&&str| {
+            let inside = format!("{root}/");
+            has_parent
+                && spec.argv.iter().chain(spec.environment.values()).any(|it| it.contains(&inside))
+        };
+        // The folder of the cluster or the user must stay writable, even if the outputs are in it.
+        let own = self.shared.folders.root();
+        let is_apart =
+            |root: &PathBuf| !spec.folder.iter().chain([&own]).any(|it| it.starts_with(root));
+        Some(StoredData {
+            channels: channels.map(|(name, _)| name.clone()).collect(),
+            named: roots.iter().filter(is_named).map(PathBuf::from).filter(is_apart).collect(),
+            changes: self.shared.folders.changes(self.task).join(STORED),
+        })
     }
 
     /// The secrets in plain text. The error is the name of one that cannot be opened.

@@ -118,6 +118,9 @@ fn program(
         peers: Vec::new(),
         user: String::new(),
         watch: Watch::default(),
+        apart: None,
+        parent: None,
+        outputs: None,
     };
     command::program(task, command, Some(serve), tenancy, shared)
 }

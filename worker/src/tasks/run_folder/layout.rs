@@ -48,7 +48,7 @@ pub(crate) struct Part {
     pub(crate) name: String,
     /// Its path below the root, or an absolute one.
     pub(crate) path: PathBuf,
-    /// Whether a link that leads out of it is stored as its content.
+    /// Whether a link that leads out of it is stored as its content. One that leads out of the output always is.
     pub(crate) follows: bool,
 }
 

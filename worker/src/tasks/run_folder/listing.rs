@@ -1,7 +1,7 @@
 //! Lists what a program has left in its folders. Whatever cannot be saved gets a line in the log.
 //!
 //! A link to something in the same folder stays a link, with a relative target. One that leads out of the folder is stored
-//! as its content if the [`Part`] says so, and else as it is.
+//! as its content if the [`Part`] says so or it is in the output, and else as it is.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
-use store::{Entry, Locate, StoreError, StoredFile, Tree};
+use store::{Entry, Locate, SAVED_OUTPUT, StoreError, StoredFile, Tree};
 
 use super::layout::{Layout, Part};
 use super::notes::Notes;
@@ -213,9 +213,16 @@ impl Walk<'_> {
             let (path, target) = (link.seen.display(), target.display());
             self.notes.add(format!("`{path}` links to `{target}`, and is saved as {how}"));
         };
-        if let Some(relative) = self.inner(link, &target) {
+        // The output is passed on without the checkpoints beside it.
+        let is_output = !self.part.follows && Path::new(&link.name).starts_with(SAVED_OUTPUT);
+        let stays = |relative: &PathBuf| {
+            let folder =
+                Path::new(&link.name).strip_prefix(SAVED_OUTPUT).ok().and_then(Path::parent);
+            !is_output || folder.is_some_and(|folder| normal(&folder.join(relative)).is_some())
+        };
+        if let Some(relative) = self.inner(link, &target).filter(stays) {
             target = relative;
-        } else if !self.part.follows {
+        } else if !self.part.follows && !is_output {
             note("a link, without that content");
         } else {
             match self.follow(link) {
@@ -224,6 +231,7 @@ impl Walk<'_> {
                     self.todo.push(content);
                     return Ok(None);
                 }
+                Ok(None) if is_output => note("a link, because there is nothing"),
                 Ok(None) => {}
                 Err(why) => note(&format!("a link, because {why}")),
             }
@@ -283,7 +291,7 @@ fn inside(folder: &str, name: &str) -> String {
 }
 
 /// The same path without `.` and `..`. `None` if it leads above its beginning.
-fn normal(path: &Path) -> Option<PathBuf> {
+pub(crate) fn normal(path: &Path) -> Option<PathBuf> {
     let mut normal = PathBuf::new();
     for part in path.components() {
         match part {

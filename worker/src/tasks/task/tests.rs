@@ -88,6 +88,7 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
 fn command(script: &str) -> Program {
     Program {
         app: None,
+        working: None,
         tenancy: None,
         inquiry: None,
         note: None,

@@ -58,6 +58,11 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
     let workers: BTreeSet<_> = workload.gang().iter().map(|other| &other.worker).collect();
     // Only a rerun needs it, for its packages.
     let origin = api::provenance::Origin { git: None, ..spec.origin.clone() };
+    let parent = workload.parent.as_ref().map(|parent| parent.id.clone());
+    // The output of a step is `OUTPUTS/RUN/STEP`.
+    let outputs = spec.outputs.first().zip(parent.as_ref()).and_then(|(own, run)| {
+        own.uri.rsplit_once(&format!("/{run}/")).map(|(outputs, _)| outputs.to_owned())
+    });
     Assignment::Command(CommandAssignment {
         // These are the leader's business, and workers of the release 2e51e9c would refuse them.
         spec: CommandSpec {
@@ -65,6 +70,7 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
             outputs: Vec::new(),
             rules: Default::default(),
             marks: None,
+            apart: None,
             queue: Default::default(),
             origin,
             ..spec.clone()
@@ -80,6 +86,9 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
         peers: workload.gang().iter().filter_map(|place| place.address).collect(),
         user: workload.owner.clone(),
         watch: spec.watch(),
+        apart: spec.apart,
+        parent,
+        outputs,
     })
 }
 

@@ -8,7 +8,7 @@ use api::protocol::command::{Apply, Expected};
 use api::schema::{AlgorithmSchema, Direction, Engine};
 use api::space::Space;
 use api::spec::Spec;
-use api::spec::command::CommandSpec;
+use api::spec::command::{Apart, CommandSpec};
 use api::{JobSpec, Name, Secret};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::tuning::{
@@ -147,6 +147,8 @@ impl Search {
             {
                 let unsealed = (command.clone(), secrets.clone());
                 *command = run::for_cluster(global, args, unsealed, access, store).await?;
+                let is_in_folder = command.source.is_none() && !args.shared_folder;
+                command.apart = is_in_folder.then_some(Apart::Trial);
             }
         }
         let apply = Apply::new(Tuning::NAME, self.name.clone(), json!(spec));

@@ -1,0 +1,272 @@
+//! Trials, and the runs of schedules and triggers, work in the user's folder at the same time. So each writes to a folder of
+//! its own (`tree.rs`), and its changes reach the user's folder when it ends (`merge.rs`).
+//!
+//! The workers of a cluster share a *ledger* for each user's folder:
+//!
+//! ```text
+//! working/HASH/lock           held while a run starts or ends
+//! working/HASH/journal.json   which run has written which file (`journal.rs`)
+//! working/HASH/kept/RUN       versions of files that would otherwise be lost, for a week
+//! working/HASH/runs/RUN.GEN
+//!    lock                     shared by the tasks of the run
+//!    start.json               what the user's folder had when the run started
+//!    appended                 the files that it has opened for appending (`appends.rs`)
+//!    upper                    what the run has written; without an overlay, `copy` has all that it sees
+//!    mask                     what it does not see of the user's folder, or sees as a link; it links to a temporary folder
+//!    shared/real              the user's folder itself, for these links
+//! ```
+
+mod appends;
+mod journal;
+mod merge;
+mod tree;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use api::spec::command::Apart;
+use api::{Rank, TaskId};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use self::appends::Watching;
+use self::journal::Journal;
+use crate::exec::container::delete_changes;
+use crate::exec::namespace;
+use crate::tasks::run_folder::Notes;
+
+/// How long replaced versions of files are kept.
+const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+const START: &str = "start.json";
+
+/// The working folder of one run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Working {
+    /// The user's folder, without links.
+    folder: PathBuf,
+    ledger: PathBuf,
+    own: PathBuf,
+    run: Run,
+    rank: Rank,
+    /// Processes that are started separately cannot share an overlay.
+    is_one_process: bool,
+    /// Folders of the cluster. They stay as they are, also if they are in the user's folder.
+    passed: Vec<PathBuf>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    id: String,
+    /// Its search, schedule or trigger.
+    parent: String,
+    apart: Apart,
+}
+
+/// What a run has found at its start.
+#[derive(Serialize, Deserialize)]
+struct Start {
+    run: Run,
+    time: Time,
+    /// Otherwise it runs in a copy of the user's folder.
+    is_overlay: bool,
+    /// By relative paths. Of a large folder, only those nearest to its top.
+    found: BTreeMap<String, Found>,
+}
+
+/// Nanoseconds since 1970.
+type Time = i64;
+
+/// A file, folder or link in the user's folder.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Found {
+    inode: u64,
+    bytes: u64,
+    modified: Time,
+    /// The run sees a link to it, so that all runs use the same one.
+    is_shared: bool,
+    /// The inode and the time of its copy or link, if there is no overlay.
+    copy: Option<(u64, Time)>,
+}
+
+impl Found {
+    fn of(file: &Metadata) -> Self {
+        let modified = time(file.mtime(), file.mtime_nsec());
+        Self { inode: file.ino(), bytes: file.len(), modified, is_shared: false, copy: None }
+    }
+
+    /// Whether a file has the size and the time of this one.
+    fn is_like(&self, file: &Metadata) -> bool {
+        (self.bytes, self.modified) == (file.len(), Self::of(file).modified)
+    }
+}
+
+/// A task that uses the folder.
+pub(crate) struct WorkingUse {
+    of: Working,
+    lock: File,
+    _watching: Option<Watching>,
+}
+
+impl Working {
+    /// `cluster`: the folder with those of the workers. `passed`: further folders of the cluster.
+    pub(crate) fn new(
+        folder: &Path,
+        cluster: &Path,
+        (task, parent, apart): (&TaskId, Option<&str>, Apart),
+        is_one_process: bool,
+        mut passed: Vec<PathBuf>,
+    ) -> Self {
+        let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
+        let (ledger, id) = (ledger(cluster, &folder), task.workload.to_string());
+        let own = ledger.join(format!("runs/{id}.{}", task.generation));
+        passed.extend([cluster.to_owned(), cluster.join("working")]);
+        let run = Run { parent: parent.unwrap_or(&id).to_owned(), id, apart };
+        Self { folder, ledger, own, run, rank: task.rank, is_one_process, passed }
+    }
+
+    /// What a program in an image must see of the host.
+    pub(crate) fn folders(&self) -> [PathBuf; 2] {
+        [self.folder.clone(), self.own.clone()]
+    }
+
+    /// Where the program runs if there is no overlay.
+    pub(crate) fn copy(&self) -> PathBuf {
+        copy_in(&self.own, &self.folder)
+    }
+
+    /// The worker calls this before the process starts. It blocks.
+    pub(crate) fn begin(self, notes: &Notes) -> io::Result<WorkingUse> {
+        let _alone = self.lock()?;
+        // A worker may have ended before its runs. That is no fault of this one.
+        let _ = self.merge_ended(notes);
+        fs::create_dir_all(&self.own)?;
+        let lock = File::create(self.own.join("lock"))?;
+        lock.lock_shared()?;
+        Ok(WorkingUse { _watching: self.watch_appends().ok(), of: self, lock })
+    }
+
+    fn lock(&self) -> io::Result<File> {
+        fs::create_dir_all(&self.ledger)?;
+        let file = File::create(self.ledger.join("lock"))?;
+        file.lock().map(|()| file)
+    }
+
+    /// The folders of the runs that have started, and are not merged.
+    fn runs(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.ledger.join("runs")).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).collect()
+    }
+
+    /// Merges the runs that no task uses. Fails if the changes of this one are among them, and do not all arrive.
+    fn merge_ended(&self, notes: &Notes) -> io::Result<()> {
+        let mut result = Ok(());
+        for own in self.runs() {
+            if File::open(own.join("lock")).is_ok_and(|lock| lock.try_lock().is_err()) {
+                continue;
+            }
+            let start = fs::read(own.join(START)).ok();
+            if let Some(start) = start.and_then(|json| serde_json::from_slice::<Start>(&json).ok())
+                && let Err(error) = merge::merge(self, &own, &start, notes)
+            {
+                let kept = self.ledger.join("kept").join(own.file_name().unwrap_or_default());
+                let moved = fs::create_dir_all(self.ledger.join("kept"))
+                    .and_then(|()| delete_changes(&kept))
+                    .and_then(|()| fs::rename(upper_in(&own, &self.folder, &start), &kept));
+                let place = if moved.is_ok() { &kept } else { &own };
+                let text = format!(
+                    "not all files of `{}` have reached `{}`: {error}; copy the others from `{}`",
+                    start.run.id,
+                    self.folder.display(),
+                    place.display()
+                );
+                notes.add(text.clone());
+                if own == self.own {
+                    result = Err(io::Error::other(text));
+                }
+                if moved.is_err() {
+                    continue;
+                }
+            }
+            // Whatever stays is not merged again.
+            let _ = fs::remove_file(own.join(START));
+            let _ = fs::read_link(own.join("mask")).and_then(|mask| delete_changes(&mask));
+            let _ = delete_changes(&own);
+        }
+        for kept in fs::read_dir(self.ledger.join("kept")).into_iter().flatten().flatten() {
+            let age = kept.metadata().and_then(|it| it.modified()).map(|time| time.elapsed());
+            if matches!(age, Ok(Ok(age)) if age > KEPT_FOR) {
+                let _ = delete_changes(&kept.path());
+            }
+        }
+        result
+    }
+}
+
+impl WorkingUse {
+    /// The process has ended. If it was the last one of its run, the changes reach the user's folder. It blocks.
+    pub(crate) fn end(self, notes: &Notes) -> io::Result<()> {
+        let _alone = self.of.lock()?;
+        // A child that another thread has just forked has the descriptor, too.
+        self.lock.unlock()?;
+        self.of.merge_ended(notes)
+    }
+}
+
+/// The files in `folder` that several children of the record `parent` have replaced, by their relative paths. `cluster`:
+/// the folder of a cluster on this machine.
+pub fn replaced_by_several(cluster: &Path, folder: &Path, parent: &str) -> Vec<String> {
+    Journal::read(&ledger(cluster, folder)).replaced_by_several(parent)
+}
+
+fn ledger(cluster: &Path, folder: &Path) -> PathBuf {
+    let hash = Sha256::digest(folder.as_os_str().as_bytes());
+    cluster.join("working").join(api::hex(&hash[..8]))
+}
+
+/// The copy has all the folders above it, too, so that `../data` is found.
+fn copy_in(own: &Path, folder: &Path) -> PathBuf {
+    own.join("copy").join(folder.strip_prefix("/").unwrap_or(folder))
+}
+
+/// The folder with what a run has written.
+fn upper_in(own: &Path, folder: &Path, start: &Start) -> PathBuf {
+    if start.is_overlay { namespace::upper(own) } else { copy_in(own, folder) }
+}
+
+/// A relative path as the ledger has it.
+fn key(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+fn time(seconds: i64, nanoseconds: i64) -> Time {
+    seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
+}
+
+fn time_of(when: SystemTime) -> Time {
+    when.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as Time)
+}
+
+/// Whether a file is a database of SQLite, or is named like one and still empty.
+fn is_database(path: &Path, file: &Metadata) -> bool {
+    let is_named =
+        |suffix: &std::ffi::OsStr| ["db", "sqlite", "sqlite3"].iter().any(|it| suffix == *it);
+    let mut head = [0; 16];
+    match file.len() {
+        _ if !file.is_file() => false,
+        0 => path.extension().is_some_and(is_named),
+        // It consists of pages.
+        bytes => {
+            bytes % 512 == 0
+                && File::open(path).and_then(|mut file| file.read_exact(&mut head)).is_ok()
+                && head == *b"SQLite format 3\0"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,97 @@
+//! Which files a run opens for appending. Two runs that create `results.csv` leave the same traces, whether each means to
+//! add its line or to write the whole file. So the kernel tells the worker about these calls, and about no others.
+//!
+//! `cluster exec` and the worker talk over a socket. The process intercepts its calls only when the worker has shown that it
+//! can take them over, because they would fail without anybody to answer.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::unistd::geteuid;
+use sha2::{Digest, Sha256};
+
+use super::Working;
+use crate::exec::seccomp::{Calls, copy_descriptor};
+use crate::tasks::run_folder::normal;
+
+/// The relative paths, each with a NUL after it.
+const FILE: &str = "appended";
+
+/// The worker's side, for one process.
+pub(super) struct Watching(SocketAddr);
+
+impl Drop for Watching {
+    fn drop(&mut self) {
+        // This ends the thread if the process has never connected.
+        let _ = UnixStream::connect_addr(&self.0);
+    }
+}
+
+impl Working {
+    fn address(&self) -> io::Result<SocketAddr> {
+        let hash = Sha256::digest(self.own.as_os_str().as_bytes());
+        SocketAddr::from_abstract_name(format!("cohort-appends-{}-{}", api::hex(hash), self.rank))
+    }
+
+    /// Lets the worker watch this process and its children, if the host allows that.
+    pub(crate) fn offer_appends(&self) -> io::Result<()> {
+        let connected = self.address().and_then(|address| UnixStream::connect_addr(&address));
+        let accepted =
+            connected.and_then(|mut worker| worker.read_exact(&mut [0]).map(|()| worker));
+        let Ok(mut worker) = accepted else { return Ok(()) };
+        let Ok(calls) = Calls::of_appends() else { return Ok(()) };
+        worker.write_all(&calls.descriptor().to_ne_bytes())?;
+        worker.read_exact(&mut [0])
+    }
+
+    pub(super) fn watch_appends(&self) -> io::Result<Watching> {
+        let (address, own) = (self.address()?, self.clone());
+        let listener = UnixListener::bind_addr(&address)?;
+        // Without it, the merge goes by the names and the content of the files.
+        thread::Builder::new().name("appends".into()).spawn(move || drop(own.answer(listener)))?;
+        Ok(Watching(address))
+    }
+
+    /// Returns when all processes that it watches have ended.
+    fn answer(&self, listener: UnixListener) -> io::Result<()> {
+        let (mut process, _) = listener.accept()?;
+        drop(listener);
+        let peer = getsockopt(&process, PeerCredentials)?;
+        if peer.uid() != geteuid().as_raw() {
+            return Ok(());
+        }
+        let (pid, mut number) = (peer.pid().cast_unsigned(), [0; 4]);
+        copy_descriptor(pid, libc::STDERR_FILENO)?;
+        process.write_all(&[1])?;
+        process.read_exact(&mut number)?;
+        let calls = Calls::of_process(pid, i32::from_ne_bytes(number))?;
+        let mut list = File::options().create(true).append(true).open(self.own.join(FILE))?;
+        process.write_all(&[1])?;
+        let (roots, mut known) = ([self.copy(), self.folder.clone()], BTreeSet::new());
+        while let Some(call) = calls.next_of_living() {
+            let path = call.opened().and_then(|path| normal(&path)).unwrap_or_default();
+            if let Some(inside) = roots.iter().find_map(|root| path.strip_prefix(root).ok())
+                && known.insert(inside.to_owned())
+            {
+                // The program goes on, also if the disk is full.
+                let _ = list.write_all(&[inside.as_os_str().as_bytes(), b"\0"].concat());
+            }
+            calls.answer(&call, None);
+        }
+        Ok(())
+    }
+}
+
+/// The files that a run has opened for appending. `None`: it was not watched. `own`: its folder in the ledger.
+pub(super) fn appended(own: &Path) -> Option<BTreeSet<PathBuf>> {
+    let list = fs::read(own.join(FILE)).ok()?;
+    Some(list.split(|byte| *byte == 0).map(|path| OsStr::from_bytes(path).into()).collect())
+}
