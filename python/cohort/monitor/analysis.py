@@ -1,20 +1,19 @@
 """Clarify's `analysis_config.json`, and the data that it describes."""
 
+import json
 from collections.abc import Iterator, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ..files import Refusal, counted, files_in, listed, shown
 from . import capture, datasets, payloads
-from .api import Api
+from .answers import Meaning
 from .datasets import Format
-from .features import column
+from .features import column, like_baseline, like_earlier
 from .job import Job, Json
 from .model_quality import true_label
 from .payloads import Row
-from .predictor import Attributes
 from .tables import Cell, Table
 
 KINDS = {
@@ -51,11 +50,15 @@ class Data:
     predicted: str | None
     # The column that identifies a row.
     key: str | None = None
+    # Whether the model gets the features clean and by name.
+    is_clean: bool = False
+    # For monitors: how to read requests.
+    like: Json | None = None
+    # The classes of the model, in the order of their scores.
+    classes: Sequence[str] = ()
 
     def only(self, names: Sequence[str]) -> Table:
-        return Table(
-            self.table.source, {it: self.table.columns[it] for it in names}, self.table.rows
-        )
+        return self.table.only(names)
 
 
 def load(job: Job) -> Json:
@@ -85,40 +88,25 @@ def load(job: Job) -> Json:
     return config
 
 
-def attributes(job: Job, config: Json) -> Attributes:
-    model = config.get("predictor", {})
-    return Attributes(
-        job.get("inference_attribute") or model.get("label"),
-        job.get("probability_attribute") or model.get("probability"),
-        [str(it) for it in model.get("label_headers", ())],
-    )
+def read(job: Job, config: Json, baseline: Json, model: Json | None, meaning: Meaning) -> Data:
+    """`baseline` is the analysis of the baseline, which names its columns.
 
-
-def local(job: Job, uri: str) -> Path:
-    """A file that the configuration names."""
-    if not uri.startswith("s3://"):
-        return Path(uri)
-    file = job.database.new_file("data")
-    with closing(Api(job.settings)) as api:
-        file.write_bytes(api.download(uri))
-    return file
-
-
-def read(job: Job, config: Json, baseline: Json) -> Data:
-    """`baseline` is the analysis of the baseline, which names its columns."""
+    `model` is the model's layout.
+    """
     source = job.source()
     if not source.exists() and "dataset_uri" in config:
-        source = local(job, config["dataset_uri"])
+        source = datasets.local(job, config["dataset_uri"])
     files = files_in(source)
     form = datasets.format_of(job, files)
     # A monitor's configuration still has the dataset_type of its baseline.
     if form.kind == "capture":
-        return captured(job, config, baseline, files)
+        return captured(job, config, baseline, files, meaning)
     if "dataset_type" in config and not job.get("dataset_format"):
         form = Format(KINDS[config["dataset_type"].lower()])
     headers, label = config.get("headers"), config.get("label", baseline.get("label"))
-    predicted = config.get("predicted_label")
-    if form.kind == "json" and (path := job.get("features_attribute") or config.get("features")):
+    predicted, used = config.get("predicted_label"), list[str]()
+    path = job.get("features_attribute") or config.get("features")
+    if path and (form.kind == "json" or (files and datasets.is_json(files[0]))):
         extra = [it for it in (label, predicted) if it is not None]
         table = selected(job, files, path, extra)
         places = iter(range(len(table.columns) - len(extra), len(table.columns)))
@@ -127,7 +115,14 @@ def read(job: Job, config: Json, baseline: Json) -> Data:
             headers = [*headers, *map(str, extra)]
     else:
         form = Format(form.kind, False if headers and form.header is None else form.header)
-        table = datasets.read(job, files, form, headers or baseline.get("features", ()))
+        known = headers or [*baseline.get("features", ()), label]
+        # A configuration that describes the requests itself is followed.
+        is_described = (
+            headers or config.get("predictor") or (baseline and not baseline.get("is_clean"))
+        )
+        table, used = datasets.for_model(job, source, form, None if is_described else model, known)
+        if headers and table.rows and next(job.database.rows(table)) == tuple(headers):
+            table, used = datasets.for_model(job, source, Format(form.kind, True), None, known)
     job.expect_rows(table.rows)
     if not (headers or table.is_named):
         known = (baseline.get(key, ()) for key in ("columns", "features"))
@@ -148,7 +143,12 @@ def read(job: Job, config: Json, baseline: Json) -> Data:
     left_out = [
         column(table, it, "an excluded column") for it in config.get("excluded_columns", ())
     ]
-    features = list(table.without([label, predicted, key, *left_out]).columns)
+    features = used or list(table.without([label, predicted, key, *left_out]).columns)
+    if label in used:
+        raise Refusal(
+            f"the label is {shown(label)}, but the model needs that column: check --label"
+        )
+    like = like_baseline(table, label, model) if used else None
     if uri := config.get("facet_dataset_uri"):
         table, _ = joined(job, table, uri, config.get("facet_headers"), key)
     if predicted_uri:
@@ -156,7 +156,7 @@ def read(job: Job, config: Json, baseline: Json) -> Data:
         predicted = column(added, 0 if predicted is None else predicted, "predicted_label")
     if not features:
         raise Refusal("the data have no feature: expected columns besides the label")
-    return Data(table, features, label, predicted, key)
+    return Data(table, features, label, predicted, key, bool(used), like)
 
 
 def with_headers(table: Table, headers: Sequence[str] | None) -> Table:
@@ -204,9 +204,11 @@ def joined(
     job: Job, table: Table, uri: str, headers: Sequence[str] | None, key: str | None
 ) -> tuple[Table, Table]:
     """The table with the columns of another file, and those columns."""
-    files = files_in(local(job, uri))
-    form = Format(datasets.detect(files), False if headers else None)
-    other = with_headers(datasets.read(job, files, form, headers or ()), headers)
+    source = datasets.local(job, uri)
+    other = datasets.read(job, source, Format("", False if headers else None), rest="text")
+    if headers and other.rows and next(job.database.rows(other)) == tuple(headers):
+        other = datasets.read(job, source, Format("", True), rest="text")
+    other = with_headers(other, headers)
     added = other.without([key])
     if twice := sorted(added.columns.keys() & table.columns.keys()):
         raise Refusal(f"{shown(uri, 200)} and the data both have {listed(twice)}: rename one")
@@ -225,7 +227,7 @@ def joined(
     return (job.database.beside(table, added) if result is other else result), added
 
 
-def captured(job: Job, config: Json, baseline: Json, files: Sequence[Path]) -> Data:
+def captured(job: Job, config: Json, baseline: Json, files: Sequence[Path], where: Meaning) -> Data:
     headers, label = list(config.get("headers", ())), config.get("label")
     if isinstance(label, int) and label < len(headers):
         label = headers[label]
@@ -234,16 +236,23 @@ def captured(job: Job, config: Json, baseline: Json, files: Sequence[Path]) -> D
     left_out = [label, config.get("joinsource_name_or_index"), *config.get("excluded_columns", ())]
     names = [it for index, it in enumerate(headers) if it not in left_out and index not in left_out]
     names = baseline.get("features") or names
-    path, where = job.get("features_attribute") or config.get("features"), attributes(job, config)
+    path, used = job.get("features_attribute") or config.get("features"), names
+    like = json.loads(baseline.get("like", "null")) or (like_earlier(names, {}) if names else None)
+    if is_clean := bool(baseline.get("is_clean")):
+        # A facet need not be a column that the model uses.
+        names = [it for it in baseline["columns"] if it != baseline.get("label")]
     is_bias = any(it in config["methods"] for it in BIAS)
 
     def records() -> Iterator[tuple[Any, Any, Any, str]]:
         if is_bias:
-            yield from capture.labelled(job, files, names)
+            yield from capture.labelled(job, files, where, like)
             return
         for request in capture.requests(job, files):
             try:
-                yield from ((it, None, None, request.where) for it in request.inputs(names))
+                yield from (
+                    (it, None, None, request.where)
+                    for it in request.inputs(job, like, keeps_json=True)
+                )
             except ValueError as error:
                 job.skip(str(error), request.where)
 
@@ -262,10 +271,18 @@ def captured(job: Job, config: Json, baseline: Json, files: Sequence[Path]) -> D
     job.expect_rows(table.rows)
     names = names or datasets.positions(len(table.columns) - 2 * is_bias)
     if not is_bias:
-        return Data(table.renamed(names), names, None, None)
+        return Data(table.renamed(names), used or names, None, None, None, is_clean, like)
     label = str(baseline.get("label") or label or "label")
     # An index in the configuration counts the columns of the baseline.
     order = [it for it in baseline.get("columns") or headers if it in (*names, label)]
-    data = Data(table.renamed([*names, label, PREDICTED]), names, label, PREDICTED)
+    data = Data(
+        table.renamed([*names, label, PREDICTED]),
+        used or names,
+        label,
+        PREDICTED,
+        None,
+        is_clean,
+        like,
+    )
     data.table = data.only([*order, *data.table.without(order).columns])
     return data

@@ -1,4 +1,4 @@
-"""The few calls of SageMaker's API that Clarify needs. boto3 would triple the time to start."""
+"""The few calls of SageMaker's API that monitors need. boto3 would triple the time to start."""
 
 import hashlib
 import hmac
@@ -20,8 +20,10 @@ class ApiError(Refusal):
 
 
 class Api:
-    def __init__(self, settings: Mapping[str, str]) -> None:
+    def __init__(self, settings: Mapping[str, str], is_patient: bool = True) -> None:
+        """A run that can do without the answers is not patient."""
         self.settings = settings
+        self.attempts, self.timeout = (ATTEMPTS, TIMEOUT_SECONDS) if is_patient else (2, 90)
         self.connections: dict[str, http.client.HTTPConnection] = {}
 
     def close(self) -> None:
@@ -40,6 +42,17 @@ class Api:
         path = f"/endpoints/{quote(endpoint, safe='')}/invocations"
         return self.send(f"the endpoint {shown(endpoint)}", "sagemaker", path, headers, body)
 
+    def layout(self, endpoint: str) -> Json | None:
+        """How the model reads its table, and what its answers mean. None if it does not say."""
+        path = f"/endpoints/{quote(endpoint, safe='')}/layout"
+        try:
+            found = json.loads(
+                self.send(f"the endpoint {shown(endpoint)}", "sagemaker", path, {}, None)[0]
+            )
+        except (ApiError, ValueError):
+            return None
+        return found if isinstance(found, dict) and "layout" in found else None
+
     def download(self, uri: str) -> bytes:
         path = "/" + quote(uri.removeprefix("s3://"))
         return self.send(f"the download of {shown(uri, 200)}", "s3", path, {}, None)[0]
@@ -55,10 +68,10 @@ class Api:
         if url not in self.connections:
             is_plain = address.scheme == "http"
             kind = http.client.HTTPConnection if is_plain else http.client.HTTPSConnection
-            self.connections[url] = kind(address.netloc, timeout=TIMEOUT_SECONDS)
+            self.connections[url] = kind(address.netloc, timeout=self.timeout)
         connection, path = self.connections[url], address.path.rstrip("/") + path
         signed = self.signed(service, method, path, headers | {"host": address.netloc}, body or b"")
-        for attempt in range(ATTEMPTS):
+        for attempt in range(self.attempts):
             time.sleep(max(attempt - 1, 0) ** 2)
             try:
                 connection.request(method, path, body, signed)

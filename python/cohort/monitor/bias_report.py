@@ -10,11 +10,11 @@ import numpy as np
 from ..files import Refusal, counted, listed, shown
 from . import charts, constraints, drift, fairness, report
 from .analysis import BIAS, Data
+from .answers import numbers
 from .drift import Estimate
 from .features import column
 from .job import Job, Json, NoData, Violation
 from .payloads import cell
-from .predictor import numbers
 from .tables import literal
 
 STAGES = dict(zip(BIAS, (fairness.BEFORE, fairness.AFTER), strict=True))
@@ -96,7 +96,7 @@ def accepted(job: Job, config: Json, data: Data, positive: Selection) -> str:
     if has_fractions or (threshold is not None and is_numeric and is_probability):
         if threshold is None and not is_probability:
             raise Refusal("the model's answers are not probabilities: set probability_threshold")
-        names = [str(it) for it in config.get("predictor", {}).get("label_headers", ())]
+        names = data.classes
         no, yes = map(literal, names if len(names) == 2 else ("0", "1"))
         above = f"as_number({guess}) > {float(0.5 if threshold is None else threshold)!r}::DOUBLE"
         if not is_binary and len(names) != 2:

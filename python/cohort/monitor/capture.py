@@ -1,5 +1,8 @@
 """Reads captured requests, and merges them with labels that arrived later."""
 
+import contextlib
+import itertools
+import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -8,13 +11,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from .. import table as reader
 from ..files import Refusal, files_in, shown
-from . import datasets, payloads
-from .job import Job
+from . import datasets, dates, payloads
+from .answers import SAMPLE, Meaning
+from .job import Job, Json
 from .payloads import Row
 
 # The inference id of our own requests, which are not the endpoint's traffic.
 OWN_REQUEST = "cohort-clarify"
+# Each request can have other notes.
+MOST_NOTES = 6
 
 
 @dataclass
@@ -25,17 +32,20 @@ class Request:
     def part(self, name: str) -> Any:
         return self.record["captureData"].get(name)
 
-    def inputs(self, known: Sequence[str] = ()) -> list[Any]:
-        """One item for each row. A first row of `known` names is a header."""
+    def time(self) -> float | None:
+        return dates.seconds(str(self.record["eventMetadata"].get("inferenceTime")))
+
+    def inputs(self, job: Job, like: Json | None, keeps_json: bool = False) -> list[Any]:
+        """One item for each row.
+
+        `like`: how the baseline was read. `keeps_json`: JSON is not flattened.
+        """
         try:
-            rows = payloads.records(payloads.decode(self.part("endpointInput")))
-            names = rows[0] if len(rows) > 1 and isinstance(rows[0], list) else []
-            if names and all(it in known and not it.isdecimal() for it in names):
-                return payloads.records({"columns": names, "data": rows[1:]})
+            rows = rows_of(job, *payloads.body_of(self.part("endpointInput")), like, keeps_json)
             if not rows:
                 raise ValueError("it is empty")
-        except ValueError as error:
-            raise ValueError(f"the request cannot be used: {error}") from None
+        except (ValueError, Refusal) as error:
+            raise ValueError(f"the request cannot be used: {without_numbers(error)}") from None
         return rows
 
     def outputs(self, rows: int) -> list[Any]:
@@ -43,6 +53,38 @@ class Request:
             return payloads.answers(payloads.decode(self.part("endpointOutput")), rows)
         except ValueError as error:
             raise ValueError(f"the answer cannot be used: {error}") from None
+
+
+def without_numbers(error: Exception) -> str:
+    """The same mistake in other rows is counted as one reason."""
+    return re.sub(r"(?<![A-Za-z0-9-])[0-9]+", "N", str(error))[:200]
+
+
+def rows_of(
+    job: Job, body: bytes, content_type: str, like: Json | None, keeps_json: bool
+) -> list[Any]:
+    if body.startswith(payloads.NPY) or "libsvm" in content_type:
+        return payloads.records(payloads.parse(body, content_type))
+    if payloads.is_json(body, content_type) and not (like and like.get("is_of_model")):
+        # A user's model can take any JSON. Each value inside becomes a column.
+        records = payloads.records(payloads.parse(body, content_type))
+        if keeps_json or not like:
+            return records
+        flat = [payloads.flatten(it, lambda value: value) for it in records]
+        body, content_type = json.dumps(flat).encode(), "application/json"
+    found = reader.parse(body, content_type, is_lenient=True, like=like)
+    if (
+        not like
+        and found.layout["has_header"]
+        and all(it["type"] == "text" for it in found.columns)
+    ):
+        # Nothing tells a header from a row of texts, and few requests have one.
+        found = reader.parse(body, content_type, is_lenient=True, header=False)
+    for note in found.notes if len(job.notes) < MOST_NOTES else ():
+        job.note(f"In a request: {note}")
+    if not found.layout["has_header"] and found.names == datasets.positions(len(found.names)):
+        return list(found.cells)
+    return [dict(zip(found.names, row, strict=True)) for row in found.cells]
 
 
 def requests(job: Job, files: Sequence[Path]) -> Iterator[Request]:
@@ -54,6 +96,20 @@ def requests(job: Job, files: Sequence[Path]) -> Iterator[Request]:
             record["eventMetadata"] = {}
         if record["eventMetadata"].get("inferenceId") != OWN_REQUEST:
             yield Request(record, where)
+
+
+def with_meaning(
+    job: Job, files: Sequence[Path], meaning: Meaning, like: Json | None
+) -> Iterator[Request]:
+    """The requests, after the first ones have shown what the answers mean."""
+    found = requests(job, files)
+    first, answers = list(itertools.islice(found, SAMPLE)), list[Any]()
+    for request in first:
+        with contextlib.suppress(ValueError):
+            if len(answers) < SAMPLE:
+                answers += request.outputs(len(request.inputs(job, like, keeps_json=True)))
+    meaning.learn(answers)
+    return itertools.chain(first, found)
 
 
 def inference_record(request: Request) -> SimpleNamespace:
@@ -86,8 +142,7 @@ def preprocessed(handler: Callable[..., Any], argument: Any) -> list[Row]:
     try:
         result = handler(argument)
     except Exception as error:  # noqa: BLE001 - the user's code
-        # Without its numbers, the same mistake is counted as one reason.
-        text = re.sub(r"[0-9]+", "N", str(error))[:100]
+        text = without_numbers(error)
         raise ValueError(f"preprocess_handler raised {type(error).__name__}: {text}") from None
     rows = result if isinstance(result, list) else [result]
     if not all(isinstance(row, dict) for row in rows):
@@ -109,7 +164,7 @@ def read_labels(job: Job, source: Path) -> dict[str, Any]:
 def label_records(job: Job, files: Sequence[Path]) -> Iterator[tuple[str, Any]]:
     for file in files:
         if file.name.removesuffix(".gz").endswith(".csv"):
-            table = datasets.read_csv(job, [file], False, ())
+            table = datasets.read(job, file, datasets.Format("csv", False), rest="text")
             if len(table.columns) not in (0, 2):
                 raise Refusal(f"{shown(file.name)} must have two columns: the id and the label")
             for index, (key, label) in enumerate(job.database.rows(table) if table.rows else ()):
@@ -129,7 +184,7 @@ def label_records(job: Job, files: Sequence[Path]) -> Iterator[tuple[str, Any]]:
 
 
 def labelled(
-    job: Job, files: Sequence[Path], known: Sequence[str] = ()
+    job: Job, files: Sequence[Path], meaning: Meaning, like: Json | None = None
 ) -> Iterator[tuple[Any, Any, Any, str]]:
     """The input, answer and label of each row that has a label, and where it is."""
     source = job.get("ground_truth_source")
@@ -137,7 +192,7 @@ def labelled(
         raise Refusal("captured requests have no labels: set ground_truth_source")
     labels, uses = read_labels(job, Path(source)), Counter[str]()
     job.counts["requests without a label"] += 0
-    for request in requests(job, files):
+    for request in with_meaning(job, files, meaning, like):
         ids = [request.record["eventMetadata"].get(name) for name in ("inferenceId", "eventId")]
         key = next((str(it) for it in ids if it is not None and str(it) in labels), None)
         if key is None:
@@ -147,7 +202,7 @@ def labelled(
         rows = 1
         try:
             try:
-                inputs = request.inputs(known)
+                inputs = request.inputs(job, like, keeps_json=True)
             except ValueError:
                 # Model quality needs no input, which may be an image, or not captured.
                 inputs = [None] * len(payloads.records(labels[key]))

@@ -1,6 +1,6 @@
 """Charts as inline SVG. Of two series, the first is the baseline."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -44,7 +44,9 @@ def axes(left: str, right: str, bottom: str, top: str) -> list[Html]:
     ]
 
 
-def histogram(series: Sequence[tuple[Floats, Floats]]) -> Html:
+def histogram(
+    series: Sequence[tuple[Floats, Floats]], written: Callable[[float], str] = number
+) -> Html:
     """Of ascending numbers with weights. The outer bins also hold the outliers."""
     ends = [
         points[np.searchsorted(np.cumsum(weights), np.array([0.005, 0.995]) * weights.sum())]
@@ -68,8 +70,8 @@ def histogram(series: Sequence[tuple[Floats, Floats]]) -> Html:
             height = max(shares[side][index] / top * (BOTTOM - TOP), 0.5)
             x, y = LEFT + (index + 0.07) * slot + side * width, BOTTOM - height
             shapes.append(tag("rect", x=x, y=y, width=width, height=height, class_=kind))
-    frame = axes(number(low), number(high), "0%", f"{top:.0%}")
-    return svg(f"Histogram from {number(low)} to {number(high)}", HEIGHT, frame, shapes)
+    frame = axes(written(low), written(high), "0%", f"{top:.0%}")
+    return svg(f"Histogram from {written(low)} to {written(high)}", HEIGHT, frame, shapes)
 
 
 def bars(names: Sequence[str], series: Sequence[Sequence[float]], form: str = "{:.3g}") -> Html:

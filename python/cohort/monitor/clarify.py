@@ -1,11 +1,13 @@
 """SageMaker Clarify: bias and explanations, as one job or as a monitor."""
 
+import json
 from contextlib import ExitStack
 from dataclasses import replace
 
 from ..files import Refusal
 from . import analysis, bias_report, explain, predictor
 from .analysis import BIAS, PREDICTED, Data
+from .answers import Meaning
 from .job import Job, Json, main
 
 
@@ -28,23 +30,32 @@ def results(job: Job, config: Json) -> Json:
     if (title := methods.get("report", {}).get("title", "Analysis Report")) != "Analysis Report":
         job.title = str(title)
     earlier = baseline or {}
-    data = analysis.read(job, config, earlier)
+    layout = predictor.layout(job)
+    where = Meaning.of(
+        job, layout or json.loads(earlier.get("model", "{}")), config.get("predictor")
+    )
+    where.drops_scores = is_explained and bool(earlier) and "is_clean" not in earlier
+    data = analysis.read(job, config, earlier, layout, where)
+    data.classes = where.classes
     columns = list(data.table.without([PREDICTED]).columns)
     # For monitors. These are not in an object, which the SDK would take for bias metrics.
     found: Json = {"version": "1.0", "columns": columns}
-    found |= {"features": data.features, "label": data.label}
+    found |= {"features": data.features, "label": data.label, "is_clean": data.is_clean}
+    if data.like:
+        found["like"] = json.dumps(data.like)
+    if where.stated:
+        found["model"] = json.dumps({"answers": where.stated})
     if is_bias:
         bias_report.check_config(config, data)
     if "shap" in methods:
         base = explain.background(job, config, data, earlier.get("shap_baseline"))
         found["shap_baseline"] = base
-    needs_answers, where = (
-        BIAS[1] in methods and data.predicted is None,
-        analysis.attributes(job, config),
-    )
+    needs_answers = BIAS[1] in methods and data.predicted is None
     with ExitStack() as stack:
         if needs_answers or is_explained:
-            connection = predictor.connect(job, config.get("predictor", {}), data.features)
+            connection = predictor.connect(
+                job, config.get("predictor", {}), data.features, data.is_clean
+            )
             model = stack.enter_context(connection)
         if needs_answers:
             data = with_answers(job, data, model, where)
@@ -63,9 +74,7 @@ def results(job: Job, config: Json) -> Json:
     return found
 
 
-def with_answers(
-    job: Job, data: Data, model: predictor.Predictor, where: predictor.Attributes
-) -> Data:
+def with_answers(job: Job, data: Data, model: predictor.Predictor, where: Meaning) -> Data:
     db = job.database
     batches = db.batches(data.only(data.features), 5000)
     answers = db.build(

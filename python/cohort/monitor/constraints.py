@@ -128,21 +128,34 @@ def tests(
         test.violation.description += f" New: {listed(new, 5)}."
         yield test
     if found and chosen["perform_comparison"] == "Enabled":
-        limit = threshold(chosen, current)
-        text = (
-            f"Baseline drift distance: {found.distance:.4g} exceeds threshold: {limit:g} "
-            f"({p_text(found.p_value)})."
-        )
-        if baseline and "mean" in baseline.moments and "mean" in current.moments:
-            before, after = baseline.moments["mean"], current.moments["mean"]
-            text += f" The mean went from {before:.6g} to {after:.6g}."
-        is_simple = "simple" in str(chosen["comparison_method"]).lower()
-        yield Test(
-            violation(name, "baseline_drift_check", text, found.distance),
-            found.distance > limit,
-            None if is_simple else found.p_value,
-            level,
-        )
+        yield drift_test(name, chosen, baseline, current, found)
+
+
+def drift_test(
+    name: str,
+    chosen: Json,
+    baseline: Profile | None,
+    current: Profile,
+    found: Drift,
+    change: str = "",
+) -> Test:
+    limit = threshold(chosen, current)
+    text = (
+        f"Baseline drift distance: {found.distance:.4g} exceeds threshold: {limit:g} "
+        f"({p_text(found.p_value)})."
+    )
+    if change:
+        text += f" {change}"
+    elif baseline and "mean" in baseline.moments and "mean" in current.moments:
+        before, after = baseline.moments["mean"], current.moments["mean"]
+        text += f" The mean went from {before:.6g} to {after:.6g}."
+    is_simple = "simple" in str(chosen["comparison_method"]).lower()
+    return Test(
+        violation(name, "baseline_drift_check", text, found.distance),
+        found.distance > limit,
+        None if is_simple else found.p_value,
+        chosen["significance_level"],
+    )
 
 
 def threshold(chosen: Json, column: Profile) -> float:

@@ -1,26 +1,34 @@
-"""Reads files of CSV, JSON, JSON Lines and Parquet into a table."""
+"""Has the reader of tables read files, and keeps their rows in DuckDB."""
 
 import io
 import itertools
 import json
 import re
-import shutil
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, check_width, counted, head, is_number, layout, opened, shown
+from .. import table as reader
+from ..files import Refusal, check_width, counted, files_in, head, opened, shown
 from . import payloads
-from .job import Job
+from .api import Api
+from .job import Job, Json
 from .payloads import Row
-from .tables import Cell, Table, literal, paths, text_columns
+from .tables import Cell, Table, literal, paths
+
+TIMES = ("date", "timestamp")
+# Before its name, the column with the clean cells of a text column. No header has such a name.
+CLEAN = "\0clean "
+# So many rows show whether a text column has dates.
+GLANCE_ROWS = 1000
 
 
 @dataclass(frozen=True)
 class Format:
-    # csv, json, parquet or capture
+    # `capture`, or what the user calls a table.
     kind: str
     header: bool | None = None
     outputs_first: bool = True
@@ -42,122 +50,267 @@ def format_of(job: Job, files: Sequence[Path]) -> Format:
 
 
 def detect(files: Sequence[Path]) -> str:
-    start = head(files[0])[0].lstrip() if files else ""
-    if start.startswith("PAR1"):
-        return "parquet"
-    if '"captureData"' in start:
-        return "capture"
-    if files and files[0].name.removesuffix(".gz").endswith((".json", ".jsonl")):
-        return "json"
-    return "json" if start[:1] == "{" or (start[:1] == "[" and files[0].suffix != ".csv") else "csv"
+    """Only captures are no business of the reader."""
+    if not files:
+        return ""
+    with opened(files[0]) as stream:
+        return (
+            "capture" if re.match(rb'\W*\{.*"captureData"', stream.read(1 << 20), re.DOTALL) else ""
+        )
+
+
+def local(job: Job, uri: str, is_patient: bool = True) -> Path:
+    """A file that a setting names."""
+    if not uri.startswith("s3://"):
+        return Path(uri.removeprefix("file://"))
+    file = job.database.new_file("data")
+    with closing(Api(job.settings, is_patient)) as api:
+        file.write_bytes(api.download(uri))
+    return file
 
 
 def positions(width: int) -> list[str]:
     return [f"_c{index}" for index in range(width)]
 
 
-def read(job: Job, files: Sequence[Path], form: Format, known: Collection[str] = ()) -> Table:
-    """`known` are names by which a header is recognized."""
+def numbered(row: Sequence[Cell]) -> dict[str, Cell]:
+    return dict(zip(positions(len(row)), row, strict=True))
+
+
+def inputs(columns: Sequence[Json], orders: Sequence[Sequence[int]] = (), **layout: Any) -> Json:
+    """For the reader's `like`. Rows without a header have one of `orders`, or else all columns."""
+    orders = orders or [list(range(len(columns)))]
+    return {"layout": {**layout, "columns": list(columns)}, "needed": orders[0], "orders": orders}
+
+
+def needed(model: Json | None, columns: Iterable[str]) -> list[str]:
+    """The columns of a model that knows their names, if all are among `columns`."""
+    if not model or not model["layout"].get("has_header", True):
+        return []
+    names = [str(model["layout"]["columns"][at]["name"]) for at in model["needed"]]
+    return names if set(names) <= set(columns) else []
+
+
+def read(job: Job, source: Path, form: Format, **options: Any) -> Table:
+    """`options` are the reader's.
+
+    An unnamed index is left out, unless it is among their `names`.
+    """
+    db, files = job.database, files_in(source)
     if not files:
-        return job.database.build([])
-    if form.kind == "parquet":
-        return read_parquet(job, files)
-    if form.kind == "json":
-        return of_rows(job, json_rows(job, files, payloads.records, payloads.flatten))
-    return read_csv(job, files, form.header, known)
-
-
-def read_parquet(job: Job, files: Sequence[Path]) -> Table:
-    scan = f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false)"
-    names = [column[0] for column in job.database.all(f"DESCRIBE FROM {scan}")]
-    check_width(len(names))
-    columns = {name: f"c{index}" for index, name in enumerate(names)}
-    (rows,) = job.database.one(f"SELECT count(*) FROM {scan}")
-    table = Table(f"(FROM {scan} t({', '.join(columns.values())}))", columns, rows)
-    return table.without(["__index_level_0__"])
-
-
-@dataclass(frozen=True)
-class Dialect:
-    delimiter: str
-    # The lines before the first row of data.
-    skipped: int
-    names: tuple[str, ...]
-    is_named: bool
-
-
-def dialect_of(text: str, name: str, header: bool | None, known: Collection[str]) -> Dialect | None:
-    """None for a file of empty lines."""
-    delimiter, width, start, rows = layout(text, name, header)
-    if not width:
-        return None
-    check_width(width)
-    first = [it.strip() for it in rows[start]]
-    if header is None:
-        is_range = len(first) > 2 and first == [str(it) for it in range(len(first))]
-        is_words = not any(is_number(it) for it in first)
-        header = is_range or is_words or sum(it in known for it in first) > width / 2
-    if not header and first != list(known):
-        return Dialect(delimiter, 0, tuple(positions(width)), False)
-    names = [it or f"_c{index}" for index, it in enumerate(first)]
-    if not any(row[-1].strip() for row in rows[start:] if row):
-        # Each line ends with a delimiter.
-        names[-1] = ""
-    if twice := [it for it, count in Counter(names).items() if count > 1]:
-        raise Refusal(f"{shown(name)} has two columns named {shown(twice[0])}: rename one")
-    return Dialect(delimiter, start + 1, tuple(names), True)
-
-
-def read_csv(job: Job, files: Sequence[Path], header: bool | None, known: Collection[str]) -> Table:
-    db, groups, origins = job.database, defaultdict[Dialect, list[Path]](list), {}
-    for file in files:
-        text, encoding = head(file)
-        if dialect := dialect_of(text, file.name, header, known):
-            # DuckDB needs UTF-8, and one kind of line end.
-            copy = db.new_file("csv")
-            with opened(file) as stream, copy.open("w", encoding="utf-8") as target:
-                shutil.copyfileobj(io.TextIOWrapper(stream, encoding, "replace"), target)
-            groups[dialect].append(copy)
-            origins[str(copy)] = file.name
-    if not groups:
         return db.build([])
-    if len({(it.is_named, it.is_named or len(it.names)) for it in groups}) > 1:
-        one, other = [shown(origins[str(group[0])]) for group in groups.values()][:2]
-        raise Refusal(f"files such as {one} and {other} have different columns: give each a header")
-    names = list(dict.fromkeys(name for dialect in groups for name in dialect.names))
-    check_width(len(names))
-    parts = [
-        db.store(csv_query(dialect, group, names), names, dialect.is_named)
-        for dialect, group in groups.items()
-    ]
-    rejected = db.all(
-        "SELECT lower(CAST(error_type AS VARCHAR)), count(*), min((file_path, line)) FROM "
-        "(SELECT DISTINCT ON (scan_id, file_id, line) * FROM reject_errors) "
-        "JOIN reject_scans USING (scan_id, file_id) GROUP BY 1 ORDER BY 1"
+    given = {"header": form.header} if form.header is not None else {}
+    options = {"is_lenient": True, "ragged": "skip", **given, **options}
+    clean = db.new_file("csv")
+    if is_plain_parquet(files, source, options.get("like")):
+        # Programs write these, so their spellings are left alone.
+        options |= {"like": None, "merges": False}
+    try:
+        found = reader.read(files, clean, root=source, direct=True, **options)
+    except Refusal:
+        if not is_json(files[0]):
+            raise
+        # Some lines may be readable.
+        return read_nested(job, files, options)
+    check_width(len(found.names))
+    table = (
+        of_parquet(job, found.direct, found.names) if found.direct else db.load(clean, found.names)
     )
-    for reason, rows, (path, line) in rejected:
-        job.skip(f"invalid CSV: {reason}", f"{origins[path]}, line {line}", rows)
-    db.all("DROP TABLE reject_errors; DROP TABLE reject_scans")
-    for path in origins:
-        Path(path).unlink()
-    source = " UNION ALL ".join(f"FROM {it.source}" for it in parts)
-    return replace(parts[0], source=f"({source})", rows=sum(it.rows for it in parts)).without([""])
+    if is_json(files[0]) and any(
+        payloads.is_nested(it) for row in db.rows(db.first(table, GLANCE_ROWS)) for it in row
+    ):
+        return read_nested(job, files, options)
+    for note in found.notes:
+        job.note(note)
+    if found.skipped:
+        job.skip("the row has another number of cells than the others", source.name, found.skipped)
+    indexes = [it["name"] for it in found.columns if it.get("is_index")]
+    is_named = found.layout["has_header"] or found.names != positions(len(found.names))
+    table = replace(table, is_named=is_named, layout=found.layout)
+    return table.without(it for it in indexes if it not in options.get("names", ()))
 
 
-def csv_query(dialect: Dialect, files: Sequence[Path], names: Sequence[str]) -> str:
-    own = {name: f"c{index}" for index, name in enumerate(dialect.names)}
-    columns = [own.get(name, "CAST(NULL AS VARCHAR)") for name in names]
-    if dialect.delimiter == ";":
-        pattern = r"'^(-?[0-9]+),([0-9]+([eE][-+]?[0-9]+)?)$', '\1.\2'"
-        columns = [f"regexp_replace({it}, {pattern})" for it in columns]
-    # Spreadsheets leave rows of empty cells.
-    filled = f"WHERE coalesce({', '.join(own.values())}) IS NOT NULL" if len(own) > 1 else ""
+def is_plain_parquet(files: Sequence[Path], source: Path, like: Json | None) -> bool:
+    """Whether the files have the names and types of `like` already, so that DuckDB can read them
+    itself.
+    """
+    with opened(files[0]) as stream:
+        if stream.read(4) != b"PAR1" or (like and like["layout"].get("missing")):
+            return False
+    found = reader.read(files, None, root=source, direct=True, is_lenient=True, limit=GLANCE_ROWS)
+    columns = like["layout"]["columns"] if like else found.columns
+    kinds = {it["name"]: it.get("type") for it in columns}
+    return bool(found.direct) and all(kinds.get(it["name"]) == it["type"] for it in found.columns)
+
+
+def of_parquet(
+    job: Job, files: Sequence[tuple[Path, Mapping[str, Cell]]], names: Sequence[str]
+) -> Table:
+    """Files whose values need no conversion, each with the values of its folders."""
+    parts = []
+    for folders, group in itertools.groupby(files, lambda it: it[1]):
+        listing = paths(it for it, _ in group)
+        scan = f"read_parquet({listing}, union_by_name = true, hive_partitioning = false)"
+        own = [column[0] for column in job.database.all(f"DESCRIBE FROM {scan}")]
+        sources = {name: f"p{index}" for index, name in enumerate(own)}
+        sources |= {name: "NULL" if it is None else literal(it) for name, it in folders.items()}
+        chosen = ", ".join(f"{sources.get(name, 'NULL')} AS c{at}" for at, name in enumerate(names))
+        parts.append(
+            f"SELECT {chosen} FROM {scan} t({', '.join(f'p{at}' for at in range(len(own)))})"
+        )
+    source = f"({' UNION ALL '.join(parts)})"
+    (rows,) = job.database.one(f"SELECT count(*) FROM {source}")
+    return Table(source, {name: f"c{at}" for at, name in enumerate(names)}, rows)
+
+
+def is_json(file: Path) -> bool:
+    with opened(file) as stream:
+        start = stream.read(1000)
     return (
-        f"SELECT {', '.join(columns)} FROM read_csv({paths(files)}, auto_detect = false, "
-        f"columns = {text_columns(len(own))}, header = false, skip = {dialect.skipped}, "
-        f"delim = {literal(dialect.delimiter)}, quote = '\"', escape = '\"', new_line = '\\n', "
-        f"buffer_size = {1 << 22}, store_rejects = true, hive_partitioning = false) {filled}"
+        re.match(
+            r'\ufeff?\s*(\{|\[\s*[\[{"0-9-])', start.decode(json.detect_encoding(start), "ignore")
+        )
+        is not None
     )
+
+
+def read_nested(job: Job, files: Sequence[Path], options: Json) -> Table:
+    """JSON, with a column for each value inside an object or a list, such as `address.town`."""
+    table = of_rows(job, json_rows(job, files, payloads.records, payloads.flatten))
+    return table if options.get("rest") else typed(job, table, options.get("like"))
+
+
+def for_model(
+    job: Job, source: Path, form: Format, model: Json | None, names: Iterable[object]
+) -> tuple[Table, list[str]]:
+    """A table whose rows a model will get, and the model's columns if it takes them clean and by
+    name.
+    """
+    known = [str(it) for it in names if it is not None]
+    if model and model["layout"].get("has_header", True):
+        table = read(job, source, form, names=known, like=model | {"label": None})
+        if found := needed(model, table.columns):
+            return table, found
+    table = read(job, source, form, names=known)
+    return as_typed(job, source, form, table), []
+
+
+def as_typed(job: Job, source: Path, form: Format, table: Table) -> Table:
+    """A model without a layout may expect dates and amounts as the file has them."""
+    columns = table.layout.get("columns", ())
+    kept = [it["name"] for it in columns if it.get("unit") or it["type"] in (*TIMES, "boolean")]
+    if not kept:
+        return table
+    unreadable, form = job.unreadable.copy(), replace(form, header=table.layout["has_header"])
+    found = read(job, source, form, names=list(table.columns), types=dict.fromkeys(kept, "text"))
+    job.unreadable = unreadable
+    return found
+
+
+def again(
+    job: Job, table: Table, like: Iterable[Json] = (), **options: Any
+) -> tuple[Table, list[str]]:
+    """Has the reader read cells that we have collected, and returns its notes, too.
+
+    `like`: one for each column.
+    """
+    db, edge = job.database, {"type": "integer"}
+    source, clean = db.new_file("csv"), db.new_file("csv")
+    # The outer cells keep missing values from being taken for an empty line or a last separator.
+    chosen = ", ".join(["0", *table.columns.values(), "0"])
+    db.all(f"COPY (SELECT {chosen} FROM {table.source}) TO {literal(str(source))} (HEADER false)")
+    if like := list(like):
+        options["like"] = inputs(
+            [it | {"name": f"_c{at}"} for at, it in enumerate([edge, *like, edge])]
+        )
+    options |= {"header": False, "separator": ",", "encoding": "utf-8", "skip": 0}
+    found = reader.read([source], clean, is_lenient=True, is_request=True, **options)
+    source.unlink()
+    names = ["\0first", *table.columns, "\0last"]
+
+    def own_words(text: str) -> str:
+        text = text.replace(f"({source.name}, line", "(row")
+        return re.sub(r"`_c(\d+)`", lambda it: shown(names[min(int(it[1]), len(names) - 1)]), text)
+
+    pairs = zip(found.columns[1:-1], table.columns, strict=True)
+    columns = [it | {"name": name, "doubt": own_words(it["doubt"])} for it, name in pairs]
+    layout = {"has_header": table.is_named, "columns": columns}
+    loaded = replace(
+        db.load(clean, names).only(table.columns), is_named=table.is_named, layout=layout
+    )
+    return loaded, [own_words(it) for it in found.notes]
+
+
+def typed(job: Job, table: Table, like: Json | None) -> Table:
+    """Gives types to cells that have come from many requests or records: those of `like`, where it
+    has them.
+    """
+    if not table.rows or not table.columns:
+        return table
+    # Numbers with a decimal comma were cleaned, request by request.
+    known = {
+        it["name"]: it | {"decimal": None} for it in (like["layout"]["columns"] if like else ())
+    }
+    known |= {it: {"type": "text"} for it in table.columns if it.startswith("\0")}
+    own, others = table.only(it for it in table.columns if it in known), table.without(known)
+    parts = []
+    for part, columns in ((own, [known[it] for it in own.columns]), (others, [])):
+        if part.columns:
+            found, notes = again(job, part, columns)
+            parts.append(found)
+            for note in notes:
+                job.note(note)
+    both = job.database.beside(*parts) if len(parts) > 1 else parts[0]
+    layout = {
+        "has_header": table.is_named,
+        "columns": [it for part in parts for it in part.layout["columns"]],
+    }
+    return replace(both.only(table.columns), is_named=table.is_named, layout=layout)
+
+
+def column_of(table: Table, name: str) -> Json:
+    return next(
+        (it for it in table.layout.get("columns", ()) if it["name"] == name),
+        {"name": name, "type": "text"},
+    )
+
+
+def hidden(job: Job, table: Table, is_earlier: bool) -> dict[str, Json]:
+    """The text columns that hold dates or amounts, each as it is to be read.
+
+    A model or an earlier release may have declared them text, or a few of their cells may be.
+    """
+    texts = [
+        it
+        for it in table.columns
+        if not it.startswith("\0") and column_of(table, it)["type"] == "text"
+    ]
+    if not texts or not table.rows:
+        return {}
+    first, found = job.database.first(table.only(texts), GLANCE_ROWS), {}
+    # Months are dates, too.
+    for options in ({}, {"date_format": "%Y-%m"}, {"date_format": "%Y/%m"}):
+        for it in again(job, first, (), **options)[0].layout["columns"]:
+            kind = it.get("usual") or it["type"]
+            # Whole numbers are text because they are ids.
+            is_amount = kind == "number" or (
+                kind == "integer" and (is_earlier or it.get("unit") or it.get("usual"))
+            )
+            if it["name"] not in found and (kind in TIMES or is_amount):
+                kind = kind if kind in TIMES else "number"
+                found[it["name"]] = (
+                    options | {k: v for k, v in it.items() if v} | {"type": kind, "usual": None}
+                )
+    return found
+
+
+def with_clean(job: Job, table: Table, columns: Mapping[str, Json]) -> Table:
+    """Adds the clean cells of these text columns."""
+    if not columns:
+        return table
+    clean, _ = again(job, table.only(columns), columns.values())
+    both = job.database.beside(table, clean.renamed([CLEAN + it for it in columns]))
+    return replace(both, layout=table.layout)
 
 
 def documents(job: Job, files: Iterable[Path]) -> Iterator[tuple[Any, str]]:
@@ -207,7 +360,7 @@ def of_rows(job: Job, rows: Iterable[tuple[Row, str]]) -> Table:
     widths = Counter(len(row) if isinstance(row, list) else None for row, _ in first)
     width = widths.most_common(1)[0][0] if first else None
     check_width(width or 0)
-    names, seen = positions(width or 0), set[str]()
+    seen = set[str]()
 
     def fitting() -> Iterator[dict[str, Cell]]:
         for row, where in itertools.chain(first, rows):
@@ -216,7 +369,7 @@ def of_rows(job: Job, rows: Iterable[tuple[Row, str]]) -> Table:
                 check_width(len(seen))
                 yield row
             elif isinstance(row, list) and len(row) == width:
-                yield dict(zip(names, row, strict=True))
+                yield numbered(row)
             else:
                 form = "names" if width is None else counted(width, "value")
                 job.skip(f"the other rows have {form}", where)

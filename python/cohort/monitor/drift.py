@@ -2,6 +2,7 @@
 
 import math
 import zlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -48,6 +49,28 @@ def of_numbers(baseline: Profile, current: Profile) -> Drift:
     m, n = baseline.weights.sum(), current.weights.sum()
     steps = np.bincount(places, np.concatenate([baseline.weights * n, -current.weights * m]))
     distance = float(np.abs(np.cumsum(steps)).max() / (m * n))
+    return smirnov(distance, m, n)
+
+
+def outside(bounds: Sequence[Profile], current: Profile, precision: float = 0.0) -> Drift:
+    """The same test, if every distribution between those of `bounds` is as good as the baseline's.
+
+    Numbers are equal if they differ by less than `precision` times their size.
+    """
+
+    def shares(column: Profile, at: Floats) -> Floats:
+        ranks = np.append(0, np.cumsum(column.weights)) / column.weights.sum()
+        return np.asarray(ranks[np.searchsorted(column.points, at, "right")])
+
+    at = np.concatenate([it.points for it in (*bounds, current)])
+    blur = np.abs(at) * precision
+    above = shares(current, at) - np.max([shares(it, at + blur) for it in bounds], 0)
+    below = np.min([shares(it, at) for it in bounds], 0) - shares(current, at + blur)
+    distance = max(float(above.max()), float(below.max()), 0.0)
+    return smirnov(distance, bounds[0].weights.sum(), current.weights.sum())
+
+
+def smirnov(distance: float, m: float, n: float) -> Drift:
     size = max(round(m * n / (m + n)), 1)
     if size <= MOST_EXACT_ROWS:
         p_value = stats.kstwo.sf(distance, size)

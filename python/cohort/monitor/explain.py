@@ -10,12 +10,13 @@ from typing import Any
 import numpy as np
 from scipy import special, stats
 
-from ..files import Refusal, counted, is_number, shown
-from . import analysis, charts, constraints, drift, payloads, report
+from ..files import Refusal, counted, shown
+from . import analysis, charts, constraints, datasets, drift, payloads, report
 from .analysis import Data
+from .answers import Meaning, numbers
 from .features import column
 from .job import Job, Json, Violation
-from .predictor import Attributes, Predictor, numbers
+from .predictor import Predictor
 from .profile import Floats
 from .tables import Cell
 
@@ -34,7 +35,7 @@ MOST_BASELINE_ROWS = 1000
 MOST_BARS = 20
 
 
-def scorer(predictor: Predictor, where: Attributes) -> Model:
+def scorer(predictor: Predictor, where: Meaning) -> Model:
     def scores(rows: Rows) -> Floats:
         found = [it.scores or numbers(it.label) for it in predictor.predict(rows, where)]
         if not all(found) or len(set(map(len, found))) > 1:
@@ -46,12 +47,9 @@ def scorer(predictor: Predictor, where: Attributes) -> Model:
     return scores
 
 
-def class_names(where: Attributes, count: int) -> list[str]:
-    return (
-        list(where.classes)
-        if len(where.classes) == count
-        else [f"label{it}" for it in range(count)]
-    )
+def class_names(config: Json, count: int) -> list[str]:
+    names = [str(it) for it in config.get("predictor", {}).get("label_headers", ())]
+    return names if len(names) == count else [f"label{it}" for it in range(count)]
 
 
 def background(job: Job, config: Json, data: Data, earlier: Rows | None) -> Rows:
@@ -60,7 +58,7 @@ def background(job: Job, config: Json, data: Data, earlier: Rows | None) -> Rows
     given = options.get("baseline") or earlier
     try:
         if isinstance(given, str):
-            document = payloads.parse(analysis.local(job, given).read_text("utf-8-sig"), "")
+            document = payloads.parse(datasets.local(job, given).read_bytes(), "")
             given = [it for it in payloads.records(document) if it != data.features]
         if given:
             path = config.get("features")
@@ -156,7 +154,7 @@ def kernel_shap(
     if len(rows) < total:
         job.note(f"Attributions are those of a sample of {counted(len(rows), 'row')}.")
     local, expected = attributions(model, base, [it[len(keys) :] for it in rows.values()], options)
-    classes = class_names(analysis.attributes(job, config), len(expected))
+    classes = class_names(config, len(expected))
     if is_saved:
         heads = ["row"] * (len(rows) < total) + [
             f"{k}_{it}" for it in classes for k in data.features
@@ -211,7 +209,7 @@ def kernel_shap(
 
 def harmless(text: str) -> str:
     """Spreadsheets run a cell that looks like a formula."""
-    return f"'{text}" if text.startswith(tuple("=+-@\t\r")) and not is_number(text) else text
+    return f"'{text}" if text.startswith(tuple("=+-@\t\r")) and not numbers(text) else text
 
 
 def compare(
@@ -261,7 +259,7 @@ def dependence(
         means = np.array(
             [model([[*it[:place], str(v), *it[place + 1 :]] for it in rows]).mean(0) for v in grid]
         ).T.tolist()
-        classes = class_names(analysis.attributes(job, config), len(means))
+        classes = class_names(config, len(means))
         found.append(
             {
                 "feature_name": name,

@@ -2,16 +2,19 @@
 
 import io
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from ..files import Refusal, files_in, head, listed, opened, shown
 from . import capture, datasets, payloads
-from .job import Job
+from .answers import Meaning
+from .job import Job, Json
 from .payloads import Row
-from .tables import Table
+from .profile import NUMERIC
+from .tables import Cell, Table
+from .watch import ANSWERS, cells
 
 
 @dataclass
@@ -20,12 +23,23 @@ class Layout:
 
     # Empty while the baseline is made.
     names: Sequence[str] = ()
-    # The column that was left out of the baseline. Then answers are not compared.
+    # The column that was left out of the baseline. Then answers are not compared with it.
     label: str | None = None
     outputs_first: bool = True
     excluded: Sequence[str] = ()
     # Whether the columns that rows lack are taken as the label, as in SageMaker.
     guesses: bool = True
+    # The reader's `like`, and whether an earlier release has made the baseline.
+    like: Json | None = None
+    is_earlier: bool = False
+    # Whether rare spellings of a category become the usual one.
+    merges: bool = False
+    # Whether captured rows get the class and the score of their answers.
+    watches_answers: bool = False
+    # By reason, the rows whose answers cannot be read.
+    lacks_answers: Counter[str] = field(default_factory=Counter)
+    # The times of the first and the last request.
+    period: tuple[float, float] | None = None
     # By their number of values, the rows that do not fit.
     misfits: Counter[int] = field(default_factory=Counter)
     # The columns whose values are the model's answers.
@@ -51,54 +65,117 @@ class Layout:
         return None
 
 
-def read(job: Job, source: Path, layout: Layout) -> Table:
+def like_baseline(table: Table, label: str | None, model: Json | None) -> Json:
+    """How to read requests: as the model does, and the other columns as those of the baseline."""
+    columns = {it: datasets.column_of(table, it) for it in table.columns}
+    # Mostly numbers or dates, and a few texts.
+    columns = {
+        k: it | {"type": it.get("usual") or it["type"], "usual": None} for k, it in columns.items()
+    }
+    layout, orders, used = table.layout, list[list[int]](), datasets.needed(model, columns)
+    if model and used:
+        layout, every = model["layout"], list(range(len(model["layout"]["columns"])))
+        usual = [model["needed"], [it for it in every if it != model.get("label")], every]
+        orders = [model["needed"], *(model.get("orders") or usual)]
+        others = {name: it for name, it in columns.items() if name not in used}
+        columns = {it["name"]: it for it in layout["columns"]} | others
+    places = {name: at for at, name in enumerate(columns)}
+    orders.append([places[it] for it in table.columns if it != label])
+    plain = [it | {"doubt": ""} for it in columns.values()]
+    rest = {key: layout[key] for key in ("separator", "missing") if key in layout}
+    like = datasets.inputs(plain, orders, has_header=table.is_named, **rest)
+    return like | {"is_of_model": bool(used), "with_label": [places[it] for it in table.columns]}
+
+
+def like_earlier(names: Sequence[str], types: Mapping[str, str]) -> Json:
+    """The same for a baseline of an earlier release or of SageMaker, which has only these types."""
+    columns = [
+        {"name": it, "type": "number" if types.get(it) in NUMERIC else "text"} for it in names
+    ]
+    return datasets.inputs(columns, has_header=list(names) != datasets.positions(len(names)))
+
+
+def read(job: Job, source: Path, layout: Layout, meaning: Meaning) -> Table:
     files = files_in(source)
     form = datasets.format_of(job, files)
     layout.outputs_first = layout.outputs_first and form.outputs_first
     handler = job.run_script("record_preprocessor_script", "preprocess_handler")
+    is_collected = True
     if form.kind == "capture" and handler is None:
-        table = datasets.of_rows(job, captured_rows(job, files, layout))
+        table = datasets.of_rows(job, captured_rows(job, files, layout, meaning))
     elif handler and (form.kind == "capture" or job.get("baseline_dataset") != str(source)):
         table = datasets.of_rows(job, handled_rows(job, files, form, handler))
         # SageMaker orders such columns by name, and matches them by position.
         if layout.names and not table.columns.keys() & set(layout.names):
             table = Table(table.source, dict(sorted(table.columns.items())), table.rows, False)
     else:
-        table = datasets.read(job, files, form, layout.names)
+        known = [*layout.names, *filter(None, [layout.label])]
+        options = {"like": layout.like} if layout.like else {}
+        if layout.like and "with_label" in layout.like:
+            # Unlike a request, a file may have it.
+            orders = [*layout.like["orders"], layout.like["with_label"]]
+            options["like"] = layout.like | {"orders": orders}
+        table = datasets.read(
+            job,
+            source,
+            form,
+            names=known,
+            is_earlier=layout.is_earlier,
+            merges=layout.merges,
+            **options,
+        )
+        is_collected = False
     is_numbered = list(layout.names) == datasets.positions(len(layout.names))
-    if layout.names and table.rows and (is_numbered or not table.is_named):
-        if is_numbered and set(layout.names) <= table.columns.keys():
-            return table
-        if names := layout.arrange(len(table.columns), 0):
-            return table.renamed(names)
-        if not (is_numbered and form.kind == "capture"):
-            layout.misfits[len(table.columns)] += table.rows
+    is_whole = is_numbered and set(layout.names) <= table.columns.keys()
+    width = sum(it not in ANSWERS.values() for it in table.columns)
+    if layout.names and table.rows and (is_numbered or not table.is_named) and not is_whole:
+        if is_numbered and form.kind == "capture" and handler is None:
+            # Each row has got its names already.
+            pass
+        elif names := layout.arrange(width, 0):
+            table, is_collected = table.renamed(names), True
+        else:
+            layout.misfits[width] += table.rows
             return Table(table.source, {}, 0)
-    return table
+    return datasets.typed(job, table, layout.like) if is_collected else table
 
 
-def captured_rows(job: Job, files: Sequence[Path], layout: Layout) -> Iterator[tuple[Row, str]]:
+def captured_rows(
+    job: Job, files: Sequence[Path], layout: Layout, meaning: Meaning
+) -> Iterator[tuple[Row, str]]:
     known = set(layout.names)
     plans: dict[tuple[int, int], list[str | None] | None] = {}
-    for request in capture.requests(job, files):
+    found = (
+        capture.with_meaning(job, files, meaning, layout.like)
+        if layout.watches_answers
+        else capture.requests(job, files)
+    )
+    for request in found:
         try:
-            inputs = [payloads.flatten(it) for it in request.inputs(layout.names)]
+            inputs = [payloads.flatten(it) for it in request.inputs(job, layout.like)]
         except ValueError as error:
             job.skip(str(error), request.where)
             continue
+        if (time := request.time()) is not None:
+            first, last = layout.period or (time, time)
+            layout.period = min(first, time), max(last, time)
         outputs: list[Row] = [[] for _ in inputs]
+        watched: list[dict[str, Cell]] = [{} for _ in inputs]
         try:
+            answers = request.outputs(len(inputs))
             if layout.label is None:
-                outputs = [payloads.flatten(it) for it in request.outputs(len(inputs))]
-        except ValueError:
+                outputs = [payloads.flatten(it) for it in answers]
+            if layout.watches_answers:
+                watched = [cells(meaning.read(it)) for it in answers]
+        except ValueError as error:
             # The inputs are worth checking without their answers.
-            pass
-        for row, answer in zip(inputs, outputs, strict=True):
+            layout.lacks_answers[str(error)] += len(inputs)
+        for row, answer, more in zip(inputs, outputs, watched, strict=True):
             if isinstance(row, dict):
                 named = answer.items() if isinstance(answer, dict) else ()
                 given = {name: it for name, it in named if name in known and name not in row}
                 layout.answered.update(given)
-                yield row | given, request.where
+                yield row | given | more, request.where
                 continue
             values = answer if isinstance(answer, list) else []
             if not known:
@@ -110,7 +187,7 @@ def captured_rows(job: Job, files: Sequence[Path], layout: Layout) -> Iterator[t
                 layout.misfits[len(row)] += 1
             else:
                 pairs = zip(plan, [*row, *values], strict=True)
-                yield {name: it for name, it in pairs if name is not None}, request.where
+                yield {name: it for name, it in pairs if name is not None} | more, request.where
 
 
 def handled_rows(
@@ -121,9 +198,9 @@ def handled_rows(
             for request in capture.requests(job, files):
                 yield capture.inference_record(request), request.where
             return
-        if form.kind == "parquet":
-            raise Refusal("a preprocessor cannot read Parquet: use CSV or JSON Lines")
         for file in files:
+            if head(file)[0].startswith("PAR1"):
+                raise Refusal("a preprocessor cannot read Parquet: use CSV or JSON Lines")
             with opened(file) as stream:
                 lines = io.TextIOWrapper(stream, head(file)[1], "replace")
                 for number, line in enumerate(lines, 1):

@@ -56,6 +56,12 @@ class Job:
     sections: list[report.Html] = field(default_factory=list)
     # None if there is no baseline.
     violations: list[Violation] | None = None
+    # Changes that raise no alarm.
+    warnings: list[Violation] = field(default_factory=list)
+    # By column, why its drift cannot be tested.
+    untested: dict[str, str] = field(default_factory=dict)
+    # Whether later windows are to be compared with this one, in what the baseline lacks.
+    is_reference: bool = False
     version: float | str = 0.0
 
     def get(self, name: str) -> str | None:
@@ -174,6 +180,7 @@ def conclude(job: Job) -> tuple[str, str]:
 
 def publish(job: Job, status: str, message: str) -> None:
     violations = [(it.name, it.check, it.description) for it in job.violations or ()]
+    warnings = [(it.name, it.check, it.description) for it in job.warnings]
     summary = {
         "status": status,
         "message": message,
@@ -182,6 +189,9 @@ def publish(job: Job, status: str, message: str) -> None:
         "counts": dict(job.counts),
         "notes": job.notes,
         "violations": [{"name": n, "check": c, "description": d} for n, c, d in violations],
+        "warnings": [{"name": n, "check": c, "description": d} for n, c, d in warnings],
+        "untested": [{"name": name, "reason": why} for name, why in job.untested.items()],
+        "is_reference": job.is_reference,
         "metrics": {name: it for name, it in job.metrics.items() if math.isfinite(it)},
     }
     job.write("summary.json", summary)
@@ -198,6 +208,8 @@ def publish(job: Job, status: str, message: str) -> None:
         verdict,
         {"rows": job.rows, "unreadable rows": job.unreadable.total(), **job.counts},
         violations,
+        warnings,
+        job.untested,
         [(reason, n, job.first_unreadable[reason]) for reason, n in job.unreadable.most_common()],
         job.notes,
         job.sections,

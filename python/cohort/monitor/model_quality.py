@@ -9,12 +9,12 @@ import numpy as np
 
 from ..files import Refusal, files_in, listed, shown
 from . import capture, charts, constraints, datasets, drift, metrics, payloads, predictor, report
+from .answers import Meaning, Prediction, class_of, numbers
 from .data_quality import reading
 from .drift import Estimate
-from .features import column
+from .features import column, like_baseline
 from .job import Job, Json, NoData, Violation
-from .predictor import Attributes, Prediction
-from .tables import Cell, Table
+from .tables import Cell, Table, literal
 
 PROBLEMS = {
     "Regression": "regression",
@@ -107,36 +107,43 @@ def true_label(record: Any, attribute: str | None) -> Cell:
     return payloads.cell(found)
 
 
-def read(job: Job, source: Path) -> Table:
-    """The columns `truth`, `guess` and `score`."""
+def read(job: Job, source: Path, rules: Json) -> tuple[Table, Meaning, Json | None]:
+    """The columns `truth`, `guess` and `score`; what the answers mean; and how to read requests."""
     db, files = job.database, files_in(source)
     form, truth = datasets.format_of(job, files), job.get("ground_truth_attribute")
     guess, score = job.get("inference_attribute"), job.get("probability_attribute")
-    where = Attributes(guess, score)
-
-    def merged() -> Iterator[dict[str, Cell]]:
-        for _, answer, label, place in capture.labelled(job, files):
-            try:
-                yield outcome(true_label(label, truth), where.read(answer))
-            except ValueError as error:
-                job.skip(str(error), place)
-
     if form.kind == "capture":
-        return db.build(merged())
-    table = datasets.read(job, files, form)
+        meaning = Meaning.of(job, rules)
+
+        def merged() -> Iterator[dict[str, Cell]]:
+            for _, answer, label, place in capture.labelled(
+                job, files, meaning, rules.get("requests")
+            ):
+                try:
+                    yield outcome(true_label(label, truth), meaning.read(answer))
+                except ValueError as error:
+                    job.skip(str(error), place)
+
+        return db.build(merged()), meaning, rules.get("requests")
+    model, truth = predictor.layout(job), truth or job.get("label")
+    meaning = Meaning.of(job, model)
+    table, names = datasets.for_model(job, source, form, model, [truth, guess, score])
     if not table.rows:
-        return table
-    if (truth := truth or job.get("label")) is None:
+        return table, meaning, None
+    if truth is None:
         raise Refusal("the column of the labels is not known: set ground_truth_attribute")
     truth = column(table, truth.removeprefix("$."), "the label")
     if job.get("endpoint_name") and not any(table.find(it) for it in (guess, score) if it):
-        inputs = table.without([truth])
-        with predictor.connect(job, {}, list(inputs.columns)) as model:
-            answers = (it for rows in db.batches(inputs) for it in model.predict(rows, where))
-            labels = db.rows(table.without(inputs.columns))
-            return db.build(
-                outcome(it[0], answer) for it, answer in zip(labels, answers, strict=True)
+        if truth in names:
+            raise Refusal(
+                f"the label is {shown(truth)}, but the model needs that column: check --label"
             )
+        inputs = table.only(names) if names else table.without([truth])
+        with predictor.connect(job, {}, list(inputs.columns), bool(names)) as asked:
+            answers = (it for rows in db.batches(inputs) for it in asked.predict(rows, meaning))
+            pairs = zip(db.rows(table.only([truth])), answers, strict=True)
+            found = db.build(outcome(it[0], answer) for it, answer in pairs)
+        return found, meaning, like_baseline(table, truth, model)
     if guess is None and score is None:
         raise Refusal("the column of the answers is not known: set inference_attribute")
     guesses, scores = (
@@ -144,19 +151,74 @@ def read(job: Job, source: Path) -> Table:
         for it, name in ((guess, "inference_attribute"), (score, "probability_attribute"))
     )
     chosen = f"{table.columns[truth]}, {guesses or scores}, {scores or 'CAST(NULL AS VARCHAR)'}"
-    return db.store(f"SELECT {chosen} FROM {table.source}", ["truth", "guess", "score"])
+    found = db.store(f"SELECT {chosen} FROM {table.source}", ["truth", "guess", "score"])
+    return found, meaning, None
+
+
+def by_value(label: str) -> tuple[float, str]:
+    """The order in which libraries give the scores of classes."""
+    return (numbers(label) or [math.inf])[0], label
+
+
+def name_positions(job: Job, table: Table, meaning: Meaning) -> Table:
+    """If the answers are scores of unnamed classes, the position of the highest stands for a label."""
+    query = f"SELECT DISTINCT as_class(c0) AS t FROM {table.source} WHERE t IS NOT NULL LIMIT 5000"
+    labels = sorted((it for (it,) in job.database.all(query)), key=by_value)
+    if set(labels) <= {str(it) for it in range(meaning.width)}:
+        return table
+    if len(labels) != meaning.width:
+        raise Refusal(
+            f"the answers have scores of {meaning.width} classes, but the labels are "
+            f"{listed(labels)}: use rows with all classes, or give --class"
+        )
+    job.note(f"The scores are taken as those of the classes {listed(labels)}, in this order.")
+    meaning.classes = labels
+    named = f"coalesce([{', '.join(map(literal, labels))}][TRY_CAST(c1 AS INTEGER) + 1], c1)"
+    return job.database.store(f"SELECT c0, {named}, c2 FROM {table.source}", list(table.columns))
+
+
+def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
+    """Constraints from answers that were misread would let every window pass."""
+
+    def best(name: str) -> float:
+        return found[name].value + 3 * found[name].error if name in found else math.nan
+
+    why = ""
+    if best("r2") < -1:
+        why = f"its squared error is {1 - found['r2'].value:.3g} times that of the labels' mean"
+    elif matrix:
+        accuracy, constant = found["accuracy"].value, found["accuracy" + metrics.CONSTANT].value
+        recalls = [
+            row.get(k, 0) / total for k, row in matrix.items() if (total := sum(row.values()))
+        ]
+        # A model that is made to find a rare class can have a low accuracy, but not a low recall.
+        is_blind = (
+            len(recalls) > 1 and np.mean(recalls) < 1.1 / len(recalls) and not best("auc") > 0.6
+        )
+        if is_blind and best("accuracy") < constant - min(0.1, constant / 4):
+            why = f"its accuracy is {accuracy:.3g}, and that of a constant is {constant:.3g}"
+        elif best("auc") < 0.45:
+            why = f"its AUC is {found['auc'].value:.3g}, and that of a constant is 0.5"
+    if why:
+        raise Refusal(
+            f"on the baseline, the model is far worse than a constant answer: {why}. Check the "
+            "label and the order of the columns, or say what the answers mean with --class, "
+            "--score, --positive and --problem"
+        )
 
 
 def measure(job: Job, source: Path, rules: Json) -> tuple[Json, Json, dict[str, Estimate]]:
     """The statistics, the suggested constraints and the metrics."""
-    db, table = job.database, read(job, source)
+    db, (table, meaning, like) = job.database, read(job, source, rules)
     if not table.rows:
         job.expect_rows(0)
+    if meaning.gives_positions:
+        table = name_positions(job, table, meaning)
     db.all(
         "CREATE OR REPLACE TEMP VIEW given AS SELECT as_class(c0) AS truth, as_class(c1) AS guess, "
         f"as_number(c2) AS score FROM {table.source}"
     )
-    problem = problem_of(job, rules)
+    problem = problem_of(job, rules, meaning)
     usable = "truth IS NOT NULL AND guess IS NOT NULL AND lower(guess) != 'nan'"
     if problem == "regression":
         usable = "as_number(truth) IS NOT NULL AND as_number(guess) IS NOT NULL"
@@ -171,9 +233,16 @@ def measure(job: Job, source: Path, rules: Json) -> tuple[Json, Json, dict[str, 
     if problem == "regression":
         found = regression(job)
     elif problem == "binary_classification":
-        found, suggested["classes"] = binary(job, extra, rules.get("classes"))
+        found, suggested["classes"] = binary(job, extra, rules.get("classes"), meaning)
     else:
         found = multiclass(job, extra)
+    if not rules:
+        check_baseline(job, found, extra.get("confusion_matrix", {}))
+    # For the windows, in which the model is not asked.
+    if stated := meaning.stated | ({"classes": meaning.classes} if meaning.classes else {}):
+        suggested["answers"] = stated
+    if like:
+        suggested["requests"] = like
     limits = {}
     for name, it in found.items():
         if metrics.CONSTANT not in name and math.isfinite(it.value):
@@ -194,7 +263,7 @@ def measure(job: Job, source: Path, rules: Json) -> tuple[Json, Json, dict[str, 
     return statistics, suggested, found
 
 
-def problem_of(job: Job, rules: Json) -> str:
+def problem_of(job: Job, rules: Json, meaning: Meaning) -> str:
     if given := job.get("problem_type"):
         if given not in PROBLEMS:
             raise Refusal(f"problem_type is {shown(given)}: expected one of {listed([*PROBLEMS])}")
@@ -202,14 +271,21 @@ def problem_of(job: Job, rules: Json) -> str:
     for problem in PROBLEMS.values():
         if f"{problem}_constraints" in rules:
             return problem
-    classes, is_numeric, has_fractions = job.database.one(
-        "SELECT approx_count_distinct(truth), bool_and(as_number(truth) IS NOT NULL), "
-        "bool_or(as_number(truth) % 1 != 0) FROM given WHERE truth IS NOT NULL"
+    if (kind := meaning.stated.get("kind")) == "regression":
+        return "regression"
+    classes, is_numeric, has_fractions, answers_fractions = job.database.one(
+        "SELECT count(DISTINCT truth), bool_and(as_number(truth) IS NOT NULL), "
+        "bool_or(as_number(truth) % 1 != 0), bool_or(as_number(guess) % 1 != 0) "
+        "FROM given WHERE truth IS NOT NULL"
     )
+    classes = max(classes, len(meaning.classes), meaning.width)
     name = "BinaryClassification" if classes <= 2 else "MulticlassClassification"
-    if has_fractions or (is_numeric and classes > MOST_GUESSED_CLASSES):
+    if kind == "classification":
+        return PROBLEMS[name]
+    are_quantities = classes > MOST_GUESSED_CLASSES or (classes > 2 and answers_fractions)
+    if meaning.width < 2 and (has_fractions or (is_numeric and are_quantities)):
         name = "Regression"
-    job.note(f"The labels look like {name}. If that is wrong, set the type of the problem.")
+    job.note(f"The labels and answers look like {name}. If that is wrong, give --problem.")
     return PROBLEMS[name]
 
 
@@ -258,39 +334,86 @@ def confusion(job: Job, extra: Json, guess: str, *parameters: object) -> dict[tu
 
 def order(label: str) -> tuple[bool, float, str]:
     """Of two classes, the positive one is last."""
-    return label.lower() in POSITIVE, (predictor.numbers(label) or [math.inf])[0], label
+    return label.lower() in POSITIVE, *by_value(label)
 
 
-def binary(job: Job, extra: Json, known: list[str] | None) -> tuple[dict[str, Estimate], list[str]]:
+def binary(
+    job: Job, extra: Json, known: list[str] | None, meaning: Meaning
+) -> tuple[dict[str, Estimate], list[str]]:
+    """The metrics, and the classes with the positive one last."""
     db, threshold = job.database, job.number("probability_threshold_attribute")
-    (has_fractions,) = db.one("SELECT bool_or(as_number(guess) % 1 != 0) FROM usable")
-    is_scored = has_fractions or threshold is not None
+    has_fractions, has_scores = db.one(
+        "SELECT bool_or(as_number(guess) % 1 != 0), bool_or(score IS NOT NULL) FROM usable"
+    )
+    (is_only_score,) = db.one("SELECT bool_and(as_number(guess) = score) FROM usable")
+    is_scored = has_fractions or threshold is not None or (is_only_score and meaning.width == 1)
     score = "coalesce(score, as_number(guess))" if is_scored else "score"
     labels = "FROM (SELECT truth FROM usable)" + (
         "" if is_scored else " UNION SELECT guess FROM usable"
     )
     seen = {it for (it,) in db.all(f"SELECT DISTINCT * FROM ({labels}) LIMIT 10")}
-    classes = sorted(seen | set(known or ()), key=order)
+    given = [class_of(it)] if (it := job.get("positive_class")) else []
+    classes = sorted({*seen, *(known or ()), *given}, key=order)
     if len(classes) == 1:
-        classes = sorted({*classes, "0" if order(classes[0])[0] else "1"}, key=order)
+        other = (
+            meaning.classes
+            if classes[0] in meaning.classes
+            else ["0" if order(classes[0])[0] else "1"]
+        )
+        classes = sorted({*classes, *other}, key=order)
     if len(classes) != 2:
         raise Refusal(f"labels and answers have the values {listed(classes)}: expected two classes")
-    if not order(classes[1])[0]:
-        job.note(f"{shown(classes[1])} is taken as the positive class.")
+    # The class whose probability the score is.
+    is_stated = set(meaning.classes) == set(classes)
+    scored = meaning.classes[1] if is_stated else max(classes, key=by_value)
+    if given and not is_stated and meaning.width < 2:
+        (scored,) = given
+    elif (is_scored or has_scores) and not is_stated and classes != ["0", "1"]:
+        job.note(
+            f"The score is taken as that of the class {shown(scored)}. "
+            "If that is wrong, give --positive."
+        )
+    positive = (given or known or [scored if is_scored or has_scores else classes[1]])[-1]
+    classes.sort(key=lambda it: it == positive)
+    if not given and classes not in (["0", "1"], ["false", "true"], ["no", "yes"]):
+        job.note(f"{shown(positive)} is taken as the positive class.")
     if is_scored:
         least, most, lacking = db.one(
             f"SELECT min({score}), max({score}), count(*) - count({score}) FROM usable"
         )
         if lacking or (threshold is None and not 0 <= least <= most <= 1):
-            raise Refusal("the answers are not probabilities: give the attribute and its threshold")
+            raise Refusal(
+                "the labels have two classes, but the answers are not probabilities: say where "
+                "the class is with --class, or give --problem regression"
+            )
         guess = f"CASE WHEN {score} > $1 THEN $3 ELSE $2 END"
-        counts = confusion(job, extra, guess, 0.5 if threshold is None else threshold, *classes)
+        sides = sorted(classes, key=lambda it: it == scored)
+        counts = confusion(job, extra, guess, 0.5 if threshold is None else threshold, *sides)
     else:
         counts = confusion(job, extra, "guess")
+        if meaning.width == 1 and not is_stated and is_confidence(job):
+            job.note("The score is taken as the probability of the class beside it.")
+            score, scored = (
+                f"CASE WHEN guess = {literal(positive)} THEN score ELSE 1 - score END",
+                positive,
+            )
     found = metrics.binary(
         np.array([[counts.get((a, b), 0) for b in classes] for a in classes], float)
     )
-    return found | ranking(job, extra, score, classes[1]), classes
+    return found | ranking(
+        job, extra, score if scored == positive else f"(1 - {score})", positive
+    ), classes
+
+
+def is_confidence(job: Job) -> bool:
+    """The probability of one class would be higher wherever that class is the answer."""
+    ranges = job.database.all(
+        "SELECT min(score), max(score) FROM usable WHERE score IS NOT NULL GROUP BY guess"
+    )
+    if len(ranges) != 2:
+        return False
+    lows, highs = zip(*ranges, strict=True)
+    return bool(min(lows) >= 0.5 and max(highs) <= 1 and max(lows) <= min(highs))
 
 
 def ranking(job: Job, extra: Json, score: str, positive: str) -> dict[str, Estimate]:
@@ -329,6 +452,14 @@ def ranking(job: Job, extra: Json, score: str, positive: str) -> dict[str, Estim
 
 
 def multiclass(job: Job, extra: Json) -> dict[str, Estimate]:
+    if job.database.one(
+        "SELECT bool_or(as_number(guess) % 1 != 0) "
+        "AND NOT bool_or(as_number(truth) % 1 != 0) FROM usable"
+    )[0]:
+        raise Refusal(
+            "the labels are classes, but the answers have fractions: say where the class is "
+            "with --class, or give --problem regression"
+        )
     counts = confusion(job, extra, "guess")
     matrix = extra["confusion_matrix"]
     places = {name: index for index, name in enumerate(matrix)}

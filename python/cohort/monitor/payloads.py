@@ -1,11 +1,12 @@
-"""Rows from the bodies of requests and answers. A body that cannot be read raises ValueError."""
+"""The records in JSON, and the answers of models. A body that cannot be read raises ValueError."""
 
 import ast
 import base64
+import codecs
 import csv
 import io
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any
 
@@ -20,13 +21,22 @@ Row = dict[str, Cell] | list[Cell]
 # The keys under which programs send several rows, and one row.
 MANY = ("instances", "predictions", "dataframe_records", "inputs", "outputs", "data")
 ONE = ("features", "values")
+NPY = b"\x93NUMPY"
 
 
-def parse(text: str, content_type: str) -> Any:
-    """CSV becomes a list of lists of strings, and JSON Lines a list of its documents."""
-    text = text.removeprefix("\ufeff")
+def parse(body: bytes, content_type: str) -> Any:
+    """The document that a program has written.
+
+    CSV becomes a list of lists of strings, and JSON Lines a list.
+    """
     try:
-        if "json" in content_type or text.lstrip()[:1] in ("{", "["):
+        if body.startswith(NPY):
+            return np.load(io.BytesIO(body), allow_pickle=False).astype(str).tolist()
+        text, content_type = body.decode("utf-8-sig"), content_type.split(";")[0].strip()
+    except (ValueError, EOFError, MemoryError):
+        raise ValueError("it is not CSV, JSON or NPY") from None
+    try:
+        if is_json(body, content_type):
             return parse_json(text, content_type)
         if "libsvm" in content_type or "\0" in text:
             raise ValueError("it is not CSV, JSON or NPY")
@@ -35,10 +45,21 @@ def parse(text: str, content_type: str) -> Any:
         raise ValueError("it is not valid CSV or JSON") from None
 
 
+def is_json(body: bytes, content_type: str) -> bool:
+    return "json" in content_type or body.removeprefix(codecs.BOM_UTF8).lstrip()[:1] in (b"{", b"[")
+
+
+def is_nested(cell: Cell) -> bool:
+    """Whether a cell that the reader has given was an object or a list of JSON."""
+    return cell is not None and cell[:1] + cell[-1:] in ("{}", "[]")
+
+
 def parse_csv(text: str) -> list[list[str]]:
-    if '"' in text:
-        return [row for row in csv.reader(io.StringIO(text, newline=""), strict=True) if row]
-    return [line.split(",") for line in text.replace("\r", "\n").split("\n") if line.strip()]
+    return [
+        row
+        for row in csv.reader(io.StringIO(text, newline=""), strict=True)
+        if any(map(str.strip, row)) or len(row) > 1
+    ]
 
 
 def parse_json(text: str, content_type: str) -> Any:
@@ -55,24 +76,24 @@ def parse_json(text: str, content_type: str) -> Any:
         raise ValueError("it is not valid JSON") from None
 
 
-def decode(part: Any) -> Any:
-    """The document in a part of a captured record, such as `endpointInput`."""
+def body_of(part: Any) -> tuple[bytes, str]:
+    """The bytes and the content type of a part of a captured record, such as `endpointInput`."""
     if not isinstance(part, dict) or part.get("data") is None:
         raise ValueError("it was not captured")
     data, encoding = part["data"], str(part.get("encoding", "")).lower()
     if not isinstance(data, str):
-        return data
-    content_type = str(part.get("observedContentType") or encoding).split(";")[0].strip().lower()
+        return json.dumps(data).encode(), "application/json"
+    content_type = str(part.get("observedContentType") or encoding).lower()
     if encoding != "base64":
-        return parse(data, content_type)
+        return data.encode(errors="replace"), content_type
     try:
-        body = base64.b64decode(data, validate=True)
-        if body.startswith(b"\x93NUMPY"):
-            return np.load(io.BytesIO(body), allow_pickle=False).astype(str).tolist()
-        text = body.decode()
-    except (ValueError, EOFError, MemoryError):
-        raise ValueError("it is not CSV, JSON or NPY in Base64") from None
-    return parse(text, content_type)
+        return base64.b64decode(data, validate=True), content_type
+    except ValueError:
+        raise ValueError("it is not valid Base64") from None
+
+
+def decode(part: Any) -> Any:
+    return parse(*body_of(part))
 
 
 def records(document: Any) -> list[Any]:
@@ -99,7 +120,18 @@ def records(document: Any) -> list[Any]:
 def answers(document: Any, rows: int) -> list[Any]:
     """One item for each of the `rows` rows that a request had."""
     found = records(document)
-    if len(found) == 1 and rows > 1:
+    lists = (
+        {k: v for k, v in document.items() if k != "labels"} if isinstance(document, dict) else {}
+    )
+    if (
+        found == [document]
+        and rows > 1
+        and lists
+        and all(isinstance(it, list) and len(it) == rows for it in lists.values())
+    ):
+        # A list for each field, as SageMaker's images of LightGBM and CatBoost answer.
+        found = [dict(zip(lists, it, strict=True)) for it in zip(*lists.values(), strict=True)]
+    elif len(found) == 1 and rows > 1:
         # All in one line, or in one list.
         found = found[0] if isinstance(found[0], list) else records(found[0])
     elif rows == 1 and len(found) > 1:
@@ -115,28 +147,30 @@ def cell(value: Any) -> Cell:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def leaves(value: Any, path: str) -> Iterator[tuple[str, Cell]]:
+def leaves(
+    value: Any, path: str, convert: Callable[[Any], Cell] = cell
+) -> Iterator[tuple[str, Cell]]:
     if isinstance(value, dict):
         for key, item in value.items():
-            yield from leaves(item, f"{path}.{key}" if path else str(key))
+            yield from leaves(item, f"{path}.{key}" if path else str(key), convert)
     elif isinstance(value, list):
         for index, item in enumerate(value):
-            yield from leaves(item, f"{path}[{index}]")
+            yield from leaves(item, f"{path}[{index}]", convert)
     else:
-        yield path, cell(value)
+        yield path, convert(value)
 
 
-def flatten(record: Any) -> Row:
+def flatten(record: Any, convert: Callable[[Any], Cell] = cell) -> Row:
     while isinstance(record, dict) and len(record) == 1:
         ((key, inner),) = record.items()
         if key not in (*ONE, "data") or not isinstance(inner, list | dict):
             break
         record = inner
     if isinstance(record, dict):
-        return dict(leaves(record, ""))
+        return dict(leaves(record, "", convert))
     if isinstance(record, list) and all(type(it) is str for it in record):
         return record
-    return [value for _, value in leaves(record, "")]
+    return [value for _, value in leaves(record, "", convert)]
 
 
 @cache

@@ -1,20 +1,19 @@
-"""Asks a model for its answers, and finds labels and scores in them."""
+"""Asks a model for its answers."""
 
 import csv
 import io
 import json
-import math
 import re
 import sys
 import time
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
 from typing import Any
 
 from ..files import Refusal, shown
 from . import payloads
+from .answers import Meaning, Prediction
 from .api import Api, ApiError
 from .capture import OWN_REQUEST
 from .job import Job, Json
@@ -22,79 +21,24 @@ from .tables import Cell
 
 CELLS_PER_REQUEST = 100_000
 CONTENT_TYPES = ("text/csv", "application/jsonlines", "application/json")
-LABEL_KEYS = ("predicted_label", "label", "prediction", "class")
-SCORE_KEYS = ("probabilities", "scores", "probability", "score")
 JSON_NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?|true|false")
 
 
-@dataclass
-class Prediction:
-    # A class, or the only value of the answer.
-    label: Cell
-    scores: list[float]
-
-
-def numbers(value: Any) -> list[float]:
-    """Empty unless all values are numbers."""
-    try:
-        found = [float(str(it)) for _, it in payloads.leaves(payloads.unquoted(value), "")]
-    except ValueError:
-        return []
-    return found if all(map(math.isfinite, found)) else []
-
-
-@dataclass(frozen=True)
-class Attributes:
-    """Where an answer has its label and its scores. Without either, the usual places are tried."""
-
-    label: str | int | None = None
-    probability: str | int | None = None
-    # The names of the scores.
-    classes: Sequence[str] = ()
-
-    def read(self, answer: Any) -> Prediction:
-        """Raises ValueError."""
-        label, scores = self.parts(answer)
-        if isinstance(label, list) and len(label) == 1:
-            (label,) = label
-        classes = list(self.classes)
-        if isinstance(label, list | dict):
-            # The names of the scores, or the scores themselves.
-            classes = list(label) if scores or isinstance(label, dict) else classes
-            label, scores = None, scores or numbers(label)
-        if label is None and len(scores) > 1:
-            best = scores.index(max(scores))
-            label = classes[best] if len(classes) == len(scores) else best
-        if label is None and not scores:
-            raise ValueError("the answer has no label and no score: say where they are")
-        return Prediction(payloads.cell(scores[0] if label is None else label), scores)
-
-    def parts(self, answer: Any) -> tuple[Any, list[float]]:
-        if self.label is not None or self.probability is not None:
-            label = None if self.label is None else payloads.pick(answer, self.label)
-            scores = None if self.probability is None else payloads.pick(answer, self.probability)
-            if self.label is not None and label is None:
-                raise ValueError(f"the answer has no {shown(self.label)}")
-            if self.probability is not None and not numbers(scores):
-                raise ValueError(f"the answer has no number at {shown(self.probability)}")
-            return label, numbers(scores)
-        if isinstance(answer, dict):
-            label = next((answer[key] for key in LABEL_KEYS if key in answer), None)
-            scores = next((answer[key] for key in SCORE_KEYS if key in answer), None)
-            if label is None and scores is None and len(answer) == 1:
-                (label,) = answer.values()
-            return label, numbers(scores)
-        cells = answer if isinstance(answer, list) else [answer]
-        if len(cells) == 1:
-            return payloads.unquoted(cells[0]), []
-        # A class and its probability, rather than the probabilities of two classes.
-        if len(cells) == 2 and (str(cells[0]).isdecimal() or not numbers(cells[0])):
-            return cells[0], []
-        return None, numbers(cells)
+def layout(job: Job) -> Json | None:
+    """That of the model which was started for this job."""
+    if (endpoint := job.get("endpoint_name")) is None:
+        return None
+    with closing(Api(job.settings)) as api:
+        return api.layout(endpoint)
 
 
 class Predictor:
-    def __init__(self, api: Api, endpoint: str, config: Json, names: Sequence[str]) -> None:
+    def __init__(
+        self, api: Api, endpoint: str, config: Json, names: Sequence[str], is_clean: bool = False
+    ) -> None:
+        """`is_clean`: the model has a layout with these names, and the reader has cleaned the
+        cells.
+        """
         self.api, self.endpoint, self.config, self.names = api, endpoint, config, names
         self.content_type = str(config.get("content_type", CONTENT_TYPES[0])).lower()
         if self.content_type not in CONTENT_TYPES:
@@ -105,6 +49,9 @@ class Predictor:
             "accept": config.get("accept_type", self.content_type),
             "x-amzn-sagemaker-inference-id": OWN_REQUEST,
         }
+        self.header = [names] if is_clean and self.content_type == "text/csv" else []
+        if self.header:
+            self.headers["content-type"] = "text/csv; exact=1; header=present"
         for key in ("target_model", "custom_attributes"):
             if key in config:
                 self.headers[f"x-amzn-sagemaker-{key.replace('_', '-')}"] = config[key]
@@ -115,7 +62,7 @@ class Predictor:
     def body(self, rows: Sequence[Sequence[Cell]]) -> str:
         if self.content_type == "text/csv":
             stream = io.StringIO()
-            csv.writer(stream, lineterminator="\n").writerows(rows)
+            csv.writer(stream, lineterminator="\n").writerows([*self.header, *rows])
             return stream.getvalue().removesuffix("\n")
         content = self.config.get("content_template")
         content = json.dumps(content) if isinstance(content, dict) else content
@@ -142,14 +89,13 @@ class Predictor:
 
         return re.sub(r"\$(features_kvp|feature_names|features|\{([^}]*)\})", filled, template)
 
-    def predict(self, rows: Sequence[Sequence[Cell]], where: Attributes) -> list[Prediction]:
-        found: list[Prediction] = []
+    def ask(self, rows: Sequence[Sequence[Cell]]) -> list[Any]:
+        """One answer for each row."""
+        found: list[Any] = []
         while part := rows[len(found) : len(found) + self.batch]:
             try:
                 body, kind = self.api.invoke(self.endpoint, self.headers, self.body(part).encode())
-                document = payloads.parse(body.decode(), kind.split(";")[0].strip())
-                answers = payloads.answers(document, len(part))
-                found += [where.read(it) for it in answers]
+                found += payloads.answers(payloads.parse(body, kind), len(part))
             except (ApiError, ValueError) as error:
                 # Some models take only small requests, or only one row.
                 if len(part) > 1:
@@ -161,9 +107,23 @@ class Predictor:
                     raise Refusal(f"cannot use the model's answer {answer}: {error}") from None
         return found
 
+    def predict(self, rows: Sequence[Sequence[Cell]], meaning: Meaning) -> list[Prediction]:
+        meaning.learn(answers := self.ask(rows))
+        found = []
+        for answer in answers:
+            try:
+                found.append(meaning.read(answer))
+            except ValueError as error:
+                raise Refusal(
+                    f"cannot use the model's answer {shown(answer, 100)}: {error}"
+                ) from None
+        return found
+
 
 @contextmanager
-def connect(job: Job, config: Json, names: Sequence[str]) -> Iterator[Predictor]:
+def connect(
+    job: Job, config: Json, names: Sequence[str], is_clean: bool = False
+) -> Iterator[Predictor]:
     """The endpoint that the settings name, or a temporary one for the model."""
     # A monitor's configuration still names the model of its baseline.
     endpoint = job.get("endpoint_name") or config.get("endpoint_name")
@@ -171,7 +131,7 @@ def connect(job: Job, config: Json, names: Sequence[str]) -> Iterator[Predictor]
         endpoint = job.get("sagemaker_endpoint_name")
     with closing(Api(job.settings)) as api:
         if endpoint:
-            yield Predictor(api, endpoint, config, names)
+            yield Predictor(api, endpoint, config, names, is_clean)
             return
         if "model_name" not in config:
             raise Refusal("the analysis needs a model: give model_name or endpoint_name")

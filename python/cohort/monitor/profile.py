@@ -7,7 +7,6 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from ..files import MISSING
 from .job import Json
 from .tables import Database
 
@@ -16,8 +15,6 @@ Floats: TypeAlias = NDArray[np.float64]
 SKETCH_POINTS = 4096
 MOST_CATEGORIES = 5000
 BUCKETS = 10
-# 2001-06, 30.6.2001, 30 Jun 2001 or June 30, 2001
-DATE = r"^(\d{4}[-/]\d\d\b|\d\d?[-./ ](\d\d?|\pL{3,9})[-./ ]\d{4}|\pL{3,9} \d\d?, \d{4})"
 NUMERIC = ("Integral", "Fractional")
 
 
@@ -36,6 +33,8 @@ class Profile:
     text: str | None = None
     distinct: int = 0
     is_time: bool = False
+    # The name in violations, if it is a part of the answers or a feature of a flow.
+    subject: str = ""
     moments: dict[str, float] = field(default_factory=dict)
     # Ascending numbers, and how many values each stands for.
     points: Floats = field(default_factory=lambda: np.zeros(0))
@@ -116,7 +115,7 @@ def profile(db: Database, source: str, column: str, name: str, like: str = "Unkn
         "SELECT sum(n), sum(n) FILTER (x IS NOT NULL), sum(n) FILTER (x = trunc(x)), "
         f"sum(n) FILTER (x < 0), sum(n) FILTER ({is_text}), "
         f"arg_max(t, (n, t)) FILTER ({is_text}) FROM counts",
-        [*MISSING, "inf", "-inf", "infinity", "-infinity"],
+        ["nan", "inf", "-inf", "infinity", "-infinity"],
     )
     rows, numbers, texts = rows or 0, numbers or 0, texts or 0
     if like not in (*NUMERIC, "String") and texts and numbers:
@@ -166,10 +165,7 @@ def describe_categories(db: Database, found: Profile) -> None:
         "CREATE OR REPLACE TEMP TABLE categories AS "
         "SELECT t, sum(n) AS n FROM counts WHERE t IS NOT NULL GROUP BY t"
     )
-    is_time = f"regexp_matches(t, '{DATE}')"
-    found.distinct, present, found.is_time = db.one(
-        f"SELECT count(*), sum(n), coalesce(bool_and({is_time}), false) FROM categories"
-    )
+    found.distinct, present = db.one("SELECT count(*), sum(n) FROM categories")
     found.present = present or 0
     top: list[Any] = db.all(f"FROM categories ORDER BY n DESC, t LIMIT {MOST_CATEGORIES}")
     found.categories = dict(top)

@@ -4,6 +4,8 @@ import html
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from ..files import listed
+
 STYLE = """
 :root { color-scheme: light dark; --page: light-dark(#f6f7f9, #111418);
   --card: light-dark(#fff, #191d23); --line: light-dark(#e1e5ea, #2d333d);
@@ -108,6 +110,8 @@ def page(
     verdict: str,
     counts: Mapping[str, int],
     violations: Sequence[tuple[str, str, str]],
+    warnings: Sequence[tuple[str, str, str]],
+    untested: Mapping[str, str],
     unreadable: Sequence[tuple[str, int, str]],
     notes: Sequence[str],
     sections: Sequence[Html],
@@ -115,10 +119,17 @@ def page(
     mood = "bad" if violations else "good" if verdict == "No violations" else "muted"
     facts = [tag("div", tag("dt", k.capitalize()), tag("dd", n)) for k, n in counts.items()]
     parts = [tag("h1", title), tag("p", subject, class_="muted") if subject else None]
-    parts += [tag("p", verdict, class_=f"verdict {mood}") if verdict else None, tag("dl", facts)]
-    if violations:
-        heads = ["Subject", "Check", "Description"]
-        parts.append(section("Violations", table(heads, violations[:MOST_ROWS], texts=3)))
+    beside = {"changed without an alarm": [it[0] for it in warnings], "not tested": [*untested]}
+    limits = [f" · {k}: {listed(v).replace('`', '')}" for k, v in beside.items() if v]
+    if verdict:
+        parts.append(tag("p", tag("span", verdict, class_=f"verdict {mood}"), limits))
+    parts.append(tag("dl", facts))
+    heads = ["Subject", "Check", "Description"]
+    for heading, found in (("Violations", violations), ("Changed without an alarm", warnings)):
+        if found:
+            parts.append(section(heading, table(heads, found[:MOST_ROWS], texts=3)))
+    if untested:
+        parts.append(section("Not tested", table(["Column", "Why"], untested.items(), texts=2)))
     if unreadable:
         rows = [(reason, where, n) for reason, n, where in unreadable[:MOST_ROWS]]
         parts.append(section("Unreadable rows", table(["Reason", "First", "Rows"], rows, texts=2)))

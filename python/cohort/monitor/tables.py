@@ -5,7 +5,7 @@ import glob
 import itertools
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -48,6 +48,8 @@ class Table:
     rows: int
     # False if the names are `_c0`, `_c1`, … because the data have none.
     is_named: bool = True
+    # How the reader has read it, if it has.
+    layout: dict[str, Any] = field(default_factory=dict)
 
     def find(self, name: object) -> str | None:
         """The name of the column that has this name or index."""
@@ -55,6 +57,9 @@ class Table:
         if text in self.columns and not isinstance(name, int):
             return text
         return names[int(text)] if text.isdecimal() and int(text) < len(names) else None
+
+    def only(self, names: Iterable[str]) -> Self:
+        return replace(self, columns={it: self.columns[it] for it in names})
 
     def without(self, names: Iterable[str | None]) -> Self:
         gone = set(names)
@@ -79,7 +84,8 @@ class Database:
             }
         )
         self.connection.execute(
-            "SET enable_progress_bar = false; SET parquet_metadata_cache = true"
+            "SET enable_progress_bar = false; SET parquet_metadata_cache = true; "
+            "SET TimeZone = 'UTC'"
         )
         self.connection.execute(MACROS)
 
@@ -139,6 +145,24 @@ class Database:
         )
         file.unlink()
         return table
+
+    def load(self, file: Path, names: Sequence[str]) -> Table:
+        """Takes a file that the reader has written."""
+        if not names or not file.stat().st_size:
+            return Table("(SELECT 1 WHERE false)", {}, 0)
+        table = self.store(
+            f"FROM read_csv({paths([file])}, auto_detect = false, header = false, delim = ',', "
+            f"columns = {text_columns(len(names))}, new_line = '\\n', quote = '\"', escape = '\"', "
+            f"buffer_size = {1 << 23}, hive_partitioning = false)",
+            names,
+        )
+        file.unlink()
+        return table
+
+    def first(self, table: Table, rows: int) -> Table:
+        return replace(
+            table, source=f"(FROM {table.source} LIMIT {rows})", rows=min(rows, table.rows)
+        )
 
     def beside(self, left: Table, right: Table) -> Table:
         """The columns of two tables of the same length."""

@@ -3,6 +3,7 @@ import http.server
 import itertools
 import json
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -81,9 +82,22 @@ def work(tmp_path):
 
 @pytest.fixture
 def server():
-    """SageMaker's API, with an endpoint that answers `server.model(body)`."""
+    """SageMaker's API, with an endpoint that answers `server.model(body)`.
+
+    It has `server.layout`, and `server.flow(body)` gives its features. Its buckets are the folders
+    below `/`.
+    """
 
     class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            if self.path.endswith("/layout"):
+                answer = found.layout and json.dumps(found.layout)
+            else:
+                answer = (file := Path(self.path)).exists() and file.read_text()
+            self.send_response(200 if answer else 404)
+            self.end_headers()
+            self.wfile.write((answer or "").encode())
+
         def do_POST(self):
             body = self.rfile.read(int(self.headers["content-length"])).decode()
             status, answer = 200, '{"EndpointStatus": "InService"}'
@@ -91,7 +105,8 @@ def server():
                 found.calls.append(operation.removeprefix("SageMaker."))
             else:
                 try:
-                    answer = found.model(body)
+                    wants_features = self.headers["x-cohort-probe"] == "features"
+                    answer = (found.flow if wants_features else found.model)(body)
                 except ValueError as error:
                     status, answer = 424, str(error)
             self.send_response(status)
@@ -103,6 +118,7 @@ def server():
 
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as found:
         found.calls, found.url = [], f"http://127.0.0.1:{found.server_port}"
+        found.layout = None
         threading.Thread(target=found.serve_forever, args=[0.01], daemon=True).start()
         yield found
         found.shutdown()

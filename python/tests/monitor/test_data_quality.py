@@ -103,14 +103,21 @@ def test_every_check_of_sagemaker(work):
     assert work.run(analyzer, work.csv(new), baseline).violations() == left
 
 
-@pytest.mark.parametrize("form", ["2001-{:02}-{:02}", "{}/{}/2001 10:00", "{1} Jan 200{0}"])
+@pytest.mark.parametrize(
+    "form", ["2001-{:02}-{:02}", "200{}-{:02}", "{}/{}/2001 10:00", "{1} Jan 200{0}"]
+)
 def test_times_and_ids_do_not_drift(work, form):
     def month(number):
-        days = [form.format(number, it % 28 + 1) for it in range(300)]
+        days = [
+            form.format(number, it % (12 if form.count("-") == 1 else 28) + 1) for it in range(300)
+        ]
         return work.csv({"day": days, "id": [f"u{number}x{it}" for it in range(300)]})
 
     result = work.run(analyzer, month(2), baseline_dataset=month(1))
-    assert result.violations() == set() and "`day`, `id`" in result["summary"]["notes"][0]
+    assert result.violations() == set()
+    # Files do not say when they were written, so later dates are only a warning.
+    assert [it["name"] for it in result["summary"]["warnings"]] == ["day"]
+    assert [it["name"] for it in result["summary"]["untested"]] == ["id"]
 
 
 PLAIN = "n,x,city\n1,0.5,Köln\n2,,Bonn\n3,2.5,Köln\n"
@@ -123,6 +130,10 @@ PLAIN = "n,x,city\n1,0.5,Köln\n2,,Bonn\n3,2.5,Köln\n"
         "Sales\n\n" + PLAIN.replace(",", ";").replace(".", ",") + ";;\n",
         PLAIN.replace(",,", ",NA,").replace(",", "\t").encode("utf-16"),
         PLAIN.encode("cp1252"),
+        PLAIN.replace(",", "\t").replace(".", ","),
+        PLAIN.replace("0.5", "$0.50").replace("2.5", "$2.50"),
+        ",n,x,city\n0,1,0.5,Köln\n1,2,,Bonn\n2,3,2.5,Köln\n",
+        '{"n":{"0":1,"1":2,"2":3},"x":{"0":0.5,"1":null,"2":2.5},"city":{"0":"Köln","1":"Bonn","2":"Köln"}}',
         PLAIN.replace("\n", ",\r"),
         '[\r{"n":1,"x":0.5,"city":"Köln"},{"n":2,"city":"Bonn"},\r{"n":3,"x":2.5,"city":"Köln"}]',
         gzip.compress(PLAIN.encode()),
@@ -168,6 +179,58 @@ def test_captured_requests_in_every_encoding(work):
         ("(rows)", "unreadable_rows_check"),
         ("Missing columns", "missing_column_check"),
     }
+
+
+def test_requests_are_read_like_the_baseline(work):
+    rows = [
+        f"{it % 9 + 1}.{it % 7}50;0{it % 9 + 1}/0{it % 3 + 1}/2024;{['NA', '007'][it % 2]}"
+        for it in range(60)
+    ]
+    lines = ["price;day;code", *rows, "1.250,5;01/13/2024;NA"]
+    baseline = work.run(analyzer, work.file("\n".join(lines), "csv"))
+    # Alone, no row tells its decimal mark, its month, or that its code is a text.
+    requests = [work.request(it) for it in rows[1:]]
+    requests.append(work.request("CODE;Day;Price\n" + ";".join(rows[0].split(";")[::-1])))
+    result = work.run(analyzer, work.lines(requests), baseline)
+    assert (result["summary"]["rows"], result.violations()) == (60, set())
+    assert result["summary"]["warnings"] == result["summary"]["untested"] == []
+    assert result.features()["price"]["numerical_statistics"]["min"] == 1050
+    buckets = result.features()["code"]["string_statistics"]["distribution"]["categorical"][
+        "buckets"
+    ]
+    assert {it["value"]: it["count"] for it in buckets} == {"NA": 30, "007": 30}
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_other_spellings_are_new_only_to_a_model_without_a_layout(work, server, is_watched):
+    server.model = lambda body: "1\n" * len(body.split())
+    settings = {"watched_endpoint": "e", "AWS_ENDPOINT_URL": server.url} if is_watched else {}
+    baseline = work.run(
+        analyzer, work.csv({"town": ["Köln", "Bern"] * 50, "n": [1] * 100}), **settings
+    )
+    requests = work.lines([work.request(f"{it},1", "1") for it in ("Ko\u0308ln", "BERN")] * 50)
+    result = work.run(analyzer, requests, baseline, **settings)
+    assert bool(result.violations()) == is_watched
+    assert ("`BERN` is read as `Bern`" in str(result["summary"]["notes"])) != is_watched
+
+
+def test_values_inside_json_are_columns(work):
+    def people(town):
+        return [{"age": it, "address": {"town": town}} for it in range(40)]
+
+    baseline = work.run(analyzer, work.lines(people("Bern")))
+    requests = [work.request(json.dumps(it), kind="application/json") for it in people("Chur")]
+    result = work.run(analyzer, work.lines(requests), baseline)
+    assert {name for name, _ in result.violations()} == {"address.town"}
+
+
+def test_numbers_with_a_few_texts_are_tested(work):
+    def sizes(factor):
+        return work.csv({"size": ["unknown", *(factor * it for it in range(300))], "b": [1] * 301})
+
+    baseline = work.run(analyzer, sizes(1))
+    assert work.run(analyzer, sizes(1), baseline).violations() == set()
+    assert work.run(analyzer, sizes(3), baseline).violations() == {("size", "baseline_drift_check")}
 
 
 def test_a_label_in_the_last_column_and_an_excluded_id(work):

@@ -99,3 +99,94 @@ def test_a_baseline_asks_a_model_that_takes_only_one_row(work, server):
 def test_answers_with_other_classes_are_refused(work):
     result = quality(work, work.csv({"y": list("abc"), "answer": [0, 1, 2]}), **COLUMNS)
     assert result.code == 1 and "expected the same classes" in result.message
+
+
+def ask(work, server, labels, answers, **settings):
+    """The baseline of a model that gives these answers."""
+    server.model = lambda body: "\n".join(answers[int(it)] for it in body.split() if it != "x")
+    data = work.csv({"x": range(len(labels)), "y": labels})
+    return quality(
+        work, data, label="y", endpoint_name="e", AWS_ENDPOINT_URL=server.url, **settings
+    )
+
+
+@pytest.mark.parametrize(
+    ("classes", "form", "settings", "guess"),
+    [
+        ((1, 2), "{p}", {}, "that of the class `2`"),
+        ((2, 1), "{p}", {"positive_class": 1}, ""),
+        (("churn", "stay"), "{p}", {}, "that of the class `stay`"),
+        ((0, 1), "{c}.0,{p}", {}, "first value is taken as the class"),
+        ((0, 1), "{p},{c}", {}, "last value is taken as the class"),
+        ((0, 1), "{c},{sure}", {}, "probability of the class beside it"),
+        ((1, 2), "{q},{p}", {}, "classes `1`, `2`, in this order"),
+        ((0, 1), "7,{p},{c}", {"answer_class": 2, "answer_score": 1}, ""),
+        (
+            (0, 1),
+            '{{"a": {{"is": {c}, "p": {p}}}, "b": 1}}',
+            {"answer_class": "a.is", "answer_score": "a.p"},
+            "",
+        ),
+    ],
+)
+def test_each_form_of_an_answer_gives_the_same_metrics(
+    work, server, classes, form, settings, guess
+):
+    data = scored(0, 300)
+    expected = quality(work, work.csv(data), **COLUMNS)["summary"]["metrics"]
+    answers = [
+        form.format(p=p, q=round(1 - p, 2), c=classes[int(p > 0.5)], sure=round(max(p, 1 - p), 2))
+        for p in data["answer"]
+    ]
+    found = ask(work, server, [classes[it] for it in data["y"]], answers, **settings)["summary"]
+    assert found["metrics"] == pytest.approx(expected, abs=0.001)
+    guesses = [it for it in found["notes"] if "taken as" in it and "positive class" not in it]
+    assert any(guess in it for it in guesses) if guess else not guesses
+
+
+def test_the_model_says_what_its_answers_mean(work, server):
+    data = scored(0, 300)
+    expected = quality(work, work.csv(data), **COLUMNS)["summary"]["metrics"]
+    stated = {"kind": "classification", "score": "score", "classes": ["stays", "leaves"]}
+    server.layout = {
+        "layout": {"columns": [{"name": "x", "type": "integer"}]},
+        "needed": [0],
+        "answers": stated,
+    }
+    labels = [stated["classes"][it] for it in data["y"]]
+    baseline = ask(work, server, labels, list(map(str, data["answer"])))
+    assert baseline["summary"]["metrics"] == pytest.approx(expected)
+    # The windows know it from the baseline.
+    requests = work.lines(work.request("1", str(p), at) for at, p in enumerate(data["answer"]))
+    truths = work.lines(work.label(*it) for it in enumerate(labels))
+    window = quality(work, requests, baseline, ground_truth_source=truths)
+    assert window["summary"]["metrics"] == pytest.approx(expected)
+    server.layout["answers"] = {"kind": "regression", "score": "score"}
+    assert ask(work, server, [3, 4, 5], "345")["summary"]["metrics"]["mae"] == 0
+
+
+def test_whole_labels_with_fractions_as_answers_are_quantities(work, server):
+    labels = [3, 4, 5, 6] * 5
+    found = ask(work, server, labels, [str(it + 0.25) for it in labels])["summary"]
+    assert found["metrics"]["mae"] == 0.25 and "Regression" in found["notes"][-1]
+    refused = ask(work, server, labels, ["3.5"] * 20, problem_type="MulticlassClassification")
+    assert refused.code == 1 and "--problem regression" in refused.message
+
+
+def test_a_baseline_far_worse_than_a_constant_is_refused(work):
+    data, amounts = scored(0, 300), np.arange(300.5)
+    for wrong in (
+        data | {"answer": 1 - data["answer"]},
+        {"y": [0, 1, 2] * 100, "answer": [1, 2, 0] * 100},
+        {"y": amounts, "answer": np.log1p(amounts)},
+    ):
+        result = quality(work, work.csv(wrong), **COLUMNS)
+        assert result.code == 1 and "far worse than a constant" in result.message
+    # This one finds a rare class at the price of its accuracy.
+    eager = {"y": [1] * 20 + [0] * 480, "answer": [1] * 160 + [0] * 340}
+    assert quality(work, work.csv(eager), **COLUMNS)["summary"]["metrics"]["accuracy"] == 0.72
+    # A window is not refused: it has violations.
+    baseline = quality(work, work.csv(data), **COLUMNS)
+    assert quality(
+        work, work.csv(data | {"answer": 1 - data["answer"]}), baseline, **COLUMNS
+    ).violations()
