@@ -166,13 +166,6 @@ def check(given: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def delimiter(text: bytes) -> str:
-    """What separates the numbers in the first line of a table."""
-    line = text[: 1 << 16].strip(b"\r\n ").split(b"\n")[0].strip(b"\r ")
-    # With a blank or a tab after each comma, the comma is the delimiter.
-    return next((one for one in ";|,\t: " if one.encode() in line), ",")
-
-
 class Best:
     """Decides about early stopping."""
 

@@ -1,5 +1,3 @@
-import random
-
 import pytest
 
 from cohort import boosting
@@ -44,12 +42,3 @@ def test_each_metric_has_its_direction(metric, best):
     for score in (2, 3, 1, 2, 2):
         watch.improves(metric, score)
     assert (watch.score, watch.is_over()) == (best, True)
-
-
-def test_the_delimiter_of_any_row_is_found():
-    draw = random.Random(1)
-    for _ in range(500):
-        cells = ["1", *draw.choices(["-1.5e-3", "0", "nan", "+7."], k=draw.randint(1, 4))]
-        mark = draw.choice([",", ";", "\t", "|", " ", ", ", ";\t"])
-        text = mark.join(cells) + draw.choice(["", "\n", "\r\n1,2"])
-        assert boosting.delimiter(text.encode()) == mark[0], text

@@ -48,7 +48,7 @@ def read(name, content_type, tables):
         found = {"data": data, "label": tables.labels(name, labels, data.shape[1])} | ({"qid": queries} if len(queries) else {})
         if any(weights := [weight for _, weight in LABEL.findall(text)]):
             found["weight"] = numpy.array([float(weight or 1) for weight in weights])
-    elif kind in ("csv", "parquet", "jsonlines"):
+    elif kind in ("csv", "parquet", "jsonlines", "json"):
         found = tables.table(name, files, kind)
     else:
         sys.exit(f"content type {content_type}: expected text/csv, text/libsvm, application/x-parquet or application/jsonlines")
@@ -310,7 +310,7 @@ def train():
     has_folds = "_kfold" in given
     if set(names) <= {"train", "test"} and not has_folds and given.pop("early_stopping_rounds", None):
         print("early_stopping_rounds has no effect, because there is no channel validation")
-    job = None if has_folds else identity(written)
+    job = None if has_folds else identity(written | ({"changes": tables.reader.changes} if tables.reader.changes else {}))
     former, done = gather(former_model(job, int(given["num_round"])) if rank == 0 else None)[0]
     # Files of libsvm can leave out the last columns.
     width = max(gather(max(rows["data"].shape[1] for rows in data.values())))

@@ -21,11 +21,18 @@ class Trees(Defaults):
     def __init__(self) -> None:
         # A replica runs in the folder of its model.
         self.preparation = Preparation.load(Path())
-        self.reads_header = bool(self.preparation.names)
         self.is_image = bool(os.environ.get("COHORT_IMAGE"))
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
         pass
+
+    def layout(self, model: Any) -> dict[str, Any] | None:
+        score = "prediction" if self.is_image else "score"
+        answers: dict[str, Any] = {"kind": "regression", "score": score}
+        if labels := self.preparation.labels:
+            fields = {"class": "predicted_label", "score": "probabilities"}
+            answers = {"kind": "classification", **fields, "classes": labels}
+        return self.preparation.like | {"answers": answers}
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         return self.preparation.request(body, content_type)

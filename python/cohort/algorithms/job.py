@@ -189,10 +189,11 @@ class Job:
     def is_stopping(self) -> bool:
         return self.has_signal or signal.SIGTERM in signal.sigpending()
 
-    def identity(self, without: Iterable[str] = ()) -> str:
+    def identity(self, without: Iterable[str] = (), more: Iterable[str] = ()) -> str:
         """A hash of the data and the settings, to recognise a checkpoint of the same training."""
         settings = self.settings | dict.fromkeys(without)
         found = hashlib.sha256(json.dumps([settings, self.seed], sort_keys=True).encode())
+        found.update("".join(more).encode())
         for name in sorted(self.channels):
             for path in self.channels[name].files():
                 # A folder can be the label of its images.

@@ -2,78 +2,52 @@
 
 from __future__ import annotations
 
-import codecs
-import csv
-import io
 import json
 import math
 import re
-from collections import Counter
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import numpy
 
-from ..files import MISSING, Refusal, listed, shown
-from ..serving import formats
-from ..serving.formats import CSV, JSON, JSON_LINES, NPY, Refused
+from ..files import shown
+from ..serving import formats, tables
+from ..serving.formats import JSON, JSON_LINES, Refused
+from ..table import INPUTS_FILE
 
 FILE = "preparation.json"
-DECIMAL_COMMA = re.compile(r"\s*[-+]?\d+,\d+([eE][-+]?\d+)?\s*")
-CHARSET = re.compile(r';\s*charset\s*=\s*"?([\w.:-]+)', re.IGNORECASE)
-WORDS = {"true": 1.0, "false": 0.0, "": math.nan} | dict.fromkeys(MISSING, math.nan)
+# The libraries compute with 32 bits.
+LARGEST = 3e38
 
 
-def number(cell: Any) -> float | None:
-    """NaN if it is missing, and None for a text."""
-    if cell is None:
-        return math.nan
-    try:
-        # Python would read 1_2 as 12.
-        return None if isinstance(cell, str) and "_" in cell else float(cell)
-    except (ValueError, TypeError, OverflowError):
-        return WORDS.get(str(cell).strip().lower())
-
-
-def category(cell: Any) -> str:
-    """Empty if it is missing. Programs write the same one as 1, 01 or 1.0."""
-    text, value = "" if cell is None else str(cell).strip(), number(cell)
-    if value is None or not math.isfinite(value):
-        # In a column of texts, `None` and `NA` may mean something.
-        return "" if text.lower() == "nan" else text
-    if text.isdecimal():
-        return text.lstrip("0") or "0"
+def written(value: float) -> str:
+    """A number as a class."""
     return str(int(value)) if value.is_integer() else repr(value)
 
 
-def with_point(cell: Any) -> Any:
-    is_decimal = isinstance(cell, str) and DECIMAL_COMMA.fullmatch(cell)
-    return cell.replace(",", ".") if is_decimal else cell
-
-
-def split(text: str, delimiter: str) -> list[list[str]]:
-    lines = io.StringIO(text, newline="")
-    return list(csv.reader(lines, delimiter=delimiter, skipinitialspace=True))
-
-
-def decoded(body: bytes, content_type: str) -> str:
-    """A byte order mark tells the encoding, else `charset=`, else it is UTF-8."""
-    if body[:2] in (b"\xff\xfe", b"\xfe\xff"):
-        return body.decode("utf-16")
-    named = None if body.startswith(codecs.BOM_UTF8) else CHARSET.search(content_type)
-    name = named[1] if named else "UTF-8"
+def amount(text: str) -> float | None:
+    """The number, unless a part of the text would be lost, as of `007` or `38.10`."""
     try:
-        own = codecs.lookup(name).name
-        # As in browsers, Latin-1 includes the euro sign of Windows.
-        return body.decode({"utf-8": "utf-8-sig", "iso8859-1": "cp1252"}.get(own, own))
-    except LookupError:
-        raise Refusal(f"the encoding {shown(name)} is not known: send UTF-8") from None
-    except UnicodeError:
-        advice = "send UTF-8, or name the encoding in the content type, as in `charset=cp1252`"
-        raise Refusal(f"the body is not {name}: {advice}") from None
+        value = float(text)
+    except ValueError:
+        return None
+    return value if abs(value) < 2**53 and text in (written(value), repr(value)) else None
+
+
+def earlier_category(text: str) -> str:
+    """What the release a4043d3 has made of a cell. Empty: it was missing."""
+    text = text.strip()
+    try:
+        value = float({"true": "1", "false": "0"}.get(text.lower(), text.replace("_", "x")))
+    except ValueError:
+        return text
+    if not math.isfinite(value):
+        return "" if text.lower() == "nan" else text
+    return text.lstrip("0") or "0" if text.isdecimal() else written(value)
 
 
 @dataclass
@@ -88,29 +62,72 @@ class Preparation:
     categories: list[list[str] | None]
     # The same for the label.
     classes: list[str] | None
+    # How the table was read. None for libsvm, and for the models of a4043d3.
+    inputs: tables.Inputs | None = None
+
+    @classmethod
+    def read(cls, content_of: Callable[[str], bytes | None]) -> Preparation | None:
+        """`content_of`: that of a file of the model, if it has this file."""
+        own, inputs = content_of(FILE), content_of(INPUTS_FILE)
+        return cls(**json.loads(own), inputs=json.loads(inputs or "null")) if own else None
 
     @classmethod
     def load(cls, folder: Path) -> Preparation:
-        return cls(**json.loads((folder / FILE).read_text()))
+        found = cls.read(
+            lambda name: (folder / name).read_bytes() if (folder / name).exists() else None
+        )
+        if not found:
+            raise FileNotFoundError(f"the model lacks its file {FILE}")
+        return found
 
     def save(self, folder: Path) -> None:
-        (folder / FILE).write_text(json.dumps(asdict(self)))
+        fields = ("names", "width", "label", "features", "categories", "classes")
+        (folder / FILE).write_text(json.dumps({name: getattr(self, name) for name in fields}))
+        if self.inputs:
+            (folder / INPUTS_FILE).write_text(json.dumps(self.inputs))
 
     @cached_property
-    def codes(self) -> list[dict[str, int] | None]:
-        return [
-            None if texts is None else {text: at for at, text in enumerate(texts)}
-            for texts in self.categories
+    def like(self) -> tables.Inputs:
+        """How the reader reads for this model."""
+        if self.inputs:
+            return self.inputs
+        # Without categories, the reader leaves the texts as they are typed.
+        kinds = dict.fromkeys(self.features, "number")
+        kinds |= {self.features[at]: "text" for at in self.categorical()}
+        kinds[self.label] = "text" if self.classes else "number"
+        names = self.names or [""] * self.width
+        columns = [
+            {"name": name or f"_c{at}", "type": kinds.get(at, "text"), "has_no_groups": True}
+            for at, name in enumerate(names)
         ]
+        found = tables.inputs(columns, bool(self.names))
+        return found | {"needed": self.features, "label": self.label}
+
+    @cached_property
+    def codes(self) -> dict[int, dict[str, float]]:
+        """By feature, for those whose cells are no numbers."""
+        kinds = [column["type"] for column in tables.needed(self.like)]
+        found = {at: {"false": 0.0, "true": 1.0} for at, it in enumerate(kinds) if it == "boolean"}
+        for at, texts in enumerate(self.categories):
+            if texts is not None:
+                found[at] = {text: float(code) for code, text in enumerate(texts)}
+        return found
+
+    def code(self, feature: int, text: str, separator: str) -> float | None:
+        """None for a category that training has not seen. `separator`: that of the cell's table."""
+        if self.inputs:
+            return self.codes[feature].get(text)
+        if separator != "," and re.fullmatch(r"[-+]?\d+,\d+([eE][-+]?\d+)?", text):
+            text = text.replace(",", ".")
+        return self.codes[feature].get(text) if (text := earlier_category(text)) else math.nan
 
     @cached_property
     def labels(self) -> list[Any]:
         """The classes as answers have them: numbers if all are numbers."""
-        values = [number(text) for text in self.classes or []]
-        known = [it for it in values if it is not None and math.isfinite(it)]
-        if len(known) < len(values):
+        values = [it for it in map(amount, self.classes or []) if it is not None]
+        if len(values) < len(self.classes or []):
             return list(self.classes or [])
-        return [int(it) if it.is_integer() else it for it in known]
+        return [int(it) if it.is_integer() else it for it in values]
 
     def categorical(self) -> list[int]:
         """The indices of the features with categories."""
@@ -123,113 +140,45 @@ class Preparation:
         column = self.features[feature]
         return self.names[column] if self.names else f"column {column + 1}"
 
-    def value(self, feature: int, cell: Any) -> float:
-        """A category that training has not seen counts as missing."""
-        if (codes := self.codes[feature]) is not None:
-            return codes.get(category(cell), math.nan)
-        value = number(cell)
-        if value is None or abs(value) > 3e38:
-            title = self.title(self.features[feature])
-            raise Refusal(f"{title} has {shown(cell)}, expected a number")
-        return value
-
-    def find(self, names: Sequence[str], columns: Sequence[int]) -> list[int]:
-        """Where these columns are among other names."""
-        places, counts = {name: at for at, name in enumerate(names)}, Counter(names)
-        wanted = [self.names[column] for column in columns]
-        if missing := [name for name in wanted if name not in places]:
-            raise Refusal(f"these columns are missing: {listed(missing)}; found {listed(names)}")
-        if twice := [name for name in wanted if counts[name] > 1]:
-            raise Refusal(f"two columns are named {shown(twice[0])}: rename one")
-        return [places[name] for name in wanted]
-
-    def is_header(self, cells: Sequence[str]) -> bool:
-        wanted = {self.names[column] for column in self.features if self.names}
-        return len(wanted & {cell.strip() for cell in cells}) > len(wanted) / 2
-
-    def places(self, width: int) -> Sequence[int]:
-        """Where the features are in a row without names."""
-        if width == len(self.features):
-            return range(width)
-        if width == self.width - 1:
-            return [column - (column > self.label) for column in self.features]
-        # Without names, one column too many is as likely to be a mistake as the label.
-        if width == self.width and self.names:
-            return self.features
-        names = f": {listed([self.names[it] for it in self.features])}" if self.names else ""
-        raise Refusal(f"found {width} columns, expected {len(self.features)} columns{names}")
-
-    def cells(self, record: Any) -> list[Any]:
-        """The features in a list, or in an object of JSON."""
-        for key in ("data", "features", "values"):
-            if isinstance(record, dict) and isinstance(record.get(key), (dict, list)):
-                record = record[key]
-        if isinstance(record, dict) and self.names:
-            values = list(record.values())
-            return [values[at] for at in self.find(list(record), self.features)]
-        if not isinstance(record, list):
-            raise Refusal(f"found {shown(json.dumps(record))}, expected a list of values")
-        return [record[at] for at in self.places(len(record))]
-
-    def with_point(self, cell: Any) -> Any:
-        return with_point(cell)
-
-    def delimiter_of(self, text: str) -> str:
-        def fits(delimiter: str) -> tuple[bool, int]:
-            width = len(split(first, delimiter)[0]) if delimiter in first else 1
-            return width in (len(self.features), self.width - 1, self.width), width
-
-        first = re.split("[\r\n]", text.strip("\r\n"), maxsplit=1)[0]
-        # On a tie, commas are decimal commas only beside semicolons.
-        delimiter = max(";,\t|", key=fits)
-        return delimiter if delimiter in first else ","
-
-    def of_csv(self, text: str) -> list[Any]:
-        delimiter = self.delimiter_of(text)
-        rows = [row for row in split(text, delimiter) if row]
-        if rows and len(rows[0]) == 1 == len(self.features):
-            formats.refuse_blank_lines(text)
-        if rows and self.is_header(rows[0]):
-            names = [name.strip() for name in rows.pop(0)]
-            places = self.find(names, self.features)
-            if uneven := [row for row in rows if len(row) != len(names)]:
-                raise Refusal(f"a row has {len(uneven[0])} cells, but the header {len(names)}")
-            rows = [[row[at] for at in places] for row in rows]
-        elif len(widths := sorted(set(map(len, rows)))) > 1:
-            raise Refusal(f"the rows have from {widths[0]} to {widths[-1]} columns")
-        return rows if delimiter == "," else [list(map(self.with_point, row)) for row in rows]
-
-    def records(self, body: bytes, content_type: str) -> Any:
+    def one_by_one(self, body: bytes, content_type: str, refused: Refused) -> list[Any]:
+        """The records of JSON need not have the same form. Else the whole is `refused`."""
         kind = formats.media_type(content_type)
-        if kind == NPY:
-            return numpy.atleast_2d(formats.read_rows(body, kind)).tolist()
-        if kind not in (CSV, JSON, JSON_LINES):
-            expected = f"{CSV}, {JSON}, {JSON_LINES} or {NPY}"
-            raise Refused(415, f"content type {content_type or 'missing'}: expected {expected}")
-        text = decoded(body, content_type)
-        if kind == CSV:
-            return self.of_csv(text)
-        if kind == JSON_LINES:
-            return [json.loads(line) for line in text.split("\n") if line.strip()]
-        found = json.loads(text)
-        if isinstance(found, dict):
-            found = found.get("instances", found.get("inputs", found))
-        is_many = isinstance(found, list) and all(isinstance(it, (list, dict)) for it in found)
-        return found if is_many else [found]
+        with suppress(Refused, ValueError, RecursionError):
+            lines = {JSON: [body], JSON_LINES: filter(bytes.strip, body.split(b"\n"))}
+            found: Any = list(map(json.loads, lines.get(kind, ())))
+            found = found[0] if kind == JSON else found
+            found = (
+                found.get("instances", found.get("inputs")) if isinstance(found, dict) else found
+            )
+            if (
+                found
+                and isinstance(found, list)
+                and all(isinstance(it, (list, dict)) for it in found)
+            ):
+                bodies = (json.dumps([record]).encode() for record in found)
+                return [tables.read(one, JSON, like=self.like) for one in bodies]
+        raise refused
 
     def request(self, body: bytes, content_type: str) -> Any:
-        """The features of a request, as an array."""
-        rows: list[list[float]] = []
+        """The features of a request, as an array. An unknown category counts as missing."""
         try:
-            for record in self.records(body, content_type):
-                try:
-                    rows.append([self.value(*it) for it in enumerate(self.cells(record))])
-                except Refusal as refusal:
-                    raise Refusal(f"row {len(rows) + 1}: {refusal}") from None
-        except Refusal as refusal:
-            raise Refused(400, str(refusal)) from None
-        except (ValueError, csv.Error, RecursionError) as error:
-            raise Refused(400, f"the body is no {content_type}: {error}") from None
-        if not rows:
-            raise Refused(400, "the request has no rows")
-        return numpy.array(rows, dtype=float)
+            parts = [formats.read_table(body, content_type, like=self.like)]
+        except Refused as refused:
+            parts = self.one_by_one(body, content_type, refused)
+        rows = [row for part in parts for row in tables.rows(part, self.like)]
+        separator = parts[0].layout["separator"]
+        tables.unknown.clear()
+        for at in self.codes:
+            count = 0
+            for row in rows:
+                if row[at] is not None:
+                    row[at] = self.code(at, row[at], separator)
+                    count += row[at] is None
+            if count:
+                tables.unknown[self.like["layout"]["columns"][self.features[at]]["name"]] = count
+        features = numpy.array(rows, dtype=float)
+        if (is_huge := abs(features) > LARGEST).any():
+            row, at = numpy.argwhere(is_huge)[0]
+            text = f"{self.title(self.features[at])} has {shown(rows[row][at])}"
+            raise Refused(400, f"row {row + 1}: {text}, expected a number up to {LARGEST}")
+        return features

@@ -6,7 +6,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -15,11 +15,12 @@ from typing import Any
 import numpy
 import pandas
 
-from .. import boosting
+from .. import boosting, table
 from ..files import Refusal, counted, listed, shown
 from . import frames
-from .frames import Frame
-from .preparation import Preparation, category, number
+from .frames import NUMERIC, Frame
+from .job import Job
+from .preparation import LARGEST, Preparation, amount, earlier_category, written
 
 # The hyperparameters about tables.
 OPTIONS = boosting.TABLES
@@ -30,12 +31,8 @@ GUESSED_CLASSES_MAX = 20
 CLASSES_MAX, CATEGORIES_MAX = 1000, 100_000
 INDEX_FILE = "categorical_index.json"
 NO_DATA = re.compile(r"(readme|license)(\.md|\.txt)?", re.IGNORECASE)
-# A number with a currency, a percent sign or groups of digits.
-FORMATTED = re.compile(r"[-+−(]?[$€£¥]?\s?[-+−]?\d[\d.,'’\s]*[%$€£¥)-]?")
 # The usual names of the label, as for the other algorithms.
 LABELS = ("label", "labels", "class", "target", "y")
-# The column in which pandas saves the numbers of the rows.
-UNNAMED = ("", "Unnamed: 0")
 
 # Takes a value from each instance, and returns them all.
 Gather = Callable[[Any], list[Any]]
@@ -75,9 +72,10 @@ def entries(text: str) -> list[str]:
 
 
 def position(frame: Frame, option: str, text: str) -> int:
-    if text in frame.names:
-        return frame.names.index(text)
-    width = frame.cells.shape[1]
+    """Of the column with this name, or with this number."""
+    width = len(frame.columns)
+    if (found := table.find(frame.names, text)) is not None:
+        return found
     if text.isdecimal() and 1 <= int(text) <= width:
         return int(text) - 1
     expected = f"one of {listed(frame.names, 20)}" if frame.names else "a header"
@@ -86,50 +84,27 @@ def position(frame: Frame, option: str, text: str) -> int:
     )
 
 
-def distinct(cells: Any) -> tuple[Any, list[Any]]:
-    """The different cells of a column, and for each row the index of its own."""
-    try:
-        codes, found = pandas.factorize(cells)
-    except TypeError:
-        raise Refusal(f"column {cells.name + 1} has lists, expected numbers or texts") from None
-    # The index of an empty cell is -1.
-    return codes % (len(found) + 1), [*found, None]
-
-
-def is_numeric(cells: Any) -> bool:
-    return isinstance(cells.dtype, numpy.dtype) and cells.dtype.kind in "biuf"
-
-
-def census(frame: Frame, column: int) -> tuple[int, int, int, str]:
-    """The cells with numbers, with texts and with formatted numbers, and the first text."""
-    if is_numeric(cells := frame.cells[column]):
-        return int(cells.count()), 0, 0, ""
-    codes, found = distinct(cells)
-    counts, values = numpy.bincount(codes, minlength=len(found)), list(map(number, found))
-    texts = [at for at, value in enumerate(values) if value is None]
-    numbers = [at for at, value in enumerate(values) if value is not None and not math.isnan(value)]
-    formatted = [at for at in texts if FORMATTED.fullmatch(str(found[at]).strip())]
-    first = [f"{shown(found[at])} ({frame.place((codes == at).argmax())})" for at in texts[:1]]
-    one, other, third = (int(counts[which].sum()) for which in (numbers, texts, formatted))
-    return one, other, third, "".join(first)
+def texts_of(cells: Any, most: int) -> list[str]:
+    """Some more than `most` of the different cells of a column."""
+    found = cells.dropna().unique()[: most + 2]
+    return [it if isinstance(it, str) else written(float(it)) for it in found]
 
 
 def classes_of(texts: Iterable[str], target: str) -> list[str] | None:
     """The classes among these labels, or None if they are amounts."""
-    values = {text: number(text) for text in texts}
-    known = {text: it for text, it in values.items() if it is not None}
-    if len(known) < len(values):
-        found = sorted(text for text in values if text)
+    values = {text: amount(text) for text in texts}
+    if None in values.values():
+        found = sorted(values)
     else:
-        amounts = sorted(it for it in known.values() if not math.isnan(it))
+        amounts = sorted({it for it in values.values() if it is not None})
         are_whole = all(it.is_integer() for it in amounts)
         are_few = are_whole and len(amounts) <= GUESSED_CLASSES_MAX
         if target != CLASSES and not (target == AUTO and are_few):
             return None
         # SageMaker's classes are their own indices, even if the data lack one.
         if are_whole and len(amounts) > 2 and amounts[0] == 0 and amounts[-1] < 2 * len(amounts):
-            amounts = list(range(int(amounts[-1]) + 1))
-        found = list(map(category, amounts))
+            amounts = list(map(float, range(int(amounts[-1]) + 1)))
+        found = list(map(written, amounts))
     if not 2 <= len(found) <= CLASSES_MAX:
         raise Refusal(
             f"the labels have {counted(len(found), 'different value')} ({listed(found, 3)}), "
@@ -138,76 +113,195 @@ def classes_of(texts: Iterable[str], target: str) -> list[str] | None:
     return found
 
 
-def mapped(frame: Frame, column: int, function: Callable[[Any], float]) -> Any:
-    """A number for each cell. A refusal gets its place."""
-    (codes, found), values = distinct(frame.cells[column]), []
-    used = numpy.bincount(codes, minlength=len(found))
-    for at, cell in enumerate(found):
-        try:
-            values.append(function(cell) if used[at] else math.nan)
-        except Refusal as refusal:
-            raise Refusal(f"{frame.place((codes == at).argmax())}: {refusal}") from None
-    return numpy.array(values, dtype=float)[codes]
+def mapped(cells: Any, function: Callable[[str], float | None]) -> tuple[Any, Any]:
+    """A number for each cell, or NaN; and whether the function had none for it."""
+    codes, found = pandas.factorize(cells)
+    values = [function(text) for text in texts_of(pandas.Series(found), len(found))]
+    # The code of an empty cell is -1.
+    is_unknown = numpy.array([*(it is None for it in values), False])
+    return numpy.array([*values, math.nan], dtype=float)[codes], is_unknown[codes]
 
 
-def amounts_of(frame: Frame, column: int, what: str) -> Any:
-    """Labels or weights, none of which may be missing."""
+def check(cells: Any, is_wrong: Any, place: Callable[[int], str], what: str, expected: str) -> None:
+    if is_wrong.any():
+        row = int(is_wrong.argmax())
+        found = [shown(it) for it in texts_of(cells[row : row + 1], 1)] or ["empty"]
+        raise Refusal(f"{place(row)}: {what} is {found[0]}, expected {expected}")
 
-    def amount(cell: Any) -> float:
-        if (value := number(cell)) is None or not math.isfinite(value):
-            raise Refusal(f"the {what} is {shown(cell) if cell else 'empty'}, expected a number")
-        return value
 
-    if is_numeric(cells := frame.cells[column]) and numpy.isfinite(cells).all():
-        return cells.to_numpy(dtype=float)
-    return mapped(frame, column, amount)
+def labels_of(cells: Any, place: Callable[[int], str], preparation: Preparation) -> Any:
+    """Amounts, or the indices of the classes."""
+    if (classes := preparation.classes) is None:
+        labels = cells.to_numpy(dtype=float)
+        check(cells, ~(abs(labels) <= LARGEST), place, "the label", "a number")
+        return labels
+    indices = {text: at for at, text in enumerate(classes)}
+
+    def index(text: str) -> int | None:
+        if not preparation.inputs:
+            return indices.get(earlier_category(text))
+        return indices.get(text, None if (it := amount(text)) is None else indices.get(written(it)))
+
+    labels = mapped(cells, index)[0]
+    check(cells, numpy.isnan(labels), place, "the label", f"one of {listed(classes)}")
+    return labels
+
+
+def is_missing(cells: Any) -> bool:
+    """Whether no cell would have a value in a column of numbers."""
+    with suppress(Refusal):
+        body = json.dumps([[None, *texts_of(cells, 20)]]).encode()
+        return not any(table.parse(body, "application/json", rest="number").cells[0])
+    return False
+
+
+def agreed(views: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """One column, from what each instance has found in its own files."""
+    filled = [it for it in views if not it.get("is_blank")]
+    kinds = {it["type"] for it in filled}
+    common = "number" if kinds <= set(NUMERIC) else "text"
+    kind = kinds.pop() if len(kinds) == 1 else common
+    telling = max(
+        filled or views,
+        key=lambda it: [
+            bool(it.get("usual")),
+            it.get("decimal") == ",",
+            bool(it.get("date_format")),
+        ],
+    )
+    return telling | {"type": kind}
 
 
 class Reader:
     """Reads the channel `train` first, and the others like it."""
 
-    def __init__(
-        self, options: Mapping[str, Any], target: str, gather: Gather, say: Callable[[str], None]
-    ) -> None:
+    def __init__(self, options: Mapping[str, Any], target: str, gather: Gather, job: Job) -> None:
         self.options = {name: str(options.get(name) or "") for name in OPTIONS}
         self.options = {name: "" if it == AUTO else it for name, it in self.options.items()}
-        self.target, self.gather, self.say = target, gather, say
+        self.target, self.gather, self.say = target, gather, job.say
         self.preparation: Preparation | None = None
         # More columns with categories.
         self.categorical: set[int] = set()
         # Whether the first column besides the label has weights.
         self.has_weights = False
+        # As on SageMaker, only the positions in the files count.
+        self.is_positional = job.is_requested and not any(self.options[it] for it in OPTIONS[:3])
         self.uses_names = True
+        # What a4043d3 would have read otherwise. Its checkpoints fit only if this is empty.
+        self.changes: list[str] = []
 
-    def read(self, channel: str, files: Sequence[Path]) -> Rows:
-        known = self.preparation.names if self.preparation else []
+    def read(self, channel: str, files: Sequence[Path], root: Path) -> Rows:
+        """`root`: the folder below which the names of folders can be columns."""
+        files = [path for path in files if is_data(path)]
+        options = {} if self.is_positional else {"root": root}
+        if not options and any("=" in str(path.parent.relative_to(root)) for path in files):
+            self.say(
+                f"channel {channel}: the names of folders are no columns, unless `label` is set"
+            )
         with about(channel):
-            names = {*known, self.options["label"] or LABELS[0]}
-            frame = frames.read([path for path in files if is_data(path)], names, self.uses_names)
-            self.preparation = self.preparation or self.prepare(frame)
-            return self.encode(channel, frame, self.preparation)
+            if found := self.preparation:
+                frame = frames.read(files, like=self.like(found), **options)
+            else:
+                frame, found = self.read_first(files, options)
+            self.preparation = found
+            for note in dict.fromkeys(it for notes in self.gather(frame.notes) for it in notes):
+                self.say(f"channel {channel}: {note}")
+                self.changes.append(note)
+            return self.encode(channel, frame, found)
 
-    def columns(self, frame: Frame) -> tuple[int, list[int], set[int]]:
+    def wanted(self, preparation: Preparation) -> list[int]:
+        """The label, the features and the weights."""
+        weights = [int(preparation.label == 0)] * self.has_weights
+        return [preparation.label, *preparation.features, *weights]
+
+    def like(self, preparation: Preparation) -> dict[str, Any]:
+        like, wanted = preparation.like, self.wanted(preparation)
+        columns = list(like["layout"]["columns"])
+        if self.has_weights:
+            columns[wanted[-1]] = columns[wanted[-1]] | {"type": "number"}
+        orders = [list(range(preparation.width)), sorted(wanted)][: 2 - self.uses_names]
+        layout = like["layout"] | {"columns": columns}
+        return {"layout": layout, "needed": sorted(wanted), "orders": orders}
+
+    def read_first(
+        self, files: Sequence[Path], options: dict[str, Any]
+    ) -> tuple[Frame, Preparation]:
+        declared = entries(self.options["categorical_columns"])
+        named = [self.options["label"] or LABELS[0], *entries(self.options["ignored_columns"])]
+        # Small numbers are positions, and could be cells.
+        names = [it for it in named + declared if not it.isdecimal() or len(it) > 3]
+        options |= {"names": names, "merges": True}
+        types = {name: "text" for name in declared if name in names}
+        frame = frames.read(files, types=types, **options)
+        if (
+            self.is_positional
+            and not frame.names
+            and "text" in (it["type"] for it in frame.columns)
+        ):
+            # There, `01` is a number.
+            with suppress(Refusal):
+                frame, options = (
+                    frames.read(files, rest="number", **options),
+                    options | {"rest": "number"},
+                )
+        shapes = self.gather([frame.names, frame.columns, len(frame.cells)])
+        if any((it[0], len(it[1])) != (frame.names, len(frame.columns)) for it in shapes):
+            raise Refusal("the files of the instances have different columns or headers")
+        label, features, categorical = self.columns(frame, files)
+        found = Preparation(frame.names, len(frame.columns), label, features, [], None)
+        columns, wanted = frame.columns, self.wanted(found)
+        numbers = wanted[len(features) + 1 :] + [label] * (self.target == NUMBERS)
+        for at in wanted:
+            views = [shape[1][at] for shape in shapes]
+            if len({view["type"] for view in views}) > 1:
+                # Only the other instances may show that `NA` stands for a missing value.
+                views = self.gather(columns[at] | {"is_blank": is_missing(frame.cells[at])})
+            columns[at] = column = agreed(views)
+            if at in numbers or at in categorical:
+                kind = column["type"] if column["type"] in NUMERIC else "number"
+                column |= {"type": kind if at in numbers else "text", "usual": None, "doubt": ""}
+            elif column.get("usual"):
+                raise Refusal(
+                    f"{found.title(at)}: {column['doubt']}; correct it, or name the column in "
+                    "categorical_columns or ignored_columns; if that line is a header, set `label`"
+                )
+            elif column.get("is_blank"):
+                self.say(f"warning: {found.title(at)} is empty in all rows")
+        # A declared type applies before any conversion.
+        kinds = {at: (frame.columns[at]["type"], columns[at]["type"]) for at in wanted}
+        changed = [
+            at for at, (own, new) in kinds.items() if own != new and {own, new} - set(NUMERIC)
+        ]
+        if changed:
+            types |= {frame.columns[at]["name"]: columns[at]["type"] for at in changed}
+            frame = frames.read(files, types=types, **options)
+        self.find_categories(frame, found, columns, sum(shape[2] for shape in shapes))
+        found.inputs = table.inputs(frame.layout | {"columns": columns}, features, label)
+        return frame, found
+
+    def columns(self, frame: Frame, files: Sequence[Path]) -> tuple[int, list[int], set[int]]:
         """The label, the features, and the columns that are categories whatever they contain."""
         ignored, categorical = (
             {position(frame, option, text) for text in entries(self.options[option])}
             for option in ("ignored_columns", "categorical_columns")
         )
-        width = frame.cells.shape[1]
-        if frame.names and frame.names[0] in UNNAMED and self.options["label"] != "1":
-            self.say("the first column has no name: it is left out as the number of the row")
-            ignored.add(0)
+        width, names = len(frame.columns), frame.names if self.uses_names else []
+        indexes = [] if self.uses_names else index_of(files[0])
+        for at, column in enumerate(frame.columns):
+            is_index = column.get("is_index") or column["name"] in indexes
+            if is_index and self.options["label"] != str(at + 1):
+                self.say(f"column {at + 1} is the index of a data frame: it is left out")
+                ignored.add(at)
+        usual = [it for name in LABELS if (it := table.find(names, name)) is not None]
         if self.options["label"]:
             label = position(frame, "label", self.options["label"])
-        elif usual := [name for name in LABELS if name in frame.names]:
-            label = frame.names.index(usual[0])
-        elif frame.names:
-            names = listed(frame.names, 20)
+        elif names and not usual:
             raise Refusal(
-                f"no column is named `label`: set the hyperparameter label to one of {names}"
+                "no column is named `label`: set the hyperparameter label to one of "
+                + listed(names, 20)
             )
         else:
-            label = 0
+            label = usual[0] if usual else 0
         if wrong := [at for at in self.categorical if not 0 < at < width]:
             raise Refusal(f"{INDEX_FILE} has {wrong[0]}, expected columns from 1 to {width - 1}")
         if self.has_weights and (weights := int(label == 0)) in ignored:
@@ -223,92 +317,71 @@ class Reader:
             raise Refusal(f"feature_dim is {given}, but there are {len(features)} features")
         return label, features, categorical | self.categorical
 
-    def has_texts(self, title: str, counts: Sequence[Any]) -> bool:
-        """`counts`: the census of each instance."""
-        numbers, texts, formatted = (sum(one[at] for one in counts) for at in range(3))
-        if texts and numbers + formatted > texts - formatted:
-            first = next(one[3] for one in counts if one[3])
-            raise Refusal(
-                f"{title} has numbers, but also {first}: write plain numbers, or name the column "
-                "in categorical_columns or ignored_columns; if that line is a header, set `label`"
-            )
-        return bool(texts)
+    def find_categories(
+        self, frame: Frame, found: Preparation, columns: list[dict[str, Any]], rows: int
+    ) -> None:
+        """Sets the classes and the categories, also in `columns`. `rows`: of all instances."""
 
-    def prepare(self, frame: Frame) -> Preparation:
-        shapes = self.gather([frame.names, frame.cells.shape[1], len(frame.cells)])
-        if any(shape[:2] != shapes[0][:2] for shape in shapes):
-            raise Refusal("the files of the instances have different columns or headers")
-        rows, (label, features, categorical) = sum(it[2] for it in shapes), self.columns(frame)
-        found = Preparation(frame.names, shapes[0][1], label, features, [], None)
-        undecided = [at for at in (label, *features) if at not in categorical]
-        censuses = self.gather([census(frame, at) for at in undecided])
-        for at, *counts in zip(undecided, *censuses, strict=True):
-            if self.has_texts(found.title(at), counts):
-                categorical.add(at)
-            elif not any(one[0] for one in counts):
-                self.say(f"warning: {found.title(at)} is empty in all rows")
+        def texts(at: int, most: int) -> list[str]:
+            return sorted(set().union(*self.gather(texts_of(frame.cells[at], most))))
 
-        def texts(column: int, most: int) -> set[str]:
-            cells = distinct(frame.cells[column])[1][: most + 2]
-            return set().union(*self.gather(sorted(set(map(category, cells))))) - {""}
-
-        if label in categorical and self.target == NUMBERS:
-            amounts_of(frame, label, "label")
-        elif label in categorical or self.target in (AUTO, CLASSES):
-            target = CLASSES if label in categorical else self.target
-            found.classes = classes_of(texts(label, CLASSES_MAX), target)
+        label = columns[found.label]
+        if label["type"] not in NUMERIC or self.target in (AUTO, CLASSES):
+            target = self.target if label["type"] in NUMERIC else CLASSES
+            found.classes = classes_of(texts(found.label, CLASSES_MAX), target)
+        if label["type"] == "text":
+            label["categories"] = found.classes
         kind = f"{len(found.classes)} classes: {listed(found.classes)}" if found.classes else ""
-        self.say(f"the label is {found.title(label)}, with {kind or 'numbers'}")
-        for at in features:
-            found.categories.append(
-                sorted(texts(at, CATEGORIES_MAX)) if at in categorical else None
-            )
-            if (count := len(found.categories[-1] or ())) > CATEGORIES_MAX:
+        self.say(f"the label is {found.title(found.label)}, with {kind or 'numbers'}")
+        for at in found.features:
+            known = None if columns[at]["type"] in NUMERIC else texts(at, CATEGORIES_MAX)
+            found.categories.append(known)
+            if not known:
+                continue
+            if len(known) > CATEGORIES_MAX:
                 raise Refusal(
                     f"{found.title(at)} has more than {CATEGORIES_MAX:,} different texts: "
                     "name it in ignored_columns"
                 )
-            if count:
-                advice = "; if they identify rows, name it in ignored_columns" * (count > rows / 2)
-                self.say(f"{found.title(at)} has {count:,} categories{advice}")
-        return found
+            columns[at]["categories"] = known if columns[at]["type"] == "text" else None
+            self.changes += [it for it in known if earlier_category(it) != it][:1]
+            advice = "; if they identify rows, name it in ignored_columns" * (len(known) > rows / 2)
+            self.say(f"{found.title(at)} has {len(known):,} categories{advice}")
 
     def encode(self, channel: str, frame: Frame, preparation: Preparation) -> Rows:
-        wanted, width = [preparation.label, *preparation.features], frame.cells.shape[1]
-        wanted += [int(preparation.label == 0)] * self.has_weights
-        if frame.names and preparation.names and frame.names != preparation.names:
-            wanted = preparation.find(frame.names, wanted)
-        elif width != preparation.width:
-            raise Refusal(f"found {width - 1} features, expected {preparation.width - 1}")
+        places = {column["name"]: at for at, column in enumerate(frame.columns)}
+        named = preparation.like["layout"]["columns"]
+        label, *cells = (frame.cells[places[named[at]["name"]]] for at in self.wanted(preparation))
         features = numpy.empty((len(frame.cells), len(preparation.features)), order="F")
-        unknown = 0
-        for at, texts in enumerate(preparation.categories):
-            cells = frame.cells[wanted[1 + at]]
-            if texts is None and is_numeric(cells) and not (cells.astype(float).abs() > 3e38).any():
-                features[:, at] = cells
+        separator, unknown = frame.layout["separator"], {}
+        for at, column in enumerate(preparation.features):
+            if preparation.categories[at] is None:
+                features[:, at] = cells[at]
+                is_huge, title = abs(features[:, at]) > LARGEST, preparation.title(column)
+                check(cells[at], is_huge, frame.place, title, f"a number up to {LARGEST}")
                 continue
-            features[:, at] = mapped(frame, wanted[1 + at], partial(preparation.value, at))
-            if texts is not None:
-                unknown += int(numpy.isnan(features[:, at]).sum() - cells.isna().sum())
-        empty = int(numpy.isnan(features).sum()) - unknown
+            code = partial(preparation.code, at, separator=separator)
+            features[:, at], is_new = mapped(cells[at], code)
+            if is_new.any():
+                unknown[preparation.name(at)] = int(is_new.sum())
+        count = sum(unknown.values())
+        empty = int(numpy.isnan(features).sum()) - count
         notes = f", {counted(empty, 'empty cell')}" * bool(empty)
-        notes += f", {counted(unknown, 'cell')} with new categories" * bool(unknown)
+        notes += f", {counted(count, 'cell')} with new categories in {listed([*unknown])}" * bool(
+            count
+        )
         size = f"{counted(len(features), 'row')} of {counted(features.shape[1], 'feature')}"
         self.say(f"channel {channel}: {size}{notes}")
-        weights = amounts_of(frame, wanted[-1], "weight") if self.has_weights else None
-        return Rows(features, labels_of(frame, wanted[0], preparation.classes), weights)
+        weights = cells[-1].to_numpy(dtype=float) if self.has_weights else None
+        if weights is not None:
+            check(cells[-1], numpy.isnan(weights), frame.place, "the weight", "a number")
+        return Rows(features, labels_of(label, frame.place, preparation), weights)
 
 
-def labels_of(frame: Frame, column: int, classes: list[str] | None) -> Any:
-    """Amounts, or the indices of the classes."""
-    if classes is None:
-        return amounts_of(frame, column, "label")
-    indices = {text: at for at, text in enumerate(classes)}
+def index_of(path: Path) -> list[Any]:
+    """The columns of a Parquet file that pandas has made of its index."""
+    from pyarrow import parquet
 
-    def index(cell: Any) -> float:
-        if (text := category(cell)) not in indices:
-            found = shown(text) if text else "empty"
-            raise Refusal(f"the label is {found}, expected one of {listed(classes)}")
-        return indices[text]
-
-    return mapped(frame, column, index)
+    with suppress(ValueError, OSError):
+        return list((parquet.read_schema(path).pandas_metadata or {}).get("index_columns", []))
+    return []

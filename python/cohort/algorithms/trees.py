@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy
 
-from ..files import head, listed
+from ..files import listed
 from . import results, tables
 from .job import Job
 from .tables import Gather, Rows
@@ -35,7 +35,7 @@ def categorical_columns(files: list[Path]) -> list[int]:
     for path in files:
         if path.name == tables.INDEX_FILE:
             try:
-                (columns,) = json.loads(head(path)[0]).values()
+                (columns,) = json.loads(path.read_bytes()).values()
                 found += [int(str(column)) for column in columns]
             except (ValueError, TypeError, AttributeError):
                 sys.exit(f'cannot read {path.name}: expected such as {{"cat_index_list": [1, 4]}}')
@@ -59,7 +59,7 @@ class Problem:
         if job.gpus:
             job.say(f"{job.schema['name']} trains on the processor: the GPUs are not used")
         own = channels[names.pop()]
-        files, is_held_shared = {"train": own.files(), "validation": []}, own.is_sharded
+        files, held_out = {"train": own.files(), "validation": []}, channels.get("validation", own)
         categorical = gather(categorical_columns(files["train"]))
         # One channel can have a folder for each.
         if any(gather(any((own.folder / name).is_dir() for name in files))):
@@ -71,14 +71,14 @@ class Problem:
             if left := [it.name for it in own.files() if it not in read and tables.is_data(it)]:
                 job.say(f"only the folders train and validation are read, not {listed(left)}")
         if "validation" in channels:
-            files["validation"] = channels["validation"].files()
-            is_held_shared = channels["validation"].is_sharded
+            files["validation"] = held_out.files()
         # SageMaker has a model for classification and one for regression.
         kind = job.settings["predictor_type"] or os.environ.get("COHORT_PREDICTOR_TYPE", "")
         target = TYPES.get(kind) or implied or tables.AUTO
-        reader = tables.Reader(job.settings, target, gather, job.say)
+        reader = tables.Reader(job.settings, target, gather, job)
         reader.categorical = set().union(*categorical)
-        self.train, self.is_sharded = reader.read("train", files["train"]), own.is_sharded
+        self.train = reader.read("train", files["train"], own.folder)
+        self.is_sharded, self.changes = own.is_sharded, reader.changes
         assert reader.preparation
         self.preparation, self.classes = reader.preparation, reader.preparation.classes or []
         if kind == "binary_classifier" and len(self.classes) != 2:
@@ -88,7 +88,7 @@ class Problem:
             job.say(f"this is taken for a {problem}; predictor_type changes that")
         self.validation: Rows | None = None
         if "validation" in channels or any(gather(bool(files["validation"]))):
-            self.validation = reader.read("validation", files["validation"])
+            self.validation = reader.read("validation", files["validation"], held_out.folder)
         elif fraction := job.settings["validation_fraction"]:
             order = numpy.random.default_rng(job.seed).permutation(len(self.train.labels))
             if len(order) < 2:
@@ -104,10 +104,10 @@ class Problem:
             parts = gather([rows.features.tolist(), rows.labels.tolist()])
             return Rows(*map(numpy.concatenate, zip(*parts, strict=True)))
 
-        self.validation = self.validation and whole(self.validation, is_held_shared)
+        self.validation = self.validation and whole(self.validation, held_out.is_sharded)
         self.test: Rows | None = None
         if test := channels.get("test"):
-            self.test = whole(reader.read("test", test.files()), test.is_sharded)
+            self.test = whole(reader.read("test", test.files(), test.folder), test.is_sharded)
 
     def measured(self) -> dict[str, Rows]:
         """By channel. The first is watched during the training."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import csv
+import functools
 import gzip
 import io
 import json
 import mimetypes
 import random
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,6 +17,8 @@ from typing import IO, Any
 
 import numpy
 
+from .. import table
+from ..files import Refusal
 from ..serving.formats import CSV, JSON, LIBSVM, NPY, media_type, write_npy
 from ..serving.script import files_of
 from . import Failure, first_line
@@ -27,11 +31,13 @@ BYTES_MAX = 2 << 30
 
 @dataclass(frozen=True)
 class Request:
-    # For messages, such as `rows.csv:17`.
+    # For messages, such as `rows.csv, line 17`.
     where: str
     body: bytes
     content_type: str
     label: Any = None
+    # The line with the names of a row's columns, for a model that knows them.
+    header: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -60,7 +66,7 @@ def sample(data: Path, reading: Reading, count: int) -> list[Request]:
                     kept.append(request)
                 elif (at := chance.randrange(seen)) < count:
                     kept[at] = request
-        except (OSError, ValueError, EOFError, csv.Error) as error:
+        except (OSError, ValueError, EOFError, Refusal) as error:
             raise Failure(f"cannot read {path.name}: {first_line(error)}") from None
     chance.shuffle(kept)
     requests, size = [], 0
@@ -75,14 +81,15 @@ def read(path: Path, reading: Reading) -> Iterator[Lazy]:
     suffix = Path(path.name.lower().removesuffix(".gz")).suffix
     if suffix in (".npy", ".npz"):
         return of_arrays(path, reading)
-    if suffix in (".parquet", ".zip", ".tar", ".tgz"):
-        raise ValueError("expected CSV, JSON Lines, libsvm, NPY, NPZ, or a file for each request")
-    kinds = {".csv": CSV, ".jsonl": JSON, ".ndjson": JSON, ".libsvm": LIBSVM}
+    if suffix in (".zip", ".tar", ".tgz"):
+        raise ValueError("expected a table, JSON Lines, libsvm, NPY, or a file for each request")
+    kinds = {".jsonl": JSON, ".ndjson": JSON, ".libsvm": LIBSVM}
+    kinds |= dict.fromkeys((".csv", ".tsv", ".parquet", ".xlsx"), CSV)
     named = media_type(reading.content_type or "")
     kind = kinds.get(suffix) or (named if named in (CSV, LIBSVM) else None)
     if kind is None:
         return of_file(path, reading)
-    return of_csv(path, reading) if kind == CSV else of_lines(path, kind, reading)
+    return of_table(path, reading) if kind == CSV else of_lines(path, kind, reading)
 
 
 def open_text(path: Path) -> IO[str]:
@@ -95,45 +102,42 @@ def ready(request: Request) -> Lazy:
     return lambda: request
 
 
-def is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
-        return False
-    return True
-
-
-def of_csv(path: Path, reading: Reading) -> Iterator[Lazy]:
+def of_table(path: Path, reading: Reading) -> Iterator[Lazy]:
+    """Rows of CSV. Their cells stay as they are typed, because the model reads them itself."""
     csv.field_size_limit(1 << 30)
-    with open_text(path) as file:
-        first, second = (next(csv.reader([file.readline()]), []) for _ in range(2))
-        pairs = zip(first, second, strict=False)
-        is_named = any(is_number(below) and top and not is_number(top) for top, below in pairs)
-        is_named |= reading.label in first and not is_number(reading.label or "")
-        has_header = is_named if reading.header is None else reading.header
-        column = column_of(reading.label, first if has_header else [], len(first))
-        file.seek(0)
-        rows = csv.reader(file)
-        for cells in rows:
-            if not cells or (has_header and rows.line_num == 1):
-                continue
-            if len(cells) != len(first):
-                found = f"line {rows.line_num} has {len(cells)} columns"
-                raise ValueError(f"{found}, expected {len(first)}")
-            label = None if column is None else cells.pop(column)
-            line = io.StringIO()
-            csv.writer(line, lineterminator="").writerow(cells)
-            where, body = f"{path.name}:{rows.line_num}", line.getvalue().encode()
-            yield ready(Request(where, body, reading.content_type or CSV, label))
+    label = reading.label
+    known = [label] if label and not label.lstrip("-").isdigit() else []
+    with tempfile.TemporaryDirectory() as folder:
+        clean = Path(folder, "rows.csv")
+        found = table.read([path], clean, header=reading.header, names=known, rest="text")
+        for note in found.notes:
+            print(note)
+        names = list(found.names) if found.layout["has_header"] else []
+        column = column_of(label, names, len(found.columns))
+
+        def line(cells: list[str]) -> bytes:
+            text = io.StringIO()
+            writer = csv.writer(text, delimiter=found.layout["separator"])
+            writer.writerow(cells if column is None else cells[:column] + cells[column + 1 :])
+            return text.getvalue().removesuffix("\r\n").encode()
+
+        def request(row: int, cells: list[str]) -> Request:
+            own, header = None if column is None else cells[column], line(names) + b"\n"
+            kind = reading.content_type or CSV
+            return Request(found.place(row), line(cells), kind, own, header * bool(names))
+
+        with clean.open(encoding="utf-8", newline="") as file:
+            for row, cells in enumerate(csv.reader(file)):
+                yield functools.partial(request, row, cells or [""])
 
 
 def column_of(label: str | None, names: list[str], width: int) -> int | None:
     if label is None:
         return None
-    if label in names:
-        return names.index(label)
+    if (found := table.find(names, label)) is not None:
+        return found
     if label.removeprefix("-").isdigit() and -width <= int(label) < width:
-        return int(label)
+        return int(label) % width
     known = f"one of {', '.join(names)[:200]}, or " if names else ""
     raise ValueError(f"--label is `{label}`, expected {known}a number from 0 to {width - 1}")
 
@@ -152,7 +156,7 @@ def of_lines(path: Path, kind: str, reading: Reading) -> Iterator[Lazy]:
                     raise ValueError(f"line {number} has no key `{reading.label}`")
                 label = row.pop(reading.label)
                 line = json.dumps(row)
-            where = f"{path.name}:{number}"
+            where = f"{path.name}, line {number}"
             yield ready(Request(where, line.encode(), reading.content_type or kind, label))
 
 

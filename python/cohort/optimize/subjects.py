@@ -55,7 +55,8 @@ class Program(Subject):
         heads: list[Any] = [
             {"content_type": it.content_type, "accept": self.accept} for it in requests
         ]
-        given = [(head, it.body) for head, it in zip(heads, requests, strict=True)]
+        bodies = [it.header * self.handler.reads_header + it.body for it in requests]
+        given = list(zip(heads, bodies, strict=True))
         answers = []
         for head, (status, (body, kind)) in zip(heads, self.handler.answer(given), strict=True):
             said: Any = {"status": status, "content_type": kind, **head.get("reply", {})}

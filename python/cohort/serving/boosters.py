@@ -150,6 +150,15 @@ def contents(score: Any, objective: str, classes: int) -> dict[str, Any]:
     return found
 
 
+def answers(model: Ensemble, field: str | int) -> dict[str, Any]:
+    """What its predictions mean, for `GET /layout`. `field`: where an answer has them."""
+    if not model.objective.startswith(("binary:", "multi:")):
+        is_amount = model.objective.startswith(("reg:", "count:"))
+        return {"kind": "regression" if is_amount else "other", "score": field}
+    key = "class" if model.objective in VOTING else "score"
+    return {"kind": "classification", key: field, "classes": list(range(model.classes or 2))}
+
+
 def selected_keys(variable: str) -> list[str]:
     keys = [key for key in variable.replace(" ", "").lower().split(",") if key]
     if unknown := [key for key in keys if key not in KEYS]:

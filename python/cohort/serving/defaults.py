@@ -7,12 +7,12 @@ import json
 import os
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from ..algorithms import MARKER
-from ..boosting import delimiter
-from . import boosters, forests, formats, graphs, models, pipelines
+from . import boosters, estimators, forests, formats, graphs, models, pipelines, tables
 from .formats import CSV, JSON, LIBSVM, NPY, Answer, Refused
 from .script import Unusable, files_of, listed
 
@@ -29,8 +29,12 @@ class Defaults:
     content_type = ""
     # Whether `predict` answers each row by itself, so that requests can be joined.
     answers_each_row = False
-    # Whether `decode` finds the columns of a table by their names.
+    # Whether `decode` needs the header of a table, although there is no `layout`.
     reads_header = False
+    # Those of the model, unless a script's predict_fn stands before it.
+    columns: estimators.Columns | None = None
+    # With such a script: the names of the model.
+    names: Sequence[str] = ()
 
     def load(self, folder: Path) -> Any:
         files = files_of(folder)
@@ -45,22 +49,36 @@ class Defaults:
         """`is_predicting`: whether the script leaves out predict_fn."""
         if is_predicting or not self.is_image:
             models.set_evaluating(model)
+        self.find_columns(model, is_predicting)
+
+    def find_columns(self, model: Any, is_predicting: bool) -> None:
+        if is_predicting:
+            self.columns = estimators.Columns.of(model)
+        else:
+            # It may add or drop columns, so only a header with all these names decides the order.
+            self.names = estimators.names_of(model)
+            self.reads_header = bool(self.names)
 
     def layout(self, model: Any) -> dict[str, Any] | None:
         """The columns that `decode` needs, and under `answers` what the answers mean."""
-        return None
+        if not self.columns:
+            return None
+        return self.columns.like | {"answers": estimators.answers_of(model)}
 
     def accept(self, model: Any) -> str:
         return CSV if boosters.is_booster(model) and not self.is_image else JSON
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         """Arrays, so that the rows of several requests can be joined."""
-        width = model.num_features() if boosters.is_booster(model) else None
-        return formats.read_rows(body, content_type, width=width)
+        is_booster = boosters.is_booster(model) or isinstance(model, boosters.Ensemble)
+        width = model.num_features() if is_booster else None
+        if self.columns:
+            return self.columns.read(body, content_type, width)
+        return formats.read_rows(body, content_type, width, self.names)
 
     def convert(self, data: Any, model: Any) -> Any:
         """What `decode` has returned, as predict_fn gets it."""
-        return data
+        return self.columns.frame(data) if self.columns else data
 
     def predict(self, data: Any, model: Any) -> Any:
         if boosters.is_booster(model):
@@ -180,10 +198,10 @@ class BoostingScript(Image):
         return models.load(folder / models.only(models.find(folder, files_of(folder))))
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        width = model.num_features() if hasattr(model, "num_features") else None
         if formats.media_type(content_type) == LIBSVM:
             body = body.strip()
-        return formats.read_rows(body, content_type, delimiter(body), width)
+        # Without the conversion to 32 bits.
+        return Defaults.decode(self, body, content_type, model)
 
     def convert(self, data: Any, model: Any) -> Any:
         import xgboost
@@ -191,7 +209,9 @@ class BoostingScript(Image):
         if boosters.is_booster(model):
             return boosters.matrix(data, model)
         # The classes with the interface of scikit-learn take no DMatrix.
-        return data if hasattr(model, "get_params") else xgboost.DMatrix(data)
+        if hasattr(model, "get_params"):
+            return super().convert(data, model)
+        return xgboost.DMatrix(data)
 
 
 class Boosting(BoostingScript):
@@ -223,6 +243,26 @@ class Boosting(BoostingScript):
         if self.keys and not self.ensemble:
             found = type(model).__name__
             raise Unusable(f"SAGEMAKER_INFERENCE_OUTPUT needs a Booster, found {found}")
+        self.find_columns(model, is_predicting)
+
+    def layout(self, model: Any) -> dict[str, Any] | None:
+        if not self.columns or not self.ensemble:
+            return super().layout(model)
+        return self.columns.like | {"answers": self.answers(self.ensemble)}
+
+    def answers(self, ensemble: boosters.Ensemble) -> dict[str, Any]:
+        found = boosters.answers(ensemble, "score")
+        if not self.keys:
+            return found
+        fields = {
+            "class": ["predicted_label"],
+            "score": ["probabilities", "probability", "predicted_score"],
+        }
+        found = {key: value for key, value in found.items() if key not in fields}
+        for key, names in fields.items():
+            if selected := [name for name in names if name in self.keys]:
+                found[key] = selected[0]
+        return found
 
     def accept(self, model: Any) -> str:
         return CSV
@@ -234,11 +274,15 @@ class Boosting(BoostingScript):
             return super().decode(body, content_type, model)
         except Refused as refused:
             status, text = refused.args
-            # The image has one status for all bodies that it cannot read.
-            raise Refused(415 if text.startswith("the body") else status, text) from None
+            # The image has one status for all bodies that it cannot read, whatever their width.
+            try:
+                formats.read_rows(body, content_type, formats.CELLS_MAX)
+            except Refused:
+                status = 415
+            raise Refused(status, text) from None
 
     def convert(self, data: Any, model: Any) -> Any:
-        return data
+        return Defaults.convert(self, data, model)
 
     def predict(self, data: Any, model: Any) -> Any:
         return (self.ensemble or model).predict(data)
@@ -254,6 +298,9 @@ class Boosting(BoostingScript):
 class ManyBoosters(Boosting):
     """The same with many models. The image then has another server, with other answers."""
 
+    def answers(self, ensemble: boosters.Ensemble) -> dict[str, Any]:
+        return boosters.answers(ensemble, 0)
+
     def accept(self, model: Any) -> str:
         return JSON
 
@@ -268,14 +315,43 @@ class Logged(Defaults):
     """A version of MLflow's registry. It takes the requests of `mlflow models serve`."""
 
     content_type = JSON
+    reads_header = True
 
     def load(self, folder: Path) -> Any:
         import mlflow.pyfunc
 
         return mlflow.pyfunc.load_model(str(folder))
 
+    def prepare(self, model: Any, is_predicting: bool) -> None:
+        self.columns = estimators.Columns.of_logged(model)
+        schema = model.metadata.get_input_schema() if self.columns else None
+        self.is_optional = bool(schema and schema.optional_input_names())
+
+    def layout(self, model: Any) -> dict[str, Any] | None:
+        # It cannot say that a column is used only if it is there.
+        if not self.columns or self.is_optional:
+            return None
+        return self.columns.like | {"answers": estimators.answers_of(estimators.raw_of(model))}
+
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        return body, content_type
+        """MLflow reads JSON, which can have parameters, and what its model has no names for."""
+        if not self.columns or formats.media_type(content_type) == JSON:
+            return body, content_type
+        columns = self.columns
+        try:
+            rows = columns.values(body, content_type)
+        except Refused:
+            if not self.is_optional:
+                raise
+            # MLflow says whether those in the header are enough.
+            columns = columns.among(tables.read(body, content_type, header=True, rest="text").names)
+            tables.notes.clear()
+            rows = columns.values(body, content_type)
+        names = [column["name"] for column in tables.needed(columns.like)]
+        return formats.write_json({"dataframe_split": {"columns": names, "data": rows}}), JSON
+
+    def convert(self, data: Any, model: Any) -> Any:
+        return data
 
     def predict(self, data: Any, model: Any) -> Any:
         from mlflow.exceptions import MlflowException

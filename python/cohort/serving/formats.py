@@ -8,8 +8,10 @@ import functools
 import io
 import json
 import re
+from collections.abc import Sequence
 from typing import Any
 
+from . import tables
 from .tables import Refused as Refused  # noqa: PLC0414
 
 JSON, JSON_LINES, CSV = "application/json", "application/jsonlines", "text/csv"
@@ -18,6 +20,10 @@ ALIASES = {"csv": CSV, "libsvm": LIBSVM, "text/x-libsvm": LIBSVM}
 # One short line of libsvm can name any column. This many numbers need 2 GiB.
 CELLS_MAX = 1 << 28
 MANY_ROWS = 16
+# Parts of the content types that are left to the reader of tables.
+TABLES = re.compile(r"text/(?!libsvm)|json|parquet|spreadsheet|excel|octet-stream|gzip|zstd")
+# What JSON can have around its rows.
+WRAPPER = re.compile(rb'\A\s*\{\s*"(instances|inputs)"')
 
 # A body and its content type.
 Answer = tuple[Any, str]
@@ -72,41 +78,79 @@ def read_libsvm(text: str, width: int | None) -> Any:
     return data
 
 
-def refuse_blank_lines(text: str) -> None:
-    """For CSV of one column. There, a guess about such a line could shift the later answers."""
-    for number, line in enumerate(re.split(r"\r*\n|\r", text.rstrip()), 1):
-        if not line.strip():
-            advice = 'write "" for a missing value, or remove the line'
-            raise Refused(400, f"line {number} is blank in a table of one column: {advice}")
+def read_table(body: bytes, content_type: str, **options: Any) -> Any:
+    """As `tables.read`, also for NPY."""
+    kind = media_type(content_type)
+    if kind == NPY:
+        import numpy
+
+        body, content_type = write_json(numpy.atleast_2d(read_rows(body, NPY))).encode(), JSON
+    elif not TABLES.search(kind):
+        expected = f"{CSV}, {JSON}, {JSON_LINES}, application/x-parquet or {NPY}"
+        raise Refused(415, f"content type {content_type or 'missing'}: expected {expected}")
+    return tables.read(body, content_type, **options)
+
+
+def plain_rows(body: bytes, names: Sequence[str] = ()) -> Any:
+    """SageMaker's CSV has only numbers and commas. This is much faster for it; None for all else.
+
+    The first line may have exactly these `names`.
+    """
+    import numpy
+
+    try:
+        lines = body.decode().rstrip().splitlines()
+        if names and lines[:1] == [",".join(names)]:
+            del lines[0]
+        elif any(name.strip("0123456789.") == "" for name in names):
+            # A line of numbers could be a header.
+            return None
+        # Python would read 1_2 as 12, and a comma in quotes separates nothing.
+        if (
+            not lines
+            or not all(map(str.strip, lines))
+            or any('"' in it or "_" in it for it in lines)
+        ):
+            return None
+        if len(lines) > MANY_ROWS:
+            # It gives the same numbers much faster, but refuses empty cells.
+            with contextlib.suppress(ValueError):
+                return numpy.loadtxt(lines, delimiter=",", comments=None, ndmin=2)
+        return numpy.array(
+            [[float(it.strip() or "nan") for it in line.split(",")] for line in lines]
+        )
+    except ValueError:
+        return None
+
+
+def read_numbers(body: bytes, content_type: str, names: Sequence[str]) -> Any:
+    """CSV for a model that takes its columns by position, or in the order of `names`."""
+    import numpy
+
+    if (plain := plain_rows(body, names)) is not None:
+        return plain
+    try:
+        found = tables.read(body, content_type, rest="number", names=list(names))
+    except Refused as refused:
+        raise Refused(400, f"the body is no {CSV} of numbers: {refused.args[1]}") from None
+    data = numpy.array(found.cells, dtype=float)
+    if sorted(found.names) == sorted(names):
+        return data[:, list(map(found.names.index, names))]
+    if found.layout["has_header"]:
+        tables.notes.append(tables.UNKNOWN_NAMES)
+    return data
 
 
 def read_rows(
-    body: bytes, content_type: str, separator: str = ",", width: int | None = None
+    body: bytes, content_type: str, width: int | None = None, names: Sequence[str] = ()
 ) -> Any:
-    """An array. `separator` is for CSV, `width` for libsvm."""
+    """An array. `width` is for libsvm, `names` for CSV."""
     import numpy
 
     kind = media_type(content_type)
+    if kind == CSV:
+        return read_numbers(body, content_type, names)
     try:
-        if kind == CSV:
-            text = body.decode().removeprefix("\ufeff")
-            lines = list(filter(str.strip, text.splitlines()))
-            if lines and separator not in lines[0].strip(" "):
-                refuse_blank_lines(text)
-            if separator == "," and len(lines) == 1:
-                # The usual request. The same numbers, unless it has empty cells or quotes.
-                try:
-                    return numpy.array([list(map(float, lines[0].split(",")))])
-                except ValueError:
-                    pass
-            if separator == "," and len(lines) > MANY_ROWS:
-                # It gives the same numbers much faster, but refuses empty cells and quotes.
-                with contextlib.suppress(ValueError):
-                    return numpy.loadtxt(lines, delimiter=",", comments=None, ndmin=2)
-            rows = [line.split() if separator == " " else line.split(separator) for line in lines]
-            if len(widths := sorted(set(map(len, rows)))) > 1:
-                raise ValueError(f"its rows have from {widths[0]} to {widths[-1]} columns")
-            return numpy.array([[float(cell.strip(' "') or "nan") for cell in row] for row in rows])
         if kind == JSON:
             data = json.loads(body)
             if isinstance(data, dict):

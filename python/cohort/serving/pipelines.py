@@ -206,6 +206,10 @@ def decode(body: bytes, content_type: str) -> Any:
             rows = list(csv.DictReader(io.StringIO(body.decode("utf-8-sig"))))
             if not rows or not rows[0].keys() & {"inputs", "question", "context"}:
                 raise ValueError("expected the header `inputs` or `question,context`, and rows")
+            if any(None in row or None in row.values() for row in rows):
+                raise ValueError(
+                    "a row does not fit the header: put quotes around texts with commas"
+                )
             return {"inputs": [row.get("inputs", row) for row in rows]}
         if kind.startswith("image/"):
             from PIL import Image

@@ -12,6 +12,9 @@ from ..files import Refusal
 # What a model remembers of its table: `Inputs` of the crate `sniff`.
 Inputs = dict[str, Any]
 HEADER_BYTES_MAX = 2000
+# The most columns without names for which a layout is made up.
+UNNAMED_MAX = 2000
+UNKNOWN_NAMES = "the model does not know the names in the header, so positions count"
 # All printable ASCII but `%`.
 PLAIN = " " + string.punctuation.replace("%", "")
 
@@ -35,6 +38,9 @@ def read(body: bytes, content_type: str, **options: Any) -> Any:
     if not found.rows:
         raise Refused(400, "the request has no rows")
     notes.extend(found.notes)
+    is_unnamed = "like" in options and not options["like"]["layout"]["has_header"]
+    if is_unnamed and found.layout["has_header"] and "exact=1" not in content_type:
+        notes.append(UNKNOWN_NAMES)
     unknown.update(found.unknown)
     return found
 
@@ -43,7 +49,7 @@ def take_headers() -> dict[str, str]:
     """Those for what was noticed since the last call, by their keys in the head of a reply."""
     if not notes and not unknown:
         return {}
-    said, counts = quote("; ".join(notes), PLAIN, errors="replace"), list[str]()
+    said, counts = quote("; ".join(dict.fromkeys(notes)), PLAIN, errors="replace"), list[str]()
     if len(said) > HEADER_BYTES_MAX:
         said = said[: HEADER_BYTES_MAX - 3]
         # Not within an encoded letter.
@@ -67,7 +73,13 @@ def needed(like: Inputs) -> list[dict[str, Any]]:
     return [like["layout"]["columns"][at] for at in like["needed"]]
 
 
-def columns(found: Any, like: Inputs) -> list[list[str | None]]:
-    """The cells of each needed column, of a table that was read `like` a model's."""
+def rows(found: Any, like: Inputs) -> list[list[Any]]:
+    """The needed cells of each row, of a table that was read `like` a model's."""
     places = {name: at for at, name in enumerate(found.names)}
-    return [[row[places[column["name"]]] for row in found.cells] for column in needed(like)]
+    wanted = [places[column["name"]] for column in needed(like)]
+    return [[row[at] for at in wanted] for row in found.cells]
+
+
+def columns(found: Any, like: Inputs) -> list[list[Any]]:
+    """The same by column."""
+    return list(map(list, zip(*rows(found, like))))  # noqa: B905

@@ -1,19 +1,133 @@
-"""The hyperparameters of libraries, and the preparation of their requests."""
+"""The hyperparameters of libraries, and the preparation of their tables and requests."""
 
+import copy
 import json
 import math
 import random
+import threading
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from importlib import resources
+from types import SimpleNamespace
 
 import pytest
 
 from cohort import boosting
-from cohort.algorithms import job, pictures
-from cohort.algorithms.preparation import Preparation, category
+from cohort.algorithms import job, pictures, tables
+from cohort.algorithms.preparation import Preparation
 from cohort.serving.formats import Refused, read_rows
+from cohort.serving.tables import take_headers
 
+# As the release a4043d3 has stored it.
 PEOPLE = Preparation(["id", "age", "buys", "city"], 4, 2, [1, 3], [None, ["7", "a, b"]], ["n", "y"])
+
+
+@pytest.fixture
+def train(tmp_path):
+    """Reads a file for training. Returns the stored preparation, the rows and the log."""
+
+    def train(content, is_requested=False, target=tables.AUTO, name="train.csv", **options):
+        path, log = tmp_path / name, []
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(content if isinstance(content, bytes) else content.encode())
+        own = SimpleNamespace(say=log.append, is_requested=is_requested)
+        reader = tables.Reader(options, target, lambda it: [it], own)
+        rows = reader.read("train", [path], tmp_path)
+        reader.preparation.save(tmp_path)
+        take_headers()
+        return Preparation.load(tmp_path), rows, "\n".join(log)
+
+    return train
+
+
+def ask(preparation, body, kind="text/csv"):
+    return json.loads(
+        json.dumps(preparation.request(body.encode(), kind).tolist()).replace("NaN", "null")
+    )
+
+
+def test_a_table_of_a_spreadsheet_and_its_requests_have_the_same_values(train):
+    text = (
+        "Flats\n\nArea;Town;Rent\n" + "980;Тверь;7,5\n1.250;Москва;12,5\n" * 10 + "Total;;200,0\n"
+    )
+    text = text.replace("Total;;200,0", "22.300;Total;200,0")
+    model, rows, log = train(text.encode("cp1251"), label="rent")
+    assert rows.features[:2].tolist() == [[980, 1], [1250, 0]]
+    assert rows.labels.tolist() == [7.5, 12.5] * 10
+    assert "total" in log.lower()
+    assert ask(model, "TOWN;AREA\nМосква;1.250") == [[1250, 0]]
+    assert ask(model, '{"Area": 1.25, "Town": "Тверь"}', "application/json") == [[1.25, 1]]
+
+
+@pytest.mark.parametrize("declared", ["code", "1"])
+def test_codes_stay_text_as_categories_and_as_classes(train, declared):
+    text = "code,region,label\n" + "38.1,NA,007\n38.10,EU,07\n38.100,,7\n" * 3
+    model, rows, _ = train(text, categorical_columns=declared)
+    assert model.categories == [["38.1", "38.10", "38.100"], ["EU", "NA"]]
+    assert (model.labels, rows.labels[:3].tolist()) == (["007", "07", "7"], [0, 1, 2])
+    assert ask(model, "38.10,NA\n38.1,") == [[1, 1], [0, None]]
+
+
+def test_unknown_categories_are_counted_and_other_spellings_are_none(train):
+    model, _, _ = train("größe,town,label\n" + "S,Bern,1\nM,Köln,0\n" * 5 + "S,BERN,1\n")
+    assert model.categories == [["M", "S"], ["Bern", "Köln"]]
+    assert ask(model, "S,BERN\nXL,Rom\n,Oslo") == [[1, 0], [None, None], [None, None]]
+    assert take_headers()["unknown_categories"] == "gr%C3%B6%C3%9Fe=1, town=2"
+    assert take_headers() == {}
+
+
+def test_whole_numbers_and_booleans_take_the_values_that_they_took_before(train):
+    model, _, _ = train("n,flag,label\n1,true,True\n2,false,False\n")
+    assert (model.labels, ask(model, "1.5,1\n2,False")) == ([0, 1], [[1.5, 1], [2, 0]])
+    assert ask(PEOPLE, "True,7") == [[1, 0]]
+
+
+def test_only_sagemaker_takes_zeros_in_front_for_numbers_and_leaves_folders_out(train):
+    text, name = "1.5,01\n2.5,02\n", "year=2024/part.csv"
+    assert train(text, is_requested=True, name=name)[1].features.tolist() == [[1], [2]]
+    model, rows, _ = train("label,month\n" + text, name=name)
+    assert (model.categories, rows.features.tolist()) == (
+        [["01", "02"], None],
+        [[0, 2024], [1, 2024]],
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "target", "words"),
+    [
+        ("1,5 kg", tables.AUTO, r"line 12.*categorical_columns"),
+        (",5", tables.AUTO, "line 12: the label is empty"),
+        ("many,5", tables.NUMBERS, "`many`.*line 12"),
+        ("1,1e39", tables.AUTO, "line 12: column `size`"),
+    ],
+)
+def test_a_cell_that_cannot_be_learnt_is_named(train, line, target, words):
+    with pytest.raises(SystemExit, match=words):
+        train("label,size\n" + "1,2\n0,3\n" * 5 + line, target=target)
+
+
+def test_instances_with_other_files_agree_on_the_types(tmp_path):
+    texts = ["label,code,size\n1,007,NA\n0,7,NA\n", "label,code,size\n1,7,2\n0,8,2.5\n"]
+    barrier, shared = threading.Barrier(2, timeout=60), [None, None]
+
+    def read(rank):
+        def gather(value):
+            shared[rank] = copy.deepcopy(value)
+            barrier.wait()
+            found = copy.deepcopy(shared)
+            barrier.wait()
+            return found
+
+        (path := tmp_path / f"{rank}.csv").write_text(texts[rank])
+        own = SimpleNamespace(say=print, is_requested=False)
+        reader = tables.Reader({}, tables.AUTO, gather, own)
+        rows = reader.read("train", [path], tmp_path)
+        return reader.preparation.categories, json.dumps(rows.features.tolist())
+
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(read, range(2))
+    assert first == ([["007", "7", "8"], None], "[[0.0, NaN], [1.0, NaN]]")
+    assert second == (first[0], "[[1.0, 2.0], [2.0, 2.5]]")
 
 
 def rules(folder):
@@ -32,7 +146,7 @@ def rules(folder):
         ("application/jsonlines", '{"city": "a, b", "age": 1.5}\n["", "7"]\n\n[2, 8]'),
     ],
 )
-def test_all_forms_of_a_request_give_the_same_rows(kind, body):
+def test_an_earlier_model_reads_all_forms_of_a_request_as_before(kind, body):
     found = PEOPLE.request(body.encode(), kind).tolist()
     assert json.dumps(found) == json.dumps([[1.5, 1.0], [math.nan, 0.0], [2.0, math.nan]])
 
@@ -40,10 +154,10 @@ def test_all_forms_of_a_request_give_the_same_rows(kind, body):
 @pytest.mark.parametrize(
     ("body", "words"),
     [
-        ("1,a\nold,a", "row 2: column `age` has `old`"),
+        ("1,a\nold,a", "column `age`: it has `old`.*line 2"),
         ("1", "found 1 columns, expected 2"),
-        ("1,a\n1,2,a", "from 2 to 3 columns"),
-        ("age,city,age\n1,a,2", "two columns are named `age`"),
+        ("1,a\n1,2,a", "has 2 cells, expected 3"),
+        ("age,city,age\n1,a,2", "two columns named `age`"),
         ("inf,a", "expected a number"),
         ("\n", "no rows"),
     ],
@@ -58,8 +172,19 @@ def test_a_blank_line_in_one_column_shifts_no_answer(read):
     for body in (b'1\n""\n3', b'1\r\r\n""\r\r\n3\r\r\n\n'):
         assert json.dumps(read(body, "text/csv").tolist()) == "[[1.0], [NaN], [3.0]]"
     for body, line in ((b"1\n\n3", 2), (b"\r\n2\r\n", 1), (b"1\r2\r \r4", 3)):
-        with pytest.raises(Refused, match=f"line {line} is blank"):
-            read(body, "text/csv")
+        take_headers()
+        found = read(body, "text/csv")
+        assert len(found) == len(body.splitlines()) and math.isnan(found[line - 1, 0])
+        assert f"missing value: request, line {line}" in take_headers()["notes"]
+
+
+def test_an_earlier_model_has_learnt_no_groups_of_digits():
+    model = Preparation([], 3, 0, [1, 2], [None, None], None)
+    assert ask(model, "1.250;2,5") == ask(model, "1,250;2.5") == [[1.25, 2.5]]
+
+
+def test_an_empty_last_cell_is_a_missing_value():
+    assert json.dumps(read_rows(b"1,\n2,", "text/csv").tolist()) == "[[1.0, NaN], [2.0, NaN]]"
 
 
 def test_any_body_is_answered_or_refused():
@@ -74,8 +199,11 @@ def test_any_body_is_answered_or_refused():
                 assert refused.args[0] == 400
 
 
-def test_long_numbers_stay_different_categories():
-    assert category("9007199254740993") != category("9007199254740992")
+def test_long_numbers_stay_different_categories(train):
+    model, _, _ = train(
+        "id,label\n9007199254740993,a\n9007199254740992,b", categorical_columns="id"
+    )
+    assert ask(model, "[[9007199254740993], [9007199254740992]]", "application/json") == [[1], [0]]
 
 
 def test_hyperparameters_get_their_types_and_all_mistakes_are_named():

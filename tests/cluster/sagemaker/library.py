@@ -17,12 +17,13 @@ text = "\n".join(["size,city,buys", ",Paris,no", *lines])
 Path("rows.csv").write_text(text)
 other = "Customers\n\n" + text.replace(",", ";").replace(".", ",") + "\n;;\n"
 Path("saved.csv").write_text(other, encoding="cp1252", newline="\r\n")
+Path("flipped.csv").write_text("BUYS,CITY,SIZE\nno,KÖLN,0.9\nyes,Paris,0.9\nyes,Rome,0.1\n")
 Path("typo.csv").write_text(text + "\n0.5x,Paris,no")
 Path("ask.csv").write_text("city,size\nKöln,0.9\nParis,0.9\nKöln,0.1\n")
 Path("job.toml").write_text("""
 name = "buys"
 algorithm = "xgboost"
-channels = { train = { uri = "saved.csv" }, validation = { uri = "rows.csv" } }
+channels = { train = { uri = "saved.csv" }, validation = { uri = "rows.csv" }, test = { uri = "flipped.csv" } }
 hyperparameters = { label = "buys", num_round = 8, eval_metric = "logloss,error", sketch_eps = 0.1 }
 """)
 
@@ -39,6 +40,9 @@ submit("channels.train.uri=typo.csv", fails_with="`0.5x` (typo.csv, line 203)")
 same((first["state"], first["model"]), ("succeeded", "buys:1"))
 assert first["metrics"]["validation:error"] < 0.02, first
 assert any("`sketch_eps` has no effect" in line["text"] for line in log), log
+same((first["metrics"]["test:auc"], first["metrics"]["test:accuracy"]), (0, 0))
+assert any("1 cell with new categories in `city`" in line["text"] for line in log), log
+assert any(line["text"].startswith("importances: `") for line in log), log
 # Both channels have the same table, saved in two ways.
 assert abs(first["metrics"]["train:logloss"] - first["metrics"]["validation:logloss"]) < 1e-5, first
 

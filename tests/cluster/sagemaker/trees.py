@@ -24,6 +24,7 @@ def train(name, algorithm, ranks, label, ignored):
         name = "{name}"
         algorithm = "{algorithm}"
         channels.train.uri = "rows.csv"
+        channels.test.uri = "rows.csv"
         resources.ranks = {ranks}
         hyperparameters = {{ label = "{label}", ignored_columns = "{ignored}", learning_rate = 0.2 }}
     """)
@@ -37,12 +38,13 @@ def train(name, algorithm, ranks, label, ignored):
 for algorithm, ranks in ("lightgbm", 2), ("catboost", 1):
     metrics, answers = train(algorithm, algorithm, ranks, "buys", "price")
     assert metrics["validation:accuracy"] > 0.95, metrics
+    assert min(metrics["validation:auc"], metrics["test:auc"]) > 0.98, metrics
     same([answer["predicted_label"] for answer in answers], ["yes", "no", "no"])
     cluster("deploy", algorithm)
     same(cluster("predict", algorithm, "--input", "ask.csv")[-1], {"predictions": answers})
     cluster("stop", algorithm, "--kind", "endpoint")
 
     metrics, answers = train(f"{algorithm}-price", algorithm, 1, "price", "buys")
-    assert metrics["validation:rmse"] < 5, metrics
+    assert metrics["validation:rmse"] < 5 and metrics["test:r2"] > 0.98, metrics
     for answer, price in zip(answers, [90, 140, 10], strict=True):
         assert abs(answer["score"] - price) < 8, answers

@@ -88,7 +88,7 @@ def train(job: Job, scratch: str) -> None:
         rows and pool(rows.features, problem.preparation, rows.labels.astype(kind))
         for rows in (problem.train, problem.validation)
     ]
-    snapshot = job.checkpoints / f"catboost-{job.identity()[:16]}"
+    snapshot = job.checkpoints / f"catboost-{job.identity(more=problem.changes)[:16]}"
     if snapshot.exists():
         job.say("continuing from the checkpoint")
     model = catboost.CatBoost(parameters_of(job, problem) | {"train_dir": scratch})

@@ -60,12 +60,13 @@ def parameters_of(job: Job, classes: int, metrics: list[str]) -> dict[str, Any]:
 class Progress:
     """Reports metrics, saves checkpoints and ends the training early."""
 
-    def __init__(self, job: Job, peers: Peers, watched: str, patience: int) -> None:
+    def __init__(self, problem: trees.Problem, peers: Peers, watched: str, patience: int) -> None:
+        job = problem.job
         self.job, self.watched, self.patience, self.saved = job, watched, patience, time.monotonic()
         self.peers, self.path, self.is_stopped = peers, job.checkpoints / CHECKPOINT, False
         # The other kinds cannot continue from a model.
         self.is_saving = job.settings["boosting"] in ("gbdt", "goss")
-        self.identity = peers.gather(job.identity(without=["num_boost_round"]))
+        self.identity = peers.gather(job.identity(["num_boost_round"], problem.changes))
         found = peers.gather(self.restore() if job.rank == 0 else None)[0]
         # `best`: the rounds of the best model, with `metrics`.
         self.state = found or {"rounds": 0, "best": 0, "metrics": {}, "model": None}
@@ -128,7 +129,7 @@ def train(job: Job) -> None:
     patience = max(0, settings["early_stopping_rounds"]) if has_patience else 0
     # Before the instances meet in `Progress`, so that all obey a later stop in the same way.
     job.defer_stop()
-    progress = Progress(job, peers, parameters["metric"][0], patience)
+    progress = Progress(problem, peers, parameters["metric"][0], patience)
     if job.count > 1:
         learner = parameters["tree_learner"].replace("serial", "data")
         if learner == "feature" and problem.is_sharded:

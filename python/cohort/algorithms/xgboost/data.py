@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tarfile
 from collections.abc import Mapping, Sequence
@@ -15,12 +14,12 @@ import xgboost
 from scipy import special
 
 from ... import boosting
-from ...files import Refusal, head
+from ...files import Refusal
 from ...serving import boosters
+from ...table import INPUTS_FILE
 from .. import results, tables
-from ..frames import Frame
 from ..job import Job
-from ..preparation import FILE, Preparation, category
+from ..preparation import FILE, Preparation, written
 
 LIBSVM = re.compile(r"(\s*#.*\n)*\s*[-+.\deE:]+([ \t]+(\d+|qid):\S+)+\s*(#|$)", re.MULTILINE)
 AMOUNTS = ("rmse", "rmsle", "mse", "mae", "mape", "mphe", "r2")
@@ -42,7 +41,9 @@ def format_of(job: Job, content_type: str, files: Sequence[Path]) -> str:
     kind = content_type.split(";")[0].strip().lower().rsplit("/")[-1].removeprefix("x-")
     if kind or job.is_requested:
         return kind or "libsvm"
-    return "libsvm" if LIBSVM.match(head(files[0])[0]) else "csv"
+    with files[0].open("rb") as file:
+        start = file.read(1 << 20).decode("utf-8-sig", "replace")
+    return "libsvm" if LIBSVM.match(start) else "csv"
 
 
 def former_preparation(job: Job) -> Preparation | None:
@@ -52,8 +53,9 @@ def former_preparation(job: Job) -> Preparation | None:
             return Preparation.load(path.parent)
         if path.name == "model.tar.gz":
             with tarfile.open(path) as archive:
-                if FILE in archive.getnames() and (file := archive.extractfile(FILE)):
-                    return Preparation(**json.load(file))
+                names = {FILE, INPUTS_FILE}.intersection(archive.getnames())
+                files = {name: archive.extractfile(name) for name in names}
+                return Preparation.read({name: it.read() for name, it in files.items() if it}.get)
     return None
 
 
@@ -74,17 +76,17 @@ class Data:
         elif not objective and not job.is_requested:
             is_regression = set(boosting.metrics_of(given)) & set(AMOUNTS)
             target = tables.AS_WRITTEN if is_regression else tables.AUTO
-        self.reader = tables.Reader(given, target, gather, job.say)
+        self.reader = tables.Reader(given, target, gather, job)
         self.reader.has_weights = given.get("csv_weights") == "1"
         self.reader.preparation = former_preparation(job)
-        self.is_libsvm = False
+        self.is_libsvm = self.has_names = False
 
     def table(self, channel: str, files: Sequence[Path], kind: str) -> dict[str, Any]:
         """Arguments of DMatrix."""
         # On SageMaker, the names in such a file mean nothing.
-        is_parquet = kind == "parquet" and self.job.is_requested
-        self.reader.uses_names = not is_parquet or any(map(self.given.get, tables.OPTIONS))
-        rows = self.reader.read(channel, files)
+        self.reader.uses_names = kind != "parquet" or not self.reader.is_positional
+        rows = self.reader.read(channel, files, self.job.channels[channel].folder)
+        self.has_names |= self.reader.uses_names and channel == "train"
         weights = {} if rows.weights is None else {"weight": rows.weights}
         return {"data": rows.features, "label": rows.labels} | weights
 
@@ -99,13 +101,13 @@ class Data:
                 for name in tables.OPTIONS:
                     if reader.options[name] and name != "feature_dim":
                         raise Refusal(f"{name} is for tables, but the data are libsvm: remove it")
-                texts = self.gather(list(map(category, numpy.unique(labels)[:100])))
+                texts = self.gather(list(map(written, numpy.unique(labels)[:100].tolist())))
                 classes = tables.classes_of(set().union(*texts), reader.target)
                 reader.preparation = of_numbers(width, classes)
             if not reader.preparation.classes:
                 return labels
-            frame = Frame(pandas.DataFrame(labels), [], [(0, "row", range(1, len(labels) + 1))])
-            return tables.labels_of(frame, 0, reader.preparation.classes)
+            cells = pandas.Series(labels)
+            return tables.labels_of(cells, lambda row: f"row {row + 1}", reader.preparation)
 
     def settle(self, width: int) -> None:
         """Chooses the objective, and writes what serves the model beside it."""
@@ -129,7 +131,10 @@ class Data:
                 given["tree_method"] = "hist"
         # Programs for SageMaker expect nothing but models in the archive of such a job.
         is_positional = found.features == list(range(1 + self.reader.has_weights, found.width))
-        is_plain = is_positional and not (found.names or found.categorical() or count)
+        is_positional = (is_positional and not found.names) or not (
+            self.has_names or self.is_libsvm
+        )
+        is_plain = is_positional and not (found.categorical() or count)
         self.is_described = not (job.is_requested and is_plain)
         if self.is_described and job.rank == 0:
             found.save(job.model)

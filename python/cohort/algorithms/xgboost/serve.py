@@ -7,6 +7,7 @@ from typing import Any
 from ...serving import boosters, formats
 from ...serving.defaults import Boosting
 from ...serving.formats import CSV, JSON, LIBSVM, Answer, Refused
+from ...serving.tables import UNNAMED_MAX
 from ..preparation import Preparation
 
 
@@ -16,7 +17,19 @@ class Served(Boosting):
     def __init__(self) -> None:
         super().__init__("")
         self.preparation = Preparation.load(Path())
-        self.reads_header = bool(self.preparation.names)
+
+    def find_columns(self, model: Any, is_predicting: bool) -> None:
+        pass
+
+    def layout(self, model: Any) -> dict[str, Any] | None:
+        found = self.preparation
+        if not self.ensemble or not (found.inputs or found.names or found.width <= UNNAMED_MAX):
+            return None
+        answers = self.answers(self.ensemble)
+        if found.labels:
+            answers["classes"] = found.labels
+            answers |= {} if self.keys else {"class": "predicted_label"}
+        return found.like | {"answers": answers}
 
     def accept(self, model: Any) -> str:
         return CSV if os.environ.get("COHORT_IMAGE") else JSON
