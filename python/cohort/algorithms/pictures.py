@@ -8,7 +8,7 @@ from typing import Any
 import numpy
 
 POINTS_MAX, CLASSES_MAX, BARS_MAX = 2500, 50, 200
-CURVES_MAX, CURVE_POINTS_MAX = 10, 500
+CURVE_POINTS_MAX = 500
 
 
 def confusion(channel: str, truth: Any, guesses: Any, classes: Sequence[str]) -> dict[str, Any]:
@@ -29,7 +29,7 @@ def confusion(channel: str, truth: Any, guesses: Any, classes: Sequence[str]) ->
 
 
 def roc(channel: str, curves: Sequence[tuple[str, float, Any]]) -> dict[str, Any]:
-    """`curves`: the class, the area and the points of each, the most important first."""
+    """`curves`: the class, the area and the points of each."""
 
     def thinned(points: Any) -> Any:
         # At even distances along the curve, which keeps its corners, too.
@@ -38,11 +38,9 @@ def roc(channel: str, curves: Sequence[tuple[str, float, Any]]) -> dict[str, Any
         return points[numpy.union1d(after - 1, after)].round(4).tolist()
 
     drawn = [
-        {"label": label, "area": area, "points": thinned(points)}
-        for label, area, points in curves[:CURVES_MAX]
+        {"label": label, "area": area, "points": thinned(points)} for label, area, points in curves
     ]
-    which = f", the {CURVES_MAX} largest classes" * (len(curves) > CURVES_MAX)
-    return {"title": f"ROC curve ({channel}{which})", "type": "roc", "curves": drawn}
+    return {"title": f"ROC curve ({channel})", "type": "roc", "curves": drawn}
 
 
 def bars(title: str, amounts: Sequence[tuple[str, float]]) -> dict[str, Any]:

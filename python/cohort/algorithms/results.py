@@ -13,6 +13,7 @@ from .job import Job
 
 # The importances in the log.
 LISTED_MAX = 10
+CURVES_MAX = 10
 
 
 @dataclass
@@ -57,9 +58,12 @@ class Measured:
             return [pictures.residuals(self.channel, self.labels, self.predictions)]
         guesses = self.predictions.argmax(axis=1)
         found = [pictures.confusion(self.channel, self.labels, guesses, classes)]
-        curves = sorted(self.curves().items(), key=lambda it: -(self.labels == it[0]).sum())
+        curves = self.curves()
+        largest = sorted(curves, key=lambda at: -(self.labels == at).sum())[:CURVES_MAX]
         if curves:
-            found.append(pictures.roc(self.channel, [(classes[at], *it) for at, it in curves]))
+            which = f", the {CURVES_MAX} largest classes" * (len(curves) > CURVES_MAX)
+            kept = [(classes[at], *curves[at]) for at in sorted(largest)]
+            found.append(pictures.roc(self.channel + which, kept))
         return found
 
 
@@ -87,8 +91,12 @@ def report(
     known: Mapping[str, float],
     measured: Sequence[Measured],
     names: Mapping[str, str],
+    is_added: bool = True,
 ) -> None:
-    """`known`: the metrics by the library. `names`: its words for ours, where they differ."""
+    """`known`: the metrics by the library. `names`: its words for ours, where they differ.
+
+    Without `is_added`, ours are only in the log, except those of the channel test.
+    """
     metrics = dict(known)
     for one in measured:
         for name, value in one.metrics().items():
@@ -97,7 +105,8 @@ def report(
             job.say(f"channel {one.channel} has only one class, so it has no ROC curve")
     tested = {name: metrics.pop(name) for name in list(metrics) if name.startswith("test:")}
     if metrics:
-        job.report(step, metrics, line_of("the model:", metrics))
+        recorded = {name: it for name, it in metrics.items() if is_added or name in known}
+        job.report(step, recorded, line_of("the model:", metrics))
     if tested:
         # In another form, so that no pattern takes them for those of the validation.
         pairs = " ".join(f"{name}={value:.6f}" for name, value in tested.items())

@@ -14,6 +14,9 @@ from .formats import CSV, JSON, JSON_LINES, LIBSVM, NPY
 from .tables import UNNAMED_MAX
 
 Column = dict[str, Any]
+# Where the models of each library have the names of their columns.
+NAMES = {"sklearn": "feature_names_in_", "xgboost": "feature_names"}
+NAMES |= {"lightgbm": "feature_name", "catboost": "feature_names_"}
 # MLflow's types.
 TYPES = {"string": "text", "integer": "integer", "long": "integer", "boolean": "boolean"}
 TYPES |= {"float": "number", "double": "number", "datetime": "timestamp"}
@@ -28,16 +31,20 @@ def attribute(model: Any, name: str) -> Any:
         return None
 
 
+def libraries_of(model: Any) -> list[str]:
+    """Those whose attributes it has. In other classes, the same names could mean anything."""
+    modules = {kind.__module__.partition(".")[0] for kind in type(model).__mro__}
+    return [library for library in NAMES if library in modules]
+
+
 def names_of(model: Any) -> list[str]:
-    """Those of scikit-learn, XGBoost, CatBoost and LightGBM."""
-    for key in ("feature_names_in_", "feature_names", "feature_names_", "feature_name"):
-        found = attribute(model, key)
-        found = found() if key == "feature_name" and callable(found) else found
-        if hasattr(found, "tolist") or isinstance(found, list):
-            names = list(found)
+    for library in libraries_of(model):
+        found = attribute(model, NAMES[library])
+        names = found() if callable(found) else found
+        if hasattr(names, "tolist") or isinstance(names, list):
             # These stand for no names.
             made = ([f"{start}{at}" for at in range(len(names))] for start in ("", "Column_"))
-            if all(isinstance(it, str) for it in names) and names not in made:
+            if all(isinstance(it, str) for it in names) and list(names) not in made:
                 return list(map(str, names))
     return []
 
@@ -45,7 +52,7 @@ def names_of(model: Any) -> list[str]:
 def width_of(model: Any) -> int | None:
     is_booster = boosters.is_booster(model)
     found = model.num_features() if is_booster else attribute(model, "n_features_in_")
-    return found if isinstance(found, int) and found > 0 else None
+    return found if libraries_of(model) and isinstance(found, int) else None
 
 
 def inspect(step: Any, columns: Sequence[Column]) -> bool:
@@ -58,7 +65,8 @@ def inspect(step: Any, columns: Sequence[Column]) -> bool:
             # An imputer leaves the columns in their places.
             if (picks := inspect(one, columns)) or not hasattr(one, "statistics_"):
                 return picks
-    if isinstance(parts := attribute(step, "transformers_"), list):
+    is_picking = any(kind.__name__ == "ColumnTransformer" for kind in type(step).__mro__)
+    if is_picking and (parts := attribute(step, "transformers_")):
         named, used = {column["name"]: column for column in columns}, set[str]()
         for name, part, which in parts:
             # It has the columns of a mask, a slice or a function only there.
@@ -74,6 +82,8 @@ def inspect(step: Any, columns: Sequence[Column]) -> bool:
         for name in named.keys() - used:
             named[name].update(type="text", is_dropped=True)
         return True
+    if not type(step).__module__.startswith("sklearn."):
+        return False
     known = attribute(step, "categories_")
     if known is None and (filled := attribute(step, "statistics_")) is not None:
         for column, value in zip(columns, filled):  # noqa: B905
@@ -95,9 +105,12 @@ def answers_of(model: Any) -> dict[str, Any]:
         model = boosters.Ensemble([model])
     if isinstance(model, boosters.Ensemble):
         return boosters.answers(model, 0)
-    if hasattr(classes := attribute(model, "classes_"), "tolist"):
-        return {"kind": "classification", "class": 0, "classes": classes.tolist()}
-    if any(kind.__name__ == "RegressorMixin" for kind in type(last_of(model)).__mro__):
+    classes = attribute(model, "classes_")
+    classes = classes.tolist() if hasattr(classes, "tolist") else []
+    if classes and all(isinstance(it, (str, int, float)) for it in classes):
+        return {"kind": "classification", "class": 0, "classes": classes}
+    kinds = {kind.__name__ for kind in type(last_of(model)).__mro__}
+    if kinds & {"RegressorMixin", "CatBoostRegressor"}:
         return {"kind": "regression", "score": 0}
     return {"kind": "other"}
 

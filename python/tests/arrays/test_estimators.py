@@ -98,3 +98,14 @@ def test_a_predict_fn_gets_the_columns_in_the_order_of_its_model(serve):
     assert ask(handler, "net income,age\n50,4") == ([[4, 50]], {})
     answer, headers = ask(handler, "id,age,net income\n1,4,50")
     assert answer == [[1, 4, 50]] and "positions count" in headers["notes"]
+
+
+def test_the_attributes_of_a_class_of_the_user_mean_nothing(serve):
+    script = """
+class Model:
+    feature_names, n_features_in_ = ["a", "b", "a * b"], 3
+    def predict(self, rows): return rows.prod(axis=1)
+def model_fn(folder): return Model()
+"""
+    handler = serve(None, script)
+    assert (ask(handler, "2,3")[0], handler.layout) == ([6], None)

@@ -184,7 +184,8 @@ class Data:
         known = {name.replace("-", ":", 1): value for name, value in metrics.items()}
         # The scores of these objectives are no estimates of the label.
         is_estimate = not given.get("objective", "").startswith(("rank:", "survival:"))
-        results.report(job, step, known, measured if is_estimate else [], {})
+        # Programs for SageMaker expect the final metrics that they have asked for.
+        results.report(job, step, known, measured if is_estimate else [], {}, not job.is_requested)
         gains = numpy.zeros(len(self.preparation.features))
         kind = "weight" if given.get("booster") == "gblinear" else "total_gain"
         for model in models:

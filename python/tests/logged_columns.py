@@ -1,0 +1,45 @@
+"""MLflow's models get the columns of CSV by name, with the types of their signatures. It needs MLflow."""
+
+import json
+import os
+import tempfile
+from pathlib import Path
+
+os.environ |= {"MLFLOW_DISABLE_TELEMETRY": "true", "COHORT_IMAGE": "mlflow"}
+
+import mlflow
+import pandas
+from mlflow.models import infer_signature
+
+from cohort.serving.handler import Handler
+
+
+class Echo(mlflow.pyfunc.PythonModel):
+    def predict(self, model_input):
+        return model_input.to_numpy(dtype=object).tolist()
+
+
+def served(folder, **example):
+    signature = infer_signature(pandas.DataFrame(example))
+    mlflow.pyfunc.save_model(folder, python_model=Echo(), signature=signature, pip_requirements=[])
+    handler = Handler(folder)
+
+    def ask(body):
+        ((status, (text, _)),) = handler.answer(
+            [({"content_type": "text/csv", "accept": ""}, body)]
+        )
+        return json.loads(text)["predictions"] if status == 200 else status
+
+    return ask, handler.layout
+
+
+with tempfile.TemporaryDirectory() as scratch:
+    ask, layout = served(Path(scratch, "whole"), code=["a"], count=[1], price=[0.5])
+    assert [it["type"] for it in layout["layout"]["columns"]] == ["text", "integer", "number"]
+    assert ask(b"PRICE;CODE;COUNT\n1,5;007;1\n2;NA;2") == [["007", 1, 1.5], ["NA", 2, 2]]
+    assert ask(b"007,1,1.5") == [["007", 1, 1.5]]
+    assert ask(b"a,1.5,1") == ask(b"code,count\na,1") == 400
+
+    # A column with a missing value in the example is optional.
+    ask, _ = served(Path(scratch, "optional"), code=["a", "b"], price=[0.5, None])
+    assert (ask(b"price,code\n1.5,NA"), ask(b"code\nNA")) == ([["NA", 1.5]], [["NA"]])
