@@ -248,6 +248,11 @@ fn monitors_check_each_request_once_and_raise_their_alarms() {
 }
 
 #[test]
+fn a_monitor_names_the_dates_prices_and_answers_behind_a_flow() {
+    check("flow_monitor");
+}
+
+#[test]
 fn cloudwatch_has_the_metrics_of_jobs_and_endpoints() {
     check_with("COHORT_TEST_SAGEMAKER", "cloudwatch guardrails");
 }

@@ -10,7 +10,7 @@ use super::{Monitor, PERIODS_MAX};
 use crate::decision::Millis;
 use crate::kinds::alarm::{Alarm, Metric, State, Verdict};
 use crate::kinds::analysis::{
-    ANALYZER, Analysis, AnalysisSpec, Findings, HOUR_MS, Outcome, Selects, Source, Window,
+    ANALYZER, Analysis, AnalysisSpec, DATA, Findings, HOUR_MS, Outcome, Selects, Source, Window,
     hour_folder,
 };
 use crate::kinds::endpoint::EndpointRecord;
@@ -252,9 +252,16 @@ fn start(
         Ok(mut analysis) => {
             if spec.subject == Subject::Data && analysis.command.module() == Some(ANALYZER) {
                 // The endpoint itself is asked, because a copy of its model would need a free slot.
-                let watched = endpoint.map(|it| ("watched_endpoint".into(), it.id.clone()));
-                let reference = status.reference.clone().map(|uri| ("reference_uri".into(), uri));
-                analysis.command.environment.extend(watched.into_iter().chain(reference));
+                let data = spec.baseline.as_ref().and_then(|it| it.command.channels.get(DATA));
+                let variables = [
+                    ("watched_endpoint", endpoint.map(|it| it.id.clone())),
+                    ("reference_uri", status.reference.clone()),
+                    // For a baseline of an earlier release. It is no channel, because it may be gone.
+                    ("baseline_data_uri", data.cloned()),
+                    ("baseline_time", in_utc(status.baseline_ms)),
+                ];
+                let given = variables.into_iter().filter_map(|(name, it)| Some((name.into(), it?)));
+                analysis.command.environment.extend(given);
                 analysis.wants_keys = true;
             }
             status.running = Some(name.to_string());
