@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -162,8 +163,8 @@ pub(crate) async fn forward(proxy: &Proxy, mut head: Parts, body: Payload) -> Re
     }
 }
 
-/// Runs `cluster exec` until it ends, and says how. Besides its plan, `exec` can have an `environment`, and a `label` for
-/// the lines of its output.
+/// Runs `cluster exec` until it ends, and says how. Besides its plan, `exec` can have an `environment`, a `label` for
+/// the lines of its output, and `is_standalone` if a user's command has started it.
 pub(crate) fn run(
     exec: Value,
     variables: Vec<(&'static str, String)>,
@@ -178,8 +179,14 @@ pub(crate) fn run(
             let mut command = Command::new(std::env::current_exe()?);
             command.arg("exec").envs(own).envs(variables).stdin(Stdio::piped());
             let (copying, copied) = std::sync::mpsc::channel::<()>();
+            let mut out: Box<dyn Write + Send> = Box::new(io::stdout());
+            if exec["is_standalone"] == true {
+                // The standard output is for the answer, and Ctrl-C for this process, which lets requests finish.
+                out = Box::new(io::stderr());
+                command.stdout(io::stderr()).process_group(0);
+            }
             if let Some(label) = exec["label"].as_str() {
-                command.stdout(labelled(label, io::stdout(), copying.clone())?);
+                command.stdout(labelled(label, out, copying.clone())?);
                 command.stderr(labelled(label, io::stderr(), copying.clone())?);
             }
             let mut child = command.spawn()?;

@@ -14,6 +14,7 @@ mod join;
 pub mod lineage;
 mod members;
 mod metrics;
+pub mod models;
 pub mod offline;
 mod points;
 mod records;

@@ -6,6 +6,7 @@
   const form = document.querySelector("#try form");
   const status = document.getElementById("answer-status");
   const answer = document.getElementById("answer");
+  const notes = document.getElementById("answer-notes");
   const { body, type, file } = form.elements;
 
   file.addEventListener("change", () => {
@@ -18,7 +19,7 @@
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     status.textContent = "Waiting for the answer…";
-    answer.hidden = true;
+    answer.hidden = notes.hidden = true;
     try {
       const request = { method: "POST", headers: { "content-type": type.value }, body: file.files[0] ?? body.value };
       if (form.elements.container) request.headers["x-amzn-sagemaker-target-container-hostname"] = form.elements.container.value;
@@ -30,6 +31,9 @@
       status.textContent = `${result.status} after ${result.milliseconds} ms`;
       answer.textContent = result.text;
       answer.hidden = false;
+      const unknown = result.unknown && `Cells with a category that the model does not know: ${result.unknown}`;
+      notes.textContent = [result.notes, unknown].filter(Boolean).join(". ");
+      notes.hidden = !notes.textContent;
     } catch (error) {
       status.textContent = `The request was not answered: ${error.message}`;
     }

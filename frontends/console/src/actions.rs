@@ -33,7 +33,7 @@ pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Mark
     let is_model = [KIND_MODEL, KIND_LOGGED_MODEL].contains(&kind);
     let is_default = (kind, id) == (KIND_EXPERIMENT, DEFAULT_EXPERIMENT);
     let offered = [
-        ("deploy", "Deploy", kind == KIND_MODEL && phase == Phase::Succeeded),
+        ("deploy", "Deploy", is_model && phase == Phase::Succeeded),
         (
             "resume",
             "Resume",
@@ -95,7 +95,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
         ("delete", Notebook::NAME) => ("Delete", "All files in its folder are deleted for good."),
         ("stop", _) => ("Stop", "Everything that it has started is stopped, too."),
         ("resume", KIND_JOB | KIND_COMMAND) => ("Resume", "It continues from its last checkpoint."),
-        ("deploy", KIND_MODEL) => (
+        ("deploy", KIND_MODEL | KIND_LOGGED_MODEL) => (
             "Deploy",
             "An endpoint will serve it. If the endpoint exists, it changes to this model.",
         ),
@@ -248,8 +248,8 @@ async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
         .map(|text| text.trim().parse())
         .transpose()
         .map_err(|e| invalid(&e))?;
-    let (client, model) =
-        (visit.client.in_project(model.envelope.project()), model.envelope.id.clone());
+    let client = visit.client.in_project(model.envelope.project());
+    let model = client.version_of(client.model(&model.envelope.id, &|_| ()).await?).await?.id;
     let (listen, target_requests, targets, gpus, serving) = Default::default();
     let edit = Edit::Deploy {
         model,

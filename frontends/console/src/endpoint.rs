@@ -23,6 +23,7 @@ use coordinator_core::kinds::alarm::{Metric, Statistic};
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use history::curves::{Detail, Run, Selection};
 use maud::{Markup, html};
+use percent_encoding::percent_decode;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -150,7 +151,7 @@ fn form(name: &str, choices: &Markup) -> Markup {
                     }
                     p { button.primary { "Send" } }
                 }
-                div { p.muted #answer-status role="status" { "The answer appears here." } pre #answer tabindex="0" hidden {} }
+                div { p.muted #answer-status role="status" { "The answer appears here." } p.notice.warning #answer-notes hidden {} pre #answer tabindex="0" hidden {} }
             }
         }
     }
@@ -177,6 +178,11 @@ pub(crate) async fn try_request(
     let begun = Instant::now();
     let answer = gateway.oneshot(request).await.unwrap_or_else(|never| match never {});
     let status = answer.status().to_string();
+    let [notes, unknown] = ["x-cohort-notes", "x-cohort-unknown-categories"].map(|name| {
+        let values = answer.headers().get_all(name).iter();
+        let values = values.map(|it| percent_decode(it.as_bytes()).decode_utf8_lossy());
+        Vec::from_iter(values).join("; ")
+    });
     let text = match to_bytes(answer.into_body(), ANSWER_BYTES_MAX).await {
         Ok(bytes) => str::from_utf8(&bytes).map_or_else(
             |_| format!("({} that are no text)", api::count(bytes.len(), "byte")),
@@ -186,9 +192,10 @@ pub(crate) async fn try_request(
             "(cannot show the answer: {error}; `cluster predict` prints answers of any size)"
         ),
     };
-    Ok(Json(
-        json!({ "status": status, "milliseconds": begun.elapsed().as_millis() as u64, "text": text }),
-    ))
+    let milliseconds = begun.elapsed().as_millis() as u64;
+    Ok(Json(json!({
+        "status": status, "milliseconds": milliseconds, "text": text, "notes": notes, "unknown": unknown,
+    })))
 }
 
 /// The charts of all replicas together.

@@ -95,7 +95,8 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
 fn columns(kind: &str) -> Vec<&'static str> {
     let all = kinds::named(kind).map_or(&[][..], |kind| kind.columns()).iter().copied();
     let all = all.filter(|column| !look(kind).hidden.contains(column));
-    all.filter(|column| !column.ends_with('.') && !["title", "key"].contains(column)).collect()
+    all.filter(|column| !column.ends_with('.') && !["title", "key", "listed"].contains(column))
+        .collect()
 }
 
 fn column_name(column: &str) -> String {

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use store::Store;
 
 use crate::error::{Code, Error, shown};
-pub use crate::registry::import::import_logged;
+pub use crate::registry::import::{download_logged, import_logged, logged_program};
 
 /// The release of MLflow whose tracking API this is. To later ones, clients send the spans of traces.
 const VERSION: &str = "3.0.0";

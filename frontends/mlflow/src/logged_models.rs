@@ -15,6 +15,7 @@ use axum::{Json, Router};
 use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::experiment::Experiments;
+pub(crate) use coordinator_core::kinds::logged_model::artifact_uri;
 use coordinator_core::kinds::logged_model::{LoggedModel, LoggedModelSpec, ModelMetric, Upload};
 use serde_json::{Value, json};
 
@@ -67,10 +68,6 @@ async fn change(
         Ok(())
     };
     client.update::<LoggedModel, ClientError>(id, edit).await.optional()?.ok_or_else(|| absent(id))
-}
-
-pub(crate) fn artifact_uri(model: &Model) -> String {
-    format!("mlflow-artifacts:/{}/models/{}/artifacts", model.spec.experiment, model.id)
 }
 
 fn written(model: &Model) -> Value {

@@ -11,6 +11,9 @@ use super::publish::{self, Results};
 use super::view::View;
 use super::workload;
 
+/// The column of the commands that a list of jobs has by default: those of algorithms, and all that have not ended.
+pub const LISTED: &str = "listed";
+
 /// Any program.
 #[derive(Debug)]
 pub struct Command;
@@ -23,7 +26,9 @@ impl Kind for Command {
         "discarded",
         "duration",
         "cost",
+        "algorithm",
         "program",
+        LISTED,
         "ranks",
         "model",
         "model_version",
@@ -43,7 +48,13 @@ impl Kind for Command {
     fn row(record: &RecordOf<Self>) -> Row {
         let mut row = workload::row(record, workload::command_columns(&record.spec));
         row.columns.extend(request_column(&record.spec));
-        workload::as_run(publish::amend(row, &record.spec.outputs, &record.status), record)
+        let mut row = publish::amend(row, &record.spec.outputs, &record.status);
+        // Such as `xgboost`, which a library trains.
+        let algorithm = record.spec.module().and_then(|it| it.strip_prefix("algorithms."));
+        row.columns.extend(algorithm.map(|it| ("algorithm".into(), it.replace('_', "-").into())));
+        let is_listed = algorithm.is_some() || row.ended_ms.is_none();
+        row.columns.extend(is_listed.then(|| (LISTED.into(), true.into())));
+        workload::as_run(row, record)
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

@@ -84,6 +84,11 @@ pub struct LoggedModelStatus {
     pub updated_ms: u64,
 }
 
+/// The address of its files.
+pub fn artifact_uri(model: &RecordOf<LoggedModel>) -> String {
+    format!("mlflow-artifacts:/{}/models/{}/artifacts", model.spec.experiment, model.id)
+}
+
 /// Of the values that have the same `key`, the last one.
 pub fn latest<'a, K: Ord>(
     metrics: impl IntoIterator<Item = &'a ModelMetric>,

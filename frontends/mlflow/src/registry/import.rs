@@ -4,6 +4,7 @@
 use std::io::Write;
 use std::path::Path;
 
+use api::Name;
 use api::protocol::events::ModelFact;
 use api::protocol::offload::TaskError;
 use api::spec::command::{CommandSpec, PythonSpec};
@@ -31,11 +32,29 @@ pub async fn import_logged(
     staging: &Path,
     input: ImportLogged,
 ) -> Result<Imported, TaskError> {
-    let imported = import(store, staging, input).await;
-    imported.map_err(|error| TaskError {
-        is_temporary: error.code == Code::TemporarilyUnavailable,
-        message: error.message,
-    })
+    import(store, staging, input).await.map_err(of_task)
+}
+
+/// Writes the files of the model at an address to a new folder.
+///
+/// # Errors
+/// If they are no model, or cannot be copied.
+pub async fn download_logged(store: &Store, uri: &str, to: &Path) -> Result<(), TaskError> {
+    download(store, uri, to).await.map_err(of_task)
+}
+
+/// The program that serves such files.
+pub fn logged_program(name: Name) -> CommandSpec {
+    CommandSpec {
+        sagemaker: true,
+        python: Some(PythonSpec { requirements: REQUIREMENTS.into(), is_fresh: false }),
+        environment: [(HANDLERS.0.to_owned(), HANDLERS.1.to_owned())].into(),
+        ..CommandSpec::new(name, Vec::new())
+    }
+}
+
+fn of_task(error: Error) -> TaskError {
+    TaskError { is_temporary: error.code == Code::TemporarilyUnavailable, message: error.message }
 }
 
 async fn import(
@@ -43,21 +62,30 @@ async fn import(
     staging: &Path,
     ImportLogged { name, uri, key }: ImportLogged,
 ) -> Result<Imported> {
-    let (artifacts, root) = artifacts::at(store, &uri)?;
     std::fs::create_dir_all(staging).map_err(of_host)?;
     let copy = tempfile::tempdir_in(staging).map_err(of_host)?;
+    download(store, &uri, copy.path()).await?;
+    let fact = store::import_model(store, copy.path(), key).await.map_err(ArtifactError::from)?;
+    let (fingerprint, program) = (fact.sha256.clone(), Some(logged_program(name).into()));
+    let fact = ModelFact { program, ..fact };
+    Ok(Imported { files: Files { algorithm: String::new(), fact }, fingerprint })
+}
+
+async fn download(store: &Store, uri: &str, copy: &Path) -> Result<()> {
+    let (artifacts, root) = artifacts::at(store, uri)?;
+    std::fs::create_dir_all(copy).map_err(of_host)?;
     let mut folders = vec![root.clone()];
     while let Some(folder) = folders.pop() {
         let entries = artifacts.list(&folder, None, usize::MAX).await?.entries;
         let has = |name: &&str| entries.iter().any(|it| it.path.rsplit('/').next() == Some(name));
         if let Some(absent) = NEEDED.iter().find(|name| folder == root && !has(name)) {
-            let uri = shown(&uri);
+            let uri = shown(uri);
             return Err(Error::invalid(format!(
                 "`{uri}` has no file {absent}: expected what MLflow's log_model writes"
             )));
         }
         for entry in entries {
-            let to = copy.path().join(entry.path[root.len()..].trim_start_matches('/'));
+            let to = copy.join(entry.path[root.len()..].trim_start_matches('/'));
             match entry.bytes {
                 Some(_) => fetch(&artifacts, &entry.path, &to).await?,
                 None => {
@@ -66,16 +94,7 @@ async fn import(
             }
         }
     }
-    let program = CommandSpec {
-        sagemaker: true,
-        python: Some(PythonSpec { requirements: REQUIREMENTS.into(), is_fresh: false }),
-        environment: [(HANDLERS.0.to_owned(), HANDLERS.1.to_owned())].into(),
-        ..CommandSpec::new(name, Vec::new())
-    };
-    let fact = store::import_model(store, copy.path(), key).await.map_err(ArtifactError::from)?;
-    let (fingerprint, fact) =
-        (fact.sha256.clone(), ModelFact { program: Some(program.into()), ..fact });
-    Ok(Imported { files: Files { algorithm: String::new(), fact }, fingerprint })
+    Ok(())
 }
 
 async fn fetch(artifacts: &Artifacts, path: &str, to: &Path) -> Result<()> {

@@ -178,6 +178,11 @@ fn take_files(model: &mut RecordOf<Model>, view: &View<'_>) -> Result<(), Refusa
     for (name, value) in &original.spec.about.metrics {
         spec.about.metrics.entry(name.clone()).or_insert(*value);
     }
+    // Nothing else says which library has trained it.
+    let is_copy = spec.source.is_none() && files.fact.program.is_some();
+    if let Some(algorithm) = original.tags.get("algorithm").filter(|_| is_copy) {
+        model.tags.entry("algorithm".into()).or_insert_with(|| algorithm.clone());
+    }
     Ok(())
 }
 
