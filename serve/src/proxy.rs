@@ -40,12 +40,19 @@ impl Proxy {
 
     /// What the program says about batch transforms; `null` if nothing.
     pub(crate) async fn execution_parameters(&self) -> Value {
+        tokio::time::timeout(PARAMETERS_TIME, self.json("/execution-parameters"))
+            .await
+            .unwrap_or_default()
+    }
+
+    /// The document at a path; `null` if there is none.
+    pub(crate) async fn json(&self, path: &str) -> Value {
         let asked = async {
-            let request = Request::get("/execution-parameters").body(Body::empty()).ok()?;
+            let request = Request::get(path).body(Body::empty()).ok()?;
             let answer = self.send(request).await.ok().filter(|it| it.status().is_success())?;
-            serde_json::from_slice(&to_bytes(answer.into_body(), 1 << 20).await.ok()?).ok()
+            serde_json::from_slice(&to_bytes(answer.into_body(), 256 << 20).await.ok()?).ok()
         };
-        tokio::time::timeout(PARAMETERS_TIME, asked).await.ok().flatten().unwrap_or_default()
+        asked.await.unwrap_or_default()
     }
 
     /// Waits until the program is healthy. `problem`: why it is not. `is_strict`: slow answers do not count.

@@ -7,6 +7,7 @@ mod ask;
 mod cut;
 mod input;
 mod records;
+mod rows;
 mod saved;
 mod shape;
 mod table;
@@ -25,7 +26,10 @@ use api::spec::transform::{
 };
 use api::units::{ByteSize, Span};
 use futures::{StreamExt, TryStreamExt};
+use learners::Remarks;
+use serde::Deserialize;
 use serde_json::Value;
+use sniff::Inputs;
 use store::{StoreError, off_runtime};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -51,6 +55,8 @@ const PIECE_BYTES: (u64, u64) = (1 << 10, 4 << 20);
 const SAVES_AT_ONCE: usize = 8;
 /// How often a process reports its progress, if there are few.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Most notes that a process tells.
+const NOTES_MAX: usize = 20;
 
 impl Preferences {
     /// What a container answers to `GET /execution-parameters`.
@@ -83,7 +89,7 @@ impl Preferences {
         };
         let records = batch.records.map(NonZeroU32::get).or(self.records).unwrap_or(u32::MAX);
         let records = records.min(self.records_max.unwrap_or(u32::MAX));
-        Cuts { record_bytes, request_bytes, records, piece_bytes }
+        Cuts { record_bytes, request_bytes, records, piece_bytes, rules: 1 }
     }
 }
 
@@ -106,6 +112,15 @@ fn of_store(error: StoreError) -> ServeError {
     }
 }
 
+/// Keeps remarks for the end, and logs each new note.
+fn remark(all: &Mutex<Remarks>, mut more: Remarks) {
+    let mut all = lock(all);
+    more.notes.retain(|note| !all.notes.contains(note));
+    more.notes.truncate(NOTES_MAX.saturating_sub(all.notes.len()));
+    more.notes.iter().for_each(|note| eprintln!("cluster: {note}"));
+    all.add(more);
+}
+
 /// The share of a process, with the files that it has found.
 pub(crate) struct Transform {
     share: Share,
@@ -122,7 +137,8 @@ impl Transform {
     ) -> Result<Self, ServeError> {
         let (saved, files) = Saved::open(&share, generation, store).await.map_err(of_store)?;
         for file in &files {
-            input::Format::of(&file.name, &share.batch, 1).map_err(ServeError::Transform)?;
+            input::Format::of(&file.name, &share.batch, (1, false))
+                .map_err(ServeError::Transform)?;
         }
         Ok(Self { share, saved, files })
     }
@@ -144,17 +160,35 @@ impl Transform {
             (plan.files.len() as u64, plan.files.iter().map(|it| it.bytes).sum());
         let progress = Mutex::new(Progress { all_files, all_bytes, ..Progress::default() });
         let (open, warning) = (Mutex::default(), Default::default());
-        let header =
-            if preferences.reads_header { Some(Header::Repeat) } else { share.batch.header };
+        let proxy = Proxy::lasting(port);
+        let layout = proxy.json("/layout").await;
+        // `label_size` changes what the positions mean, which only the model knows.
+        let has_sizes = share.batch.content_type.iter().any(|kind| kind.contains("label_size"));
+        let model =
+            Inputs::deserialize(&layout).ok().filter(|it| !it.needed.is_empty() && !has_sizes);
+        let reads_header =
+            layout["layout"]["has_header"].as_bool().unwrap_or(preferences.reads_header);
+        let header = if reads_header { Some(Header::Repeat) } else { share.batch.header };
         let batch = Batch { header, ..share.batch.clone() };
         let is_table = batch.split == Some(Split::Line)
             && batch.content_type.as_deref().map(input::Syntax::of) == Some(input::Syntax::Csv);
-        if preferences.reads_header && is_table {
+        if reads_header && is_table {
             // The reader must find the header, or only the first request of a file would have it.
             share.batch.is_verbatim = false;
         }
-        let (proxy, joins_csv) = (Proxy::lasting(port), batch.joins && preferences.reads_tables);
-        let asker = Arc::new(Asker { proxy, batch, joins_csv, open, warning });
+        let joins_csv = batch.joins && preferences.reads_tables;
+        let has_fields = batch.accept.is_none()
+            && ["class", "score"].iter().any(|field| layout["answers"][field].is_string());
+        let remarks = Arc::<Mutex<Remarks>>::default();
+        let asker = Arc::new(Asker {
+            proxy,
+            batch,
+            joins_csv,
+            has_fields,
+            remarks: Arc::clone(&remarks),
+            open,
+            warning,
+        });
         let interval = REPORT_INTERVAL * share.instances.div_ceil(4);
         let mut has_warned = false;
         // If the worker is gone, this process ends too.
@@ -173,7 +207,7 @@ impl Transform {
                 tokio::time::sleep(interval).await;
             }
         };
-        let work = Arc::new(Work { share, saved, plan });
+        let work = Arc::new(Work { share, saved, plan, model, remarks });
         let ended = tokio::select! {
             // It knows why a request has got no answer.
             biased;
@@ -186,6 +220,11 @@ impl Transform {
             ended = work.run(&asker, at_once as usize, &progress) => ended,
             never = reporting => never,
         };
+        let remarks = lock(&asker.remarks).clone();
+        let all: Vec<String> = remarks.warning().into_iter().chain(remarks.notes).collect();
+        if !all.is_empty() {
+            asker.warning.get_or_init(|| api::shown::clip(&all.join("; "), 2000));
+        }
         let Progress { records, sent, .. } = report(ended.is_ok());
         ended?;
         let before = Some(records - sent).filter(|before| *before > 0);
@@ -200,6 +239,9 @@ struct Work {
     share: Share,
     saved: Saved,
     plan: Plan,
+    /// How the model reads tables, if it says so.
+    model: Option<Inputs>,
+    remarks: Arc<Mutex<Remarks>>,
 }
 
 impl Work {
@@ -213,7 +255,7 @@ impl Work {
         let (work, runtime) = (Arc::clone(&self), Handle::current());
         let reader = tokio::task::spawn_blocking(move || {
             let send = |step| sender.blocking_send(Ok(step)).is_ok();
-            let read = cut::read((&work.plan, &work.share), (&work.saved.inputs, &runtime), send);
+            let read = cut::read(&work, &runtime, send);
             // It comes after the records before it, whose answers are then saved.
             let _ = read.map_err(|error| sender.blocking_send(Err(error)));
         });

@@ -72,7 +72,7 @@ fn each_record_is_answered_once_and_a_bad_one_is_named() {
     for (name, row, problem) in [
         ("drop", "drop,1", "`bad.csv`, line 12: the model returned 0 answers for 1 record"),
         ("crash", "crash,1", "`bad.csv`, lines 1 to 13: the program of the model: it has ended"),
-        ("short", "5", "`bad.csv`, line 12: found 1 column, expected 2"),
+        ("short", "5", "`bad.csv`, line 12 has 1 cells, expected 2"),
         ("word", "x,1", "`bad.csv`, line 12: the model answered 500: ValueError: invalid literal"),
     ] {
         write("bad.csv", &format!("{}\n{row}\n2,2\n", "1,1\n".repeat(10)));
@@ -109,6 +109,18 @@ fn each_record_is_answered_once_and_a_bad_one_is_named() {
         read("near.csv").expect("written"),
         "Y,X,prediction_0,prediction_1\n1,6.5,0.0,1.5\n"
     );
+
+    // A model of texts finds its header, and the transform tells what the model does not know.
+    write("rows.csv", "cap,odor,label\nflat,none,1\nbell,NA,5\n");
+    let job = "name = 'like'\nalgorithm = 'knn'\nchannels.train.uri = 'rows.csv'";
+    write("like.toml", &format!("{job}\n[hyperparameters]\nk = 1\npredictor_type = 'regressor'"));
+    ask("submit like.toml --follow").expect_code(0);
+    fs::create_dir_all(folder.join("parts/cap=bell")).expect("a folder");
+    write("parts/cap=bell/a.csv", "ODOR;name\nNA;a,b\nsweet;c\n");
+    let told = ask("transform like --data parts --output liked --join").expect_code(0).stderr;
+    assert!(told.contains("the model does not know: `odor` (1)"), "{told}");
+    let expected = "ODOR,name,cap,prediction\nNA,\"a,b\",bell,5.0\nsweet,c,bell,5.0\n";
+    assert_eq!(read("liked/cap=bell/a.csv.out").expect("written"), expected);
     ask("delete big").expect_code(0);
     ask("logs big").expect_code(3);
 }

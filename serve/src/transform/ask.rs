@@ -1,7 +1,7 @@
 //! Asks the model about some records. Repeats what may pass, and finds the record that it refuses.
 
 use std::ops::Range;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::lock;
@@ -10,6 +10,7 @@ use api::spec::transform::{Batch, Split};
 use api::units::Span;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode, header};
+use learners::Remarks;
 use serde_json::Value;
 
 use super::input::Syntax;
@@ -31,6 +32,10 @@ pub(super) struct Asker {
     pub(super) batch: Batch,
     /// Whether the answers that join rows of CSV are asked for as CSV. Those in JSON would fill one cell.
     pub(super) joins_csv: bool,
+    /// Whether the model's answers are objects with known members.
+    pub(super) has_fields: bool,
+    /// How the files and the requests were read.
+    pub(super) remarks: Arc<Mutex<Remarks>>,
     /// The places of the records that the model has now.
     pub(super) open: Mutex<Vec<String>>,
     /// The first answer that does not fit its records, where that is no error.
@@ -51,12 +56,13 @@ impl Asker {
     pub(super) async fn answer(&self, group: &Group) -> Result<Vec<u8>, String> {
         let (all, batch) = (0..group.records.len(), &self.batch);
         if all.is_empty() {
-            return group.lines(batch, &(Syntax::Csv, Vec::new()));
+            return group.lines(batch, &(Syntax::Csv, Vec::new()), false);
         }
         let (place, mut retries) = (group.place(&all), 0);
         lock(&self.open).push(place.clone());
         let result = loop {
             match self.send(group, group.request(batch, all.clone())?).await {
+                Err(fault) if fault.has_cause && group.is_blank() => break Err(fault),
                 Err(fault) if fault.may_pass && retries < batch.retries.unwrap_or(RETRIES) => {
                     eprintln!("cluster: {place}: {}; trying again", fault.text);
                     tokio::time::sleep(PAUSE * (1 << retries)).await;
@@ -73,7 +79,7 @@ impl Asker {
         let fault = match result {
             Ok(answer) if is_counted(batch, &group.format) => {
                 match answer.split(all.len(), is_alone) {
-                    Ok(answers) => return group.lines(batch, &answers),
+                    Ok(answers) => return group.lines(batch, &answers, self.has_fields),
                     Err(text) => Fault { text, may_pass: false, has_cause: true },
                 }
             }
@@ -86,10 +92,19 @@ impl Asker {
                 }
                 return Ok(group.whole(batch, answer));
             }
+            // Leaving it out would move all later answers.
+            Err(fault) if fault.has_cause && group.is_blank() => {
+                let note = format!("{place} is empty, and gets an empty line: {}", fault.text);
+                super::remark(&self.remarks, Remarks { notes: vec![note], ..Remarks::default() });
+                return Ok(b"\n".into());
+            }
             Err(fault) => fault,
         };
         let (range, text) = self.narrow(group, all, fault).await;
-        let is_top = group.is_first && range == (0..1) && group.format.names.is_none();
+        let is_top = group.is_first
+            && range == (0..1)
+            && group.format.names.is_none()
+            && group.format.clean.is_none();
         let hint = match group.format.syntax {
             _ if batch.is_verbatim => "",
             Syntax::Csv if is_top && batch.header.is_none() => {
@@ -158,6 +173,7 @@ impl Asker {
             }
         };
         if head.status.is_success() {
+            super::remark(&self.remarks, crate::remarks_of(&head.headers));
             let content_type = header_text(&head.headers, header::CONTENT_TYPE);
             return Ok(Answer { content_type, body: body.into() });
         }

@@ -6,15 +6,23 @@
 
 use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
-use api::spec::transform::{Share, Split};
+use api::lock;
+use api::spec::transform::Split;
+use api::units::ByteSize;
 use axum::body::Bytes;
-use store::{Inputs, Object, StoreError};
+use learners::Remarks;
+use sniff::Source;
+use store::{Object, StoreError};
 use tokio::runtime::Handle;
 
+use super::Work;
 use super::input::{Format, Input};
-use super::saved::{File, Piece, Plan};
+use super::rows::Rows;
+use super::saved::{Cuts, File, Piece};
 use super::shape::Group;
 use crate::error::ServeError;
 
@@ -34,24 +42,50 @@ pub(super) enum Step<T> {
     End(usize),
 }
 
-/// A file as a stream.
-struct Ranges<'a> {
-    inputs: &'a Inputs,
+/// A file in the store, which can be read several times.
+struct Stored {
+    work: Arc<Work>,
     object: Object,
-    runtime: &'a Handle,
+    runtime: Handle,
+    /// Its beginning is read most often.
+    first: OnceLock<Bytes>,
+    /// How far the latest reader has come.
+    position: AtomicU64,
+    /// Readers of tables pass on only the text of an error.
+    failure: Mutex<Option<StoreError>>,
+}
+
+/// A file as a stream.
+struct Ranges {
+    file: Arc<Stored>,
     read: u64,
     rest: Bytes,
 }
 
-impl Read for Ranges<'_> {
+impl Ranges {
+    fn new(file: &Arc<Stored>) -> Self {
+        Self { file: Arc::clone(file), read: 0, rest: Bytes::new() }
+    }
+}
+
+impl Read for Ranges {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.rest.is_empty() && self.read < self.object.bytes {
-            let range = self.read..self.object.bytes.min(self.read + READ_BYTES);
-            let read = self.runtime.block_on(self.inputs.read(&self.object, range.clone()));
-            (self.rest, self.read) = (read.map_err(io::Error::other)?, range.end);
+        let Stored { work, object, runtime, first, position, failure } = &*self.file;
+        if self.rest.is_empty() && self.read < object.bytes {
+            let range = self.read..object.bytes.min(self.read + READ_BYTES);
+            let known = first.get().filter(|_| range.start == 0).cloned();
+            let fetch = || runtime.block_on(work.saved.inputs.read(object, range.clone()));
+            self.rest = known.map_or_else(fetch, Ok).map_err(|error| {
+                let text = error.to_string();
+                *lock(failure) = Some(error);
+                io::Error::other(text)
+            })?;
+            first.get_or_init(|| self.rest.clone());
+            self.read = range.end;
         }
         let part = self.rest.split_to(buffer.len().min(self.rest.len()));
         buffer[..part.len()].copy_from_slice(&part);
+        position.store(self.read - self.rest.len() as u64, Ordering::Relaxed);
         Ok(part.len())
     }
 }
@@ -66,10 +100,11 @@ fn owner(span: &Range<u64>, piece: u64, total: u64, instances: u32) -> u32 {
 
 /// Reads the share of a process. It ends early if `send` returns false. It blocks.
 pub(super) fn read(
-    (plan, share): (&Plan, &Share),
-    (inputs, runtime): (&Inputs, &Handle),
+    work: &Arc<Work>,
+    runtime: &Handle,
     mut send: impl FnMut(Step<Group>) -> bool,
 ) -> Result<(), ServeError> {
+    let Work { plan, share, .. } = &**work;
     // Empty files need a reader, too.
     let (total, mut begin) = (plan.files.iter().map(|file| file.bytes + 1).sum(), 0);
     for (at, file) in plan.files.iter().enumerate() {
@@ -79,10 +114,20 @@ pub(super) fn read(
             Some(records) => owner(0) != share.rank.0 || send(Step::Skip(records, file.bytes)),
             None if !(owner(0)..=owner(u64::MAX)).contains(&share.rank.0) => true,
             None => {
-                let (object, rest) = (file.object(), Bytes::new());
-                let ranges = Ranges { inputs, object, runtime, read: 0, rest };
+                let stored = Arc::new(Stored {
+                    work: Arc::clone(work),
+                    object: file.object(),
+                    runtime: runtime.clone(),
+                    first: OnceLock::new(),
+                    position: AtomicU64::new(0),
+                    failure: Mutex::new(None),
+                });
                 let is_own = |piece| owner(piece) == share.rank.0;
-                cut((at, file), ranges, (plan, share), is_own, &mut send)?
+                let failed = |text| match lock(&stored.failure).take() {
+                    Some(error) => super::of_store(error),
+                    None => ServeError::Transform(text),
+                };
+                cut((at, file), &stored, &is_own, &mut send).map_err(failed)?
             }
         };
         if !continues {
@@ -96,68 +141,152 @@ pub(super) fn read(
 /// Returns whether to continue.
 fn cut(
     (at, file): (usize, &File),
-    content: impl Read,
-    (Plan { cuts, .. }, Share { batch, .. }): (&Plan, &Share),
-    is_own: impl Fn(u64) -> bool,
-    send: &mut impl FnMut(Step<Group>) -> bool,
-) -> Result<bool, ServeError> {
-    let mut format = Format::of(&file.name, batch, cuts.records).map_err(ServeError::Transform)?;
-    let opened = Input::open(content, &mut format, batch, cuts.record_bytes);
+    stored: &Arc<Stored>,
+    is_own: &dyn Fn(u64) -> bool,
+    send: &mut dyn FnMut(Step<Group>) -> bool,
+) -> Result<bool, String> {
+    let Work { plan, share, model, remarks, .. } = &*stored.work;
+    let (batch, cuts, own) = (&share.batch, plan.cuts, Arc::clone(stored));
+    let name = format!("`{}`", file.name);
+    let mut source = Source::new(&name, Arc::new(move || Ok(Box::new(Ranges::new(&own)))));
+    source.partitions = Source::file(Path::new(&file.name), Path::new("")).partitions;
+    let needed =
+        model.iter().flat_map(|it| it.needed.iter().filter_map(|at| it.layout.columns.get(*at)));
+    let is_partitioned =
+        needed.clone().any(|it| source.partitions.iter().any(|(key, _)| *key == it.name));
+    let mut format = Format::of(&file.name, batch, (cuts.records, is_partitioned))?;
+    let rows = (format.is_table() && !batch.is_verbatim)
+        .then(|| Rows::open(&source, batch, model.as_ref()));
+    let rows = rows.transpose()?;
+    if let Some(Rows { names, clean, .. }) = &rows {
+        (format.names, format.clean) = (names.clone(), clean.clone().map(|(_, names)| names));
+        format.content_type = Some(match &format.clean {
+            Some(Some(_)) => "text/csv; exact=1; header=present".into(),
+            Some(None) => "text/csv; exact=1; header=absent".into(),
+            // The text is UTF-8 now.
+            None => {
+                let parts = format.content_type.iter().flat_map(|kind| kind.split(';'));
+                let parts = parts.filter(|part| !part.trim().to_lowercase().starts_with("charset"));
+                parts.collect::<Vec<_>>().join(";")
+            }
+        });
+    }
     let format = Arc::new(format);
-    let failed = |(line, error): (u64, io::Error)| match error.downcast::<StoreError>() {
-        Ok(error) => super::of_store(error),
-        Err(error) if line == 0 => ServeError::Transform(format!("`{}`: {error}", file.name)),
-        Err(error) => ServeError::Transform(format!("{}: {error}", format.place(line, line))),
+    let mut cutter = Cutter {
+        file: (at, file),
+        cuts,
+        stored,
+        is_own,
+        send,
+        group: Group::new(&format, true),
+        size: 0,
+        piece: Piece::default(),
+        requests: 0,
+        piece_bytes: 0,
+        total: 0,
+        position: 0,
     };
-    let (mut input, mut record) = (opened.map_err(failed)?, Vec::new());
-    let mut next = input.next(&mut record).map_err(failed)?;
-    // What a request has besides the records.
-    let (line_end, names) = (
-        usize::from(format.split == Split::Line),
-        format.names.as_ref().map_or(0, |it| it.len() + 1),
-    );
-    let (mut piece, mut requests, mut piece_bytes) = (Piece::default(), 0, 0);
-    let (mut total, mut position) = (0, 0);
-    loop {
-        let (mut bytes, mut records) = (Vec::new(), Vec::new());
-        while let Some(place) = next {
-            let size = names + bytes.len() + record.len() + (records.len() + 1) * line_end;
-            if records.len() == format.records
-                || size as u64 > cuts.request_bytes && !records.is_empty()
-            {
-                break;
-            }
-            bytes.extend_from_slice(&record);
-            records.push((bytes.len(), place));
-            next = input.next(&mut record).map_err(failed)?;
-        }
-        let (is_first, is_last) = (total == 0, next.is_none());
-        total += records.len() as u64;
-        piece.records += records.len() as u64;
-        (requests, piece_bytes) =
-            (requests + 1, piece_bytes + (bytes.len() + records.len()) as u64);
-        let is_complete = is_last || requests == REQUESTS_MAX || piece_bytes >= cuts.piece_bytes;
-        if is_complete {
-            let end =
-                if is_last { file.bytes } else { input.position().clamp(position, file.bytes) };
-            (piece.bytes, piece.total, position) = (end - position, is_last.then_some(total), end);
-        }
-        let continues = match (is_own(piece.number), file.saved.contains(&piece.number)) {
-            (false, _) => true,
-            (true, true) => !is_complete || send(Step::Skip(piece.records, piece.bytes)),
-            (true, false) => {
-                let group =
-                    Group { format: Arc::clone(&format), bytes, records, is_first, is_last };
-                send(Step::Part(at, group, is_complete.then_some(piece)))
-            }
+    if let Some(rows) = rows {
+        let tell = |notes: &[String]| {
+            let notes = notes.iter().filter(|_| is_own(0)).map(|note| format!("{name}: {note}"));
+            super::remark(remarks, Remarks { notes: notes.collect(), ..Remarks::default() });
         };
-        if is_last || !continues {
-            return Ok(continues && (piece.number == 0 || send(Step::End(at))));
+        tell(&rows.notes);
+        let read = rows.read(batch.joins, |line, text, clean| {
+            if text.len().max(clean.as_ref().map_or(0, String::len)) as u64 > cuts.record_bytes {
+                let (place, most) = (format.place(line, line), ByteSize(cuts.record_bytes));
+                return Err(format!(
+                    "{place}: it is larger than a request may be ({most}): raise the payload"
+                ));
+            }
+            // An error without a text only ends the reading.
+            cutter.add(line, text.as_bytes(), clean).then_some(()).ok_or_else(String::new)
+        });
+        match read {
+            Err(error) if error.is_empty() => return Ok(false),
+            read => tell(&read?),
         }
+    } else {
+        let opened = Input::open((&source, Ranges::new(stored)), &format, batch, cuts.record_bytes);
+        let (mut input, mut record) =
+            (opened.map_err(|error| format!("{name}: {error}"))?, Vec::new());
+        let failed = |(line, error)| format!("{}: {error}", format.place(line, line));
+        while let Some(place) = input.next(&mut record).map_err(failed)? {
+            if !cutter.add(place, &record, None) {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(cutter.end_group(true) && (cutter.piece.number == 0 || (cutter.send)(Step::End(at))))
+}
+
+/// Puts the records of a file into requests, and these into pieces.
+struct Cutter<'a> {
+    file: (usize, &'a File),
+    cuts: Cuts,
+    stored: &'a Stored,
+    is_own: &'a dyn Fn(u64) -> bool,
+    send: &'a mut dyn FnMut(Step<Group>) -> bool,
+    /// The next request, and the bytes of its records with their line ends.
+    group: Group,
+    size: usize,
+    /// The current piece, with its requests and bytes so far.
+    piece: Piece,
+    requests: u32,
+    piece_bytes: u64,
+    /// The records before the group, and the bytes of the file before the piece.
+    total: u64,
+    position: u64,
+}
+
+impl Cutter<'_> {
+    /// Returns whether to continue.
+    fn add(&mut self, place: u64, record: &[u8], clean: Option<String>) -> bool {
+        let Format { split, names, records, .. } = &*self.group.format;
+        let own =
+            clean.as_ref().map_or(record.len(), String::len) + usize::from(*split == Split::Line);
+        let size = names.as_ref().map_or(0, |it| it.len() + 1) + self.size + own;
+        let count = self.group.records.len();
+        let is_full = count == *records || size as u64 > self.cuts.request_bytes && count > 0;
+        if is_full && !self.end_group(false) {
+            return false;
+        }
+        self.size += own;
+        self.group.bytes.extend_from_slice(record);
+        self.group.records.push((self.group.bytes.len(), place));
+        self.group.clean.extend(clean);
+        true
+    }
+
+    /// Returns whether to continue.
+    fn end_group(&mut self, is_last: bool) -> bool {
+        let ((at, file), next) = (self.file, Group::new(&self.group.format, false));
+        let group = Group { is_last, ..std::mem::replace(&mut self.group, next) };
+        let piece = &mut self.piece;
+        self.total += group.records.len() as u64;
+        piece.records += group.records.len() as u64;
+        self.requests += 1;
+        self.piece_bytes += std::mem::take(&mut self.size) as u64;
+        let is_complete =
+            is_last || self.requests == REQUESTS_MAX || self.piece_bytes >= self.cuts.piece_bytes;
         if is_complete {
-            (piece, requests, piece_bytes) =
-                (Piece { number: piece.number + 1, ..Piece::default() }, 0, 0);
+            let read = self.stored.position.load(Ordering::Relaxed);
+            // The reader is ahead of the records.
+            let read = read.min(self.position + self.piece_bytes).clamp(self.position, file.bytes);
+            let end = if is_last { file.bytes } else { read };
+            (piece.bytes, piece.total) = (end - self.position, is_last.then_some(self.total));
+            self.position = end;
         }
+        let continues = match ((self.is_own)(piece.number), file.saved.contains(&piece.number)) {
+            (false, _) => true,
+            (true, true) => !is_complete || (self.send)(Step::Skip(piece.records, piece.bytes)),
+            (true, false) => (self.send)(Step::Part(at, group, is_complete.then_some(*piece))),
+        };
+        if is_complete && !is_last {
+            *piece = Piece { number: piece.number + 1, ..Piece::default() };
+            (self.requests, self.piece_bytes) = (0, 0);
+        }
+        continues
     }
 }
 

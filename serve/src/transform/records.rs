@@ -14,10 +14,8 @@ const MAGIC: [u8; 4] = 0xced7_230a_u32.to_le_bytes();
 pub(super) struct Records<R> {
     pub(super) reader: R,
     pub(super) split: Split,
-    /// The last byte of a line.
-    pub(super) line_end: u8,
-    /// That of CSV, if line ends in quotes belong to the record.
-    pub(super) separator: Option<u8>,
+    /// Whether line ends in the quotes of CSV belong to the record.
+    pub(super) has_quotes: bool,
     /// Whether binary records keep their frames.
     pub(super) has_frames: bool,
     /// The largest record.
@@ -65,10 +63,10 @@ impl<R: BufRead> Records<R> {
     }
 
     fn line(&mut self, record: &mut Vec<u8>) -> io::Result<()> {
-        let mut quotes = self.separator.map(Quotes::new);
+        let mut quotes = self.has_quotes.then(Quotes::new);
         loop {
             let (begin, room) = (record.len(), self.bytes_max + 2 - record.len() as u64);
-            let bytes = (&mut self.reader).take(room).read_until(self.line_end, record)?;
+            let bytes = (&mut self.reader).take(room).read_until(b'\n', record)?;
             let is_open = quotes.as_mut().is_some_and(|quotes| {
                 if quotes.is_inside || record[begin..].contains(&b'"') {
                     record[begin..].iter().for_each(|byte| _ = quotes.step(*byte));
@@ -76,7 +74,7 @@ impl<R: BufRead> Records<R> {
                 quotes.is_inside
             });
             if !is_open {
-                record.pop_if(|last| *last == self.line_end);
+                record.pop_if(|last| *last == b'\n');
                 return Ok(());
             } else if bytes == 0 {
                 return Err(wrong("a cell begins with a quote that is never closed"));
@@ -154,8 +152,7 @@ mod tests {
         let mut records = Records {
             reader: io::BufReader::with_capacity(3, bytes),
             split,
-            line_end: b'\n',
-            separator: Some(b','),
+            has_quotes: true,
             has_frames,
             bytes_max: 64,
             place: 0,
@@ -174,8 +171,7 @@ mod tests {
         for number in 0..4_usize.pow(5) {
             let text: Vec<u8> = (0..5).map(|at| signs[number >> (2 * at) & 3]).collect();
             let Ok(ours) = read(&text, Split::Line, true) else { continue };
-            let width =
-                |row: &[u8]| super::super::table::width(&String::from_utf8_lossy(row), b',');
+            let width = |row: &[u8]| super::super::table::width(&String::from_utf8_lossy(row));
             let ours = ours.iter().filter(|(_, row)| !row.is_empty()).map(|(_, row)| width(row));
             let mut theirs = csv::ReaderBuilder::new();
             let theirs = theirs.has_headers(false).flexible(true).from_reader(&*text);

@@ -37,6 +37,9 @@ pub(super) struct Cuts {
     pub(super) records: u32,
     /// A piece ends with the request that makes it so large.
     pub(super) piece_bytes: u64,
+    /// Counts the changes of what a record is. The pieces of an earlier release stand for other records.
+    #[serde(default)]
+    pub(super) rules: u32,
 }
 
 /// A file of the data.

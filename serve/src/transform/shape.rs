@@ -24,6 +24,8 @@ pub(super) struct Group {
     pub(super) bytes: Vec<u8>,
     /// The end of each one, and its line or number.
     pub(super) records: Vec<(usize, u64)>,
+    /// What a model with a layout gets of each.
+    pub(super) clean: Vec<String>,
     /// Whether they are the first of their file.
     pub(super) is_first: bool,
     /// Whether they are the last.
@@ -69,7 +71,7 @@ impl Answer {
         while all.len() > records && all.pop_if(|last| last.is_empty()).is_some() {}
         if let ([line], Syntax::Csv, false, 2..) = (&all[..], syntax, is_json, records) {
             // XGBoost's containers answer with one line.
-            let cells: Vec<&str> = table::cells(line, b',').collect();
+            let cells: Vec<&str> = table::cells(line).collect();
             all = if cells.len() == records { cells } else { all };
         }
         match document {
@@ -116,9 +118,11 @@ fn as_cells(json: &str) -> String {
 
 fn as_cell(json: &str) -> String {
     match json.as_bytes().first() {
-        Some(b'"') if let Ok(text) = serde_json::from_str::<String>(json) => table::quoted(&text),
+        Some(b'"') if let Ok(text) = serde_json::from_str::<String>(json) => {
+            table::quoted(&text).into()
+        }
         _ if json == "null" => String::new(),
-        _ => table::quoted(json),
+        _ => table::quoted(json).into(),
     }
 }
 
@@ -130,8 +134,7 @@ fn as_json(syntax: Syntax, answer: &str) -> String {
     if syntax != Syntax::Csv {
         return value(answer);
     }
-    let all: Vec<String> =
-        table::cells(answer, b',').map(|it| value(&table::unquoted(it))).collect();
+    let all: Vec<String> = table::cells(answer).map(|it| value(&table::unquoted(it))).collect();
     if all.len() == 1 { all.concat() } else { format!("[{}]", all.join(",")) }
 }
 
@@ -158,6 +161,17 @@ pub(super) fn is_counted(batch: &Batch, format: &Format) -> bool {
 }
 
 impl Group {
+    /// One without records.
+    pub(super) fn new(format: &Arc<Format>, is_first: bool) -> Self {
+        let (bytes, records, clean) = Default::default();
+        Self { format: Arc::clone(format), bytes, records, clean, is_first, is_last: false }
+    }
+
+    /// Whether it is one empty text.
+    pub(super) fn is_blank(&self) -> bool {
+        self.records.len() == 1 && self.format.has_texts() && self.bytes.trim_ascii().is_empty()
+    }
+
     fn record(&self, at: usize) -> &[u8] {
         &self.bytes[at.checked_sub(1).map_or(0, |last| self.records[last].0)..self.records[at].0]
     }
@@ -179,7 +193,11 @@ impl Group {
 
     /// The body of the request for some of its records.
     pub(super) fn request(&self, batch: &Batch, range: Range<usize>) -> Result<Vec<u8>, String> {
-        let Format { syntax, split, records, names, .. } = &*self.format;
+        let Format { syntax, split, records, names, clean, .. } = &*self.format;
+        if let Some(names) = clean {
+            let lines = names.iter().chain(&self.clean[range]);
+            return Ok(String::from_iter(lines.flat_map(|line| [line.as_str(), "\n"])).into_bytes());
+        }
         let (filter, mut body) = (batch.input_filter.as_ref(), Vec::new());
         let (mut columns, mut row) = (Columns::new(filter, names.as_deref()), String::new());
         if let Some(names) = names.as_ref().filter(|_| batch.header == Some(Header::Repeat)) {
@@ -216,17 +234,25 @@ impl Group {
         answer.body
     }
 
-    /// A line for each record.
-    pub(super) fn lines(&self, batch: &Batch, answers: &Answers<'_>) -> Result<Vec<u8>, String> {
+    /// A line for each record. `has_fields`: each member of an answer gets its own cells in a join.
+    pub(super) fn lines(
+        &self,
+        batch: &Batch,
+        answers: &Answers<'_>,
+        has_fields: bool,
+    ) -> Result<Vec<u8>, String> {
         let ((syntax, answers), filter) = (answers, batch.output_filter.as_ref());
         let is_table = self.format.syntax == Syntax::Csv;
         let cells = |answer: &str| match syntax {
             Syntax::Csv => answer.to_owned(),
+            Syntax::Json if has_fields && let Ok(fields) = members(answer) => {
+                fields.iter().map(|(_, value)| as_cells(value)).collect::<Vec<_>>().join(",")
+            }
             Syntax::Json => as_cells(answer),
-            Syntax::Text | Syntax::Binary => table::quoted(answer),
+            Syntax::Text | Syntax::Binary => table::quoted(answer).into(),
         };
         let names = self.format.names.as_ref().filter(|_| batch.joins).map(|names| {
-            match answers.first().map_or(1, |first| table::width(&cells(first), b',')) {
+            match answers.first().map_or(1, |first| table::width(&cells(first))) {
                 1 => format!("{names},{PREDICTION}"),
                 width => {
                     (0..width).fold(names.clone(), |all, at| format!("{all},{PREDICTION}_{at}"))
@@ -277,16 +303,16 @@ mod tests {
     /// The request and the output for a file with these records, between `|`.
     fn shape(name: &str, records: &str, batch: Value, answer: (&str, &str)) -> String {
         let batch: Batch = serde_json::from_value(batch).expect("valid");
-        let mut format = Format::of(name, &batch, 9).expect("known");
+        let mut format = Format::of(name, &batch, (9, false)).expect("known");
         let mut records: Vec<&str> = records.split('|').collect();
         format.names = batch.header.map(|_| records.remove(0).to_owned());
         let ends = (1..=records.len()).map(|end| (records[..end].concat().len(), end as u64));
         let (bytes, format) = (records.concat().into_bytes(), Arc::new(format));
-        let group = Group { format, bytes, records: ends.collect(), is_first: true, is_last: true };
+        let group = Group { bytes, records: ends.collect(), ..Group::new(&format, true) };
         let answer = Answer { content_type: answer.0.into(), body: answer.1.into() };
         let all = || {
             let request = group.request(&batch, 0..records.len())?;
-            let output = group.lines(&batch, &answer.split(records.len(), false)?)?;
+            let output = group.lines(&batch, &answer.split(records.len(), false)?, true)?;
             Ok(String::from_utf8_lossy(&[request, output].join(&b'>')).replace('\n', "|"))
         };
         all().unwrap_or_else(|error: String| error)
@@ -320,6 +346,9 @@ mod tests {
         named["header"] = "yes".into();
         let found = shape("a.csv", "id,x|007,\"1.0\"|\"a,b\",2", named, ("", "[[1,2],[3,4]]"));
         assert_eq!(found, "1.0|2|>id,prediction_1|007,2|\"a,b\",4|");
+        let answer = ("", r#"{"predictions": [{"label": "a,b", "shares": [0.25, 0.75]}]}"#);
+        let found = shape("a.csv", "7,8", batch("$[1]", "$"), answer);
+        assert_eq!(found, "8|>7,8,\"a,b\",0.25,0.75|");
         let (records, answer) = (r#"{"id":1e400,"x":[1]}|{"x":[2]}"#, ("text/csv", "a\n1,2\n"));
         let found = shape("a.jsonl", records, batch("$.x", "$"), answer);
         let expected = r#"[1]|[2]|>{"id":1e400,"x":[1],"SageMakerOutput":"a"}|{"x":[2],"SageMakerOutput":[1,2]}|"#;

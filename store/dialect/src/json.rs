@@ -19,8 +19,16 @@ const AROUND_CELLS: [&str; 3] = ["data", "features", "values"];
 
 type Members<'a> = Vec<(String, &'a RawValue)>;
 
+fn is_comment(line: &[u8]) -> bool {
+    line.starts_with(b"#") || line.starts_with(b"//")
+}
+
 /// Whether a text begins as JSON does. `[m],x` is a header of CSV.
-pub(crate) fn is_json(begin: &[u8]) -> bool {
+pub fn is_json(mut begin: &[u8]) -> bool {
+    while is_comment(begin) {
+        begin =
+            &begin[begin.iter().position(|byte| *byte == b'\n').map_or(begin.len(), |at| at + 1)..];
+    }
     let line = begin.trim_ascii_start().split(|byte| *byte == b'\n').next().unwrap_or_default();
     let rest = begin.trim_ascii_start().get(1..).unwrap_or_default().trim_ascii_start();
     match (line.first(), rest.first()) {
@@ -107,7 +115,7 @@ impl<'k> Rows<'k> {
             let read = text.by_ref().take(DOCUMENT_BYTES_MAX).read_line(&mut line);
             if read.map_err(|error| format!("line {number} {}", unreadable(error)))? == 0 {
                 return first.map_or(Ok(()), |it| self.text(&it, 1, true)).map(|()| true);
-            } else if line.trim().is_empty() {
+            } else if line.trim().is_empty() || is_comment(line.as_bytes()) {
                 continue;
             }
             // Only the second line tells whether the first is a whole table, or a row.

@@ -31,14 +31,16 @@ mod tail;
 mod tally;
 mod xlsx;
 
+pub use self::parquet::write as write_parquet_cell;
 pub use decoded::Decoded;
 pub use encoding::{Content, decode, is_control};
 pub use form::is_missing;
+pub use json::is_json;
 pub use layout::{Column, INPUTS_FILE, Inputs, Layout, Type};
 pub use number::number;
 pub use options::{Options, Ragged};
 pub use parquet_file::{Cells as ParquetCells, Column as ParquetColumn, ParquetFile};
-pub use part::{Block, Part, Place};
+pub use part::{Block, Cell, Part, Place};
 pub use rows::{Read, Row};
 pub use source::{Format, Source};
 pub use table::Table;
@@ -60,23 +62,5 @@ fn listed(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     match names.count() {
         0 => first,
         more => format!("{first} and {more} more"),
-    }
-}
-
-/// Whether the comma of a number can only be a decimal comma. That of `1,234` may separate thousands.
-pub fn is_clear_comma(number: &str) -> bool {
-    let parts = number.trim_start_matches(['-', '+']).split_once(',');
-    parts.is_some_and(|(whole, decimals)| decimals.len() != 3 || whole.len() > 3 || whole == "0")
-}
-
-/// The separator of a table by its first line. A semicolon is preferred to a comma, which may be a
-/// decimal comma.
-pub fn separator_of(line: &[u8]) -> u8 {
-    let count = |separator: u8| line.iter().filter(|b| **b == separator).count();
-    match (count(b'\t'), count(b';'), count(b',')) {
-        (1.., ..) => b'\t',
-        (0, 0, 0) if count(b'|') > 0 => b'|',
-        (0, semicolons @ 1.., commas) if semicolons >= commas => b';',
-        _ => b',',
     }
 }

@@ -19,6 +19,12 @@ fn as_model(
     notes: &mut Vec<String>,
 ) -> Result<(), String> {
     let (columns, width) = (&like.layout.columns, part.width);
+    let only = part.options.only.as_ref().filter(|only| only.iter().all(|at| *at < width));
+    let is_hidden = |at: usize| only.is_some_and(|only| !only.contains(&at));
+    let other = |at: usize| {
+        if is_hidden(at) { format!("(cell {})", at + 1) } else { format!("__index_level_{at}__") }
+    };
+    (0..width).filter(|at| is_hidden(*at)).for_each(|at| names[at] = other(at));
     let needed = || listed(like.needed.iter().map(|at| &columns[*at].name));
     if let Some(header) = part.header.as_ref().filter(|_| like.layout.has_header) {
         let found = Names::new(columns.iter().map(|it| &it.name)).find_all(names);
@@ -34,8 +40,11 @@ fn as_model(
     let places = Vec::from_iter(
         (0..width).filter(|at| part.header.as_ref().is_none_or(|it| !is_index(&it[*at]))),
     );
-    let fewer = like.order(width - 1).filter(|_| part.ends_empty && part.header.is_none());
-    let order = match (like.order(places.len()), fewer) {
+    let places = only.cloned().unwrap_or(places);
+    let fewer = like
+        .order(width - 1)
+        .filter(|_| part.ends_empty && part.header.is_none() && only.is_none());
+    let mut order = match (like.order(places.len()), fewer) {
         (Some(all), Some(fewer)) if !all.starts_with(&fewer) && width != like.needed.len() => {
             return Err("its rows end with a separator, so the first cell may be a label or a feature: remove the separator, or add a header".into());
         }
@@ -59,7 +68,17 @@ fn as_model(
             needed()
         ));
     }
-    names.iter_mut().enumerate().for_each(|(at, name)| *name = format!("__index_level_{at}__"));
+    names.iter_mut().enumerate().for_each(|(at, name)| *name = other(at));
+    // A model without names finds its label where a header names it.
+    let is_label = |at: &usize| {
+        let name = part.header.as_ref().filter(|_| !like.layout.has_header).map(|it| &it[*at]);
+        name.is_some_and(|name| part.options.names.iter().any(|it| it.eq_ignore_ascii_case(name)))
+    };
+    let own = order.iter().position(|at| Some(*at) == like.label);
+    if let Some((own, named)) = own.zip(places.iter().position(is_label)) {
+        let label = order.remove(own);
+        order.insert(named, label);
+    }
     places
         .into_iter()
         .zip(order)

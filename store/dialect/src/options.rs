@@ -54,6 +54,8 @@ pub struct Options {
     pub names: Vec<String>,
     /// The table gets this model's names and types.
     pub like: Option<Inputs>,
+    /// With `like`: the model gets only these cells of a row, in this order.
+    pub only: Option<Vec<usize>>,
     /// Every record needs an answer, so rows of empty cells stay.
     pub is_request: bool,
     /// The text is clean, and nothing in it is guessed or skipped.

@@ -39,7 +39,8 @@ fn declared(file: &ParquetFile, name: &str, reader: Option<&Reader<'_>>) -> Colu
     Column { kind, zone: file.zone(name), ..column }
 }
 
-fn write(field: &Field, zone: Option<&TimeZone>, to: &mut String) {
+/// Appends a value as a cell: a text in quotes, and a time with the offset of its `zone`.
+pub fn write(field: &Field, zone: Option<&TimeZone>, to: &mut String) {
     let mut moment = |microseconds: i64, is_timed| match Timestamp::from_microsecond(microseconds) {
         Ok(at) => {
             let offset = zone.map(|zone| zone.to_offset(at));
@@ -74,14 +75,7 @@ pub(crate) fn convert(
     let mut readers = file.columns();
     let columns =
         Vec::from_iter(readers.iter().map(|(name, it)| declared(&file, name, it.as_ref())));
-    let zone = |name: &String| {
-        let fixed = || jiff::fmt::strtime::parse("%:z", name).ok()?.offset().map(TimeZone::fixed);
-        TimeZone::get(name)
-            .ok()
-            .or_else(fixed)
-            .ok_or_else(|| format!("has the unknown time zone `{name}`"))
-    };
-    let zones = columns.iter().map(|it| it.zone.as_ref().map(zone).transpose());
+    let zones = readers.iter().map(|(name, _)| file.time_zone(name));
     let zones = zones.collect::<Result<Vec<_>, _>>()?;
     let all = u64::try_from(file.metadata.file_metadata().num_rows()).unwrap_or(0);
     let (mut text, mut done) = (Converted::default(), 0);

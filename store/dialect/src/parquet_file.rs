@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use jiff::tz::TimeZone;
 use parquet::basic::{LogicalType, TimeUnit};
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
 use parquet::data_type::DataType;
@@ -46,6 +47,14 @@ impl ParquetFile {
         let pairs = self.metadata.file_metadata().key_value_metadata()?;
         let schema = pairs.iter().find(|pair| pair.key == "ARROW:schema")?.value.as_ref()?;
         zone_in(BASE64_STANDARD.decode(schema).ok()?.get(8..)?, name)
+    }
+
+    /// The rules of that zone. An error if they are not known.
+    pub fn time_zone(&self, name: &str) -> std::result::Result<Option<TimeZone>, String> {
+        let Some(name) = self.zone(name) else { return Ok(None) };
+        let fixed = || jiff::fmt::strtime::parse("%:z", &name).ok()?.offset().map(TimeZone::fixed);
+        let found = TimeZone::get(&name).ok().or_else(fixed);
+        found.map(Some).ok_or_else(|| format!("has the unknown time zone `{name}`"))
     }
 
     /// A column by its place in the schema, where a struct has one column for each of its fields.

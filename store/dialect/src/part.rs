@@ -44,8 +44,9 @@ pub struct Block {
 
 /// A cell without its quotes, and the blanks around it.
 #[derive(Clone, Default)]
-pub(crate) struct Cell<'a> {
-    pub(crate) text: Cow<'a, str>,
+pub struct Cell<'a> {
+    /// What is left.
+    pub text: Cow<'a, str>,
     pub(crate) is_quoted: bool,
 }
 
@@ -79,6 +80,8 @@ pub struct Part {
     pub(crate) holes: Vec<Range<u64>>,
     /// Whether all its rows were looked at.
     pub(crate) is_sure: bool,
+    /// Whether those had another encoding than UTF-8.
+    pub(crate) is_recoded: bool,
     pub(crate) rules: Arc<Vec<Rule>>,
     /// For each column, the style of its own cells, if they tell one.
     pub(crate) styles: Vec<Option<usize>>,
@@ -132,6 +135,7 @@ impl Part {
             declared: Vec::new(),
             holes: Vec::new(),
             is_sure: false,
+            is_recoded: false,
             rules: Arc::default(),
             styles: Vec::new(),
             options: options.clone(),
@@ -305,12 +309,12 @@ impl Part {
         })
     }
 
-    /// Calls `each` with the line, the offset and the cells of the rows of a block, until it returns false.
-    pub(crate) fn each_row<'a>(
+    /// Calls `each` with the line, the bytes and the cells of the rows of a block, until it returns false.
+    pub fn each_row<'a>(
         &self,
         text: &'a [u8],
         mut line: u64,
-        mut each: impl FnMut(u64, usize, &[Cell<'a>]) -> Result<bool, String>,
+        mut each: impl FnMut(u64, Range<usize>, &[Cell<'a>]) -> Result<bool, String>,
     ) -> Result<(), String> {
         let whole = str::from_utf8(text).map_err(|error| {
             let line =
@@ -360,7 +364,7 @@ impl Part {
                 || has_records
                 || self.width == 1
                 || (cells.len() > 1 && (options.is_request || options.is_exact));
-            if is_row && !each(line, offset, &cells)? {
+            if is_row && !each(line, offset..start - 1, &cells)? {
                 break;
             }
             line += 1 + std::mem::take(&mut quoted.line_breaks);
@@ -369,7 +373,7 @@ impl Part {
     }
 
     /// Whether a row has the cells that it should have.
-    pub(crate) fn is_even(&self, cells: &[Cell<'_>]) -> bool {
+    pub fn is_even(&self, cells: &[Cell<'_>]) -> bool {
         cells.len() >= self.least && cells.iter().skip(self.width).all(|cell| cell.text.is_empty())
     }
 }
@@ -489,9 +493,12 @@ impl Blocks<'_> {
                 )
                 .into();
             }
+            let is_late_recoded = !part.is_recoded && self.text.converted_from().is_some();
             let has_stray_quote = part.separator == b'\t' && self.has_line_breaks;
             if self.is_wary
-                && (has_stray_quote || (self.is_at_end && tail::is_doubtful(part, &block)))
+                && (has_stray_quote
+                    || is_late_recoded
+                    || (self.is_at_end && tail::is_doubtful(part, &block)))
             {
                 return Err(LOOK_AGAIN.into());
             } else if !is_skipped {

@@ -122,6 +122,8 @@ pub struct Row<'a> {
     pub part: &'a Part,
     /// Its line there.
     pub line: u64,
+    /// Its text there, without the line end.
+    pub written: &'a str,
     typed: &'a [Cell<'a>],
     text: &'a str,
     ends: &'a [usize],
@@ -131,6 +133,11 @@ impl Row<'_> {
     /// The clean cell of each column. A missing value is empty.
     pub fn cells(&self) -> impl Iterator<Item = &str> {
         self.ends.windows(2).map(|two| &self.text[two[0]..two[1]])
+    }
+
+    /// The cells of its file in their order, without quotes.
+    pub fn typed_cells(&self) -> impl Iterator<Item = &str> {
+        (0..self.part.width).map(|at| self.typed.get(at).map_or("", |cell| &*cell.text))
     }
 
     /// The cell of a column as the file has it, without quotes.
@@ -263,7 +270,7 @@ impl Table {
         let (part, mut read) = (&self.parts[index], Read::default());
         let (options, mut text, mut ends, mut next) =
             (&*part.options, String::new(), Vec::new(), 0);
-        part.each_row(&block.text, block.line, |line, _, cells| {
+        part.each_row(&block.text, block.line, |line, bytes, cells| {
             if !part.is_even(cells) {
                 let found = || {
                     format!(
@@ -351,7 +358,9 @@ impl Table {
                 read.origins.push((read.rows, index, line));
             }
             read.rows += 1;
-            each(&Row { part, line, typed: cells, text: &text, ends: &ends })?;
+            let written =
+                str::from_utf8(&block.text[bytes]).unwrap_or_default().trim_end_matches('\r');
+            each(&Row { part, line, written, typed: cells, text: &text, ends: &ends })?;
             Ok(read.rows < limit)
         })?;
         Ok(read)

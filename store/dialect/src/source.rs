@@ -84,7 +84,7 @@ impl Source {
     }
 
     /// For formats whose description is at the end.
-    pub(crate) fn as_file(&self) -> io::Result<File> {
+    pub fn as_file(&self) -> io::Result<File> {
         match (self.open()?, &self.path) {
             ((_, _, false), Some(path)) => File::open(path),
             ((mut bytes, ..), _) => {

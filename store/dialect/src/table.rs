@@ -186,6 +186,7 @@ fn look(
     if !part.holes.is_empty() {
         tally = Tally::of(part, wanted, limit, bytes)?;
     }
+    part.is_recoded = tally.encoding.is_some();
     part.is_sure = tally.is_whole || (bytes == usize::MAX);
     Ok(tally)
 }

@@ -135,7 +135,7 @@ impl Tally {
         let header =
             part.header.as_ref().filter(|names| names.len() > 1 && !is_typed && !options.is_exact);
         let mut last = VecDeque::new();
-        part.each_row(&block.text, block.line, |line, offset, cells| {
+        part.each_row(&block.text, block.line, |line, bytes, cells| {
             if header.is_some_and(|names| {
                 names.iter().eq(cells.iter().map(|cell| cell.text.trim_start_matches('\u{feff}')))
             }) {
@@ -146,7 +146,7 @@ impl Tally {
                 it.empty.get_or_insert(line);
             } else {
                 it.empty = None;
-                last.push_back((offset, line));
+                last.push_back((bytes.start, line));
                 last.drain(..last.len().saturating_sub(tail::ROWS));
             }
             let has_rows = |text: &str| {

@@ -24,7 +24,6 @@ pub use channel::{Channel, LocalChannels};
 pub use check::check;
 pub use dataset::{BlockInput, Dataset, Microbatch, Packing};
 pub use error::DataError;
-pub use files::decoded::Decoded;
 pub use files::source::{Source, has_extension};
 pub use findings::Findings;
 pub use images::augment::AugmentOptions;
@@ -37,7 +36,6 @@ pub use images::{
 pub use manifest::{Manifest, ManifestLine};
 pub use rows::columns::{LABELS, canonical_label, is_index};
 pub use rows::parquet::{number as parquet_number, text as parquet_text};
-pub use rows::parquet_file::{Cells, Column as ParquetColumn, ParquetFile};
 pub use rows::parquet_records::parquet_records;
 pub use text::SEPARATOR;
 pub use text::answers::Tuning;

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use data::Findings;
+use data::{Findings, excerpt};
+use sniff::spelling::merged;
 
 use crate::columns::Kind;
 use crate::packed::{Row, Values};
-use crate::piece::{Parsed, Tally};
+use crate::piece::Parsed;
 use crate::plan::{Plan, Purpose};
 use crate::store::{self, Store};
 
@@ -28,7 +29,6 @@ pub(crate) struct Dictionary {
     /// The rows of each code.
     pub(crate) rows: Vec<u64>,
     pub(crate) is_full: bool,
-    pub(crate) tally: Tally,
 }
 
 impl Dictionary {
@@ -43,6 +43,21 @@ impl Dictionary {
         self.codes.insert(text.to_owned(), self.rows.len() as u32);
         self.rows.push(0);
         self.rows.len() as u32 - 1
+    }
+
+    /// Its texts without the rare other spellings of one, which the reader may not have seen in the first rows.
+    pub(crate) fn usual_texts(&self, column: &str, findings: &mut Findings) -> Vec<&str> {
+        let counts: Vec<_> = self.texts().into_iter().zip(self.rows.iter().copied()).collect();
+        let pairs = if counts.len() <= TEXTS_MAX { merged(&counts) } else { Vec::new() };
+        for (rare, usual) in &pairs {
+            let [rare, usual] = [rare, usual].map(|at| excerpt(counts[*at].0));
+            findings.note_file(
+                &format!("other spellings in {column}"),
+                &format!("`{rare}` is read as `{usual}`"),
+            );
+        }
+        let usual = (0..counts.len()).filter(|at| pairs.iter().all(|(rare, _)| rare != at));
+        usual.map(|at| counts[at].0).collect()
     }
 
     /// By their codes.
@@ -64,15 +79,15 @@ pub(crate) struct Collected {
     pub(crate) guessed: Vec<bool>,
     /// Where each of the first classes first occurs.
     pub(crate) class_places: Vec<String>,
-    /// By the slot of a column of numbers: what all rows hold, and the empty cells and the sums of those that are used.
-    pub(crate) tallies: BTreeMap<u32, Tally>,
+    /// By the slot of a column of numbers: the empty cells and the sums of the rows that are used.
     pub(crate) gaps: BTreeMap<usize, u64>,
     pub(crate) sums: Vec<f64>,
     /// Rows, also those that cannot be used.
     pub(crate) seen: u64,
     pub(crate) nonzeros: u64,
     pub(crate) labels: u64,
-    pub(crate) has_decimal_commas: bool,
+    /// Whether only the first rows of the current file have told how to read it. Then any fault is a reason to look at all.
+    pub(crate) is_wary: bool,
     pub(crate) declared: Option<usize>,
     pub(crate) needed: usize,
     /// The current file, what its places are, and the place at which the next piece begins.
@@ -82,10 +97,25 @@ pub(crate) struct Collected {
 }
 
 impl Collected {
+    /// Begins a file. `place` is that of the first piece.
+    pub(crate) fn begin(&mut self, file: &str, unit: &'static str, place: u64) {
+        (self.file, self.unit, self.place) = (file.into(), unit, place);
+    }
+
+    /// Ends a file, before which so many rows were seen.
+    pub(crate) fn end(&mut self, before: u64) {
+        match self.seen > before {
+            true => self.findings.used_file(),
+            false => self.findings.not_data("holds no rows", &self.file),
+        }
+    }
+
+    /// An error names the file.
     pub(crate) fn add(&mut self, plan: &Plan<'_>, mut piece: Parsed) -> Result<(), String> {
-        let (unit, first) = (self.unit, self.place);
-        let at = |place: u64| format!("{unit} {}", first + place);
-        let refused = piece.faults.first().filter(|_| plan.purpose == Purpose::Request);
+        let (file, unit, first) = (self.file.clone(), self.unit, self.place);
+        let at = |place: u64| format!("{file} {unit} {}", first + place);
+        let is_strict = plan.purpose == Purpose::Request || self.is_wary;
+        let refused = piece.faults.first().filter(|_| is_strict);
         if let Some((place, reason)) = piece.failure.as_ref().or(refused) {
             return Err(format!("{}: {reason}", at(*place)));
         }
@@ -98,15 +128,10 @@ impl Collected {
             ));
         }
         for (place, reason) in &piece.faults {
-            self.findings.unusable_sample(reason, format!("{} {}", self.file, at(*place)));
+            self.findings.unusable_sample(reason, at(*place));
         }
-        for place in &piece.empty {
-            let place = format!("{} {}", self.file, at(*place));
-            self.findings.note_file("rows with only empty cells are skipped", &place);
-        }
-        for (slot, tally) in &piece.tallies {
-            let total = self.tallies.entry(*slot).or_default();
-            (total.texts, total.empty) = (total.texts + tally.texts, total.empty + tally.empty);
+        for (note, place) in &piece.notes {
+            self.findings.note_file(note, &at(*place));
         }
         self.store.codes = plan.count(Kind::Category);
         self.recode(plan, &mut piece);
@@ -120,7 +145,7 @@ impl Collected {
         self.needed = self.needed.max(piece.needed);
         self.place += piece.length;
         if plan.purpose == Purpose::Request && self.seen > REQUEST_ROWS_MAX {
-            return Err(format!("has more than {REQUEST_ROWS_MAX} rows: send fewer at a time"));
+            return Err(format!("the request has more than {REQUEST_ROWS_MAX} rows: send fewer"));
         }
         Ok(())
     }
@@ -128,11 +153,7 @@ impl Collected {
     /// Counts the rows, and replaces the codes of the piece by those of the table.
     fn recode(&mut self, plan: &Plan<'_>, piece: &mut Parsed) {
         self.dictionaries.resize_with(piece.texts.len(), Dictionary::default);
-        let mut known = Vec::new();
-        for (dictionary, texts) in self.dictionaries.iter_mut().zip(&piece.texts) {
-            texts.entries.iter().for_each(|entry| dictionary.tally.add(entry.meaning, entry.count));
-            known.push(vec![None; texts.entries.len()]);
-        }
+        let mut known: Vec<_> = piece.texts.iter().map(|it| vec![None; it.entries.len()]).collect();
         let (mut rest, first) = (&mut piece.bytes[..], usize::from(!plan.has_classes()));
         for place in &piece.places {
             let mut after = &*rest;

@@ -1,10 +1,8 @@
-//! The columns of the training data, and where another file or a request has them.
-
-use std::cell::LazyCell;
-use std::collections::{HashMap, HashSet};
+//! The columns of the training data, and what each is used for.
 
 use data::{LABELS, excerpt, is_index};
 use serde::{Deserialize, Serialize};
+use sniff::{Table, Type};
 
 use crate::options::{Options, Target, items};
 
@@ -26,11 +24,12 @@ pub(crate) struct Column {
 }
 
 /// What a cell of some file is used for. Numbers and categories each have their own slots, in the order of training.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     Number(u32),
     Category(u32),
     Label,
+    #[default]
     Skip,
 }
 
@@ -42,22 +41,41 @@ pub(crate) struct Columns {
 }
 
 impl Columns {
-    /// The columns of the first table of training, with the label and those that the job names. All others are numbers.
-    /// `label_size` is that of the content type.
+    /// The columns of a table. Texts and dates are categories, and an index is left out.
+    pub(crate) fn of(table: &Table) -> Self {
+        let header = table.parts.iter().find_map(|part| part.header.as_ref());
+        // Data frames without names number their columns.
+        let is_numbered = |names: &&Vec<String>| {
+            let names = names.iter().filter(|name| !name.is_empty());
+            names.clone().count() > 2 && names.zip(0..).all(|(name, at)| *name == format!("{at}"))
+        };
+        let is_text = table.parts.iter().all(|part| part.format == sniff::Format::Csv);
+        let has_names = header.is_some() && !(is_text && header.as_ref().is_some_and(is_numbered));
+        let list = table.layout.columns.iter().enumerate().map(|(at, column)| {
+            let name = &column.name;
+            let is_unnamed = name.starts_with("_c") && header.is_some_and(|it| !it.contains(name));
+            let kind = match column.usual.unwrap_or(column.kind) {
+                _ if is_unnamed || is_index(name) => Kind::LeftOut,
+                // Nothing tells what an empty column holds.
+                _ if column.is_blank => Kind::Number,
+                Type::Integer | Type::Number | Type::Boolean => Kind::Number,
+                Type::Text | Type::Date | Type::Timestamp => Kind::Category,
+            };
+            Column { name: if has_names { name.clone() } else { (at + 1).to_string() }, kind }
+        });
+        Self { list: list.collect(), has_names }
+    }
+
+    /// Marks the label, and the columns that the job names. `label_size` is that of the content type.
     pub(crate) fn choose(
-        names: Option<&[String]>,
-        width: usize,
+        self,
         label_size: Option<usize>,
         options: &Options,
         target: Target,
     ) -> Result<Self, String> {
-        let name = |at: usize| names.map_or_else(|| (at + 1).to_string(), |it| it[at].clone());
-        let kind = |name: &str| if is_index(name) { Kind::LeftOut } else { Kind::Number };
-        let list = (0..width).map(name).map(|name| Column { kind: kind(&name), name }).collect();
-        let mut columns = Self { list, has_names: names.is_some() };
-        if let Some(names) = names {
-            places(names, |name| !name.is_empty())?;
-        }
+        let mut columns = self;
+        let names: Vec<String> = columns.list.iter().map(|column| column.name.clone()).collect();
+        let names = columns.has_names.then_some(&names[..]);
         for (key, list, kind) in [
             ("categorical_columns", &options.categorical_columns, Kind::Category),
             ("ignored_columns", &options.ignored_columns, Kind::LeftOut),
@@ -124,59 +142,6 @@ impl Columns {
         });
         roles.flatten().collect()
     }
-
-    /// The roles of columns with these names. A name may have another case, if only one fits.
-    pub(crate) fn by_name(&self, names: &[String], needs_label: bool) -> Result<Vec<Role>, String> {
-        let is_used = |column: &Column| column.kind != Kind::LeftOut;
-        let places =
-            places(names, |name| self.list.iter().any(|it| it.name == name && is_used(it)))?;
-        let mut roles = vec![Role::Skip; names.len()];
-        let others = LazyCell::new(|| {
-            let known: HashSet<&String> = self.list.iter().map(|column| &column.name).collect();
-            let mut others = HashMap::new();
-            for (at, name) in names.iter().enumerate().filter(|(_, name)| !known.contains(name)) {
-                others.entry(name.to_lowercase()).and_modify(|it| *it = None).or_insert(Some(at));
-            }
-            others
-        });
-        for (column, role) in self.list.iter().zip(self.roles()).filter(|(it, _)| is_used(it)) {
-            let other = || *others.get(&column.name.to_lowercase())?;
-            let place = places.get(column.name.as_str()).copied().or_else(other);
-            match place.filter(|at| roles[*at] == Role::Skip) {
-                Some(at) => roles[at] = role,
-                None if role == Role::Label && !needs_label => {}
-                None => {
-                    return Err(format!(
-                        "lacks the column `{}` of the training data; it has {}",
-                        excerpt(&column.name),
-                        listed(names)
-                    ));
-                }
-            }
-        }
-        Ok(roles)
-    }
-
-    /// Whether these cells are a header with the names of training, or with most of them.
-    pub(crate) fn is_header(&self, cells: &[String]) -> bool {
-        if !self.has_names {
-            return false;
-        }
-        let cells: HashSet<String> = cells.iter().map(|cell| cell.to_lowercase()).collect();
-        let occurs = |column: &&Column| cells.contains(&column.name.to_lowercase());
-        let used = self.list.iter().filter(|it| matches!(it.kind, Kind::Number | Kind::Category));
-        let (found, lacking): (Vec<_>, Vec<_>) = used.partition(occurs);
-        // Names such as 0, 1, 2 may be the values of a row.
-        let has_word = found.iter().any(|column| column.name.parse::<f64>().is_err())
-            || (found.len() >= 2 && found.iter().all(|column| is_year(&column.name)));
-        let has_label = self.of_kind(Kind::Label).any(|it| occurs(&it));
-        found.len() >= lacking.len() && (has_word || has_label)
-    }
-}
-
-/// Years are the numbers that most often name columns.
-pub(crate) fn is_year(cell: &str) -> bool {
-    cell.parse().is_ok_and(|year: u16| (1900..=2100).contains(&year))
 }
 
 /// The column whose name says that it is the label.
@@ -184,17 +149,6 @@ pub(crate) fn label_among(names: &[impl AsRef<str>], target: Target) -> Option<u
     // Where no label is needed, `y` is rather a coordinate.
     let known = &LABELS[..LABELS.len() - usize::from(target == Target::None)];
     known.iter().find_map(|it| names.iter().position(|name| name.as_ref().eq_ignore_ascii_case(it)))
-}
-
-/// The place of each name. Those that `matter` must occur once.
-fn places(names: &[String], matter: impl Fn(&str) -> bool) -> Result<HashMap<&str, usize>, String> {
-    let mut places = HashMap::new();
-    for (at, name) in names.iter().enumerate() {
-        if places.insert(name.as_str(), at).is_some() && matter(name) {
-            return Err(format!("several columns are named `{}`: rename them", excerpt(name)));
-        }
-    }
-    Ok(places)
 }
 
 /// Some of many texts, for a message.

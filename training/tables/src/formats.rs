@@ -1,20 +1,20 @@
 //! The formats of tables: their content types, how they are recognised, and how their pieces are parsed in parallel.
 
-mod csv;
+pub(crate) mod cells;
 mod json;
 mod libsvm;
 mod parquet;
 pub(crate) mod recordio;
 
-use std::io::{self, BufRead, Cursor, Read};
-use std::path::Path;
+use std::io::{self, BufRead, Read};
 
-use data::{Decoded, excerpt};
+use data::excerpt;
 use rayon::prelude::*;
+use sniff::{Decoded, Source};
 
 use crate::collected::Collected;
 use crate::piece::Parsed;
-use crate::plan::{Plan, Purpose};
+use crate::plan::Plan;
 
 /// Bytes that one thread parses at a time.
 const PIECE_BYTES: usize = if cfg!(test) { 1 << 9 } else { 1 << 18 };
@@ -103,6 +103,7 @@ pub(crate) fn read_parameters(content_type: &str, plan: &mut Plan<'_>) -> Result
             .map_err(|_| format!("`label_size` is `{}`, expected a whole number", excerpt(size)))
     });
     plan.label_size = size.transpose()?;
+    plan.told.read_content_type(content_type);
     plan.is_named_csv = Format::of(content_type) == Some(Format::Csv);
     let attributes =
         parameter(content_type, "attributes").into_iter().flat_map(|all| all.split(','));
@@ -110,54 +111,79 @@ pub(crate) fn read_parameters(content_type: &str, plan: &mut Plan<'_>) -> Result
     Ok(())
 }
 
-/// A file, or the body of a request.
-pub(crate) struct Input<'a> {
-    /// Decompressed.
-    pub(crate) bytes: Box<dyn Read + Send + 'a>,
-    /// The file, if it is Parquet as it lies there.
-    pub(crate) path: Option<&'a Path>,
-    /// The format according to the content type or the file's name.
-    pub(crate) told: Option<Format>,
-}
-
-/// Adds the rows of an input. An error says what is wrong with it, but not its name.
+/// Adds the rows of some files, or of a request. `told`: the format according to the content type. An error names its file.
 pub(crate) fn read(
-    input: Input<'_>,
+    sources: Vec<Source>,
+    told: Option<Format>,
     plan: &mut Plan<'_>,
     found: &mut Collected,
 ) -> Result<(), String> {
-    let Input { mut bytes, path, told } = input;
-    let mut begin = Vec::new();
-    bytes.by_ref().take(5).read_to_end(&mut begin).map_err(unreadable)?;
-    let (binary, is_empty) = (binary(&begin), begin.is_empty());
-    let bytes = Cursor::new(begin).chain(bytes);
-    (found.unit, found.place) = ("line", 1);
-    match (binary, told) {
-        (Some(Format::Parquet), _) => return parquet::read(path, bytes, plan, found),
-        (Some(_), _) => return recordio::read(bytes, plan, found),
-        _ if is_empty => return Ok(()),
-        (None, Some(told @ (Format::Parquet | Format::RecordIo))) => {
-            return Err(format!(
-                "does not begin as {} does: correct the content type",
-                told.content_type()
-            ));
+    let kind = |source: Source| match vectors_in(&source, told, plan) {
+        Ok(format) => Ok((format, source)),
+        Err(message) => Err(format!("{} {message}", source.name)),
+    };
+    let all = sources.into_iter().map(kind).collect::<Result<Vec<_>, _>>()?;
+    // Tables of cells that follow each other are one table.
+    for run in all.chunk_by(|a, b| a.0.is_none() && b.0.is_none()) {
+        let [(Some(format), source)] = run else {
+            cells::read(run.iter().map(|it| it.1.clone()).collect(), plan, found)?;
+            continue;
+        };
+        let before = found.seen;
+        found.begin(&source.name, "line", 1);
+        // Only the errors of rows have the name of the file.
+        read_vectors(source, *format, plan, found).map_err(|message| {
+            match message.starts_with(&source.name) {
+                true => message,
+                false => format!("{} {message}", source.name),
+            }
+        })?;
+        found.end(before);
+    }
+    Ok(())
+}
+
+/// The format of a file whose rows are vectors. None for a table of cells.
+fn vectors_in(
+    source: &Source,
+    told: Option<Format>,
+    plan: &Plan<'_>,
+) -> Result<Option<Format>, String> {
+    let (bytes, begin, _) = source.open().map_err(unreadable)?;
+    match (binary(&begin), told) {
+        (Some(Format::Parquet), _) => {
+            return Ok(parquet::has_vectors(source, plan)?.then_some(Format::Parquet));
+        }
+        (Some(format), _) => return Ok(Some(format)),
+        (None, Some(told @ (Format::Parquet | Format::RecordIo))) if !begin.is_empty() => {
+            let told = told.content_type();
+            return Err(format!("does not begin as {told} does: correct the content type"));
         }
         _ => {}
     }
-    let mut text = Decoded::new(Box::new(bytes));
-    let begin = text.fill_buf().map_err(unreadable)?;
-    match told {
-        Some(Format::Json | Format::JsonLines) => json::read(&mut text, plan, found),
-        _ if json::is_json(begin) => json::read(&mut text, plan, found),
-        _ if told == Some(Format::Libsvm) || libsvm::is_libsvm(begin) => {
-            libsvm::read(&mut text, plan, found)
-        }
-        _ => csv::read(&mut text, plan, found),
-    }?;
-    if let Some(encoding) = text.converted_from() {
-        found.findings.note_file(&format!("converted from {encoding}"), &found.file);
+    let mut text = Decoded::new(bytes);
+    // `sniff` knows what else it can be.
+    let Ok(begin) = text.fill_buf() else { return Ok(None) };
+    Ok(if matches!(told, Some(Format::Json | Format::JsonLines)) || sniff::is_json(begin) {
+        json::has_vectors(text, plan).then_some(Format::Json)
+    } else {
+        (told == Some(Format::Libsvm) || libsvm::is_libsvm(begin)).then_some(Format::Libsvm)
+    })
+}
+
+fn read_vectors(
+    source: &Source,
+    format: Format,
+    plan: &mut Plan<'_>,
+    found: &mut Collected,
+) -> Result<(), String> {
+    let bytes = || source.open().map(|opened| opened.0).map_err(unreadable);
+    match format {
+        Format::Parquet => parquet::read(source, plan, found),
+        Format::RecordIo => recordio::read(bytes()?, plan, found),
+        Format::Libsvm => libsvm::read(Decoded::new(bytes()?), plan, found),
+        _ => json::read(Decoded::new(bytes()?), plan, found),
     }
-    Ok(())
 }
 
 /// The format of a file that begins so, unless it is text.
@@ -218,7 +244,7 @@ impl<R: Read + Send> Pieces<R> {
         }
     }
 
-    /// Parses `first` and all further pieces. While some are parsed, those before are collected and the next are read.
+    /// Parses `first` and all further pieces.
     fn parse(
         mut self,
         first: Vec<u8>,
@@ -227,27 +253,35 @@ impl<R: Read + Send> Pieces<R> {
         whole: impl Fn(&[u8]) -> usize + Sync,
         parse: impl Fn(&[u8]) -> Parsed + Sync,
     ) -> Result<(), String> {
-        found.add(plan, parse(&first))?;
-        if plan.purpose == Purpose::Probe && found.seen > 0 {
-            return Ok(());
-        }
-        let count = (4 * rayon::current_num_threads()).min(32);
-        let mut batch = || -> Result<Vec<Vec<u8>>, String> {
-            let pieces = std::iter::repeat_with(|| self.next(&whole)).take(count);
-            pieces.take_while(|piece| !piece.as_ref().is_ok_and(Vec::is_empty)).collect()
-        };
-        let (mut pieces, mut parsed) = (batch()?, Vec::new());
-        while !pieces.is_empty() || !parsed.is_empty() {
-            let collect = || parsed.into_iter().try_for_each(|piece| found.add(plan, piece));
-            let ((collected, next), now) = rayon::join(
-                || rayon::join(collect, &mut batch),
-                || pieces.par_iter().with_max_len(1).map(|piece| parse(piece)).collect(),
-            );
-            collected?;
-            (pieces, parsed) = (next?, now);
-        }
-        Ok(())
+        let more = std::iter::repeat_with(|| self.next(&whole));
+        let more = more.take_while(|piece| !piece.as_ref().is_ok_and(Vec::is_empty));
+        collect([Ok(first)].into_iter().chain(more), plan, found, |piece| parse(piece))
     }
+}
+
+/// Parses pieces in parallel. Meanwhile those before are collected, and the next are read.
+fn collect<T: Send + Sync>(
+    pieces: impl Iterator<Item = Result<T, String>> + Send,
+    plan: &Plan<'_>,
+    found: &mut Collected,
+    parse: impl Fn(&T) -> Parsed + Sync,
+) -> Result<(), String> {
+    let (mut all, count) = (pieces.fuse(), (4 * rayon::current_num_threads()).min(32));
+    // Most requests have one piece, and need no other thread.
+    let Some(first) = all.next() else { return Ok(()) };
+    found.add(plan, parse(&first?))?;
+    let mut batch = || all.by_ref().take(count).collect::<Result<Vec<T>, String>>();
+    let (mut pieces, mut parsed) = (batch()?, Vec::new());
+    while !pieces.is_empty() || !parsed.is_empty() {
+        let collect = || parsed.into_iter().try_for_each(|piece| found.add(plan, piece));
+        let ((collected, next), now) = rayon::join(
+            || rayon::join(collect, &mut batch),
+            || pieces.par_iter().with_max_len(1).map(&parse).collect(),
+        );
+        collected?;
+        (pieces, parsed) = (next?, now);
+    }
+    Ok(())
 }
 
 /// Where the whole lines of a text end.

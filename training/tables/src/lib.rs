@@ -1,7 +1,8 @@
 //! Reads rows for training and from requests, and writes answers.
 //!
-//! The reader of each format parses pieces of a file in parallel, into packed rows. These are collected in the order of
-//! the file, in memory or in a temporary file. A [`Preparation`] turns them into features when they are read. Nothing
+//! `sniff` decides how a table of cells was saved; vectors have their own readers here. Pieces of a file are parsed in parallel,
+//! into packed rows. These are collected in the order of the file,
+//! in memory or in a temporary file. A [`Preparation`] turns them into features when they are read. Nothing
 //! depends on the number of threads, and a digest does not depend on how a table was saved.
 
 #![forbid(unsafe_code)]
@@ -11,6 +12,7 @@ mod cell;
 mod collected;
 mod columns;
 mod formats;
+mod inputs;
 mod message;
 mod open;
 mod options;

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::OnceLock;
 
-use data::{Decoded, excerpt};
+use data::excerpt;
 use encoding_rs::{Encoding, UTF_8};
+use sniff::Decoded;
 
 use crate::formats::{Format, essence, parameter, request_types};
 
@@ -32,8 +33,14 @@ impl<'a> Request<'a> {
     /// The format of the body, if its content type tells one.
     pub fn format(&self) -> Result<Option<Format>, Refusal> {
         // Clients send these when their user has named no type.
-        let silent =
-            ["", "application/octet-stream", "application/x-www-form-urlencoded", "text/plain"];
+        let silent = [
+            "",
+            "application/octet-stream",
+            "application/x-www-form-urlencoded",
+            "text/plain",
+            // The first bytes tell a workbook.
+            "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
+        ];
         match Format::of(self.content_type) {
             None if !silent.contains(&essence(self.content_type).as_str()) => {
                 let (found, known) = (excerpt(self.content_type), request_types().join(", "));

@@ -1,25 +1,27 @@
 //! Reads the files of a channel, or the body of a request, and says what was found.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
 
 use api_job::data_report::{CLASSES_LISTED, ChannelReport, ClassSamples};
 use data::{Channel, DataError, Findings, excerpt, has_extension};
+use sniff::Source;
 
 use crate::collected::Collected;
-use crate::columns::{Columns, Kind, Role, listed};
-use crate::formats::{self, Format, Input};
+use crate::columns::{Kind, listed};
+use crate::formats::{self, Format};
 use crate::message::{Refusal, Remarks, Request};
-use crate::options::{Options, Target, items};
+use crate::options::{Options, Target};
 use crate::plan::{Plan, Purpose};
 use crate::preparation::Preparation;
 use crate::table::{Dense, NO_FEATURE, Rows, Sparse, Table};
 
 /// If a folder has files that end so, its files with other endings are not read.
-const EXTENSIONS: &[&str] =
-    &["csv", "tsv", "parquet", "pq", "jsonl", "ndjson", "libsvm", "svm", "pbr", "rec", "recordio"];
+const EXTENSIONS: &[&str] = &[
+    "csv", "tsv", "parquet", "pq", "jsonl", "ndjson", "libsvm", "svm", "pbr", "rec", "recordio",
+    "xlsx",
+];
 
 const IMPLIED_LABEL: &str = "column 1 is not learned: `feature_dim` is one less than the number of columns, so it is a \
     label, as in SageMaker. If it is a feature, correct `feature_dim`; if not, add `;label_size=1` to the content type";
@@ -34,44 +36,15 @@ impl Table {
         options: &Options,
         target: Target,
     ) -> Result<Self, DataError> {
-        let (files, findings) = files(channel)?;
-        let named = items(&options.categorical_columns);
-        let (mut purpose, mut columns) = (Purpose::Probe, None::<Columns>);
-        // The first rows tell which columns hold text. If all rows tell otherwise, they are read once more.
-        for is_last in [false, false, true] {
-            let mut plan = Plan {
-                purpose,
-                target,
-                options,
-                numbers: columns.as_ref().map(|columns| columns.of_kind(Kind::Number).count()),
-                columns: columns.as_ref().map(Cow::Borrowed),
-                had_labels: false,
-                had_decimal_commas: false,
-                is_named_csv: false,
-                label_size: None,
-                attributes: Vec::new(),
-            };
-            let mut found = Collected { findings: findings.clone(), ..Collected::default() };
-            found.guessed = columns.as_ref().map(|it| guessed(it, &named)).unwrap_or_default();
-            read(channel, &files, &mut plan, &mut found)?;
-            let revised = plan.columns.as_deref().filter(|columns| !columns.list.is_empty());
-            let revised = revised.map(|columns| revise(columns, &named, &found, purpose));
-            if purpose == Purpose::Training && (is_last || revised == columns) {
-                check_rows(channel, &found)?;
-                let preparation = Preparation::of(&plan, &mut found);
-                let preparation =
-                    preparation.map_err(|message| channel.source().malformed(message))?;
-                describe_columns(&preparation, &mut found.findings);
-                if !preparation.columns.has_names
-                    && plan.implies_label(preparation.columns.list.len())
-                {
-                    found.findings.warn(IMPLIED_LABEL);
-                }
-                return Self::new(channel, found, preparation, true);
-            }
-            (purpose, columns) = (Purpose::Training, revised);
+        let mut plan = Plan::new(Purpose::Training, target, options);
+        let mut found = read(channel, &mut plan)?;
+        let preparation = Preparation::of(&plan, &mut found);
+        let preparation = preparation.map_err(|message| channel.source().malformed(message))?;
+        describe_columns(&preparation, &mut found.findings);
+        if !preparation.columns.has_names && plan.implies_label(preparation.columns.list.len()) {
+            found.findings.warn(IMPLIED_LABEL);
         }
-        unreachable!("the last pass returns")
+        Self::new(channel, found, preparation, true)
     }
 
     /// Reads held-out data as the training data were read.
@@ -79,11 +52,8 @@ impl Table {
     /// # Errors
     /// When they cannot be read, or have other columns or classes.
     pub fn open_like(channel: &Channel<'_>, preparation: &Preparation) -> Result<Self, DataError> {
-        let (files, findings) = files(channel)?;
         let options = Options { label: preparation.label.clone(), ..Options::default() };
-        let mut found = Collected { findings, ..Collected::default() };
-        read(channel, &files, &mut preparation.plan(Purpose::HeldOut, &options), &mut found)?;
-        check_rows(channel, &found)?;
+        let found = read(channel, &mut preparation.plan(Purpose::HeldOut, &options))?;
         Self::new(channel, found, preparation.clone(), false)
     }
 
@@ -97,13 +67,21 @@ impl Table {
             preparation.class_indices(&found).map_err(|m| channel.source().malformed(m))?;
         let mut class_rows = vec![0; preparation.classes.len()];
         for (index, rows) in classes.iter().zip(&found.dictionaries[0].rows) {
-            class_rows[*index as usize] = *rows;
+            class_rows[*index as usize] += *rows;
         }
         let rows = Rows::new(&mut found, &preparation, classes);
         let (count, features) = (rows.store.rows, preparation.features());
         describe_cells(&preparation, &rows, &mut found);
         if is_training && class_rows.iter().filter(|rows| **rows > 0).count() == 1 {
             found.findings.warn("all rows have the same label");
+        }
+        if let Some(class) =
+            preparation.classes.iter().find(|it| is_training && sniff::is_missing(it))
+        {
+            let class = excerpt(class);
+            found.findings.warn(format!(
+                "`{class}` is a class: if it stands for a missing label, leave these cells empty"
+            ));
         }
         if is_training && count >= 20 && rows.classes.len() as u64 * 2 > count {
             found.findings.warn("most rows have a class of their own: is the label a quantity?");
@@ -158,9 +136,12 @@ impl Preparation {
         let has_charset = formats::parameter(request.content_type, "charset").is_some()
             && formats::binary(request.body).is_none();
         let body = if has_charset { request.text()? } else { request.body.into() };
-        let input = Input { bytes: Box::new(&*body), path: None, told };
-        formats::read(input, &mut plan, &mut found)
-            .map_err(|message| format!("request: {message}"))?;
+        plan.told.encoding = None;
+        let is_csv = told.is_none_or(|format| format == Format::Csv);
+        if !(is_csv && formats::cells::read_plain(&body, &plan, &mut found)?) {
+            let sources = vec![Source::bytes("request", body.into_owned())];
+            formats::read(sources, told, &mut plan, &mut found)?;
+        }
         if found.store.rows == 0 {
             return Err(Refusal::Mistake("the request has no rows".into()));
         }
@@ -184,14 +165,14 @@ pub fn check(channels: &[Channel<'_>]) -> Result<Vec<ChannelReport>, DataError> 
     [Ok(train.report())].into_iter().chain(others).collect()
 }
 
-/// Whether a channel begins with RecordIO or libsvm, which hold nothing but rows.
+/// Whether a channel begins with RecordIO, libsvm or a workbook, which hold nothing but rows.
 pub fn holds_records(channel: &Channel<'_>) -> bool {
-    let begin = || {
+    let holds = || {
         let (path, mut begin) = (files(channel).ok()?.0.into_iter().next()?, Vec::new());
-        channel.source().at(&path).reader().ok()?.take(1 << 12).read_to_end(&mut begin).ok()?;
-        Some(begin)
+        Source::file(&path, &path).open().ok()?.0.take(1 << 12).read_to_end(&mut begin).ok()?;
+        Some(has_extension(&path, &["xlsx"]) || formats::are_records(&begin))
     };
-    begin().is_some_and(|begin| formats::are_records(&begin))
+    holds().unwrap_or(false)
 }
 
 fn files(channel: &Channel<'_>) -> Result<(Vec<PathBuf>, Findings), DataError> {
@@ -206,68 +187,32 @@ fn files(channel: &Channel<'_>) -> Result<(Vec<PathBuf>, Findings), DataError> {
     Ok((tables, findings))
 }
 
-fn read(
-    channel: &Channel<'_>,
-    files: &[PathBuf],
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
-) -> Result<(), DataError> {
+/// Reads all rows of a channel, at least one.
+fn read(channel: &Channel<'_>, plan: &mut Plan<'_>) -> Result<Collected, DataError> {
     let (source, content_type) = (channel.source(), channel.content_type.unwrap_or_default());
     formats::read_parameters(content_type, plan).map_err(|message| source.malformed(message))?;
-    for path in files {
-        let (file, before) = (source.at(path), found.seen);
-        let named = has_extension(path, &["json", "jsonl", "ndjson"]).then_some(Format::JsonLines);
-        let told = Format::of(content_type).or(named);
-        found.file = excerpt(&path.file_name().unwrap_or_default().to_string_lossy());
-        let input = Input { bytes: file.reader()?, path: file.is_parquet().then_some(path), told };
-        formats::read(input, plan, found).map_err(|message| file.malformed(message))?;
-        match found.seen > before {
-            true if plan.purpose == Purpose::Probe => break,
-            true => found.findings.used_file(),
-            false => found.findings.not_data("holds no rows", source.name_of(path)),
-        }
+    let (files, findings) = files(channel)?;
+    for path in &files {
+        source.at(path).check_table()?;
     }
-    Ok(())
-}
-
-fn check_rows(channel: &Channel<'_>, found: &Collected) -> Result<(), DataError> {
-    let (source, rows) = (channel.source(), found.store.rows);
-    found.findings.check(&source, rows, channel.allow_skipped)?;
-    match rows {
-        0 => Err(source.malformed(format!("holds no rows{}", found.findings.describe_left_out()))),
-        _ => Ok(()),
-    }
-}
-
-/// For each column of categories, whether the job does not name it.
-fn guessed(columns: &Columns, named: &[String]) -> Vec<bool> {
-    let named: Vec<usize> = named.iter().filter_map(|name| columns.find("", name).ok()).collect();
-    let all = columns.list.iter().enumerate().filter(|(_, column)| column.kind == Kind::Category);
-    all.map(|(at, _)| !named.contains(&at)).collect()
-}
-
-/// The columns after some rows were seen: one holds categories if most of its filled cells are text.
-fn revise(columns: &Columns, named: &[String], found: &Collected, purpose: Purpose) -> Columns {
-    let (mut revised, guessed) = (columns.clone(), guessed(columns, named));
-    let mut ends_empty = false;
-    for (at, (column, role)) in revised.list.iter_mut().zip(columns.roles()).enumerate() {
-        let tally = match role {
-            Role::Number(slot) => found.tallies.get(&slot).copied(),
-            Role::Category(slot) if guessed[slot as usize] => {
-                found.dictionaries.get(slot as usize + 1).map(|dictionary| dictionary.tally)
+    let sources: Vec<Source> = files.iter().map(|it| Source::file(it, channel.path)).collect();
+    let first = plan.clone();
+    let found = loop {
+        let mut found = Collected { findings: findings.clone(), ..Collected::default() };
+        match formats::read(sources.clone(), Format::of(content_type), plan, &mut found) {
+            Ok(()) => break found,
+            // The first rows have not told all.
+            Err(_) if found.is_wary && !plan.is_thorough => {
+                *plan = Plan { is_thorough: true, ..first.clone() };
             }
-            _ => None,
-        };
-        let Some(tally) = tally else { continue };
-        let filled = found.seen.saturating_sub(tally.empty);
-        column.kind = if tally.texts * 2 > filled { Kind::Category } else { Kind::Number };
-        ends_empty = filled == 0 && at + 1 == columns.list.len();
+            Err(message) => return Err(source.malformed(message)),
+        }
+    };
+    found.findings.check(&source, found.store.rows, channel.allow_skipped)?;
+    match found.store.rows {
+        0 => Err(source.malformed(format!("holds no rows{}", found.findings.describe_left_out()))),
+        _ => Ok(found),
     }
-    // Some programs end every line with a separator.
-    if ends_empty && !columns.has_names && purpose == Purpose::Training {
-        revised.list.pop();
-    }
-    revised
 }
 
 fn describe_columns(preparation: &Preparation, findings: &mut Findings) {
@@ -280,7 +225,7 @@ fn describe_columns(preparation: &Preparation, findings: &mut Findings) {
         (None, _) => {}
     }
     for (column, texts) in columns.of_kind(Kind::Category).zip(categories) {
-        let name = format!("`{}` ({})", excerpt(&column.name), texts.len());
+        let name = format!("`{}` ({})", excerpt(&column.name), texts.texts().len());
         findings.note_file("columns of categories, with a feature for each", &name);
     }
     for (at, column) in columns.list.iter().enumerate().filter(|(_, it)| it.kind == Kind::LeftOut) {

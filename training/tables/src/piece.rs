@@ -1,6 +1,6 @@
 //! The rows that one thread parses. The readers of all formats hand their cells and vectors to it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use data::{canonical_label, excerpt};
 
@@ -13,27 +13,11 @@ use crate::plan::{Plan, Purpose};
 /// Longer categories and labels are told apart by this many characters.
 const TEXT_CHARACTERS_MAX: usize = 256;
 
-/// How many cells of a column are not numbers.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
-    pub(crate) texts: u64,
-    pub(crate) empty: u64,
-}
-
-impl Tally {
-    pub(crate) fn add(&mut self, cell: Cell, count: u64) {
-        self.texts += count * u64::from(cell == Cell::Text);
-        self.empty += count * u64::from(cell == Cell::Empty);
-    }
-}
-
 /// A text of a column of categories or classes.
 pub(crate) struct Entry {
-    /// The same however it was written; empty if it stands for nothing.
+    /// Empty if it stands for nothing.
     pub(crate) text: String,
     written: Box<[u8]>,
-    pub(crate) meaning: Cell,
-    pub(crate) count: u64,
 }
 
 /// The texts of one column, numbered within a piece.
@@ -46,8 +30,9 @@ pub(crate) struct Texts {
 }
 
 impl Texts {
-    /// Absent if the text is not UTF-8.
-    fn code(&mut self, written: &[u8], point: u8) -> Option<u32> {
+    /// The code of a cell that has occurred before.
+    #[inline]
+    fn find(&mut self, written: &[u8]) -> Option<u32> {
         let some = [written.first(), written.get(written.len() / 2), written.last()];
         let hash = some
             .into_iter()
@@ -55,26 +40,20 @@ impl Texts {
             .fold(written.len(), |hash, byte| hash * 31 + usize::from(*byte));
         self.recent.resize(256, 0);
         let recent = &mut self.recent[hash % 256];
-        let is_recent =
-            self.entries.get(*recent as usize).is_some_and(|it| *it.written == *written);
-        if let Some(code) = if is_recent { Some(*recent) } else { self.codes.get(written).copied() }
-        {
-            *recent = code;
-            self.entries[code as usize].count += 1;
-            return Some(code);
+        if self.entries.get(*recent as usize).is_none_or(|it| *it.written != *written) {
+            *recent = *self.codes.get(written)?;
         }
-        let (meaning, mut text) =
-            (Cell::of(written, point), str::from_utf8(written).ok()?.to_owned());
-        if matches!(meaning, Cell::Number(_)) {
-            text = text.replace(',', ".");
-        }
-        let text = canonical_label(&text).unwrap_or_default();
+        Some(*recent)
+    }
+
+    /// The code of a new cell, which stands for this text.
+    fn add(&mut self, written: &[u8], text: &str) -> u32 {
         let words = text.split_whitespace().flat_map(|word| [' '].into_iter().chain(word.chars()));
         let text = words.skip(1).take(TEXT_CHARACTERS_MAX).collect();
         let code = self.entries.len() as u32;
-        self.entries.push(Entry { text, written: written.into(), meaning, count: 1 });
+        self.entries.push(Entry { text, written: written.into() });
         self.codes.insert(written.into(), code);
-        Some(code)
+        code
     }
 }
 
@@ -89,15 +68,13 @@ pub(crate) struct Parsed {
     pub(crate) length: u64,
     /// The classes, then each column of categories.
     pub(crate) texts: Vec<Texts>,
-    /// By the slot of a column of numbers.
-    pub(crate) tallies: BTreeMap<u32, Tally>,
     pub(crate) nonzeros: u64,
     pub(crate) labels: u64,
     /// The length that vectors declare, and the length that their keys need.
     pub(crate) declared: Option<usize>,
     pub(crate) needed: usize,
-    /// The places of rows that were skipped because all their cells are empty.
-    pub(crate) empty: Vec<u64>,
+    /// What was done with a row, and its place.
+    pub(crate) notes: Vec<(&'static str, u64)>,
     /// Rows that cannot be used.
     pub(crate) faults: Vec<(u64, String)>,
     /// What makes the whole file unusable.
@@ -108,8 +85,8 @@ pub(crate) struct Parsed {
 pub(crate) struct Piece<'a> {
     pub(crate) plan: &'a Plan<'a>,
     pub(crate) parsed: Parsed,
-    /// The decimal mark.
-    pub(crate) point: u8,
+    /// For a clean cell.
+    pub(crate) scratch: String,
     /// The numbers of the current row: by slot, or one for each key.
     pub(crate) values: Vec<f32>,
     pub(crate) keys: Vec<u32>,
@@ -127,7 +104,7 @@ impl<'a> Piece<'a> {
         Self {
             plan,
             parsed: Parsed { texts, ..Parsed::default() },
-            point: b'.',
+            scratch: String::new(),
             values: Vec::new(),
             keys: Vec::new(),
             codes: vec![0; categories],
@@ -163,45 +140,73 @@ impl<'a> Piece<'a> {
         self.parsed.failure.get_or_insert((place, reason));
     }
 
+    /// Takes a value. As a category or a class, `1.0` is `1`.
     pub(crate) fn cell(&mut self, role: Role, text: &[u8]) {
         match role {
             Role::Skip => {}
-            Role::Label => self.label(text),
+            Role::Label if !self.plan.has_classes() => self.label(text),
             Role::Number(slot) => self.values[slot as usize] = self.number(slot, text),
-            Role::Category(slot) => {
-                let (slot, plan) = (slot as usize, self.plan);
-                match self.parsed.texts[slot + 1].code(text, self.point) {
-                    Some(code) => self.codes[slot] = code,
-                    None => {
-                        self.refuse(|| format!("{} is not UTF-8", plan.name(Kind::Category, slot)))
-                    }
-                }
+            _ if self.recall(role, text) => {}
+            _ => match str::from_utf8(text) {
+                Ok(value) => self.text(role, text, &canonical_label(value).unwrap_or_default()),
+                Err(_) => self.refuse(|| "a category or a class is not UTF-8".into()),
+            },
+        }
+    }
+
+    /// Takes a category or a class if the piece has had one that is written so, and returns whether it has.
+    #[inline]
+    pub(crate) fn recall(&mut self, role: Role, written: &[u8]) -> bool {
+        let at = if let Role::Category(slot) = role { slot as usize + 1 } else { 0 };
+        self.parsed.texts[at].find(written).map(|code| self.take(at, code)).is_some()
+    }
+
+    /// Takes a new category or class.
+    pub(crate) fn text(&mut self, role: Role, written: &[u8], text: &str) {
+        let at = if let Role::Category(slot) = role { slot as usize + 1 } else { 0 };
+        let earlier = self.plan.is_earlier.then(|| {
+            let number = Some(text.replace(',', ".")).filter(|it| it.parse::<f64>().is_ok());
+            canonical_label(number.as_deref().unwrap_or(text)).unwrap_or_default().into_owned()
+        });
+        let code = self.parsed.texts[at].add(written, earlier.as_deref().unwrap_or(text));
+        self.take(at, code);
+    }
+
+    #[inline]
+    fn take(&mut self, at: usize, code: u32) {
+        match at.checked_sub(1) {
+            Some(slot) => self.codes[slot] = code,
+            None => {
+                let is_given = !self.parsed.texts[0].entries[code as usize].text.is_empty();
+                self.label = is_given.then_some(code);
             }
+        }
+    }
+
+    /// What to do about a text among numbers.
+    pub(crate) fn advice(&self) -> &'static str {
+        match self.plan.is_training() && self.plan.count(Kind::Number) > 0 {
+            true => " (a column of text belongs in `categorical_columns` or `ignored_columns`)",
+            false => "",
         }
     }
 
     /// The number for a slot; NaN if there is none.
     #[inline]
     pub(crate) fn number(&mut self, slot: u32, text: &[u8]) -> f32 {
-        match Cell::of(text, self.point) {
+        match Cell::of(text) {
             Cell::Number(value) => value,
             other => self.no_number(slot, other, text),
         }
     }
 
     fn no_number(&mut self, slot: u32, cell: Cell, text: &[u8]) -> f32 {
-        self.parsed.tallies.entry(slot).or_default().add(cell, 1);
         let plan = self.plan;
-        let problem = match cell {
+        let (problem, advice) = match cell {
             Cell::Empty => return f32::NAN,
-            Cell::Unreadable(problem) => problem,
-            _ => "is not a number",
+            Cell::Infinite => (NOT_FINITE, ""),
+            _ => ("is not a number", self.advice()),
         };
-        let advice =
-            match plan.is_training() && problem != NOT_FINITE && plan.count(Kind::Number) > 0 {
-                true => " (a column of text belongs in `categorical_columns` or `ignored_columns`)",
-                false => "",
-            };
         let name = || plan.name(Kind::Number, slot as usize);
         self.refuse(|| format!("{}: `{}` {problem}{advice}", name(), shown(text)));
         f32::NAN
@@ -238,19 +243,13 @@ impl<'a> Piece<'a> {
             return;
         }
         if self.plan.has_classes() {
-            let classes = &mut self.parsed.texts[0];
-            let code = classes.code(text, self.point);
-            self.label = code.filter(|code| !classes.entries[*code as usize].text.is_empty());
-            if code.is_none() {
-                self.refuse(|| "the label is not UTF-8".into());
-            }
-            return;
+            return self.cell(Role::Label, text);
         }
-        let problem = match Cell::of(text, self.point) {
+        let problem = match Cell::of(text) {
             Cell::Number(value) => return self.label = Some(value.to_bits()),
             Cell::Empty => return,
             _ if !self.plan.needs_label() => return self.label = Some(f32::NAN.to_bits()),
-            Cell::Unreadable(problem) => problem,
+            Cell::Infinite => NOT_FINITE,
             Cell::Text => "is not a number, which a regression needs",
         };
         self.refuse(|| format!("the label `{}` {problem}", shown(text)));
@@ -273,7 +272,13 @@ impl<'a> Piece<'a> {
         match self.plan.by_place(cells.len(), Some(0)) {
             Ok(roles) => {
                 self.begin_cells();
-                roles.iter().zip(cells).for_each(|(role, cell)| self.cell(*role, cell.as_ref()));
+                for (role, cell) in roles.into_iter().zip(cells.iter().map(AsRef::as_ref)) {
+                    match (role, str::from_utf8(cell)) {
+                        (Role::Category(_), _) if self.recall(role, cell) => {}
+                        (Role::Category(_), Ok(text)) => self.text(role, cell, text),
+                        _ => self.cell(role, cell),
+                    }
+                }
                 self.end_row(place);
             }
             Err(reason) => self.fail(place, reason),

@@ -1,43 +1,76 @@
-//! What is known about rows before they are parsed, and the role that follows for each cell of a file.
+//! What is known about rows before they are parsed.
 
 use std::borrow::Cow;
 
+use data::{LABELS, excerpt};
+use sniff::spelling::Known;
+use sniff::{Layout, Table, Type};
+
 use crate::columns::{Columns, Kind, Role, label_among};
-use crate::options::{Options, Target};
+use crate::options::{Options, Target, items};
 
 /// Why rows are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Only the first rows of training, to see which columns hold text.
-    Probe,
     Training,
     HeldOut,
     /// No row may be left out, and none needs a label.
     Request,
 }
 
+#[derive(Clone)]
 pub(crate) struct Plan<'a> {
     pub(crate) purpose: Purpose,
     pub(crate) target: Target,
     pub(crate) options: &'a Options,
     /// Absent until the first file of training has begun.
     pub(crate) columns: Option<Cow<'a, Columns>>,
+    /// How these columns were saved. Vectors have none.
+    pub(crate) layout: Option<Cow<'a, Layout>>,
+    /// Those of training, when it has ended.
+    pub(crate) categories: &'a [Known],
     /// The numbers in a row. For vectors of training, only the job can tell.
     pub(crate) numbers: Option<usize>,
     /// Whether the training data had labels.
     pub(crate) had_labels: bool,
-    /// Whether their numbers had decimal commas.
+    /// Whether the model is from a release that stored no layout. Its categories are labels: `NA` is empty, and `007` is `7`.
+    pub(crate) is_earlier: bool,
+    /// Whether the numbers of such a model had decimal commas.
     pub(crate) had_decimal_commas: bool,
+    /// Whether the first rows of a table are known not to tell how to read it.
+    pub(crate) is_thorough: bool,
     /// Whether the content type is that of CSV.
     pub(crate) is_named_csv: bool,
     /// The parameters of the content type.
+    pub(crate) told: sniff::Options,
     pub(crate) label_size: Option<usize>,
     pub(crate) attributes: Vec<String>,
 }
 
-impl Plan<'_> {
+impl<'a> Plan<'a> {
+    /// The plan before any row is known.
+    pub(crate) fn new(purpose: Purpose, target: Target, options: &'a Options) -> Self {
+        Self {
+            purpose,
+            target,
+            options,
+            columns: None,
+            layout: None,
+            categories: &[],
+            numbers: None,
+            had_labels: false,
+            is_earlier: false,
+            had_decimal_commas: false,
+            is_thorough: false,
+            is_named_csv: false,
+            told: sniff::Options::default(),
+            label_size: None,
+            attributes: Vec::new(),
+        }
+    }
+
     pub(crate) fn is_training(&self) -> bool {
-        matches!(self.purpose, Purpose::Probe | Purpose::Training)
+        self.purpose == Purpose::Training
     }
 
     pub(crate) fn needs_label(&self) -> bool {
@@ -45,7 +78,28 @@ impl Plan<'_> {
     }
 
     pub(crate) fn has_classes(&self) -> bool {
-        self.needs_label() && self.target != Target::Number
+        self.needs_label() && self.target_has_classes()
+    }
+
+    pub(crate) fn target_has_classes(&self) -> bool {
+        matches!(self.target, Target::Classes(_))
+    }
+
+    /// The names that the label's column can have. `y` is as likely to be a class.
+    pub(crate) fn label_names(&self) -> Vec<String> {
+        let usual = LABELS[..LABELS.len() - 1].iter().map(|name| (*name).to_owned());
+        self.options.label.iter().filter(|name| !name.is_empty()).cloned().chain(usual).collect()
+    }
+
+    /// For each column of categories, whether it is one only because of its cells.
+    pub(crate) fn guessed(&self) -> Vec<bool> {
+        let Some(columns) = self.columns.as_ref().filter(|_| self.is_training()) else {
+            return Vec::new();
+        };
+        let named = items(&self.options.categorical_columns);
+        let named: Vec<usize> = named.iter().filter_map(|it| columns.find("", it).ok()).collect();
+        let all = columns.list.iter().enumerate().filter(|(_, it)| it.kind == Kind::Category);
+        all.map(|(at, _)| !named.contains(&at)).collect()
     }
 
     /// Whether the first of so many columns without names is a label that nothing needs. SageMaker's `text/csv` has one
@@ -67,7 +121,7 @@ impl Plan<'_> {
     /// The name of a column, for a message.
     pub(crate) fn name(&self, kind: Kind, slot: usize) -> String {
         match self.columns.as_ref().and_then(|columns| columns.of_kind(kind).nth(slot)) {
-            Some(column) => format!("column `{}`", data::excerpt(&column.name)),
+            Some(column) => format!("column `{}`", excerpt(&column.name)),
             None => format!("feature {slot}"),
         }
     }
@@ -96,100 +150,24 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Begins a file with columns, and returns their roles.
-    pub(crate) fn begin(
-        &mut self,
-        names: Option<&[String]>,
-        width: usize,
-    ) -> Result<Vec<Role>, String> {
-        let Some(columns) = &self.columns else {
-            let is_implied = names.is_none() && self.implies_label(width);
-            let label_size = self.label_size.or(is_implied.then_some(1));
-            let columns = Columns::choose(names, width, label_size, self.options, self.target)?;
-            let roles = columns.roles();
-            self.numbers = Some(columns.of_kind(Kind::Number).count());
-            self.columns = Some(Cow::Owned(columns));
-            return Ok(roles);
-        };
-        match names {
-            Some(names) if columns.has_names => {
-                let mut roles = columns.by_name(names, self.needs_label())?;
-                let is_known = |name: &&String| columns.list.iter().any(|it| it.name == **name);
-                let skipped = names.iter().zip(&roles).filter(|(_, role)| **role == Role::Skip);
-                let added =
-                    skipped.map(|(name, _)| name).find(|it| !it.is_empty() && !is_known(it));
-                if let Some(name) = added.filter(|_| self.is_training()) {
-                    let name = data::excerpt(name);
-                    return Err(format!("has a column `{name}`, which the files before it lack"));
-                }
-                // Only the channel `test` of anomalies has labels.
-                let label = label_among(names, self.target).filter(|at| roles[*at] == Role::Skip);
-                if let Some(at) = label.filter(|_| self.count(Kind::Label) == 0) {
-                    roles[at] = Role::Label;
-                }
-                Ok(roles)
-            }
-            Some(names) => {
-                // pandas puts the index of shuffled rows last, where it would turn the first feature into a label.
-                let label = self.label_among(names);
-                let named = |at: usize| match names[at].starts_with("__index_level_") {
-                    true => Some(Role::Skip),
-                    false => (Some(at) == label).then_some(Role::Label),
-                };
-                let count = (0..width).filter(|at| named(*at).is_none()).count();
-                let mut others =
-                    self.by_place(count, label.and(Some(0)).or(self.label_size))?.into_iter();
-                Ok((0..width).filter_map(|at| named(at).or_else(|| others.next())).collect())
-            }
-            None => self.by_place(width, self.label_size),
+    /// Takes the columns of the first table of training, and returns their roles.
+    pub(crate) fn begin(&mut self, table: &Table) -> Result<Vec<Role>, String> {
+        let columns = Columns::of(table);
+        let is_implied = !columns.has_names && self.implies_label(columns.list.len());
+        let label_size = self.label_size.or(is_implied.then_some(1));
+        let columns = columns.choose(label_size, self.options, self.target)?;
+        let roles = columns.roles();
+        let mut used = table.layout.columns.iter().zip(&roles).filter(|it| *it.1 != Role::Skip);
+        if let Some((column, _)) = used.find(|it| it.0.usual == Some(Type::Text)) {
+            return Err(format!(
+                "column `{}` holds lists or structs: name it in `ignored_columns`, or make a list of numbers \
+                 the only column besides the label",
+                excerpt(&column.name)
+            ));
         }
-    }
-
-    /// The roles of cells that have the order of training. Their number tells whether the label and the columns that
-    /// were left out are among them.
-    pub(crate) fn by_place(
-        &self,
-        width: usize,
-        label_size: Option<usize>,
-    ) -> Result<Vec<Role>, String> {
-        let Some(numbers) = self.numbers else {
-            return Err(
-                "has columns, but the files before it hold vectors: set `feature_dim`".into()
-            );
-        };
-        let mut all = self.columns.as_ref().map(|columns| columns.roles()).unwrap_or_default();
-        if all.is_empty() {
-            // More would not fit anyway, and there may be millions.
-            all.extend((0..numbers.min(width + 1) as u32).map(Role::Number));
-        }
-        // A label that training lacked comes first, but only held-out data may have one.
-        let may_have_label = self.had_labels || self.purpose == Purpose::HeldOut;
-        if !all.contains(&Role::Label) && (may_have_label || self.needs_label()) {
-            all.insert(0, Role::Label);
-        }
-        let without = |unwanted: &[Role]| -> Vec<Role> {
-            all.iter().copied().filter(|role| !unwanted.contains(role)).collect()
-        };
-        let unlabelled = [without(&[Role::Label]), without(&[Role::Label, Role::Skip])];
-        let features = unlabelled[1].len().max(numbers);
-        let labelled = [without(&[]), without(&[Role::Skip])];
-        let forms: Vec<Vec<Role>> = match label_size {
-            Some(0) => unlabelled.into(),
-            Some(size @ 2..) if size < width => {
-                let labels = [vec![Role::Label], vec![Role::Skip; size - 1]].concat();
-                vec![labelled[0].clone(), [&labels[..], &unlabelled[1]].concat()]
-            }
-            Some(_) => labelled.into(),
-            None if self.needs_label() => labelled.into(),
-            None => unlabelled.into_iter().chain(labelled).collect(),
-        };
-        let expected = match (forms[0].len() + features)
-            .saturating_sub(without(&[Role::Label, Role::Skip]).len())
-        {
-            cells if forms[0].contains(&Role::Label) => format!("{cells} with the label"),
-            cells => cells.to_string(),
-        };
-        let found = forms.into_iter().find(|form| form.len() == width);
-        found.ok_or_else(|| format!("rows have {width} values, expected {expected} as in training"))
+        self.numbers = Some(columns.of_kind(Kind::Number).count());
+        (self.columns, self.layout) =
+            (Some(Cow::Owned(columns)), Some(Cow::Owned(table.layout.clone())));
+        Ok(roles)
     }
 }

@@ -5,7 +5,8 @@ use std::cmp::Ordering;
 
 use data::excerpt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::{Value, json};
+use sniff::Layout;
+use sniff::spelling::Known;
 
 use crate::collected::{CATEGORIES_MAX, Collected, Dictionary, MEANS_MAX, TEXTS_MAX};
 use crate::columns::{Columns, Kind, listed};
@@ -21,13 +22,17 @@ pub struct Preparation {
     /// The hyperparameter `label`.
     pub(crate) label: Option<String>,
     pub(crate) had_labels: bool,
+    /// How the columns were saved. Vectors have none, and nor have the models of release a4043d3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) layout: Option<Layout>,
+    /// What that release has stored instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) had_decimal_commas: bool,
     pub(crate) numbers: usize,
     /// For empty cells. Empty for very wide tables.
     pub(crate) means: Vec<f32>,
     /// Those of each column, sorted as texts. An empty cell is the empty text.
-    pub(crate) categories: Vec<Vec<String>>,
+    pub(crate) categories: Vec<Known>,
     pub(crate) classes: Vec<String>,
 }
 
@@ -45,7 +50,8 @@ impl<'de> Deserialize<'de> for Preparation {
             && (1..=FEATURES_MAX).contains(&it.features())
             && (it.columns.list.is_empty() || count(Kind::Number) == it.numbers)
             && count(Kind::Category) == it.categories.len()
-            && it.categories.iter().all(|texts| texts.is_sorted())
+            && it.categories.iter().all(|known| known.texts().is_sorted())
+            && it.layout.as_ref().is_none_or(|read| read.columns.len() == it.columns.list.len())
             && it.means.iter().all(|mean| mean.is_finite());
         fits.then_some(it)
             .ok_or_else(|| serde::de::Error::custom("the columns of the table are damaged"))
@@ -55,7 +61,7 @@ impl<'de> Deserialize<'de> for Preparation {
 impl Preparation {
     /// The number of features.
     pub fn features(&self) -> usize {
-        self.numbers + self.categories.iter().map(Vec::len).sum::<usize>()
+        self.numbers + self.categories.iter().map(|known| known.texts().len()).sum::<usize>()
     }
 
     /// The classes, by their indices.
@@ -66,8 +72,8 @@ impl Preparation {
     /// What a feature stands for, such as `age` or `sex=Male`.
     pub fn feature_name(&self, at: usize) -> String {
         let categories = self.columns.of_kind(Kind::Category).zip(&self.categories);
-        let mut categories =
-            categories.flat_map(|(column, texts)| texts.iter().map(move |text| (column, text)));
+        let mut categories = categories
+            .flat_map(|(column, known)| known.texts().iter().map(move |text| (column, text)));
         let name = match at.checked_sub(self.numbers) {
             Some(at) => categories.nth(at).map(|(column, text)| format!("{}={text}", column.name)),
             None => self.columns.of_kind(Kind::Number).nth(at).map(|column| column.name.clone()),
@@ -75,45 +81,17 @@ impl Preparation {
         name.filter(|_| self.columns.has_names).unwrap_or_else(|| format!("feature {at}"))
     }
 
-    /// What a replica answers to `GET /layout`, with the meaning of the model's `answers`.
-    pub fn layout(&self, answers: Value) -> Value {
-        let (list, mut categories) = (&self.columns.list, self.categories.iter());
-        let columns = list.iter().enumerate().map(|(at, column)| {
-            let name = if self.columns.has_names { column.name.clone() } else { format!("_c{at}") };
-            match column.kind {
-                Kind::Number => json!({ "name": name, "type": "number" }),
-                Kind::Label if self.classes.is_empty() => json!({ "name": name, "type": "number" }),
-                Kind::Category => {
-                    json!({ "name": name, "type": "text", "categories": categories.next() })
-                }
-                Kind::Label | Kind::LeftOut => json!({ "name": name, "type": "text" }),
-            }
-        });
-        let columns: Vec<Value> = columns.collect();
-        let is_needed = |at: &usize| matches!(list[*at].kind, Kind::Number | Kind::Category);
-        json!({
-            "layout": {
-                "separator": ",", "has_header": self.columns.has_names, "missing": [], "columns": columns,
-            },
-            "needed": (0..list.len()).filter(is_needed).collect::<Vec<_>>(),
-            "label": list.iter().position(|column| column.kind == Kind::Label),
-            "answers": answers,
-        })
-    }
-
     /// The plan for rows like those of training.
     pub(crate) fn plan<'a>(&'a self, purpose: Purpose, options: &'a Options) -> Plan<'a> {
         Plan {
-            purpose,
-            target: self.target,
-            options,
             columns: Some(Cow::Borrowed(&self.columns)),
+            layout: self.layout.as_ref().map(Cow::Borrowed),
+            categories: &self.categories,
             numbers: Some(self.numbers),
             had_labels: self.had_labels,
+            is_earlier: self.layout.is_none() && !self.columns.list.is_empty(),
             had_decimal_commas: self.had_decimal_commas,
-            is_named_csv: false,
-            label_size: None,
-            attributes: Vec::new(),
+            ..Plan::new(purpose, self.target, options)
         }
     }
 
@@ -145,8 +123,12 @@ impl Preparation {
                     "nearly every row has another text".into()
                 }
                 _ => {
-                    let mut texts: Vec<String> =
-                        dictionary.texts().into_iter().map(String::from).collect();
+                    let texts = match is_guessed {
+                        true => dictionary.usual_texts(&format!("`{name}`"), &mut found.findings),
+                        false => dictionary.texts(),
+                    };
+                    let mut texts: Vec<String> = texts.into_iter().map(String::from).collect();
+                    let count = texts.len();
                     texts.sort_unstable();
                     let is_numeric =
                         |text: &&String| text.starts_with(|c: char| c.is_ascii_digit());
@@ -160,7 +142,7 @@ impl Preparation {
                             excerpt(&texts[count / 2])
                         ));
                     }
-                    categories.push(texts);
+                    categories.push(texts.into());
                     continue;
                 }
             };
@@ -180,7 +162,8 @@ impl Preparation {
             columns,
             label,
             had_labels,
-            had_decimal_commas: found.has_decimal_commas,
+            layout: plan.layout.as_deref().cloned(),
+            had_decimal_commas: false,
             numbers,
             means,
             categories,
@@ -215,9 +198,9 @@ impl Preparation {
 
     /// The index of each class of a table, by its code.
     pub(crate) fn class_indices(&self, found: &Collected) -> Result<Vec<u32>, String> {
+        let known = Known::from(self.classes.clone());
         let index = |(code, text): (usize, &str)| {
-            let index = self.classes.binary_search_by(|class| order(class, text));
-            index.map(|index| index as u32).map_err(|_| {
+            known.find(text).map(|index| index as u32).ok_or_else(|| {
                 let classes = listed(&self.classes);
                 format!(
                     "{} is not among the classes of training: {classes}",
@@ -250,20 +233,21 @@ fn order(a: &str, b: &str) -> Ordering {
 }
 
 /// The sorted classes of the training data, of which the job may expect `count`.
-fn classes(found: &Collected, count: Option<usize>) -> Result<Vec<String>, String> {
+fn classes(found: &mut Collected, count: Option<usize>) -> Result<Vec<String>, String> {
+    let usual = found.dictionaries[0].usual_texts("the label", &mut found.findings);
+    let mut sorted: Vec<String> = usual.into_iter().map(String::from).collect();
     let dictionary = classes_of(found)?;
     let texts = dictionary.texts();
-    let mut sorted: Vec<String> = texts.iter().map(|&text| text.into()).collect();
     sorted.sort_unstable_by(|a, b| order(a, b));
-    let Some(count) = count.filter(|count| *count != texts.len()) else { return Ok(sorted) };
+    let Some(count) = count.filter(|count| *count != sorted.len()) else { return Ok(sorted) };
     // SageMaker's labels are the numbers from 0, of which some may have no row.
     let is_index = |text: &&str| text.parse::<usize>().is_ok_and(|index| index < count);
     let outside = (0..texts.len()).filter(|code| !is_index(&texts[*code]));
     let Some(rarest) = outside.min_by_key(|code| dictionary.rows[*code]) else {
         return Ok((0..count.min(CATEGORIES_MAX)).map(|index| index.to_string()).collect());
     };
-    let has = format!("{} different labels ({})", texts.len(), listed(&sorted));
-    Err(match texts.len() > count || texts.iter().any(is_index) {
+    let has = format!("{} different labels ({})", sorted.len(), listed(&sorted));
+    Err(match sorted.len() > count || texts.iter().any(is_index) {
         true => format!(
             "{} is outside the {count} classes that the job expects; the data have {has}",
             label_at(found, rarest, texts[rarest])

@@ -1,12 +1,9 @@
 //! A table that was read, and its rows as dense or sparse features.
 
-use std::cell::LazyCell;
-use std::collections::HashMap;
 use std::ops::Range;
 
 use api_job::data_report::ChannelReport;
 use data::DataError;
-use unicode_normalization::UnicodeNormalization;
 
 use crate::collected::{Collected, TEXTS_MAX};
 use crate::packed::{Row, Values};
@@ -106,20 +103,6 @@ pub(crate) struct Rows {
     has_gaps: bool,
 }
 
-/// The same for any case and any Unicode form of a text.
-fn plain(text: &str) -> String {
-    text.nfkc().flat_map(char::to_lowercase).collect()
-}
-
-/// The place of each category by its plain text, unless several have it. Long lists hold ids, and would slow requests.
-fn by_plain_text(known: &[String]) -> HashMap<String, Option<usize>> {
-    let mut places = HashMap::new();
-    for (at, text) in known.iter().enumerate().take_while(|_| known.len() <= TEXTS_MAX) {
-        places.entry(plain(text)).and_modify(|place| *place = None).or_insert(Some(at));
-    }
-    places
-}
-
 impl Rows {
     /// Takes the rows that were found. A dictionary of training that is full belongs to a column that is left out.
     pub(crate) fn new(found: &mut Collected, preparation: &Preparation, classes: Vec<u32>) -> Self {
@@ -130,14 +113,19 @@ impl Rows {
             else {
                 return Vec::new();
             };
-            let alike = LazyCell::new(|| by_plain_text(known));
+            // Earlier releases have ignored the case of short texts, too.
+            let earlier = |text: &str| {
+                let is_earlier = preparation.layout.is_none() && known.texts().len() <= TEXTS_MAX;
+                let all = known.texts().iter().enumerate().take_while(|_| is_earlier);
+                let mut alike = all.filter(|(_, it)| it.to_lowercase() == text.to_lowercase());
+                alike.next().filter(|_| alike.next().is_none()).map(|(at, _)| at)
+            };
             let feature = |text: &str| {
-                let at = known.binary_search_by(|it| it.as_str().cmp(text)).ok();
-                let at = at.or_else(|| *alike.get(&plain(text))?);
+                let at = known.find(text).or_else(|| (text.len() <= 8).then(|| earlier(text))?);
                 at.map_or(NO_FEATURE, |at| (first + at) as u32)
             };
             let features = dictionary.texts().into_iter().map(feature).collect();
-            first += known.len();
+            first += known.texts().len();
             features
         });
         let (features, has_gaps) = (features.collect(), !found.gaps.is_empty());

@@ -72,60 +72,115 @@ fn texts_become_categories_and_empty_cells_the_mean() {
 }
 
 #[test]
-fn points_between_thousands_are_refused() {
+fn points_between_thousands_need_a_sign() {
     let prices = "size;label\n85;850\n263;2.631\n120;1.200\n310;3.105\n";
     let rows = |text: &str| open(text, Target::Number).map(|table| table.rows());
-    assert_says(rows(prices), "`3.105` seems to separate thousands");
+    assert_says(rows(prices), "can be read in two ways");
     assert_eq!(rows(&prices.replace("1.200", "1.2")), Ok(4));
     assert_eq!(rows(&prices.replace(';', ",")), Ok(4));
+    let table =
+        open(prices.replace("85;", "85,5;"), Target::Number).expect("a decimal comma tells");
+    assert_eq!(all(&table).labels, [850., 2631., 1200., 3105.]);
+}
+
+/// As a model has it.
+fn stored(table: Result<Table, String>) -> Preparation {
+    let stored = serde_json::json!(table.expect("a table").preparation());
+    serde_json::from_value(stored).expect("as it was stored")
 }
 
 #[test]
-fn requests_may_have_the_decimal_commas_of_training() {
-    let stored = |table: Result<Table, String>| -> Preparation {
-        let stored = serde_json::json!(table.expect("a table").preparation());
-        serde_json::from_value(stored).expect("as it was stored")
-    };
+fn requests_have_the_separator_and_the_decimal_mark_of_training() {
     let labelled = stored(open("1;20,5\n2;21,5\n", Target::Number));
-    assert_says(
-        ask(&labelled, "text/csv", "20,5"),
-        "`20,5` may be one number with a decimal comma",
-    );
     for (content_type, body) in
-        [("text/csv;label_size=0", "20,5"), ("", "20.5"), ("", "1;20,500"), ("", "1,20.5")]
+        [("text/csv;label_size=0", "20,5"), ("", "20,5"), ("", "20.5"), ("", "1;20,500")]
     {
         assert_eq!(ask(&labelled, content_type, body), Ok(vec![20.5]), "{body}");
     }
-    assert_says(ask(&labelled, "", "1;2.631"), "`2.631` seems to separate thousands");
+    assert_eq!(ask(&labelled, "", "1;2.631"), Ok(vec![2631.]));
+    assert_eq!(ask(&labelled, "text/csv; exact=1; header=absent", "2.625"), Ok(vec![2.625]));
     let wide = stored(open("1,5;20,5\n", Target::None));
     assert_eq!(ask(&wide, "text/csv", "20,5"), Ok(vec![20., 5.]));
-
-    let series = |feature_dim| {
-        let options = Options { feature_dim, ..Options::default() };
-        with("heat\n20,5\n21,25\n", None, |it| Table::open(it, &options, Target::None))
-    };
-    assert_says(series(None), "or two cells: set `feature_dim` to 1 or 2");
-    assert_eq!(series(Some(2)).map(|it| all(&it).values), Ok(vec![20., 5., 21., 25.]));
-    assert_eq!(series(Some(1)).map(|it| all(&it).values), Ok(vec![20.5, 21.25]));
+    let series = stored(open("heat\n20,5\n21,25\n", Target::None));
     for body in ["7\n20,125", "heat\n7\n20,125"] {
-        assert_eq!(ask(&stored(series(Some(1))), "", body), Ok(vec![7., 20.125]), "{body}");
+        assert_eq!(ask(&series, "", body), Ok(vec![7., 20.125]), "{body}");
+    }
+    let survey = stored(open("role,tools,y\nboss,Go;Rust,1\ncook,Java;SQL,2\n", Target::Number));
+    assert_eq!(ask(&survey, "text/csv", "cook,Go;Rust"), Ok(vec![0., 1., 1., 0.]));
+}
+
+#[test]
+fn texts_stay_texts_and_unknown_ones_are_counted() {
+    let text = "region,code,price,y\nNA,038.1,$1.50,1\n,38.1,\"$1,147.25\",2\nEU,38.10,NA,3\n";
+    let options = Options { categorical_columns: "CODE".into(), ..Options::default() };
+    let table = stored(with(text, None, |it| Table::open(it, &options, Target::Number)));
+    let names: Vec<String> = (0..table.features()).map(|at| table.feature_name(at)).collect();
+    assert_eq!(
+        names.join(" "),
+        "price region= region=EU region=NA code=038.1 code=38.1 code=38.10"
+    );
+    let request = Request::new("text/csv", "", b"NA,38.10,$2\nAS,38.1,3\nAF,9,4\n");
+    assert_eq!(table.dense(&request).expect("rows").row(0), [2., 0., 0., 1., 0., 0., 1.]);
+    let unknown = request.answer("all", &[]).expect("an answer").remarks.unknown;
+    assert_eq!(unknown, [("code".to_owned(), 1), ("region".to_owned(), 2)].into());
+}
+
+#[test]
+fn a_model_of_an_earlier_release_keeps_its_reading() {
+    let columns = [("region", "category"), ("", "left_out"), ("price", "number")];
+    let columns = columns.map(|(name, kind)| serde_json::json!({ "name": name, "kind": kind }));
+    let earlier = serde_json::json!({
+        "target": "none", "columns": { "list": columns, "has_names": true }, "label": null, "had_labels": false,
+        "numbers": 1, "means": [5.0], "categories": [["", "7", "M"]], "classes": [],
+    });
+    let earlier: Preparation = serde_json::from_value(earlier).expect("as it was stored");
+    let found = ask(&earlier, "text/csv", "NA,#DIV/0!\n007,1\nm,2\n");
+    assert_eq!(found, Ok(vec![5., 1., 0., 0., 1., 0., 1., 0., 2., 0., 0., 1.]));
+    assert_says(ask(&earlier, "text/csv", "M,12 %"), "column `price` has amounts");
+}
+
+#[test]
+fn folders_are_columns() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for (town, rows) in [("Bern", "x,y\n1,2\n"), ("Rom", "Y;X\n4,5;3\n")] {
+        let part = folder.path().join(format!("town={town}"));
+        std::fs::create_dir(&part).expect("a folder");
+        std::fs::write(part.join("a.csv"), rows).expect("written");
+    }
+    let channel = Channel::new("train", folder.path());
+    let table = Table::open(&channel, &Options::default(), Target::Number).expect("a table");
+    assert_eq!(
+        (all(&table).values, all(&table).labels),
+        (vec![1., 1., 0., 3., 0., 1.], vec![2., 4.5])
+    );
+}
+
+#[test]
+fn the_end_of_a_large_file_counts_as_its_beginning_does() {
+    let (count, filler) = (4000, "a".repeat(250));
+    let rows = format!("2,Bern,{filler},1\n").repeat(count);
+    for (end, x, note) in [
+        ("2.5,BERN,a,1\n", 2.5, "`BERN` is read as `Bern`"),
+        ("2,BERN,a,1\n", 2., "`BERN` is read as `Bern`"),
+        ("$3,Bern,a,1\n", 3., "amounts in $"),
+        ("3,Bern,a,1\n8003,Total,,4001\n", 3., "totals"),
+    ] {
+        let options = Options { ignored_columns: "text".into(), ..Options::default() };
+        let text = format!("x,town,text,y\n{rows}{end}");
+        let table = with(text, None, |it| Table::open(it, &options, Target::Number)).expect(end);
+        assert_eq!(all(&table).values[2 * count..], [x, 1.], "{end}");
+        assert!(table.report().to_string().contains(note), "{}", table.report());
     }
 }
 
 #[test]
 fn a_single_column_keeps_its_missing_values_in_place() {
-    let single = open("heat\n\"\"\n5\n\"\"\nNA\n7\n\n\n", Target::None).expect("a table");
+    let single = open("heat\n\"\"\n5\n\nNA\n7\n\n\n", Target::None).expect("a table");
     assert_eq!(all(&single).values, [6., 5., 6., 6., 7.]);
+    assert!(single.report().to_string().contains("read as a missing value: table line 4"));
     let ask = |body: &str| ask(single.preparation(), "text/csv", body);
     assert_eq!(ask("\"\"\n1\n\"\"\n\n"), Ok(vec![6., 1., 6.]));
-    assert_says(ask("heat\n\n1\n"), "line 2: is blank");
-    // Also where a piece ends.
-    for before in (0..3).chain(505..520) {
-        let body = format!("{}\n2\n", "1\n".repeat(before));
-        assert_says(ask(&body), &format!("line {}: is blank", before + 1));
-    }
-    assert_says(open("5\n\n7\n", Target::None), "line 2: is blank");
-    assert_says(open("heat\n\n5\n7\n", Target::None), "line 2: is blank");
+    assert_eq!(ask("heat\n\n1\n"), Ok(vec![6., 1.]));
     let wide = open("5,1\n,\n7,2\n", Target::None).expect("a table").report().to_string();
     assert!(wide.contains("only empty cells are skipped: table line 2"), "{wide}");
 }
@@ -193,7 +248,7 @@ fn a_label_is_no_feature_where_none_is_needed() {
         let test = with(text, None, |it| Table::open_like(it, train.preparation())).expect(text);
         assert_eq!((all(&test).values, all(&test).labels), (vec![6., 3.], vec![1.]));
     }
-    assert_says(ask(train.preparation(), "text/csv", "1,6,3"), "3 values, expected 2");
+    assert_says(ask(train.preparation(), "text/csv", "1,6,3"), "found 3 columns, expected 2");
 }
 
 #[test]
@@ -225,13 +280,13 @@ fn requests_are_prepared_as_the_training_data_were() {
     ] {
         assert_eq!(ask(&people, content_type, body), Ok(vec![20., 65.875, 0., 1.]), "{body:?}");
     }
-    assert_says(ask(&people, "", "1,Bern,2\nage,town,weight\n1,Bern,2"), "line 2: column `age`");
-    assert_says(ask(&people, "", "Age,AGE,town,weight\n1,2,Bern,2"), "lacks the column `age`");
+    assert_says(ask(&people, "", "1,Bern,2\nage,town,weight\n1,Bern,2"), "column `age`");
+    assert_says(ask(&people, "", "Age,AGE,town,weight\n1,2,Bern,2"), "missing: `age`");
     assert_eq!(ask(&people, "text/csv", ",,\n\n1,Bern,2\n").map(|it| it.len()), Ok(8));
-    assert_says(ask(&people, "", r#"{"age": 20, "town": "Bern"}"#), "lacks the column `weight`");
+    assert_says(ask(&people, "", r#"{"age": 20, "town": "Bern"}"#), "missing: `weight`");
     assert_says(
         ask(&people, "text/csv", "1,Bern,2\nold,Bern,2"),
-        "line 2: column `age`: `old` is not a",
+        "column `age`: it has `old` (request, line 2)",
     );
     assert_says(ask(&people, "text/csv", "age,town,weight\n"), "no rows");
     assert_says(ask(&people, "image/png", "1"), "expected one of text/csv");

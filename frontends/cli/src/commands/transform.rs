@@ -199,6 +199,7 @@ pub async fn watch(global: &Global, client: &ClusterClient, name: &str) -> Resul
         )),
         None => error,
     })?;
+    record.status.warning.iter().for_each(|it| eprintln!("warning: {}", output::cell(it)));
     let (reason, to) = (&record.status.reason, &record.spec.batch.output);
     let to = output::cell(to.strip_prefix("file://").unwrap_or(to));
     output::result(global, &record, &format!("transform `{name}` {reason}: {to}"));

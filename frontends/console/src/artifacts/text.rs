@@ -2,7 +2,7 @@
 
 use api::shown;
 use maud::{Markup, html};
-use sniff::{Content, decode, is_control, separator_of};
+use sniff::{Content, Options, Source, Table, Type, decode, is_control};
 
 use crate::{ansi, parts};
 
@@ -11,8 +11,6 @@ const COLUMNS_MAX: usize = 100;
 const CELL_CHARS_MAX: usize = 200;
 /// Deeper JSON is not indented, because it would grow too much.
 const DEPTH_MAX: usize = 32;
-/// The rows by which the separator is chosen.
-const SAMPLE_ROWS: usize = 50;
 
 /// Of a file or its beginning. Nothing if it looks binary.
 pub(super) fn preview(extension: &str, bytes: &[u8], is_whole: bool) -> Option<Markup> {
@@ -53,16 +51,10 @@ fn text_of(bytes: &[u8], is_whole: bool) -> Option<(String, Option<String>)> {
 
 fn content(extension: &str, text: &str, is_whole: bool) -> Markup {
     let json = (extension == "json" && is_whole).then(|| indented(text)).flatten();
-    match extension {
-        "csv" => {
-            let (separator, rows) = separated(text);
-            table(rows, separator, is_whole)
-        }
-        "tsv" => table(text, b'\t', is_whole),
-        _ => html! {
-            pre.terminal tabindex="0" { "\n" @for line in json.as_deref().unwrap_or(text).lines() { (ansi::line(line, None)) "\n" } }
-        },
-    }
+    let table = ["csv", "tsv"].contains(&extension).then(|| table(text, is_whole).ok()).flatten();
+    table.unwrap_or_else(|| html! {
+        pre.terminal tabindex="0" { "\n" @for line in json.as_deref().unwrap_or(text).lines() { (ansi::line(line, None)) "\n" } }
+    })
 }
 
 /// JSON with one value in each line. Only spaces change: parsing would round numbers and drop repeated keys.
@@ -91,49 +83,37 @@ fn indented(json: &str) -> Option<String> {
     Some(text)
 }
 
-fn records(text: &str, separator: u8) -> impl Iterator<Item = csv::StringRecord> {
-    let mut reader = csv::ReaderBuilder::new();
-    reader.delimiter(separator).flexible(true).has_headers(false);
-    reader.from_reader(text.as_bytes()).into_records().map_while(Result::ok)
-}
-
-/// The separator and the rows. The first line may be a title, so it only decides if the rows do not.
-fn separated(text: &str) -> (u8, &str) {
-    let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
-    // Excel writes `sep=;` to name the separator.
-    if let Some([separator]) = first.as_bytes().strip_prefix(b"sep=") {
-        return (*separator, rest);
+/// The cells as they were typed. The first row stands in the place of a header, and rows may differ in their width.
+fn table(text: &str, is_whole: bool) -> Result<Markup, String> {
+    // The last row may be cut in the middle.
+    let text = text.rsplit_once('\n').filter(|_| !is_whole).map_or(text, |(whole, _)| whole);
+    let (header, rest, limit) = (Some(false), Some(Type::Text), Some(1));
+    let options = Options { header, rest, limit, is_request: true, ..Options::default() };
+    let table = Table::open(vec![Source::bytes("", text.into())], &options)?;
+    let part = table.parts.first().filter(|it| it.format == sniff::Format::Csv).ok_or("no CSV")?;
+    let (mut rows, mut widest) = (Vec::<Vec<String>>::new(), 0);
+    for block in part.blocks() {
+        let block = block?;
+        let read = part.each_row(&block.text, block.line, |_, _, cells| {
+            let shown = cells.iter().take(COLUMNS_MAX);
+            rows.push(shown.map(|cell| shown::clip(&cell.text, CELL_CHARS_MAX)).collect());
+            widest = widest.max(cells.len());
+            Ok(rows.len() <= ROWS_MAX + 1)
+        });
+        // The beginning of a file can end inside of quotes.
+        read.or_else(|error| if is_whole { Err(error) } else { Ok(()) })?;
+        if rows.len() > ROWS_MAX + 1 {
+            break;
+        }
     }
-    // How many rows have the same number of cells, if most do.
-    let agreeing = |separator: u8| {
-        let widths = Vec::from_iter(records(text, separator).take(SAMPLE_ROWS).map(|it| it.len()));
-        let count = |width: &usize| widths.iter().filter(|it| *it == width).count();
-        let most = widths.iter().filter(|width| **width > 1).map(count).max();
-        most.filter(|most| 2 * most > widths.len())
-    };
-    // Of equals the last one wins.
-    let usual = separator_of(first.as_bytes());
-    let best = [b'|', b',', b';', b'\t', usual].into_iter().max_by_key(|it| agreeing(*it));
-    (best.unwrap_or(usual), text)
-}
-
-fn table(text: &str, separator: u8, is_whole: bool) -> Markup {
-    let mut rows: Vec<_> = records(text, separator).collect();
-    if !is_whole && rows.len() > 1 {
-        // It may be cut in the middle.
-        rows.pop();
-    }
-    let widest = rows.iter().take(ROWS_MAX + 1).map(|row| row.len()).max().unwrap_or(0);
-    let cells = |row: &csv::StringRecord| {
-        let cell = |index| shown::clip(row.get(index).unwrap_or_default(), CELL_CHARS_MAX);
-        (0..widest.min(COLUMNS_MAX)).map(cell).collect::<Vec<_>>()
-    };
-    let body = html! { @for row in rows.iter().skip(1).take(ROWS_MAX) { tr { @for cell in cells(row) { td { (cell) } } } } };
-    html! {
+    rows.iter_mut().for_each(|row| row.resize(widest.min(COLUMNS_MAX), String::new()));
+    let body = html! { @for row in rows.iter().skip(1).take(ROWS_MAX) { tr { @for cell in row { td { (cell) } } } } };
+    Ok(html! {
+        @for note in table.notes.iter().filter(|note| !note.contains("sep=")) { p.muted { "Note: " (note) "." } }
         @if rows.len() > ROWS_MAX + 1 { p.muted { "The first " (ROWS_MAX) " rows are shown." } }
         @if widest > COLUMNS_MAX { p.muted { "The first " (COLUMNS_MAX) " of " (widest) " columns are shown." } }
-        (parts::table("Rows", rows.first().map(cells).unwrap_or_default(), body))
-    }
+        (parts::table("Rows", rows.first().cloned().unwrap_or_default(), body))
+    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Finds files, and opens them whatever their compression.
 
-pub(crate) mod decoded;
 pub(crate) mod limits;
 pub(crate) mod parts;
 pub(crate) mod source;

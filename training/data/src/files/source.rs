@@ -7,9 +7,9 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
+use sniff::Decoded;
 
 use crate::error::{DataError, Flaw};
-use crate::files::decoded::Decoded;
 use crate::files::limits::FILES_MAX;
 
 /// A path with the channel it belongs to; no channel if the path comes from the command line.
@@ -81,6 +81,13 @@ impl<'a> Source<'a> {
     /// Whether the file holds other files, which must be unpacked first.
     pub(crate) fn is_archive(&self) -> bool {
         matches!(self.open(), Ok((_, Packing::Archive(_))))
+    }
+
+    /// Refuses a file that no reader of tables can open. A workbook is a zip archive.
+    pub fn check_table(&self) -> Result<(), DataError> {
+        let is_workbook =
+            self.open()?.0.buffer().starts_with(b"PK") && !has_extension(self.path, &["zip"]);
+        if is_workbook { Ok(()) } else { self.reader().map(drop) }
     }
 
     /// The file, decompressed where its content, whatever its name, is gzip or zstd.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+pub use sniff::excerpt;
 use unicode_normalization::UnicodeNormalization;
 
 use crate::files::limits::{LABEL_BYTES_MAX, LABELS_MAX};
@@ -153,16 +154,6 @@ impl LabelTable {
         }
         order.iter().map(|&old| self.names[old as usize].clone()).collect()
     }
-}
-
-/// The beginning of an unknown text, safe to print.
-pub fn excerpt(text: &str) -> String {
-    const CHARACTERS: usize = 40;
-    let mut shown: String = text.chars().take(CHARACTERS).flat_map(char::escape_debug).collect();
-    if text.chars().nth(CHARACTERS).is_some() {
-        shown.push('…');
-    }
-    shown
 }
 
 #[cfg(test)]

@@ -1,23 +1,25 @@
-//! Images in text tables: one image per line, its pixel values and its label, separated by commas,
-//! semicolons or tabs, in UTF-8 or UTF-16.
+//! Images in text tables: one image per line, its pixel values and its label. `sniff` decides how the table was saved.
 //!
 //! `columns` finds the label and the pixels. A first line `# 32x32x3` (height, width, channels;
 //! values channel last) gives the shape; without it images are square and grey.
 
-mod head;
+use std::io::{BufRead, Read};
 
-use csv::ByteRecord;
-use encoding_rs_io::DecodeReaderBytesBuilder;
 use rayon::prelude::*;
+use sniff::{Block, Cell, Options, Part, Place, Table, Type};
 
-use self::head::Head;
-use crate::error::DataError;
+use crate::error::{DataError, Flaw};
 use crate::files::source::Source;
 use crate::findings::Findings;
+use crate::images::geometry::Shape;
 use crate::images::labels::excerpt;
-use crate::rows::columns::Columns;
+use crate::rows::columns::{Columns, LABELS};
 use crate::rows::{Piece, Rows};
-use crate::text::blocks::{Block, Blocks};
+
+/// The rows that tell the header and the decimal mark. Every other cell is a number, so they need not be looked at twice.
+const FIRST_ROWS: u64 = 300;
+/// Blocks that are parsed at once.
+const BLOCKS: usize = 32;
 
 /// Adds the images of one file.
 pub(crate) fn read(
@@ -25,188 +27,136 @@ pub(crate) fn read(
     rows: &mut Rows<'_>,
     findings: &mut Findings,
 ) -> Result<(), DataError> {
-    // Without a byte order mark the bytes are not converted.
-    let reader =
-        DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source.reader()?);
-    let mut blocks = Blocks::new(reader);
-    let mut next = || blocks.next().map_err(|e| source.unreadable(e));
-    let file = source.path.file_name().unwrap_or_default().to_string_lossy();
-    let mut block = next()?.unwrap_or(Block { text: Vec::new(), line: 1 });
-    let head = head::read(&block.text, &file, rows, findings).map_err(|m| source.malformed(m))?;
-    let Some(Head { columns, separator, line, offset }) = head else {
+    let declared = declared_shape(source)?;
+    let names = LABELS[..LABELS.len() - 1].iter().map(|name| (*name).to_owned()).collect();
+    let options = Options { names, limit: Some(FIRST_ROWS), ..Options::default() };
+    let table = Table::open(vec![sniff::Source::file(source.path, source.path)], &options);
+    let table = table.map_err(|message| source.malformed(message))?;
+    let mut blocks = table.parts.iter().flat_map(Part::blocks).peekable();
+    let (Some(part), Some(first)) = (table.parts.first(), blocks.peek()) else {
         // Spark writes such files for parts without rows.
         findings.not_data("holds no rows", source.path.display().to_string());
         return Ok(());
     };
-    let table = Table { columns, separator };
-    block.text.drain(..offset);
-    block.line = line;
-    while !block.text.is_empty() {
-        let following = next()?;
-        let end = if following.is_some() { end_of_rows(&block.text) } else { block.text.len() };
-        let open = block.text.split_off(end);
-        let parsed: Vec<Result<Piece, String>> =
-            pieces(&block).into_par_iter().map(|(line, text)| table.parse(line, text)).collect();
-        for piece in parsed {
-            let piece = piece.map_err(|m| source.malformed(m))?;
-            rows.append(source, "line", piece, findings)?;
+    let line = first.as_ref().map_or(1, |block| block.line);
+    let columns = columns_of(&table, rows).and_then(|columns| {
+        let values = columns.pixels.len();
+        rows.begin(columns, values, declared, findings)
+    });
+    let columns = columns.map_err(|flaw| source.malformed(flaw.in_line(line)))?;
+    // A pixel that is no number is listed below, and labels have their own checks.
+    let is_shape =
+        |note: &str| declared.is_some() && note.contains("line 1 (`#") && !note.contains(" more ");
+    let matters = |note: &&String| {
+        !is_shape(note) && (!note.starts_with("column ") || note.contains("decimal"))
+    };
+    table.notes.iter().filter(matters).for_each(|note| findings.note_file(note, &part.name));
+    let mut places = vec![None; part.width];
+    for (at, (place, column)) in part.places.iter().zip(&table.layout.columns).enumerate() {
+        if let Place::Cell(cell) = place {
+            places[*cell] = Some((at, column.decimal == Some(',')));
         }
-        let Some(following) = following else { break };
-        block = following;
-        block.line -= line_breaks(&open);
-        block.text.splice(..0, open);
+    }
+    let reader = Reader { part, columns, places };
+    while blocks.peek().is_some() {
+        let batch: Vec<_> = blocks.by_ref().take(BLOCKS).collect();
+        let pieces: Vec<_> = batch.into_par_iter().map(|block| reader.parse(&block?)).collect();
+        for piece in pieces {
+            rows.append(source, "line", piece.map_err(|m| source.malformed(m))?, findings)?;
+        }
     }
     findings.used_file();
     Ok(())
 }
 
-fn quotes(text: &[u8]) -> usize {
-    text.iter().filter(|b| **b == b'"').count()
+/// The shape in a first line such as `# 32x32x3`; other comments have none.
+fn declared_shape(source: &Source<'_>) -> Result<Option<Shape>, DataError> {
+    let mut line = String::new();
+    // The reader of tables says what is wrong with a text.
+    let _ = source.decoded()?.take(100).read_line(&mut line);
+    let text = line.strip_prefix('#').unwrap_or_default().trim();
+    let numbers: Option<Vec<usize>> = text.split('x').map(|it| it.trim().parse().ok()).collect();
+    let shape = match numbers.as_deref() {
+        None => Ok(None),
+        Some(&[height, width, channels]) => Shape::new(height, width, channels).map(Some),
+        Some(_) => Err(format!("shape `{}`, expected height x width x channels", excerpt(text))),
+    };
+    shape.map_err(|message| source.malformed(format!("line 1: {message}")))
 }
 
-fn line_breaks(text: &[u8]) -> u64 {
-    text.iter().filter(|b| **b == b'\n').count() as u64
-}
-
-/// Where the whole rows of a block end: its last lines may stop inside a quoted cell.
-fn end_of_rows(text: &[u8]) -> usize {
-    /// A quote that is open for more lines is a mistake, or a letter of a label.
-    const LINES_MAX: usize = 64;
-    let (mut end, mut before) = (text.len(), quotes(text));
-    for line in text.split_inclusive(|b| *b == b'\n').rev().take(LINES_MAX) {
-        if before.is_multiple_of(2) {
-            return end;
-        }
-        (end, before) = (end - line.len(), before - quotes(line));
+/// Without a header, the label is the last column if only that holds text, or else the first.
+fn columns_of(table: &Table, rows: &Rows<'_>) -> Result<Columns, Flaw> {
+    let (part, all) = (&table.parts[0], &table.layout.columns);
+    if let Some(names) = &part.header {
+        return Columns::named(&names.iter().map(String::as_str).collect::<Vec<_>>());
     }
-    text.len()
+    let is_text = |at: usize| {
+        all[at].kind == Type::Text && all[at].usual.is_none() && all[at].doubt.is_empty()
+    };
+    let last = all.len().checked_sub(1).filter(|last| is_text(*last) && !is_text(0));
+    Ok(rows
+        .continued(part.width)
+        .map_or_else(|| Columns::unnamed(all.len(), last.unwrap_or(0)), Ok)?)
 }
 
-/// A piece for each thread, with the number of its first line. None ends inside a quoted cell.
-fn pieces(block: &Block) -> Vec<(u64, &[u8])> {
-    let (mut joined, mut end) = (Vec::new(), 0);
-    // The first line and byte of the piece that has begun, and the quotes in it.
-    let mut open: Option<(u64, usize, usize)> = None;
-    for (line, piece) in block.pieces(rayon::current_num_threads()) {
-        let (line, start, seen) = open.take().unwrap_or((line, end, 0));
-        let seen = seen + quotes(piece);
-        end += piece.len();
-        match seen.is_multiple_of(2) || end == block.text.len() {
-            true => joined.push((line, &block.text[start..end])),
-            false => open = Some((line, start, seen)),
-        }
-    }
-    joined
-}
-
-/// How the rows of a table are read.
-struct Table {
+/// How the rows of a file are read.
+struct Reader<'a> {
+    part: &'a Part,
     columns: Columns,
-    separator: u8,
+    /// For each cell, its column in the table, and whether that has decimal commas.
+    places: Vec<Option<(usize, bool)>>,
 }
 
-fn reader(separator: u8, text: &[u8]) -> csv::Reader<&[u8]> {
-    csv::ReaderBuilder::new()
-        .has_headers(false)
-        .flexible(true)
-        .delimiter(separator)
-        // With `\n` alone as the end of a line (a `\r` is trimmed off the last cell) the reader always
-        // stands one line behind the record.
-        .terminator(csv::Terminator::Any(b'\n'))
-        .from_reader(text)
-}
-
-impl Table {
-    /// Parses whole lines, the first of which has the number `line`. An error means that the whole
-    /// table is unusable.
-    fn parse(&self, line: u64, text: &[u8]) -> Result<Piece, String> {
-        let mut piece = Piece::default();
-        let mut lines = reader(self.separator, text);
-        let (mut record, mut values) = (ByteRecord::new(), Vec::new());
-        loop {
-            let start = lines.position().byte() as usize;
-            if !lines.read_byte_record(&mut record).map_err(|e| e.to_string())? {
-                return Ok(piece);
+impl Reader<'_> {
+    /// An error means that the whole table is unusable.
+    fn parse(&self, block: &Block) -> Result<Piece, String> {
+        let (mut piece, mut values) = (Piece::default(), Vec::new());
+        self.part.each_row(&block.text, block.line, |line, _, cells| {
+            let label = cells.get(self.columns.label).map_or("", |cell| &*cell.text);
+            if label.contains('\n') {
+                piece.fault(
+                    line,
+                    format!("the quoted label has a line break (`{}`)", excerpt(label)),
+                );
+            } else {
+                let image = self.image(cells, &mut values);
+                piece.push(line, label, image.map(|()| &values[..]));
             }
-            // Spreadsheets write lines of separators at the end.
-            if record.iter().all(|cell| cell.trim_ascii().is_empty()) {
-                continue;
-            }
-            let (breaks, written) =
-                (line_breaks(record.as_slice()), &text[start..lines.position().byte() as usize]);
-            // An open quote takes the last line end with it.
-            let is_open = breaks > 0 && quotes(written) % 2 == 1;
-            let line = line + lines.position().line() - 1 - breaks - u64::from(!is_open);
-            if is_open || (breaks > 0 && record.iter().any(|cell| self.holds_rows(cell))) {
-                return Err(format!("line {line}: a quote is not closed"));
-            }
-            let label = record.get(self.columns.label).unwrap_or_default();
-            let label = std::str::from_utf8(label).map_err(|_| {
-                format!("line {line}: the label is not UTF-8: save the table as UTF-8")
-            })?;
-            if label.trim().contains('\n') {
-                let shown = excerpt(label);
-                piece.fault(line, format!("the quoted label has a line break (`{shown}`)"));
-                continue;
-            }
-            match self.image(&record, &mut values) {
-                Ok(()) => piece.push(line, label, Ok(&values)),
-                Err(Fault::Row(reason)) => piece.push(line, label, Err(reason)),
-                Err(Fault::Table(reason)) => return Err(format!("line {line}: {reason}")),
-            }
-        }
+            Ok(true)
+        })?;
+        Ok(piece)
     }
 
-    /// Whether a quote that should not be there has made one cell of several rows.
-    fn holds_rows(&self, cell: &[u8]) -> bool {
-        let separators = cell.iter().filter(|b| **b == self.separator).count();
-        cell.contains(&b'\n') && separators + 1 >= self.columns.count
-    }
-
-    /// Reads the pixels of a line.
-    fn image(&self, record: &ByteRecord, values: &mut Vec<f32>) -> Result<(), Fault> {
-        let Columns { pixels, count, .. } = &self.columns;
-        if record.len() != *count {
-            return Err(Fault::Row(format!("{} cells, expected {count}", record.len())));
+    /// Reads the pixels of a row.
+    fn image(&self, cells: &[Cell<'_>], values: &mut Vec<f32>) -> Result<(), String> {
+        if !self.part.is_even(cells) {
+            return Err(format!("{} cells, expected {}", cells.len(), self.part.width));
         }
         values.clear();
-        for &at in pixels {
-            let cell = record[at].trim_ascii();
-            values.push(number(cell).ok_or_else(|| not_a_number(at, cell))?);
+        for &at in &self.columns.pixels {
+            let cell = cells.get(at).map_or("", |cell| &*cell.text);
+            let wrong = || format!("column {}: `{}` is not a number", at + 1, excerpt(cell));
+            values.push(self.number(at, cell).ok_or_else(wrong)?);
         }
         Ok(())
     }
-}
 
-/// What is wrong with a line.
-enum Fault {
-    /// The other lines may be right.
-    Row(String),
-    /// The whole table has the same mistake.
-    Table(String),
-}
-
-fn not_a_number(at: usize, cell: &[u8]) -> Fault {
-    let text = String::from_utf8_lossy(cell);
-    let column = at + 1;
-    let shown = excerpt(&text);
-    if text.contains(',') && text.replace(',', ".").parse::<f32>().is_ok() {
-        return Fault::Table(format!(
-            "column {column}: `{shown}` has a decimal comma: write numbers with a decimal point"
-        ));
+    /// A finite number.
+    fn number(&self, at: usize, cell: &str) -> Option<f32> {
+        // Nearly all cells are whole numbers of up to three digits.
+        if (1..=3).contains(&cell.len()) && cell.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Some(cell.bytes().fold(0.0, |sum, digit| sum * 10.0 + f32::from(digit - b'0')));
+        }
+        let (column, has_commas) = self.places[at]?;
+        let cleaned = || {
+            let mut clean = String::new();
+            self.part.clean(column, cell, false, &mut clean).ok()?;
+            clean.parse().ok()
+        };
+        // Parsed as f64, which other formats of the same table hold.
+        let value: f64 = cell.parse().ok().filter(|_| !has_commas).or_else(cleaned)?;
+        Some(value as f32).filter(|value| value.is_finite())
     }
-    Fault::Row(format!("column {column}: `{shown}` is not a number"))
-}
-
-/// A finite number.
-pub(crate) fn number(cell: &[u8]) -> Option<f32> {
-    // Nearly all cells are whole numbers of up to three digits.
-    if (1..=3).contains(&cell.len()) && cell.iter().all(u8::is_ascii_digit) {
-        return Some(cell.iter().fold(0.0, |sum, digit| sum * 10.0 + f32::from(digit - b'0')));
-    }
-    // Parsed as f64, which other formats of the same table hold.
-    let value: f64 = std::str::from_utf8(cell).ok()?.parse().ok()?;
-    Some(value as f32).filter(|value| value.is_finite())
 }
 
 #[cfg(test)]
@@ -298,12 +248,6 @@ mod tests {
             let notes = found.report().notes.concat();
             assert_eq!(notes.matches("a.csv line").count(), titles, "{text:?}: {notes}");
         }
-    }
-
-    #[test]
-    fn no_block_ends_inside_a_quoted_cell() {
-        assert_eq!(super::end_of_rows(b"1,\"a\"\n2,\"b\nc\n"), 6);
-        assert_eq!(super::end_of_rows(b"1,\"a\nb\"\n"), 8);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Finds the label and the pixels among the columns of a table, by their names or, in a table
-//! without names, by its first line. CSV, JSON lines and Parquet files share these rules.
+//! Finds the label and the pixels among the columns of a table, by their names or their positions.
+//! CSV, JSON lines and Parquet files share these rules.
 
 use std::borrow::Cow;
 
@@ -28,12 +28,7 @@ pub(crate) struct Columns {
 
 impl Columns {
     /// The columns of a table without a header.
-    pub(crate) fn unnamed(first: &[&str], label: usize) -> Result<Self, String> {
-        let mut count = first.len();
-        // Some programs end every line with a separator.
-        if first.last().is_some_and(|cell| cell.is_empty()) {
-            count -= 1;
-        }
+    pub(crate) fn unnamed(count: usize, label: usize) -> Result<Self, String> {
         if count < 2 {
             return Err(format!(
                 "{count} cells, expected a label and at least one pixel value, separated by commas, \
@@ -41,8 +36,7 @@ impl Columns {
             ));
         }
         let pixels = (0..count).filter(|at| *at != label).collect();
-        let (count, index) = (first.len(), Vec::new());
-        Ok(Self { label, pixels, count, names: None, index, is_reordered: false })
+        Ok(Self { label, pixels, count, names: None, index: Vec::new(), is_reordered: false })
     }
 
     /// The columns of a table with a header.
@@ -133,66 +127,6 @@ impl Columns {
     }
 }
 
-/// What the first line of a table is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FirstLine {
-    /// The names of the columns.
-    Header,
-    /// An image, with its label in this column.
-    Image {
-        /// The column.
-        label: usize,
-    },
-}
-
-impl FirstLine {
-    /// A line of numbers is an image, and so is one with a single text at either end: its label. The
-    /// columns of data frames without names are numbered 0, 1, 2 …
-    pub(crate) fn of(cells: &[&str]) -> Self {
-        /// A shorter line that counts may be an image.
-        const COUNTED_MIN: usize = 10;
-        // A separator at the end of a line makes no cell.
-        let end = cells.len() - usize::from(cells.len() > 1 && cells.last() == Some(&""));
-        let texts: Vec<usize> = (0..end).filter(|at| value(cells[*at]).is_none()).collect();
-        let numbers: Vec<f64> = cells[..end].iter().filter_map(|cell| value(cell)).collect();
-        let counts = numbers.windows(2).all(|pair| pair[1] == pair[0] + 1.0)
-            && numbers.first().is_some_and(|first| [0.0, 1.0].contains(first));
-        match texts[..] {
-            [] if counts && numbers.len() >= COUNTED_MIN => Self::Header,
-            [] => Self::Image { label: 0 },
-            [label] if label == 0 || label + 1 == end => {
-                let is = |known: &&str| cells[label].eq_ignore_ascii_case(known);
-                let is_name = LABELS.iter().any(is) || cells[label].is_empty();
-                let is_clear = LABELS[..LABELS.len() - 1].iter().any(is);
-                match is_clear || (is_name && counts) {
-                    true => Self::Header,
-                    false => Self::Image { label },
-                }
-            }
-            _ => Self::Header,
-        }
-    }
-}
-
-/// The number in a cell. Decimal commas and the errors of spreadsheets count: they are refused later.
-fn value(cell: &str) -> Option<f64> {
-    cell.replace(',', ".").parse().ok().or_else(|| is_spreadsheet_error(cell).then_some(f64::NAN))
-}
-
-/// Whether a cell is meant as a number.
-pub(crate) fn is_value(cell: &str) -> bool {
-    value(cell).is_some()
-}
-
-/// Whether a cell is what a spreadsheet shows for a formula that failed, in any language: `#DIV/0!`,
-/// `#NAME?`, `#WERT!`, `#N/A`, `Err:502`, or `#####` in a narrow column.
-fn is_spreadsheet_error(cell: &str) -> bool {
-    cell.strip_prefix('#').is_some_and(|name| {
-        let is_loud = name.len() > 3 && name.ends_with(['!', '?']) && name == name.to_uppercase();
-        is_loud || ["N/A", "NV", "N/D", "N/B"].contains(&name) || name.starts_with("###")
-    }) || cell.strip_prefix("Err:").is_some_and(|code| code.parse::<u16>().is_ok())
-}
-
 /// What pandas, R and databases call a column that numbers the rows.
 pub fn is_index(name: &str) -> bool {
     let name = name.trim().to_ascii_lowercase();
@@ -224,8 +158,10 @@ pub fn canonical_label(text: &str) -> Option<Cow<'_, str>> {
     /// Whole numbers up to here are exact.
     const EXACT_MAX: f64 = 9e15;
     let text = text.trim();
+    // The other words for a missing number, such as `-` and `none`, are usual classes.
     let missing = ["", "na", "n/a", "nan", "null"];
-    if missing.iter().any(|word| text.eq_ignore_ascii_case(word)) || is_spreadsheet_error(text) {
+    let is_error = text.starts_with(['#', 'E']) && sniff::is_missing(text);
+    if missing.iter().any(|word| text.eq_ignore_ascii_case(word)) || is_error {
         return None;
     }
     let word = ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word));
@@ -258,35 +194,6 @@ mod tests {
         ] {
             let error = Columns::named(names).expect_err(message).message;
             assert!(error.contains(message), "{error}");
-        }
-    }
-
-    #[test]
-    fn headers_and_images_are_distinguished() {
-        let counted: Vec<String> = (0..11).map(|n| n.to_string()).collect();
-        let counted: Vec<&str> = counted.iter().map(String::as_str).collect();
-        for header in [
-            &["label", "0", "1", "2"][..],
-            &["label", "12", "13", "40"],
-            &["p0", "p1", "label"],
-            &["0", "1", "y"],
-            &["", "0", "1"],
-            &["1", "x", "3", "4"],
-            &counted,
-        ] {
-            assert_eq!(FirstLine::of(header), FirstLine::Header, "{header:?}");
-        }
-        for (image, label) in [
-            (&["0", "1", "2", "3"][..], 0),
-            // The class is a letter.
-            (&["y", "12", "0", "0"], 0),
-            (&["200", "3", "90", "y"], 3),
-            (&["cat", "0.5", "1"], 0),
-            (&["0.5", "7", "cat"], 2),
-            (&["1", "5", ""], 0),
-            (&["5"], 0),
-        ] {
-            assert_eq!(FirstLine::of(image), FirstLine::Image { label }, "{image:?}");
         }
     }
 

@@ -11,7 +11,7 @@ use crate::images::labels::excerpt;
 use crate::rows::parquet::{number, text, unreadable};
 use crate::rows::parquet_file::ParquetFile;
 
-/// Calls `each` for every row. NaN is null, and times are texts as in ISO 8601. A list that is
+/// Calls `each` for every row. NaN is null, and times are texts with the offset of their zone. A list that is
 /// missing or empty, or whose only value is missing, is null.
 ///
 /// # Errors
@@ -23,13 +23,24 @@ pub fn parquet_records(
     let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
     let file = ParquetFile::new(file).map_err(|e| unreadable(source, &e))?;
     let mut columns = file.columns();
+    let zones = columns.iter().map(|(name, _)| file.time_zone(name));
+    let zones =
+        zones.collect::<Result<Vec<_>, _>>().map_err(|message| source.malformed(message))?;
     loop {
         let mut record = Map::new();
-        for (name, column) in &mut columns {
+        for ((name, column), zone) in columns.iter_mut().zip(&zones) {
             let Some(column) = column else {
                 return Err(source.malformed(format!("column `{}` is a struct", excerpt(name))));
             };
-            let mut cells = column.read(1, value).map_err(|e| unreadable(source, &e))?;
+            let convert = |field| match field {
+                Field::TimestampMillis(_) | Field::TimestampMicros(_) => {
+                    let mut text = String::new();
+                    sniff::write_parquet_cell(&field, zone.as_ref(), &mut text);
+                    text.into()
+                }
+                field => value(field),
+            };
+            let mut cells = column.read(1, convert).map_err(|e| unreadable(source, &e))?;
             let value = match cells.values[..] {
                 [] => return Ok(()),
                 [Value::Null] => Value::Null,

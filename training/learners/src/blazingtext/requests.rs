@@ -84,6 +84,8 @@ fn read(request: &Request<'_>) -> Result<(Format, Vec<Instance>), Refusal> {
             };
             lines.map(read).collect::<Result<_, _>>()?
         }
+        // A transform sends an empty line so.
+        None if is_plain && text.is_empty() => vec![Instance { source: String::new(), k: None }],
         None => text.lines().map(|line| Instance { source: line.trim().into(), k: None }).collect(),
     };
     Ok((Format::JsonLines, instances))

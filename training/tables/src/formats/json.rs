@@ -1,8 +1,7 @@
-//! Rows in JSON: SageMaker's instances, lists of numbers, and objects with a field for each column. Each line has one, or
+//! Vectors in JSON: SageMaker's instances, and lists of numbers. Each line has one, or
 //! a document has a list of them, alone or under `instances`.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::fmt;
 use std::io::Read;
 
@@ -13,9 +12,8 @@ use serde_json::value::RawValue;
 
 use super::{Pieces, RECORD_BYTES_MAX, whole_lines};
 use crate::collected::Collected;
-use crate::columns::Role;
 use crate::piece::{Parsed, Piece};
-use crate::plan::{Plan, Purpose};
+use crate::plan::Plan;
 
 /// An object with its keys in the order of the text. Its values are not parsed.
 #[derive(Default)]
@@ -61,12 +59,23 @@ impl<'a> Object<'a> {
         let label = plan.label_among(&self.keys);
         let mut others = (0..self.keys.len()).filter(|at| Some(*at) != label);
         let only = others.next().filter(|_| others.next().is_none()).map(|at| self.values[at]);
-        known.chain(only.filter(|only| only.starts_with('['))).find(|value| is_nested(value))
+        known.chain(only.filter(|only| only.starts_with('['))).find(|value| is_vector(value))
     }
 }
 
 fn is_nested(value: &str) -> bool {
     value.starts_with(['[', '{'])
+}
+
+/// Whether a value is a list of single values, or a tensor. Lists of lists, and the objects of pandas, are whole tables.
+fn is_vector(value: &str) -> bool {
+    match value.strip_prefix('[') {
+        Some(rest) => !is_nested(rest.trim_start()),
+        None => {
+            value.starts_with('{')
+                && ["\"values\"", "\"features\""].iter().any(|key| value.contains(key))
+        }
+    }
 }
 
 fn parsed<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
@@ -77,12 +86,13 @@ fn items(list: &str) -> Result<Vec<&str>, String> {
     Ok(parsed::<Vec<&RawValue>>(list)?.into_iter().map(RawValue::get).collect())
 }
 
-/// A value as the text of a cell. `null` means the same there.
+/// A value as the text of a cell.
 fn cell(value: &str) -> Result<Cow<'_, [u8]>, String> {
     match value.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
         Some(text) if !text.contains('\\') => Ok(text.as_bytes().into()),
         Some(_) => Ok(parsed::<String>(value)?.into_bytes().into()),
         None if is_nested(value) => Err(format!("`{}` is not a number or a text", excerpt(value))),
+        None if value == "null" => Ok(Cow::default()),
         None => Ok(value.as_bytes().into()),
     }
 }
@@ -91,14 +101,6 @@ fn cell(value: &str) -> Result<Cow<'_, [u8]>, String> {
 fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_comment = |line: &[u8]| line.starts_with(b"#") || line.starts_with(b"//");
     super::lines(text).map(move |line| if is_comment(line) { &[] } else { line })
-}
-
-pub(super) fn is_json(begin: &[u8]) -> bool {
-    let mut bytes = lines(begin).flatten().filter(|byte| !byte.is_ascii_whitespace());
-    matches!(
-        (bytes.next(), bytes.next()),
-        (Some(b'{'), Some(b'"')) | (Some(b'['), Some(b'{' | b'['))
-    ) || lines(begin).next().is_some_and(|line| serde_json::from_slice::<Vec<f64>>(line).is_ok())
 }
 
 /// The rows in a line or a document, if it has a list of them.
@@ -113,23 +115,12 @@ fn listed(text: &str) -> Result<Option<Vec<&str>>, String> {
     parsed::<Object<'_>>(text)?.get("instances").map(items).transpose()
 }
 
-pub(super) fn read(
-    text: impl Read + Send,
-    plan: &mut Plan<'_>,
-    found: &mut Collected,
-) -> Result<(), String> {
-    let mut pieces = Pieces::of_text(text);
+/// The first piece of a text, and whether it is one document of several lines. Then the piece is all of it.
+fn begin(pieces: &mut Pieces<impl Read + Send>) -> Result<(Vec<u8>, bool), String> {
     let mut first = pieces.next(whole_lines)?;
     let line = lines(&first).find(|line| !line.is_empty()).unwrap_or_default();
     let is_document = serde_json::from_slice::<&RawValue>(line).is_err_and(|error| error.is_eof());
-    if !is_document {
-        let texts = lines(&first).filter_map(|line| str::from_utf8(line).ok());
-        let rows = texts.filter(|line| !line.is_empty());
-        let rows = rows.flat_map(|line| listed(line).ok().flatten().unwrap_or_else(|| vec![line]));
-        let (form, plan) = (Form::of(rows, plan)?, &*plan);
-        return pieces.parse(first, plan, found, whole_lines, |text| form.lines(text, plan));
-    }
-    while let more @ [_, ..] = &pieces.next(whole_lines)?[..] {
+    while is_document && let more @ [_, ..] = &pieces.next(whole_lines)?[..] {
         first.extend(more);
         if first.len() > RECORD_BYTES_MAX {
             return Err(format!(
@@ -138,131 +129,81 @@ pub(super) fn read(
             ));
         }
     }
+    Ok((first, is_document))
+}
+
+/// Whether the first row of a text is a vector.
+pub(super) fn has_vectors(text: impl Read + Send, plan: &Plan<'_>) -> bool {
+    let Ok((first, is_document)) = begin(&mut Pieces::of_text(text)) else { return false };
+    let line = if is_document { Some(&first[..]) } else { lines(&first).find(|it| !it.is_empty()) };
+    let Some(Ok(line)) = line.map(|line| str::from_utf8(line.trim_ascii())) else { return false };
+    let Ok(rows) = listed(line) else { return false };
+    let Some(row) = rows.map_or(Some(line), |rows| rows.first().copied()) else { return false };
+    match row.starts_with('{') {
+        true => parsed::<Object<'_>>(row).is_ok_and(|object| object.vector(plan).is_some()),
+        // The texts of a plain list may need the layout of training.
+        false => !row.contains('"') || plan.is_training(),
+    }
+}
+
+pub(super) fn read(
+    text: impl Read + Send,
+    plan: &mut Plan<'_>,
+    found: &mut Collected,
+) -> Result<(), String> {
+    plan.begin_vectors()?;
+    let (mut pieces, plan) = (Pieces::of_text(text), &*plan);
+    let (first, is_document) = begin(&mut pieces)?;
+    if !is_document {
+        return pieces.parse(first, plan, found, whole_lines, |text| parse(text, plan));
+    }
     let text = str::from_utf8(&first).map_err(|_| "is not UTF-8")?.trim();
     parsed::<&RawValue>(text)?;
-    let rows = listed(text)?.unwrap_or_else(|| vec![text]);
-    let form = Form::of(rows.iter().copied(), plan)?;
-    let mut piece = Piece::new(plan);
-    (0..).zip(&rows).for_each(|(place, row)| form.add(row, place, &mut piece));
+    let (rows, mut piece) = (listed(text)?.unwrap_or_else(|| vec![text]), Piece::new(plan));
+    (0..).zip(&rows).for_each(|(place, row)| add(row, place, &mut piece));
     found.unit = "row";
     found.add(plan, piece.finish(rows.len() as u64))
 }
 
-/// The columns of objects with named fields. Vectors have none.
-#[derive(Default)]
-struct Form {
-    names: Vec<String>,
-    places: HashMap<String, usize>,
-    roles: Vec<Role>,
-}
-
-impl Form {
-    /// By the first rows, because some writers leave empty fields out.
-    fn of<'a>(rows: impl Iterator<Item = &'a str>, plan: &mut Plan<'_>) -> Result<Self, String> {
-        let mut form = Self::default();
-        let objects = rows.take(1000).map(parsed::<Object<'_>>);
-        for object in objects.filter_map(Result::ok).take_while(|it| it.vector(plan).is_none()) {
-            for key in object.keys {
-                if !form.places.contains_key(&*key) {
-                    form.places.insert(key.to_string(), form.names.len());
-                    form.names.push(key.into_owned());
-                }
-            }
-        }
-        if form.names.is_empty() {
-            return plan.begin_vectors().map(|()| form);
-        }
-        if plan.columns.as_ref().is_some_and(|columns| !columns.has_names) {
-            return Err(format!(
-                "has the fields {}, but the training data had no names: write `{{\"features\": [1, 2, …]}}`",
-                crate::columns::listed(&form.names)
-            ));
-        }
-        form.roles = plan.begin(Some(&form.names), form.names.len())?;
-        Ok(form)
-    }
-
-    fn lines(&self, text: &[u8], plan: &Plan<'_>) -> Parsed {
-        let (mut piece, mut place) = (Piece::new(plan), 0);
-        for line in lines(text) {
-            let line = str::from_utf8(line).map_err(|_| "is not UTF-8".to_owned());
-            match line.and_then(|line| Ok((line, listed(line)?))) {
-                Ok(("", _)) => {}
-                Ok((line, None)) => self.add(line, place, &mut piece),
-                Ok((_, Some(rows))) => {
-                    for (number, row) in (1..).zip(rows) {
-                        let known = piece.parsed.faults.len();
-                        self.add(row, place, &mut piece);
-                        if let Some((_, reason)) = piece.parsed.faults.get_mut(known) {
-                            *reason = format!("row {number}: {reason}");
-                        }
+fn parse(text: &[u8], plan: &Plan<'_>) -> Parsed {
+    let (mut piece, mut place) = (Piece::new(plan), 0);
+    for line in lines(text) {
+        let line = str::from_utf8(line).map_err(|_| "is not UTF-8".to_owned());
+        match line.and_then(|line| Ok((line, listed(line)?))) {
+            Ok(("", _)) => {}
+            Ok((line, None)) => add(line, place, &mut piece),
+            Ok((_, Some(rows))) => {
+                for (number, row) in (1..).zip(rows) {
+                    let known = piece.parsed.faults.len();
+                    add(row, place, &mut piece);
+                    if let Some((_, reason)) = piece.parsed.faults.get_mut(known) {
+                        *reason = format!("row {number}: {reason}");
                     }
                 }
-                Err(reason) => {
-                    piece.refuse_row(reason);
-                    piece.end_row(place);
-                }
             }
-            place += 1;
+            Err(reason) => {
+                piece.refuse_row(reason);
+                piece.end_row(place);
+            }
         }
-        piece.finish(place)
+        place += 1;
     }
+    piece.finish(place)
+}
 
-    fn add(&self, row: &str, place: u64, piece: &mut Piece<'_>) {
-        let added = match row.starts_with('{') {
-            true => parsed(row).and_then(|object| self.object(&object, place, piece)),
-            false if row.starts_with('[') => vector(row, place, piece),
-            false => {
-                parsed::<&RawValue>(row).and_then(|_| vector(&format!("[{row}]"), place, piece))
-            }
-        };
-        if let Err(reason) = added {
-            piece.refuse_row(reason);
-            piece.end_row(place);
-        }
-    }
-
-    fn object(&self, object: &Object<'_>, place: u64, piece: &mut Piece<'_>) -> Result<(), String> {
-        let plan = piece.plan;
-        if self.names.is_empty() {
-            let features = object.vector(plan).ok_or("has no list `features`")?;
-            label(object, piece)?;
-            return vector(features, place, piece);
-        }
-        piece.begin_cells();
-        let mut is_given = vec![false; self.names.len()];
-        for (at, (key, value)) in object.keys.iter().zip(&object.values).enumerate() {
-            let usual = self.names.get(at).filter(|name| *name == key).map(|_| at);
-            let Some(at) = usual.or_else(|| self.places.get(&**key).copied()) else {
-                let is_used = |it: &crate::columns::Column| it.name == *key;
-                if plan.is_training() || plan.columns.iter().any(|it| it.list.iter().any(is_used)) {
-                    return Err(format!(
-                        "has the field `{}`, which the first rows lack",
-                        excerpt(key)
-                    ));
-                }
-                continue;
-            };
-            if std::mem::replace(&mut is_given[at], true) {
-                return Err(format!("has the field `{}` twice", excerpt(key)));
-            }
-            if self.roles[at] != Role::Skip {
-                let text =
-                    cell(value).map_err(|reason| format!("field `{}`: {reason}", excerpt(key)))?;
-                piece.cell(self.roles[at], &text);
-            }
-        }
-        for (at, role) in self.roles.iter().enumerate().filter(|(at, _)| !is_given[*at]) {
-            if plan.purpose == Purpose::Request && !matches!(role, Role::Label | Role::Skip) {
-                return Err(format!(
-                    "lacks the field `{}`: send null if it is empty",
-                    excerpt(&self.names[at])
-                ));
-            }
-            piece.cell(*role, b"");
-        }
+fn add(row: &str, place: u64, piece: &mut Piece<'_>) {
+    let added = match row.starts_with('{') {
+        true => parsed::<Object<'_>>(row).and_then(|object| {
+            let features = object.vector(piece.plan).ok_or("has no list `features`")?;
+            label(&object, piece)?;
+            vector(features, place, piece)
+        }),
+        false if row.starts_with('[') => vector(row, place, piece),
+        false => parsed::<&RawValue>(row).and_then(|_| vector(&format!("[{row}]"), place, piece)),
+    };
+    if let Err(reason) = added {
+        piece.refuse_row(reason);
         piece.end_row(place);
-        Ok(())
     }
 }
 

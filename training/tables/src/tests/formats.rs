@@ -183,8 +183,7 @@ fn fast_numbers_are_those_of_the_standard_library() {
         let text: Vec<u8> = (0..random(18)).map(|_| letters[random(20) as usize]).collect();
         let expected = str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok());
         let expected = expected.map(|value| value as f32).filter(|value| value.is_finite());
-        let found =
-            if let Cell::Number(value) = Cell::of(&text, b'.') { Some(value) } else { None };
+        let found = if let Cell::Number(value) = Cell::of(&text) { Some(value) } else { None };
         assert_eq!(found, expected, "{text:?}");
         let four = *[&text[..], b",9,9"].concat().first_chunk().expect("four bytes");
         let is_short = text.len() <= 4 && text.iter().all(u8::is_ascii_digit);

@@ -8,7 +8,7 @@ fn mistakes_are_named() {
     for (text, target, message) in [
         ("", CLASSES, "holds no rows"),
         ("a,b\n1,2\n", CLASSES, "set the hyperparameter `label` to one of `a`, `b`"),
-        ("a,a,label\n1,2,3\n", CLASSES, "several columns are named `a`"),
+        ("a,a,label\n1,2,3\n", CLASSES, "two columns named `a`"),
         ("a,b,label\n1,2,3,4\n1,2,3,4\n", CLASSES, "line 2: 4 cells, expected 3"),
         ("1\n0\n", CLASSES, "no column of numbers or categories besides the label"),
         (
@@ -24,11 +24,15 @@ fn mistakes_are_named() {
         ("x,label\n1,cat\n", Target::Number, "line 2: the label `cat` is not a number"),
         ("0,5\n\n,6\n", CLASSES, "line 3: the label is missing"),
         ("0,5\n1,6\n1,2,3\n", CLASSES, "line 3: 3 cells, expected 2"),
-        ("0,5\n1,inf\n", CLASSES, "line 2: column `2`: `inf` is infinite"),
+        ("0,5\n1,inf\n", CLASSES, "line 2: column `_c1` has `inf`"),
         ("0,5\n1,1e39\n", CLASSES, "too large for a 32-bit number"),
-        ("0,5\n1,6\n0,six\n", CLASSES, "`six` is not a number (a column of text belongs in"),
-        ("0;1,234\n1;5,678\n", CLASSES, "`1,234` has a decimal comma or a thousands separator"),
-        ("0,$5\n1,$6\n", CLASSES, "`$5` has a thousands separator, a unit"),
+        (
+            "0,5\n1,6\n0,six\n",
+            CLASSES,
+            "has `six`, expected a whole number (a column of text belongs in",
+        ),
+        ("0;1,234\n1;5\n", CLASSES, "`1,234` (table, line 1) can be read in two ways"),
+        ("0,$5\n1,€6\n", CLASSES, "write all in one unit"),
         ("0,5\n1,\"6\n0,7\n", CLASSES, "line 2: a quote is not closed"),
         ("1 3:1 3:2\n", CLASSES, "feature 3 occurs twice"),
         ("1 4000000000:1\n", CLASSES, "has feature 4000000000, expected 0 to 99999999"),
@@ -38,7 +42,7 @@ fn mistakes_are_named() {
             "expected 1 to",
         ),
         ("[1, 2]\n[1, 2, 3]\n", Target::None, "line 2: has 3 features, expected 2"),
-        ("\0\u{1}\u{2}\u{3}\0\0", Target::None, "it is not text"),
+        ("\0\u{1}\u{2}\u{3}\0\0", Target::None, "is not text"),
     ] {
         assert_says(open(text, target), message);
     }
@@ -67,8 +71,8 @@ fn the_job_must_fit_the_data() {
     let train = open(PEOPLE.as_bytes(), &Options::default()).expect("a table");
     let like = |text: &str| with(text, None, |it| Table::open_like(it, train.preparation()));
     assert_says(like("1,Bern,2,maybe\n"), "`maybe` (table line 1) is not among the classes");
-    assert_says(like("age,town,label\n1,Bern,no\n"), "lacks the column `weight`");
-    assert_says(like("1,Bern,2\n"), "3 values, expected 4 with the label");
+    assert_says(like("age,town,label\n1,Bern,no\n"), "missing: `weight`");
+    assert_says(like("1,Bern,2\n"), "found 3 columns, expected 4");
 }
 
 #[test]
@@ -91,5 +95,5 @@ fn a_few_unusable_rows_are_left_out_and_listed() {
     let table =
         open(format!("{0}1,x,2\n{0}", "1,\"2\",3\n0,4,5\n".repeat(100)), CLASSES).expect("a table");
     assert_eq!(table.rows(), 400);
-    assert!(table.report().left_out[0].names[0].starts_with("table line 201: column `2`"));
+    assert!(table.report().left_out[0].names[0].starts_with("table line 201: column `_c1`"));
 }

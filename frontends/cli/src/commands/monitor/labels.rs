@@ -6,6 +6,7 @@ use coordinator::task_handlers::window;
 use coordinator_core::kinds::analysis::hour_folder;
 use coordinator_core::kinds::monitor::Monitor;
 use serde_json::json;
+use sniff::{Options, Source, Table, Type};
 
 use crate::args::Global;
 use crate::context::Access;
@@ -20,7 +21,7 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
     if file.metadata().or_usage(&unreadable)?.len() > BYTES_MAX {
         return Err(CliError::usage(format!("{unreadable}: it has more than 256 MiB; split it")));
     }
-    let (lines, labels) = ground_truth(&std::fs::read(file).or_usage(&unreadable)?)
+    let (lines, labels) = ground_truth(std::fs::read(file).or_usage(&unreadable)?)
         .map_err(|problem| CliError::usage(format!("`{}`: {problem}", file.display())))?;
     let (access, store) = Access::find(global)?;
     let monitor = access.connect().await?.record::<Monitor>(name).await?;
@@ -45,27 +46,33 @@ pub(super) async fn send(global: &Global, name: &str, file: &Path) -> Result<()>
 }
 
 /// The lines, and their number.
-fn ground_truth(table: &[u8]) -> Result<(Vec<u8>, u64), String> {
-    let mut reader = csv::Reader::from_reader(table);
-    let header = reader.headers().map_err(|error| error.to_string())?;
-    if header.len() != 2 {
-        return Err(format!(
-            "found {}, expected 2: the id and the label",
-            output::count(header.len(), "column")
-        ));
-    }
-    if header[1].trim().parse::<f64>().is_ok() {
+fn ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
+    let types = [("_c0".to_owned(), Type::Text)].into();
+    let options = Options { header: Some(true), types, ..Options::default() };
+    let table = Table::open(vec![Source::bytes("the table", bytes)], &options)?;
+    let [_, column] = &table.layout.columns[..] else {
+        let found = output::count(table.layout.columns.len(), "column");
+        return Err(format!("found {found}, expected 2: the id and the label"));
+    };
+    if !table.layout.has_header || sniff::number(&column.name, '.').is_some() {
         return Err(
             "its first line is a label: begin with a line of names, such as `id,label`".into()
         );
     }
+    table.notes.iter().for_each(|note| eprintln!("note: {note}"));
     let (mut lines, mut labels) = (Vec::new(), 0);
-    for row in reader.records() {
-        let row = row.map_err(|error| error.to_string())?;
-        let (id, label) = (row[0].trim(), row[1].trim());
-        if id.is_empty() || label.is_empty() {
+    table.for_each_row(|row| {
+        let (id, clean) = (row.as_typed(0), row.cells().nth(1).unwrap_or_default());
+        if id.is_empty() || clean.is_empty() {
             return Err(format!("row {} lacks its id or its label", labels + 1));
         }
+        // A class stays as it was typed, such as `True`.
+        let is_number = matches!(column.kind, Type::Integer | Type::Number);
+        let label = if is_number { clean } else { row.as_typed(1) };
+        let label = match label.contains([',', '"', '\n']) {
+            true => format!("\"{}\"", label.replace('"', "\"\"")),
+            false => label.to_owned(),
+        };
         let line = json!({
             "groundTruthData": { "data": label, "encoding": "CSV" },
             "eventMetadata": { "eventId": id },
@@ -73,6 +80,27 @@ fn ground_truth(table: &[u8]) -> Result<(Vec<u8>, u64), String> {
         });
         lines.extend(format!("{line}\n").bytes());
         labels += 1;
-    }
+        Ok(())
+    })?;
     if labels == 0 { Err("it has no labels".into()) } else { Ok((lines, labels)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_stay_text_and_labels_become_csv() {
+        let read = |table: &str| {
+            let lines = String::from_utf8(ground_truth(table.into())?.0).expect("UTF-8");
+            let pair = |line: &str| {
+                let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
+                format!("{}={}", line["eventMetadata"]["eventId"], line["groundTruthData"]["data"])
+            };
+            Ok::<_, String>(lines.lines().map(pair).collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(read("id;price\n007;12,5\n"), Ok(r#""007"="12.5""#.into()));
+        assert_eq!(read("id,label\n1,NA\n2,\"a,b\"\n"), Ok(r#""1"="NA" "2"="\"a,b\"""#.into()));
+        assert!(read("a,1\nb,0\n").is_err_and(|error| error.contains("first line is a label")));
+    }
 }
