@@ -7,7 +7,8 @@ Usage: benches/flows.py FLIGHTS AIRPORTS [--only adult,speed,memory,preview] [--
 FLIGHTS and AIRPORTS are data/flights-3m.parquet and data/airports.csv of the npm package
 vega-datasets 3.2.1; `examples/algorithms/fetch.py adult` fetches Adult. `memory` needs 10 GB of disk.
 With --postgres, `adult` also reads a temporary schema of that database.
-Needs python/cohort/flows/requirements.txt, pandas and pyarrow.
+Needs python/cohort/flows/requirements.txt, pandas and pyarrow, and `cluster` on the path or in
+COHORT_PROGRAM.
 """
 
 import argparse
@@ -135,7 +136,7 @@ def run(flow: dict[str, Any], paths: dict[str, Path], folder: Path) -> tuple[flo
     for name in ("output", "model"):
         (folder / name).mkdir(exist_ok=True)
         variables[f"CLUSTER_{name.upper()}_DIR"] = str(folder / name)
-    variables["COHORT_FLOW"] = json.dumps({"source": {}, **flow})
+    variables["COHORT_FLOW"] = json.dumps({"reading": 2, "source": {}, **flow})
     return measured(["-m", "cohort.flows"], variables | {"PYTHONPATH": str(ROOT / "python")})
 
 

@@ -1,5 +1,6 @@
 """One task with its tables: the user's, and the history of each feature group."""
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -16,7 +17,7 @@ Json = dict[str, Any]
 TYPES = {"string": "VARCHAR", "integer": "BIGINT", "float": "DOUBLE"}
 READ_AS = {"string": "text", "integer": "integer", "float": "number"}
 OWN_COLUMNS = {"write_time": "TIMESTAMP", "api_invocation_time": "TIMESTAMP", "is_deleted": "BOOL"}
-READ_KEYS = ("delimiter", "encoding", "skip", "decimal", "date_format", "missing")
+READ_KEYS = ("delimiter", "encoding", "skip", "decimal", "date_format", "missing", "sheet")
 # Larger numbers are no seconds: this is in the year 5138, but as milliseconds in 1973.
 SECONDS_MAX = 1e11
 # Smaller ones are before 1974.
@@ -103,7 +104,7 @@ class Job:
 
     def read(self, types: Mapping[str, str], limit: int | None = None) -> Frame:
         """The user's table. `types`: of those of these columns that it has."""
-        options: Json = {"types": types, "lenient_types": True}
+        options: Json = {"types": types, "lenient_types": True, "mentions": json.dumps(self.task)}
         for key, value in self.task["read"]:
             if key not in READ_KEYS:
                 raise Refusal(f"--read has {shown(key)}: expected one of {', '.join(READ_KEYS)}")
@@ -121,7 +122,14 @@ class Job:
 
     def read_with_times(self, types: Mapping[str, str], time: str) -> Frame:
         """The user's table, in which every row must have a time."""
-        frame = self.read(types)
+        numeric = {name: it for name, it in types.items() if it in NUMBERS}
+        # Numbers usually need no declaration, and then it is certain that they have no leading zeros.
+        frame = self.read({name: it for name, it in types.items() if name not in numeric})
+        if odd := [
+            name for name, it in numeric.items() if frame.columns[name].type not in (it, "integer")
+        ]:
+            self.refuse_leading_zeros(odd)
+            frame = self.read(types)
         if frame.columns[time].type in ("text", "boolean"):
             # This names the row that is no time.
             frame = self.read({**types, time: "timestamp"})
@@ -145,22 +153,19 @@ class Job:
                 self.notes.append(
                     f"{shown(time)} was read as seconds since 1970, so its last time is on {day}"
                 )
-        self.refuse_leading_zeros(frame)
         self.notes += frame.notes
         return frame
 
-    def refuse_leading_zeros(self, frame: Frame) -> None:
+    def refuse_leading_zeros(self, names: Sequence[str]) -> None:
         """As a number, the id `001` would be the record 1."""
-        lenient = ("any integer", "any number")
-        if names := [name for name, it in frame.columns.items() if it.form in lenient]:
-            texts = self.read(dict.fromkeys(names, "text"))
-            advice = (
-                "the group has a number here, which has no leading zeros; "
-                "remove them, or use a feature of the type string"
-            )
-            for name in names:
-                has_zeros = f"regexp_full_match(trim({texts.columns[name].sql}), '[-+]?0[0-9]+')"
-                self.refuse_first(texts, name, has_zeros, advice)
+        texts = self.read(dict.fromkeys(names, "text"))
+        advice = (
+            "the group has a number here, which has no leading zeros; "
+            "remove them, or use a feature of the type string"
+        )
+        for name in names:
+            has_zeros = f"regexp_full_match({texts.columns[name].sql}, '[-+]?0[0-9]+')"
+            self.refuse_first(texts, name, has_zeros, advice)
 
     def find_dates(self, frame: Frame, name: str) -> str | None:
         """If most numbers look like 202401 or 20240131, or all like the days that spreadsheets

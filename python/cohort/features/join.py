@@ -1,7 +1,7 @@
 """Point-in-time joins: each row gets what the online store had for its id at its time."""
 
-from ..files import Refusal, shown
-from ..reading import quoted
+from ..files import Refusal, listed, shown
+from ..reading import quoted, zones
 from .job import READ_AS, Group, Job, find, microseconds
 
 
@@ -40,7 +40,12 @@ def run(job: Job) -> None:
             raise Refusal(f"the ids in {shown(key)} are text in one group and numbers in another")
     frame = job.read_with_times(types, time)
     moment = microseconds(frame.columns[time].sql, frame.columns[time].type)
-    columns = {name: f"r.{it.sql}" for name, it in frame.columns.items()}
+    is_text = not task["file"].endswith(".parquet")
+    columns = {name: zones.written(it) if is_text else it.sql for name, it in frame.columns.items()}
+    if not is_text and (zoned := [name for name, it in frame.columns.items() if it.offset]):
+        job.notes.append(
+            f"Parquet has the times of {listed(zoned)} in UTC; CSV keeps their offsets"
+        )
     # An endpoint does not get these columns, so their names are free for features.
     own_names = {it.lower() for it in names}
     without = [it for it in task["without"] if it.lower() not in own_names]

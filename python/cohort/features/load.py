@@ -60,7 +60,9 @@ def run(job: Job) -> None:
             and (feature["type"] == "string" or first[name].type != "boolean")
         ):
             types[name] = "text" if feature.get("collection") else READ_AS[feature["type"]]
-        elif not feature and name != time and first[name].type in ("date", "timestamp"):
+        elif (name == key and first[name].type == "text") or (
+            not feature and name != time and first[name].type in ("date", "timestamp")
+        ):
             # As written, as later loads will have them.
             types[name] = "text"
     frame = job.read_with_times(types, time)

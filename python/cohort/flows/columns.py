@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..files import MOST_COLUMNS, Refusal, counted, listed, shown
-from ..reading import Frame, literal
+from ..reading import Frame, literal, zones
 from ..reading.database import NUMBERS
-from ..reading.forms import STANDARD, Guess, begin, forms_of, present, settle, strictly
+from .conversion import constant
 from .settings import Keys
 from .statistics import code, frequent, moments, nothing_in, quantiles
 from .table import Made, Table, adopted, real
@@ -22,6 +22,12 @@ UNSTEADY = re.compile(r"random|gen_random_uuid|uuid(v\d)?|nextval|setseed|curren
 CLOCK = re.compile(
     r"now|today|ago|(get_)?current_(date|(local)?time(stamp)?)|localtime(stamp)?|transaction_timestamp"
 )
+# They get the local time of a column with a zone.
+CALENDAR = re.compile(
+    r"(iso)?(year|dow)|quarter|month(name)?|(year)?week(day|ofyear)?|day(name|of\w+)?|hour|minute"
+    r"|date(_?(part|trunc))?|strftime|last_day"
+)
+CONCATENATIONS = ("||", "concat", "concat_ws", "format", "printf")
 WORD = r"[\p{L}\p{N}]+"
 
 
@@ -42,37 +48,6 @@ def rename(table: Table, keys: Keys) -> None:
     table.show({new if name == old else name: it for name, it in table.columns.items()})
 
 
-def convert(table: Table, keys: Keys) -> None:
-    kind, made, checks = keys["to"], dict[str, list[Made]](), {}
-    for name, column in table.chosen(keys).items():
-        text = f"CAST({column.sql} AS VARCHAR)"
-        if kind in (column.type, "text") or (column.type, kind) in (
-            ("timestamp", "date"),
-            ("boolean", "integer"),
-            ("boolean", "number"),
-        ):
-            made[name] = [(name, column.sql, kind)]
-            continue
-        guess = Guess(name, f"trim({text})" if column.type == "text" else text, kind)
-        begin(table.db, table.sql, [guess], keys if column.type == "text" else {"decimal": "."})
-        settle(table.db, table.sql, [guess])
-        if guess.doubt:
-            raise Refusal(f"column {shown(name)}: {guess.doubt}")
-        best = guess.forms[:1] or [it for it in [guess.usual] if it]
-        # Beside decimal commas, a point cannot also be a decimal point.
-        style = {"decimal": ","} if best and best[0].style == "," else {}
-        known = forms_of({**keys, **style})
-        forms = best + [it for it in known if it.name in STANDARD and it.type == kind]
-        made[name] = [
-            (name, strictly(guess.sql, name, kind, forms, keys["invalid"] == "refuse"), kind)
-        ]
-        checks[name] = f"count(*) FILTER ({present(guess.sql)}) - count({made[name][0][1]})"
-    for name, check in checks.items():
-        if lost := table.db.one(f"SELECT {check} FROM {table.sql}")[0]:
-            table.notes.append(f"{counted(lost, 'value')} of {shown(name)} did not fit")
-    table.change(made)
-
-
 def nodes(tree: Any) -> Iterator[Keys]:
     if isinstance(tree, dict):
         yield tree
@@ -82,6 +57,31 @@ def nodes(tree: Any) -> Iterator[Keys]:
         yield from nodes(inner)
 
 
+def arguments(node: Keys) -> list[Keys]:
+    """The columns that a function or a cast gets."""
+    inner = [node.get("child") or {}, *(it["expression"] for it in node.get("arguments") or ())]
+    return [it for it in inner if it.get("column_names")]
+
+
+def cast_of(node: Keys) -> str:
+    """The name of the type that a cast gives."""
+    return str((node.get("type_expr") or {}).get("type_name", "")).upper()
+
+
+def check_texts(table: Table, tree: Any) -> None:
+    """SQL makes text of any number, but not the text that the source had."""
+    names = {it.lower(): it for it in table.columns}
+    for node in nodes(tree):
+        if node.get("function_name") in CONCATENATIONS or cast_of(node) in (
+            "VARCHAR",
+            "TEXT",
+            "STRING",
+        ):
+            for it in arguments(node):
+                if name := names.get(it["column_names"][-1].lower()):
+                    table.uses_as_text(name)
+
+
 def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
     """A user's expression with our names of the columns, its type, and its origins."""
     db = table.db
@@ -89,8 +89,13 @@ def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
     if tree["error"]:
         raise Refusal(f"{shown(text)} is no expression: {tree['error_message'].splitlines()[0]}")
     named, origins = {name.lower(): it for name, it in table.columns.items()}, set[str]()
+    check_texts(table, tree["statements"])
+    # The uses of columns that get local times, and SQL for those by its placeholder.
+    in_calendar, local = set[int](), dict[str, str]()
     for node in nodes(tree["statements"]):
         function = node.get("function_name", "")
+        if CALENDAR.fullmatch(function) or cast_of(node) in ("DATE", "TIME"):
+            in_calendar |= set(map(id, arguments(node)))
         words = [it.lower() for it in node.get("column_names", ())[:1] if it.lower() not in named]
         is_age_today = (
             function == "age" and len(node.get("arguments") or node.get("children") or ()) == 1
@@ -105,12 +110,22 @@ def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
             if column := named.get(name.lower()):
                 node["column_names"][0] = column.sql
                 origins |= column.origins
+                if column.offset and id(node) in in_calendar:
+                    node["column_names"][0] = own = f"cohort_local_{column.sql}_"
+                    local[own] = zones.local(column)
+                elif (
+                    column.offset
+                    and (note := f"{shown(text)} gets {shown(name)} in UTC") not in table.notes
+                ):
+                    table.notes.append(note)
     # With the user's names, for the messages. WHERE refuses aggregates.
     rows = Frame(table.sql, table.columns, 0).named()
     probe = f"SELECT ({text}\n) FROM ({rows}) WHERE ({text}\n) IS NULL"
     if len(tree["statements"]) != 1 or len(types := db.types_of(probe)) != 1:
         raise Refusal(f"{shown(text)} is no expression")
     (query,) = db.one("SELECT json_deserialize_sql(?)", json.dumps(tree))
+    for placeholder, sql in local.items():
+        query = query.replace(placeholder, sql)
     return f"({query.removeprefix('SELECT ')})", types[0][1], frozenset(origins)
 
 
@@ -136,7 +151,9 @@ def fill(table: Table, keys: Keys) -> None:
     for name, column in columns.items():
         kind = column.type
         if method == "value":
-            value = table.constant(name, keys["value"])
+            value, has_zone = constant(table, name, keys["value"])
+            if column.offset and not has_zone:
+                table.notes.append(f"the value for {shown(name)} names no zone, so it is in UTC")
             is_whole = re.fullmatch(r"\s*[-+]?\d+(\.0*)?\s*", keys["value"])
             kind = "number" if kind == "integer" and not is_whole else kind
         elif method == "most frequent":
@@ -153,12 +170,25 @@ def fill(table: Table, keys: Keys) -> None:
     table.change(made)
 
 
+def watch(table: Table, name: str, values: list[str]) -> None:
+    """Requests count the other values. In a column of the source, the reader does that, and it also
+    knows other spellings."""
+    column = table.columns[name]
+    own = [key for key, it in table.source.columns.items() if it.sql == column.sql]
+    if own and column.type == "text":
+        table.categories[own[0]] = values
+    else:
+        is_unknown = f"{column.sql} IS NOT NULL AND {code(column.sql, values)} IS NULL"
+        table.unknown.append((name, is_unknown))
+
+
 def encode(table: Table, keys: Keys) -> None:
     method, made = keys["method"], dict[str, list[Made]]()
     most = ONE_HOT_MAX if method == "one-hot" else CATEGORIES_MAX
     if not 1 <= keys.get("top", 1) <= most:
         raise Refusal(f"`top` is {keys['top']}, expected 1 to {most:,}")
     for name, column in table.chosen(keys, () if "columns" in keys else ("text",)).items():
+        table.uses_as_text(name)
         # A class must keep its label even if training has none of it.
         rows = table.sql if name == table.target and method != "frequency" else table.training()
         counts = dict(frequent(table.db, rows, column.sql, keys.get("top", most + 1)))
@@ -171,6 +201,8 @@ def encode(table: Table, keys: Keys) -> None:
         values = keys.get("order") or list(counts)
         if others := sorted(counts.keys() - values):
             raise Refusal(f"column {shown(name)} has {listed(others)}: add them to `order`")
+        if name != table.target and len(counts) != keys.get("top"):
+            watch(table, name, values)
         if method == "one-hot":
             text = f"CAST({column.sql} AS VARCHAR)"
             made[name] = [
@@ -231,7 +263,10 @@ def bin(table: Table, keys: Keys) -> None:
 def dates(table: Table, keys: Keys) -> None:
     parts = {part: DATE_PARTS.get(part, part + "({})") for part in keys["parts"]}
     made = {
-        name: [(f"{name}_{part}", sql.format(column.sql), "integer") for part, sql in parts.items()]
+        name: [
+            (f"{name}_{part}", sql.format(zones.local(column)), "integer")
+            for part, sql in parts.items()
+        ]
         for name, column in table.chosen(keys, ("date", "timestamp")).items()
     }
     table.change(made, keys["keep"])

@@ -1,19 +1,22 @@
 """Applies the steps of a flow, one after another."""
 
-from collections.abc import Iterator, Mapping
+import json
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar
 
 import duckdb
 
-from ..files import Refusal, shown
+from ..files import Refusal, listed, shown
 from ..reading import Database, Frame, read
 from ..reading.database import explained
-from . import columns, joins, rows
+from . import columns, conversion, joins, rows
 from .settings import Keys, description, fields_of, resolve
 from .table import Table
 
 SOURCE = "source"
+T = TypeVar("T")
 
 
 class Failure(Refusal):
@@ -21,6 +24,8 @@ class Failure(Refusal):
         """`step`: from 1; 0 for a source."""
         super().__init__(f"{place}: {why}")
         self.step, self.why = step, why if step else str(self)
+        # If a step has failed: the columns of the sources that release a4043d3 has read as text.
+        self.former_texts: list[str] = []
 
 
 @contextmanager
@@ -41,23 +46,52 @@ def sources(flow: Keys) -> dict[str, Keys]:
     return {SOURCE: flow.get("source") or {}, **(flow.get("tables") or {})}
 
 
+def as_legacy(flow: Keys) -> Keys:
+    """The flow as release a4043d3 has read it."""
+    tables = {name: {**keys, "legacy": True} for name, keys in sources(flow).items()}
+    return {**flow, SOURCE: tables.pop(SOURCE), "tables": tables}
+
+
+def in_fitting_reading(flow: Keys, attempt: Callable[[Keys, bool, list[str]], T]) -> T:
+    """A file does not say for which release it was written. So if its steps need amounts as text, it
+    gets the former reading. `attempt` gets the flow, `Table.is_strict`, and notes."""
+    try:
+        return attempt(flow, True, [])
+    except Failure as failure:
+        if not failure.former_texts:
+            raise
+        step, names = failure.step, listed(failure.former_texts)
+    note = (
+        f"step {step} does not fit the types of {names}, so the tables are read as with "
+        "`legacy = true`: amounts are text, folders give no columns, and times are in UTC; "
+        "to avoid that, declare a column as text in `types`"
+    )
+    try:
+        return attempt(as_legacy(flow), False, [note])
+    except Failure:
+        return attempt(flow, False, [])
+
+
 def read_source(
-    db: Database, name: str, keys: Keys, path: Path | None, limit: int | None = None
+    db: Database, flow: Keys, name: str, path: Path | None, limit: int | None = None
 ) -> Frame:
+    keys = sources(flow)[name]
     with blamed(0, f"table `{name}`"):
         options = resolve(description()["source"], {**keys, "uri": str(path)} if path else keys, [])
         if not path and not options["uri"].startswith(("postgresql://", "postgres://")):
             raise Refusal("its files are not here")
+        options["mentions"] = json.dumps(flow)
         frame = read(db, path or options["uri"], options, limit)
         if not frame.rows:
             raise Refusal("it has no rows")
         return frame
 
 
-def start(db: Database, flow: Keys, frames: Mapping[str, Frame]) -> Table:
-    return Table(
-        db, frames[SOURCE], {name: it for name, it in frames.items() if name != SOURCE}, flow
-    )
+def start(db: Database, flow: Keys, frames: Mapping[str, Frame], is_strict: bool) -> Table:
+    others = {name: it for name, it in frames.items() if name != SOURCE}
+    table = Table(db, frames[SOURCE], others, flow)
+    table.is_strict = is_strict
+    return table
 
 
 class Steps:
@@ -108,13 +142,19 @@ class Steps:
                 self.early = None
                 return
         # Each step is the function of its name.
-        getattr(next(it for it in (rows, joins, columns) if hasattr(it, kind)), kind)(
+        getattr(next(it for it in (rows, joins, conversion, columns) if hasattr(it, kind)), kind)(
             self.table, keys
         )
 
     def __iter__(self) -> Iterator[tuple[int, list[str]]]:
         for number, step in enumerate(self.steps, 1):
             self.number, self.table.notes = number, []
-            with blamed(self.number, f"step {self.number} ({step.get('type')})"):
-                self.apply(step.get("type", ""), self.keys(self.number, self.table.notes))
+            try:
+                with blamed(self.number, f"step {self.number} ({step.get('type')})"):
+                    self.apply(step.get("type", ""), self.keys(self.number, self.table.notes))
+            except Failure as failure:
+                frames = (self.table.source, *self.table.others.values())
+                every = (pair for it in frames for pair in it.columns.items())
+                failure.former_texts = [name for name, it in every if it.was_text]
+                raise
             yield self.number, self.table.notes

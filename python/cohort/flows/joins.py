@@ -45,7 +45,9 @@ def look_up(table: Table, rows: str, key: str, added: list[str], is_inner: bool)
         table.keep_rows(f"{known} IS NOT NULL")
 
 
-def serve(table: Table, rows: str, pairs: list[tuple[Column, Column]], added: list[Column]) -> None:
+def serve(
+    table: Table, rows: str, pairs: list[tuple[Column, Column]], added: list[Column], name: str
+) -> None:
     """Requests call a function instead: DuckDB would plan a query with a table anew each time."""
 
     def key(sides: list[str]) -> str:
@@ -58,6 +60,8 @@ def serve(table: Table, rows: str, pairs: list[tuple[Column, Column]], added: li
     own, theirs = key([it.sql for it, _ in pairs]), key([f"k{at}" for at in range(len(pairs))])
     values, found = ", ".join(f"{it.sql}::VARCHAR" for it in added), f"found{next(table.numbers)}"
     table.lookups.append(f"SELECT {theirs}, to_json([{values}]) FROM {rows} ORDER BY 1")
+    has_key = " AND ".join(f"{it.sql} IS NOT NULL" for it, _ in pairs)
+    table.unknown.append((name, f"{has_key} AND len({found}) = 0"))
     typed = (f"{found}[{at + 1}]::{TYPES[it.type]} AS {it.sql}" for at, it in enumerate(added))
     inner = f"SELECT *, from_json(look_up({own}), '[\"VARCHAR\"]') AS {found} FROM {table.served}"
     table.served = f"(SELECT *, {', '.join(typed)} FROM ({inner}))"
@@ -74,8 +78,10 @@ def join(table: Table, keys: Keys) -> None:
     for their, column in other.columns.items():
         if their not in (keys.get("table_on") or keys["on"]):
             own = unique(their if unique(their, columns) == their else f"{name}_{their}", columns)
-            columns[own] = replace(column, sql=f"d{next(table.numbers)}", origins=origins)
-            added[columns[own].sql] = column.sql
+            number = next(table.numbers)
+            offset = column.offset and f"z{number}"
+            columns[own] = replace(column, sql=f"d{number}", offset=offset, origins=origins)
+            added |= zip(columns[own].held(), column.held(), strict=True)
     theirs = {f"k{at}": right.sql for at, (_, right) in enumerate(pairs)}
     selected = ", ".join(f"{old} AS {new}" for new, old in (theirs | added).items())
     is_there = " AND ".join(f"{it} IS NOT NULL" for it in theirs.values())
@@ -107,7 +113,9 @@ def join(table: Table, keys: Keys) -> None:
 
     if other.rows > SERVED_ROWS:
         table.unserved = table.unserved or f"`{name}` has more than {SERVED_ROWS:,} rows"
-    serve(table, rows, pairs, [it for it in columns.values() if it.sql in added])
+    new = [it for it in columns.values() if it.sql in added]
+    new += [Column(it.offset, "integer") for it in new if it.offset]
+    serve(table, rows, pairs, new, " and ".join(keys["on"]))
     table.show(columns)
     if matches:
         used = f"(FROM {rows} WHERE their_place IN (SELECT unnest('{list(matches)}'::BIGINT[])))"

@@ -6,31 +6,32 @@ from contextlib import closing
 from importlib import resources
 from pathlib import Path
 
+from .. import table as reader
 from ..algorithms import MARKER
 from ..algorithms.flow import FILE, JOINED
-from ..reading.database import NUMBERS
-from ..reading.forms import FORMS, STANDARD, forms_of, strictly
-from ..reading.sources import trimmed, without_missing, without_missing_numbers
-from .settings import Keys
+from ..reading import zones
+from ..reading.sources import cast
 from .table import Table
 
 
-def save(table: Table, options: Keys, folder: Path) -> list[str]:
-    """`options`: those of the source. Returns the columns that a request needs."""
+def save(table: Table, folder: Path) -> list[str]:
+    """Returns the columns that a request needs."""
     outputs = {name: it for name, it in table.columns.items() if name != table.target}
     origins = frozenset[str]().union(*(it.origins for it in outputs.values()))
-    names, cells = list(table.source.columns), []
+    layout, cells = table.source.layout, list[str]()
+    names = list(table.source.columns)
     needed = [name for name in names if name in origins] or names
-    for name, column in table.source.columns.items():
-        text = f"cells[{needed.index(name) + 1}]" if name in needed else "NULL::VARCHAR"
-        text = without_missing(trimmed(text), options)
-        forms = [it for it in forms_of(options) if it.name == column.form]
-        forms += [it for it in FORMS if it.name in STANDARD and it.type == column.type]
-        value = text if column.type == "text" else strictly(text, name, column.type, forms)
-        cells.append(f"{without_missing_numbers(value, column, options)} AS {column.sql}")
+    for (name, column), described in zip(
+        table.source.columns.items(), layout["columns"], strict=True
+    ):
+        text = f"cells[{needed.index(name) + 1}]" if name in needed else "(NULL::VARCHAR)"
+        pairs = zip(cast(text, described), column.held(), strict=False)
+        cells += [f"{sql} AS {own}" for sql, own in pairs]
+        described["categories"] = table.categories.get(name)
     rows = """SELECT unnest(list) AS cells, generate_subscripts(list, 1) - 1 AS place
         FROM (SELECT from_json(request_rows(), '[["VARCHAR"]]') AS list)"""
-    answers = ", ".join(f"{it.sql}::VARCHAR" for it in outputs.values())
+    answers = ", ".join(f"{zones.written(it)}::VARCHAR" for it in outputs.values())
+    unknown = ", ".join(sql for _, sql in table.unknown)
     # An earlier attempt may have left it.
     (folder / JOINED).unlink(missing_ok=True)
     with closing(sqlite3.connect(folder / JOINED)) as joined, joined:
@@ -39,22 +40,18 @@ def save(table: Table, options: Keys, folder: Path) -> list[str]:
             cursor = table.db.connection.execute(query)
             while batch := cursor.fetchmany(10_000):
                 joined.executemany("INSERT INTO joined VALUES (?, ?)", batch)
-    written = {name: it.form for name, it in table.source.columns.items() if it.type in NUMBERS}
-    has_commas = options.get("decimal") == "," or any(it.endswith(",") for it in written.values())
     fitted = {
-        "names": names,
-        "target": table.target,
-        "needed": {name: table.source.columns[name].type for name in needed},
-        # In a source with decimal commas: the columns of numbers, and whether they had that style.
-        "commas": {
-            name: form.endswith(",")
-            for name, form in written.items()
-            if has_commas and name in needed and (form == "integer" or form.endswith(","))
-        },
         "outputs": {name: it.type for name, it in outputs.items()},
+        "conversions": table.conversions,
+        # The second column of the query says for each whether its value is unknown.
+        "watched": [name for name, _ in table.unknown],
         "query": f"WITH request AS (SELECT {', '.join(cells)}, place FROM ({rows})) "
-        f"SELECT [{answers}] FROM {table.served} ORDER BY place",
+        f"SELECT [{answers}], [{unknown}] FROM {table.served} ORDER BY place",
     }
+    is_label = table.target in names and table.target not in needed
+    label = names.index(table.target) if table.target and is_label else None
+    inputs = reader.inputs(layout, [*map(names.index, needed)], label)
+    (folder / reader.INPUTS_FILE).write_text(json.dumps(inputs))
     (folder / FILE).write_text(json.dumps(fitted))
     (folder / MARKER).write_text(json.dumps({"cohort_module": "flow"}))
     assert __package__, "it is a module of a package"

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from ..files import Refusal, files_in
 from ..monitor.tables import paths as listed_paths
-from ..reading import Column, Database, Frame, literal
-from .engine import SOURCE, Failure, Steps, blamed, read_source, sources, start
+from ..reading import Column, Database, Frame, literal, zones
+from .engine import SOURCE, Failure, Steps, blamed, in_fitting_reading, read_source, sources, start
 from .profile import ROWS, profile
 from .settings import Keys
 from .table import Table
@@ -41,66 +41,73 @@ class Previewer:
         # By the name of a table: what was read, its first rows in a file, and whether it has more.
         self.samples: dict[str, tuple[str, Frame, bool]] = {}
 
-    def sample(self, db: Database, name: str, keys: Keys, path: Path | None) -> tuple[Frame, bool]:
-        identity = json.dumps([keys, version(path)], sort_keys=True)
-        file = self.folder / f"{name.encode().hex()}.parquet"
-        if self.samples.get(name, [None])[0] != identity:
-            self.samples.pop(name, None)
+    def sample(self, db: Database, flow: Keys, name: str, path: Path | None) -> tuple[Frame, bool]:
+        keys = sources(flow)[name]
+        # The index of a data frame is only read if the flow names it.
+        indices = [it in json.dumps(flow) for it in ("_c0", "Unnamed: 0")]
+        identity = json.dumps([keys, indices, version(path)], sort_keys=True)
+        # One preview can try both readings.
+        own = f"{name} {keys.get('legacy') is True}"
+        file = self.folder / f"{own.encode().hex()}.parquet"
+        if self.samples.get(own, [None])[0] != identity:
+            self.samples.pop(own, None)
             most = ROWS if name == SOURCE else OTHER_ROWS
-            frame = read_source(db, name, keys, path, most + 1)
+            frame = read_source(db, flow, name, path, most + 1)
             db.all(f"COPY (FROM {frame.sql} WHERE place < {most}) TO {literal(str(file))}")
             sql = f"read_parquet({listed_paths([file])}, hive_partitioning = false)"
-            self.samples[name] = (
+            self.samples[own] = (
                 identity,
                 replace(frame, sql=sql, rows=min(frame.rows, most)),
                 frame.rows > most,
             )
         db.files.append(file)
-        return self.samples[name][1:]
+        return self.samples[own][1:]
 
     def preview(self, flow: Keys, paths: Mapping[str, Path], step: int | None = None) -> Keys:
         """`step`: 0 shows the source, and None the last step. A mistake is in the result."""
-        result: Keys = {"stages": [], "tables": {}, "error": None, "step": None, "is_sample": False}
-        result |= {"rows": [], "parts": {}, "profile": [], "warnings": []}
-        scratch = self.folder / "scratch"
-        scratch.mkdir(parents=True, exist_ok=True)
+        result, scratch = Keys(), self.folder / "scratch"
+
+        def attempt(flow: Keys, is_strict: bool, notes: list[str]) -> None:
+            result.update(stages=[], tables={}, error=None, step=None, is_sample=False)
+            result.update(rows=[], parts={}, profile=[], warnings=[])
+            scratch.mkdir(parents=True, exist_ok=True)
+            try:
+                with Database(scratch) as db:
+                    frames = {}
+                    for name in sources(flow):
+                        frames[name], has_more = self.sample(db, flow, name, paths.get(name))
+                        result["is_sample"] |= has_more
+                        own = frames[name].notes
+                        notes += [it if name == SOURCE else f"`{name}`: {it}" for it in own]
+                    db.lock()
+                    fill(result, start(db, flow, frames, is_strict), flow, notes, step)
+            finally:
+                shutil.rmtree(scratch)
+
         try:
-            with Database(scratch) as db:
-                self.fill(result, db, flow, paths, step)
+            in_fitting_reading(flow, attempt)
         except Failure as failure:
             result["error"] = {"step": failure.step, "message": failure.why}
-        finally:
-            shutil.rmtree(scratch)
         return result
 
-    def fill(
-        self, result: Keys, db: Database, flow: Keys, paths: Mapping[str, Path], step: int | None
-    ) -> None:
-        frames, notes = {}, []
-        for name, keys in sources(flow).items():
-            frames[name], has_more = self.sample(db, name, keys, paths.get(name))
-            result["is_sample"] |= has_more
-            notes += [it if name == SOURCE else f"`{name}`: {it}" for it in frames[name].notes]
-        db.lock()
-        table = start(db, flow, frames)
-        result["tables"] = {name: outline(it.columns) for name, it in table.others.items()}
-        shown = 0, copy(table)
-        result["stages"].append(
-            {"rows": table.rows, "columns": outline(table.columns), "notes": notes}
-        )
-        try:
-            for number, notes in Steps(table, flow.get("steps") or []):
-                result["stages"].append(
-                    {"rows": table.rows, "columns": outline(table.columns), "notes": notes}
-                )
-                if step is None or number <= step:
-                    shown = number, copy(table)
-        finally:
-            with blamed(shown[0], "the preview"):
-                result |= {"step": shown[0], **look_at(shown[1])}
+
+def fill(result: Keys, table: Table, flow: Keys, notes: list[str], step: int | None) -> None:
+    result["tables"] = {name: outline(it.columns) for name, it in table.others.items()}
+    shown = 0, copy(table)
+    result["stages"].append({"rows": table.rows, "columns": outline(table.columns), "notes": notes})
+    try:
+        for number, own in Steps(table, flow.get("steps") or []):
+            result["stages"].append(
+                {"rows": table.rows, "columns": outline(table.columns), "notes": own}
+            )
+            if step is None or number <= step:
+                shown = number, copy(table)
+    finally:
+        with blamed(shown[0], "the preview"):
+            result |= {"step": shown[0], **look_at(shown[1])}
 
 
 def look_at(table: Table) -> Keys:
-    cells = ", ".join(f"left({it.sql}::VARCHAR, 1000)" for it in table.columns.values())
+    cells = ", ".join(f"left({zones.written(it)}::VARCHAR, 1000)" for it in table.columns.values())
     rows = table.db.all(f"SELECT [{cells}] FROM {table.sql} LIMIT {SHOWN_ROWS}")
     return {"rows": [row for (row,) in rows], "parts": table.sizes(), **profile(table)}

@@ -1,13 +1,15 @@
 """The steps that choose, order or combine rows."""
 
 import hashlib
+import json
 
 import duckdb
 
-from ..files import Refusal, counted, shown
-from ..reading import Column, Frame, literal
+from ..files import Refusal, counted, listed, shown
+from ..reading import Column, Frame, literal, zones
 from ..reading.database import NUMBERS, unique
-from .columns import expression
+from .columns import check_texts, expression
+from .conversion import constant
 from .settings import Keys
 from .statistics import code, cuts, frequent, neighbours
 from .table import PARTS, Table, adopted
@@ -33,10 +35,13 @@ def filter(table: Table, keys: Keys) -> None:
         if own != "BOOLEAN":
             raise Refusal(f"{shown(keys['condition'])} is no condition: expected true or false")
         return table.keep_rows(condition)
-    sql = table.column(name, ("text",) if keep == "contains" else ()).sql
-    values = ", ".join(
-        table.constant(name, it) for it in keys.get("values", [keys.get("value")]) if it is not None
-    )
+    column = table.column(name, ("text",) if keep == "contains" else ())
+    texts = [it for it in keys.get("values", [keys.get("value")]) if it is not None]
+    constants = [constant(table, name, it) for it in texts]
+    if len(has_zones := {has_zone for _, has_zone in constants}) > 1 and column.offset:
+        raise Refusal("only some of the values name a zone: write all in one form")
+    sql = column.sql if any(has_zones) else zones.local(column)
+    values = ", ".join(it for it, _ in constants)
     conditions = {
         "!=": f"{sql} IS DISTINCT FROM {values}",
         "in": f"{sql} IN ({values})",
@@ -67,6 +72,8 @@ def renew(table: Table, query: str, names: list[str], why: str) -> None:
         sql, kind = adopted(f"c{index}", own)
         columns[unique(name, columns)] = Column(f"c{index}", kind, origins=frozenset([name]))
         selected.append(f"{sql} AS c{index}")
+    if zoned := [name for name, it in table.columns.items() if it.offset]:
+        table.notes.append(f"this step gets and gives the times of {listed(zoned)} in UTC")
     table.show(columns)
     aliases = ", ".join(it.sql for it in columns.values())
     with table.db.in_order():
@@ -94,6 +101,7 @@ def sql(table: Table, keys: Keys) -> None:
     if [it.type for it in statements] != [duckdb.StatementType.SELECT]:
         raise Refusal("expected one SELECT")
     query, selects = statements[0].query.strip().rstrip(";"), []
+    check_texts(table, json.loads(db.one("SELECT json_serialize_sql(?)", query)[0]))
     others = "".join(f', "{name}" AS ({it.named()})' for name, it in table.others.items())
     # Each part by itself, so that none sees the others.
     for part in map(PARTS.index, table.parts or PARTS[:1]):

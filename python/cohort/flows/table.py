@@ -6,9 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from ..files import MOST_COLUMNS, Refusal, shown
-from ..reading import Column, Database, Frame, literal
-from ..reading.database import NUMBERS, TYPES, is_wide_integer, typed, unique
-from ..reading.forms import EXPECTED, FORMS, STANDARD
+from ..reading import Column, Database, Frame
+from ..reading.database import TYPES, is_wide_integer, typed, unique
 from .settings import Keys, unknown
 
 # By the value of the column `part`.
@@ -41,6 +40,15 @@ class Table:
         self.rows = source.rows
         # The same columns for the rows of a request, and queries for what its `look_up` finds.
         self.served, self.lookups = "request", list[str]()
+        # The options of the reader for each call of `converted` in it.
+        self.conversions: list[Keys] = []
+        # What training has seen in columns of the source.
+        self.categories: dict[str, list[str]] = {}
+        # For other columns: their names, and SQL for whether a request has an unknown value.
+        self.unknown: list[tuple[str, str]] = []
+        self.is_legacy = str((flow.get("source") or {}).get("legacy")).lower() == "true"
+        # Whether `uses_as_text` refuses.
+        self.is_strict = False
         # Why a request cannot be prepared like this.
         self.unserved = ""
         # Empty before the split.
@@ -67,21 +75,10 @@ class Table:
         names = keys.get("columns") or [it for it in fitting if it != self.target]
         return {name: self.column(name, types) for name in names}
 
-    def constant(self, name: str, text: str) -> str:
-        """SQL for a user's value of the type of a column."""
-        kind = self.column(name).type
-        if kind == "text":
-            return literal(text)
-        kinds = {"integer": NUMBERS, "date": ("date", "timestamp")}.get(kind, (kind,))
-        for form in FORMS:
-            if form.name in STANDARD and form.type in kinds and form.fits(text.strip()):
-                sql = form.convert(literal(text.strip()))
-                if self.db.one(f"SELECT {sql} IS NOT NULL")[0]:
-                    return sql
-        example = " such as 2024-12-31" if kind in ("date", "timestamp") else ""
-        raise Refusal(
-            f"found {shown(text)} for column {shown(name)}, expected {EXPECTED[kinds[-1]]}{example}"
-        )
+    def uses_as_text(self, name: str) -> None:
+        """For a step that also takes numbers, but has another result with them."""
+        if self.is_strict and self.columns[name].was_text:
+            raise Refusal(f"column {shown(name)} is used as text")
 
     def training(self) -> str:
         """The rows on which something is fitted."""
@@ -115,6 +112,8 @@ class Table:
                 own = new if new == name and new not in found else unique(new, taken)
                 taken.add(own)
                 found |= self.compute([(own, sql, kind)], column.origins, added)
+                if kind == "timestamp":
+                    found[own] = replace(found[own], offset=column.offset)
         self.extend(added)
         self.show(found)
 
@@ -134,10 +133,14 @@ class Table:
         self.sql = f"(FROM {self.sql} WHERE {condition})"
         (self.rows,) = self.db.one(f"SELECT count(*) FROM {self.sql}")
 
+    def held(self) -> str:
+        """What must be stored of a row, besides its place."""
+        columns = (sql for it in self.columns.values() for sql in it.held())
+        return ", ".join([*dict.fromkeys(columns), "part"])
+
     def store(self, rest: str) -> None:
         """Stores the rows of a query that can change their order. `rest` follows FROM."""
-        columns = ", ".join(it.sql for it in self.columns.values())
-        self.sql, self.rows = self.db.keep(f"SELECT {columns}, part FROM {rest}")
+        self.sql, self.rows = self.db.keep(f"SELECT {self.held()} FROM {rest}")
 
     def ordered(self) -> dict[str, Column]:
         """The target comes first, as SageMaker's algorithms expect it."""

@@ -1,4 +1,4 @@
-"""Reads tables as people save them into DuckDB, with a type for each column."""
+"""Tables in DuckDB, with a type for each column. `cohort.table` reads the files."""
 
 from ..monitor.tables import literal
 from .database import Column, Database, Frame, quoted

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from ..monitor import tables
 from ..monitor.tables import literal
@@ -65,10 +66,16 @@ class Column:
     type: str
     # Why it is text although it looks like something else.
     doubt: str = ""
-    # The name of the form in which its values were written.
-    form: str = ""
+    # Whether release a4043d3 has read it as text.
+    was_text: bool = False
+    # For times with a zone: the hidden column with their minutes ahead of UTC.
+    offset: str = ""
     # In a flow: the columns of the source from which it is computed.
     origins: frozenset[str] = frozenset()
+
+    def held(self) -> list[str]:
+        """Its columns in SQL."""
+        return [self.sql, self.offset] if self.offset else [self.sql]
 
 
 @dataclass(frozen=True)
@@ -79,6 +86,8 @@ class Frame:
     columns: dict[str, Column]
     rows: int
     notes: list[str] = field(default_factory=list)
+    # How it was read.
+    layout: dict[str, Any] = field(default_factory=dict)
 
     def named(self) -> str:
         columns = (f"{it.sql} AS {quoted(name)}" for name, it in self.columns.items())

@@ -1,22 +1,19 @@
-"""Tables and queries of SQLite and PostgreSQL. DuckDB would download extensions for them."""
+"""Copies tables and queries of SQLite and PostgreSQL into files. DuckDB would download extensions."""
 
-import csv
 import itertools
+import json
 import os
-import re
 import sqlite3
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from ..files import Refusal, listed, shown
-from .database import Database, explained, quoted
-from .texts import Texts, scan
+from .database import explained, quoted
 
 # By the numbers of PostgreSQL's types. The others are found from the values.
 KNOWN = {16: "boolean", 19: "text", 25: "text", 1042: "text", 1043: "text"}
-DIGIT = re.compile(r"\d")
 PRIMARY_KEY = """
 SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
 WHERE indrelid = %s::regclass AND indisprimary ORDER BY attnum
@@ -29,8 +26,20 @@ def query_of(options: Mapping[str, Any]) -> str | None:
     return options.get("query", "").strip().rstrip(";") or None
 
 
-def read_sqlite(db: Database, file: Path, options: Mapping[str, Any], limit: int | None) -> Texts:
-    copy, strings = db.new_file("txt"), set[str]()
+def is_sqlite(file: Path) -> bool:
+    with file.open("rb") as stream:
+        return stream.read(15) == b"SQLite format 3"
+
+
+def copy_sqlite(
+    files: Sequence[Path], options: Mapping[str, Any], limit: int | None, copy: Path
+) -> None:
+    """As JSON Lines, because each cell has its own type."""
+    file, *others = files
+    if others:
+        raise Refusal(
+            f"{listed([it.name for it in files])} are not parts of one table: name one file"
+        )
     try:
         with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as source:
             listing = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY 1"
@@ -44,22 +53,25 @@ def read_sqlite(db: Database, file: Path, options: Mapping[str, Any], limit: int
             source.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
             cursor = source.execute(query)
             names = [column[0] for column in cursor.description or ()]
-            with copy.open("w", encoding="utf-8", newline="") as stream:
-                writer = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
+            if twice := [it for at, it in enumerate(names) if it in names[:at]]:
+                raise Refusal(f"two columns are named {shown(twice[0])}: rename one")
+            encode = json.JSONEncoder(ensure_ascii=False, default=bytes.hex).encode
+            with copy.open("w", encoding="utf-8") as stream:
                 for row in itertools.islice(cursor, limit):
-                    writer.writerow([it.hex() if isinstance(it, bytes) else it for it in row])
-                    for name, it in zip(names, row, strict=True):
-                        if isinstance(it, str) and name not in strings and DIGIT.search(it):
-                            strings.add(name)
+                    stream.write(encode(dict(zip(names, row, strict=True))) + "\n")
     except sqlite3.Error as error:
         raise Refusal(f"{shown(file.name)}: {explained(error)}") from None
-    return Texts(scan([copy], len(names)), names, strings=strings)
+    if not copy.stat().st_size:
+        raise Refusal("it has no rows")
 
 
-def read_postgres(db: Database, uri: str, options: Mapping[str, Any], limit: int | None) -> Texts:
+def copy_postgres(
+    uri: str, options: Mapping[str, Any], limit: int | None, copy: Path
+) -> dict[str, str]:
+    """As CSV with a header. Returns the types that its values would not show."""
     import psycopg
 
-    copy, query, secret = db.new_file("txt"), query_of(options), options.get("secret")
+    query, secret = query_of(options), options.get("secret")
     if secret and secret not in os.environ:
         raise Refusal(f"the secret {shown(secret)} is not set")
     password = os.environ[secret] if secret else None
@@ -81,11 +93,11 @@ def read_postgres(db: Database, uri: str, options: Mapping[str, Any], limit: int
                 f"SELECT * FROM ({query}\n) q LIMIT 0", binary=True
             ).description
             rows = f"SELECT * FROM ({query}\n) q LIMIT {'ALL' if limit is None else limit}"
-            copying = source.cursor().copy(f"COPY ({rows}) TO STDOUT (FORMAT csv, FORCE_QUOTE *)")
+            copying = source.cursor().copy(
+                f"COPY ({rows}) TO STDOUT (FORMAT csv, HEADER, FORCE_QUOTE *)"
+            )
             with copying as blocks, copy.open("wb") as stream:
                 stream.writelines(blocks)
     except psycopg.Error as error:
         raise Refusal(f"PostgreSQL: {explained(error)}") from None
-    names = [it.name for it in columns or ()]
-    types = {it.name: KNOWN[it.type_code] for it in columns or () if it.type_code in KNOWN}
-    return Texts(scan([copy], len(names)), names, types=types)
+    return {it.name: KNOWN[it.type_code] for it in columns or () if it.type_code in KNOWN}

@@ -1,41 +1,28 @@
-"""Finds out what a source is, and gives its columns their names and types."""
+"""Brings a source into DuckDB, with the names and the types that the reader of tables has found."""
 
-import math
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import duckdb
 
-from ..files import Refusal, check_width, files_in, listed, opened, shown
+from .. import table
+from ..files import Refusal, check_width, files_in, listed, shown
 from ..monitor.tables import literal, paths
-from .database import (
-    NUMBERS,
-    TYPES,
-    Column,
-    Database,
-    Frame,
-    explained,
-    is_wide_integer,
-    typed,
-    unique,
-)
-from .databases import read_postgres, read_sqlite
-from .forms import EXPONENT, SAMPLE_ROWS, Guess, begin, doubt_about, present, settle
-from .texts import Texts, beginning, read_csv, read_json
+from . import zones
+from .database import TYPES, Column, Database, Frame, explained, is_wide_integer, typed, unique
+from .databases import copy_postgres, copy_sqlite, is_sqlite
 
+Json = dict[str, Any]
 NO_DATA = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
-TOTAL = re.compile(r"(grand )?totals?:?|sum|summe|gesamt", re.IGNORECASE)
-ZERO_AT_END = re.compile(r"[.,]\d*[1-9]0+$")
-# Flows and the feature store declare types in different ways.
-KEEP_TEXT = "if they are codes, declare the column as text"
-OTHER_FORMATS = {
-    b"PK\x03\x04": "a workbook or a zip archive",
-    b"\xd0\xcf\x11\xe0": "a workbook",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd",
+LINE_BYTES_MAX = 2 << 20
+# The keys of a source, and the reader's names for them.
+OPTIONS = {"delimiter": "separator", "legacy": "is_earlier"} | {
+    it: it
+    for it in ("encoding", "decimal", "date_format", "sheet", "header", "skip", "missing", "types")
 }
 
 
@@ -45,256 +32,169 @@ def read(
     options: Mapping[str, Any] | None = None,
     limit: int | None = None,
 ) -> Frame:
-    """`source`: a file, a folder, or the address of PostgreSQL. `limit`: only the first rows."""
+    """`source`: a file, a folder, or the address of PostgreSQL. `limit`: only the first rows.
+
+    `options` has the keys of a flow's source, and `mentions`: a text that names the columns in use.
+    """
     options = options or {}
+    given = {own: options[key] for key, own in OPTIONS.items() if key in options}
+    given |= {"limit": limit, "merges": not options.get("legacy")}
+    copy, clean = db.new_file("txt"), db.new_file("csv")
     try:
+        files, root = [copy], db.folder
         if isinstance(source, str):
-            return of_texts(db, read_postgres(db, source, options, limit), options, limit)
-        files = [it for it in files_in(source) if it == source or not NO_DATA.fullmatch(it.name)]
-        if not files:
-            raise Refusal(f"{shown(source.name)} is empty")
-        kinds = {kind_of(it, options): it for it in (files if limit is None else files[:20])}
-        if len(kinds) > 1 or ("sqlite" in kinds and len(files) > 1):
-            found = listed([it.name for it in (files if len(kinds) == 1 else kinds.values())])
-            raise Refusal(f"{found} are not parts of one table: name one file")
-        if "sqlite" in kinds:
-            return of_texts(db, read_sqlite(db, files[0], options, limit), options, limit)
-        if options.get("table") or options.get("query"):
+            types = copy_postgres(source, options, limit, copy) | given.get("types", {})
+            given |= {"types": types, "header": True, "is_exact": True}
+        elif is_sqlite((files := files_of(source))[0]):
+            copy_sqlite(files, options, limit, copy)
+            files = [copy]
+        elif options.get("table") or options.get("query"):
             raise Refusal(f"{shown(source.name)} is no database: remove `table` and `query`")
-        if "parquet" in kinds:
-            frame = read_parquet(db, files, options, limit)
         else:
-            reader = read_json if "json" in kinds else read_csv
-            frame = of_texts(db, reader(db, files, options, limit), options, limit)
-        folders = {part for it in files for part in it.relative_to(source).parts[:-1]}
-        if lost := {it.split("=")[0] for it in folders if "=" in it} - frame.columns.keys():
-            frame.notes.append(
-                f"the names of the folders are not read, so there is no column {listed(sorted(lost))}"
-            )
-        return frame
+            root = source if source.is_dir() else source.parent
+        stored = stored_types(db, files)
+        # Only the reader knows whether such numbers fit.
+        is_usual = bool(stored) and not any(map(is_wide_integer, stored.values()))
+        found = table.read(files, clean, root=root, direct=is_usual, **given)
+        check_width(len(found.columns))
+        for name in () if options.get("lenient_types") else options.get("types", ()):
+            if name not in found.names:
+                raise Refusal(
+                    f"`types` names {shown(name)}, but the columns are {listed(found.names)}"
+                )
+        rows = of_parquet(db, found, stored, limit) if found.direct else of_clean(db, found, clean)
+        frame = framed(db, found, rows, stored, options)
+        return replace(frame, notes=[it.replace(copy.name, "the database") for it in frame.notes])
+    except Refusal as refusal:
+        raise Refusal(str(refusal).replace(copy.name, "the database")) from None
     except (duckdb.Error, OSError) as error:
         raise Refusal(f"cannot read the table: {explained(error)}") from None
     finally:
-        for copy in db.folder.glob("*.txt"):
-            copy.unlink()
+        copy.unlink(missing_ok=True)
+        clean.unlink(missing_ok=True)
 
 
-def kind_of(file: Path, options: Mapping[str, Any]) -> str:
-    with opened(file) as stream:
-        start = stream.read(16)
-    if other := OTHER_FORMATS.get(start[:4]):
-        raise Refusal(f"{shown(file.name)} is {other}: save the table as CSV or Parquet")
-    if start.startswith((b"PAR1", b"SQLite format 3")):
-        return "parquet" if start.startswith(b"PAR1") else "sqlite"
-    is_json = re.match(r'\s*(\{\s*["}]|\[\s*[\[{\]])', beginning(file, options)[0])
-    is_named = file.name.removesuffix(".gz").endswith((".json", ".jsonl"))
-    return "json" if is_json or is_named else "csv"
+def files_of(source: Path) -> list[Path]:
+    files = [it for it in files_in(source) if it == source or not NO_DATA.fullmatch(it.name)]
+    if not files:
+        raise Refusal(f"{shown(source.name)} is empty")
+    return files
 
 
-def read_parquet(
-    db: Database, files: Sequence[Path], options: Mapping[str, Any], limit: int | None
-) -> Frame:
-    scan = f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false"
-    described = db.types_of(f"FROM {scan})")
-    wanted, columns, known = options.get("types") or {}, [], {}
-    for index, (name, own) in enumerate(described):
-        sql, kind = typed(f"c{index}", own)
-        if not is_wide_integer(own) and wanted.get(name, kind) == kind:
-            known[name] = kind
-        else:
-            sql = f"CAST({sql} AS VARCHAR)"
-        if known.get(name, "text") == "text":
-            sql = without_missing(trimmed(sql), options)
-        elif missing := ", ".join(map(literal, options.get("missing") or ())):
-            sql = f"CASE WHEN CAST({sql} AS VARCHAR) NOT IN ({missing}) THEN {sql} END"
-        columns.append(f"{sql} AS c{index}")
-    names = [name for name, _ in described]
-    aliases = ", ".join(f"c{index}" for index in range(len(names)))
-    # Reading one file again is faster than keeping it.
-    is_direct = len(files) == 1 and limit is None and "file_row_number" not in map(str.lower, names)
-    if is_direct:
-        db.files.append(files[0])
-        numbered = f"{scan}, file_row_number = true) t({aliases}, place)"
-        relation = f"(SELECT {', '.join(columns)}, place FROM {numbered})"
-        (rows,) = db.one(f"SELECT count(*) FROM {scan})")
-    else:
-        most = "" if limit is None else f" LIMIT {limit}"
-        relation, rows = db.keep(f"SELECT {', '.join(columns)} FROM {scan}) t({aliases}){most}")
-    texts = Texts(relation, names, types=known)
-    guesses = guesses_for(db, texts, options, known)
-    settle(db, relation, guesses)
-    columns = [converted(it) for it in guesses]
-    relation = f"(SELECT {', '.join(columns)}, place FROM {relation})"
-    return finish(db, texts, guesses, relation, rows, options)
+def parquet(files: Sequence[Path]) -> str:
+    return f"read_parquet({paths(files)}, union_by_name = true, hive_partitioning = false)"
+
+
+def stored_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
+    """Those of DuckDB, if it can read the files as Parquet. Otherwise the reader says what they are."""
+    with files[0].open("rb") as stream, suppress(duckdb.Error):
+        if stream.read(4) == b"PAR1":
+            return dict(db.types_of(f"FROM {parquet(files)}"))
+    return {}
+
+
+def scan(clean: Path, types: Mapping[str, str]) -> str:
+    """Reads what the reader has written."""
+    columns = ", ".join(f"{name}: '{kind}'" for name, kind in types.items())
+    return (
+        f"read_csv({paths([clean])}, auto_detect = false, columns = {{{columns}}}, "
+        "header = false, delim = ',', quote = '\"', escape = '\"', new_line = '\\n', "
+        f"max_line_size = {LINE_BYTES_MAX}, buffer_size = {2 * LINE_BYTES_MAX}, "
+        "hive_partitioning = false)"
+    )
+
+
+def cast(cell: str, column: Json) -> Sequence[str]:
+    """SQL for the value of a clean cell, and for a time also for its offset."""
+    if column["type"] == "timestamp":
+        return zones.split(cell, column.get("zone"))
+    return [f"CAST({cell} AS {TYPES[column['type']]})"]
+
+
+def aliased(at: int, values: Sequence[str]) -> str:
+    return ", ".join(f"{sql} AS {letter}{at}" for sql, letter in zip(values, "co", strict=False))
+
+
+def of_clean(db: Database, found: table.Table, clean: Path) -> str:
+    """What follows FROM: the columns c0, c1, …, the offsets o0, o1, … of those with a zone, and `place`."""
+    types, selected = dict[str, str](), list[str]()
+    for at, column in enumerate(found.columns):
+        cell, has_zone = f"t{at}", column["type"] == "timestamp" and column.get("zone")
+        types[cell] = "VARCHAR" if has_zone else TYPES[column["type"]]
+        selected.append(aliased(at, zones.split(cell, zones.OFFSET) if has_zone else [cell]))
+    return db.keep(f"SELECT {', '.join(selected)} FROM {scan(clean, types)}")[0]
 
 
 def trimmed(sql: str) -> str:
     # Twice as fast as trimming all.
-    has_space = f"starts_with({sql}, ' ') OR ends_with({sql}, ' ') OR {sql} = ''"
+    has_space = f"starts_with({sql}, ' ') OR ends_with({sql}, ' ')"
     return f"CASE WHEN {has_space} THEN nullif(trim({sql}), '') ELSE {sql} END"
 
 
-def without_missing(sql: str, options: Mapping[str, Any]) -> str:
-    for text in options.get("missing") or ():
-        sql = f"nullif({sql}, {literal(text)})"
-    return sql
-
-
-def without_missing_numbers(sql: str, column: Column, options: Mapping[str, Any]) -> str:
-    """-99, -99.0 and -99e0 are one number, in a table and in a request."""
-    point = "," if column.form.endswith(",") else options.get("decimal") or "."
-    # `00` and `1.000` need not mean 0 and 1.
-    plain = rf"[-+]?(0|[1-9]\d*)({re.escape(point)}(?!000$)\d+)?({EXPONENT})?"
-    texts = [it for it in options.get("missing") or () if re.fullmatch(plain, it, re.ASCII)]
-    if not texts or column.type not in NUMBERS:
-        return sql
-    numbers = ", ".join(f"{literal(it.replace(',', '.'))}::DOUBLE" for it in texts)
-    return f"CASE WHEN {sql} NOT IN ({numbers}) THEN {sql} END"
-
-
-def of_texts(db: Database, texts: Texts, options: Mapping[str, Any], limit: int | None) -> Frame:
-    check_width(len(texts.names))
-    if not texts.names:
-        raise Refusal("the table has no columns")
-    cells = (trimmed(f"c{index}") for index in range(len(texts.names)))
-    columns = (f"{without_missing(it, options)} AS c{index}" for index, it in enumerate(cells))
+def of_parquet(
+    db: Database, found: table.Table, stored: Mapping[str, str], limit: int | None
+) -> str:
+    """As `of_clean`, for files that need no conversion."""
+    files, selected = [path for path, _ in found.direct], list[str]()
+    # DuckDB renames a column that differs from another only in case, but keeps their order.
+    cells = [at for at, name in enumerate(stored) if not name.startswith("__index_level_")]
+    places = {name: at for at, name in enumerate(stored)}
+    for at, column in enumerate(found.columns):
+        name, zone = column["name"], column.get("zone")
+        if name in found.direct[0][1]:
+            values = (own.get(name) for _, own in found.direct)
+            each = ", ".join(literal(it) if it else "NULL" for it in values)
+            selected.append(aliased(at, cast(f"([{each}]::VARCHAR[])[file + 1]", column)))
+            continue
+        place = places[name] if name in places else cells[at]
+        sql, kind = typed(f"t{place}", list(stored.values())[place])
+        sql = trimmed(sql) if kind == "text" else sql
+        sql = f"CAST({sql} AS {TYPES[column['type']]})"
+        selected.append(aliased(at, [sql, zones.offset_in(zone, sql)] if zone else [sql]))
+    renamed = f"{parquet(files)} t({', '.join(f't{at}' for at in range(len(stored)))})"
+    rows = f"(SELECT *, file_index::BIGINT AS file, file_row_number AS place FROM {renamed})"
+    # Reading one file again is faster than keeping it.
+    if len(files) == 1 and limit is None:
+        db.files += files
+        return f"(SELECT {', '.join(selected)}, place FROM {rows})"
     most = "" if limit is None else f" LIMIT {limit}"
-    texts.sql = f"(SELECT {', '.join(columns)} FROM {texts.sql}{most})"
-    try:
-        guesses = guesses_for(db, texts, options, {})
-        relation, rows = keep_converted(db, texts, guesses)
-        if keep_codes(db, texts, guesses):
-            db.drop(relation)
-            relation, rows = db.keep(
-                f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}"
-            )
-    except duckdb.Error:
-        texts.diagnose()
-        raise
-    share = share_of_sums(db, relation, rows, guesses) if texts.is_csv and rows != limit else 0
-    if share >= 0.5:
-        texts.notes.append("skipped the last row, which has the sums of the others")
-        return of_texts(db, texts, options, rows - 1)
-    if share:
-        texts.notes.append("kept the last row, although some of its numbers are sums of the others")
-    return finish(db, texts, guesses, relation, rows, options)
+    return db.keep(f"SELECT {', '.join(selected)} FROM {rows}{most}")[0]
 
 
-def keep_codes(db: Database, texts: Texts, guesses: Sequence[Guess]) -> bool:
-    """Whether a column must stay text, because codes such as 1.1 and 1.10 would become one number."""
-    is_changed = False
-    for guess in guesses:
-        if guess.wanted or not guess.forms or guess.forms[0].type not in NUMBERS:
-            continue
-        sql, number = guess.sql, guess.forms[0].convert(guess.sql)
-        is_text = guess.name in texts.strings
-        # CSV does not say what is text, so it gets only a note, from its first rows.
-        if not is_text and not (texts.is_csv and any(map(ZERO_AT_END.search, guess.sample))):
-            continue
-        rows = texts.sql if is_text else f"(FROM {texts.sql} LIMIT {SAMPLE_ROWS})"
-        groups = f"FROM {rows} WHERE {number} IS NOT NULL GROUP BY {number}"
-        pairs = f"SELECT min({sql}) AS one, max({sql}) AS other {groups} HAVING one <> other"
-        for one, other in db.all(f"{pairs} ORDER BY 1 LIMIT 1"):
-            both = f"{shown(one)} and {shown(other)}"
-            if is_text:
-                guess.forms, guess.doubt, is_changed = [], f"{both} would be the same number", True
-            elif not guess.note:
-                guess.note = f"{both} were read as the same number; {KEEP_TEXT}"
-    return is_changed
-
-
-def share_of_sums(db: Database, relation: str, rows: int, guesses: Sequence[Guess]) -> float:
-    """The share of the numeric columns that add up to a last row with a name such as `Total`."""
-    last = db.all(f"FROM {relation} WHERE place = {rows - 1}") if rows > 2 else []
-    if not any(isinstance(it, str) and TOTAL.fullmatch(it) for row in last for it in row):
-        return 0
-    sums, numeric = 0, sum(it.forms[0].type in NUMBERS for it in guesses if it.forms)
-    for guess, value in zip(guesses, last[0], strict=False):
-        if value and type(value) in (int, float):
-            (total,) = db.one(f"SELECT sum({guess.sql}) FROM {relation}")
-            sums += math.isclose(total, 2 * value, rel_tol=1e-3)
-    return sums / max(numeric, 1)
-
-
-def guesses_for(
-    db: Database, texts: Texts, options: Mapping[str, Any], known: Mapping[str, str]
-) -> list[Guess]:
-    """`known`: the columns that have their types already."""
-    check_width(len(texts.names))
-    wanted = options.get("types") or {}
-    for name, kind in wanted.items():
-        if kind not in TYPES:
-            raise Refusal(f"`types` has {shown(kind)}: expected one of {', '.join(TYPES)}")
-        if name not in texts.names and not options.get("lenient_types"):
-            raise Refusal(f"`types` names {shown(name)}, but the columns are {listed(texts.names)}")
-    if twice := [it for it, count in Counter(texts.names).items() if it and count > 1]:
-        raise Refusal(f"two columns are named {shown(twice[0])}: rename one")
-    types = texts.types | wanted
-    guesses = [Guess(name, f"c{at}", types.get(name)) for at, name in enumerate(texts.names)]
-    unknown = [it for it in guesses if it.name not in known and it.wanted != "text"]
-    begin(db, texts.sql, unknown, options)
-    return guesses
-
-
-def converted(guess: Guess) -> str:
-    return f"{guess.forms[0].convert(guess.sql)} AS {guess.sql}" if guess.forms else guess.sql
-
-
-def keep_converted(db: Database, texts: Texts, guesses: Sequence[Guess]) -> tuple[str, int]:
-    """Usually the first rows are right about the others, and one pass is enough."""
-
-    def checked(it: Guess) -> str:
-        other = f"CASE WHEN {present(it.sql)} THEN error('another form') END"
-        return f"coalesce({it.forms[0].parse(it.sql)}, {other}) AS {it.sql}" if it.forms else it.sql
-
-    if not any(it.is_open() for it in guesses):
-        with suppress(duckdb.InvalidInputException):
-            return db.keep(f"SELECT {', '.join(map(checked, guesses))} FROM {texts.sql}")
-    settle(db, texts.sql, guesses, texts.delimiter)
-    return db.keep(f"SELECT {', '.join(map(converted, guesses))} FROM {texts.sql}")
-
-
-def finish(
+def framed(
     db: Database,
-    texts: Texts,
-    guesses: Sequence[Guess],
-    relation: str,
-    rows: int,
+    found: table.Table,
+    rows: str,
+    stored: Mapping[str, str],
     options: Mapping[str, Any],
 ) -> Frame:
-    columns, notes = dict[str, Column](), texts.notes
-    for index, guess in enumerate(guesses):
-        if not guess.name or guess.name == "__index_level_0__":
-            # Each line may end with a delimiter, and pandas saves the numbers of the rows.
-            is_empty = not db.one(f"SELECT count({guess.sql}) FROM {relation}")[0]
-            if is_empty or guess.name:
-                continue
-        name = unique(guess.name or f"_c{index}", columns)
-        if name != guess.name:
-            was = shown(guess.name) if guess.name else f"{index + 1}, which has no name,"
-            notes.append(f"column {was} is named {shown(name)}")
-        if guess.forms:
-            columns[name] = Column(guess.sql, guess.forms[0].type, form=guess.forms[0].name)
-            if guess.note:
-                notes.append(f"column {shown(name)}: {guess.note}")
-            if guess.name in texts.strings and columns[name].type in NUMBERS and not guess.wanted:
-                notes.append(
-                    f"column {shown(name)} is text in the source, and was read as numbers; {KEEP_TEXT}"
-                )
+    columns, described, notes = dict[str, Column](), list[Json](), list(found.notes)
+    is_legacy = options.get("legacy")
+    for at, column in enumerate(found.columns):
+        is_index = column["is_index"] and column["type"] == "integer" and not is_legacy
+        if is_index and column["name"] not in options.get("mentions", ""):
+            notes.append(f"{shown(column['name'])} is the index of a data frame, so it is left out")
             continue
-        doubt = doubt_about(db, relation, guess)
-        if texts.is_csv and re.match(r"row [1-3] has `\D*`, expected", doubt):
-            doubt += "; if this row has the names, set `skip` to the number of lines above it"
-        if doubt and guess.wanted:
-            raise Refusal(f"column {shown(name)}: {doubt}")
-        if doubt:
-            notes.append(f"column {shown(name)} is text: {doubt}")
-        columns[name] = Column(guess.sql, guess.wanted or "text", doubt)
+        name, zone = unique(column["name"], columns), column["zone"] or ""
+        if name != column["name"]:
+            notes.append(f"column {shown(column['name'])} is named {shown(name)}")
+        is_local = bool(zone) and column["type"] == "timestamp" and not zones.UTC.fullmatch(zone)
+        if is_local and zone == zones.OFFSET:
+            is_local = bool(db.all(f"SELECT 1 FROM {rows} WHERE o{at} <> 0 LIMIT 1"))
+        if is_local and is_legacy:
+            notes.append(f"the times of {shown(name)} are in UTC, because of `legacy`")
+            is_local = False
+        is_converted = stored.get(column["name"]) == "VARCHAR" and column["type"] != "text"
+        is_converted &= column["name"] not in options.get("types", ())
+        columns[name] = Column(
+            f"c{at}",
+            column["type"],
+            column.get("doubt", ""),
+            was_text=bool(column["unit"]) or is_converted,
+            offset=f"o{at}" if is_local else "",
+        )
+        described.append({**column, "zone": zone if is_local else None})
     if not columns:
         raise Refusal("the table has no columns")
-    if options.get("missing"):
-        cells = (
-            f"{without_missing_numbers(it.sql, it, options)} AS {it.sql}" for it in columns.values()
-        )
-        relation = f"(SELECT {', '.join(cells)}, place FROM {relation})"
-    return Frame(relation, columns, rows, notes)
+    (count,) = db.one(f"SELECT count(*) FROM {rows}")
+    return Frame(rows, columns, count, notes, {**found.layout, "columns": described})

@@ -90,6 +90,12 @@ def test_times_of_a_join_keep_their_zones(do):
     assert found == [["id", "Year"], ["a", "5"], ["a", ""]]
 
 
+def test_a_join_writes_times_with_their_offsets(do):
+    table = ",id,t\n0,a,1970-01-01T01:00:10+01:00\n"
+    found = do("join", table, [("a", 10, 5, False)], keys=["id"], time="t", without=[ODD])
+    assert found == [["id", "t", "Year"], ["a", "1970-01-01 01:00:10+01:00", "5"]]
+
+
 def test_a_column_that_is_left_out_frees_its_name(do):
     table, history = "id,t,year\na,20,1\n", [("a", 10, 5, False)]
     found = do("join", table, history, keys=["id"], time="t", without=["t", "year", ODD])
@@ -121,10 +127,10 @@ def test_a_table_becomes_records_in_the_order_of_their_events(do):
 @pytest.mark.parametrize(
     ("table", "words"),
     [
-        ("id,at,year\na,1,2\nb,1,2.5\n", ["row 2", "`year`", "`2.5`"]),
+        ("id,at,year\na,1,2\nb,1,2.5\n", ["line 3", "`year`", "`2.5`"]),
         ("id,at,year\na,1,0\nb,1,01067\n", ["row 2: `year` is `01067`", "leading zeros"]),
         ("Title\n\nid,at\na,1\nb,\n", ["row 2: `at` is empty", "without the header"]),
-        ("id,at\na,2024-01-01\nb,soon\n", ["row 2", "`soon`"]),
+        ("id,at\na,2024-01-01\nb,soon\n", ["line 3", "`soon`"]),
         ("id,at\na,01/02/2024\n", ["date_format"]),
         ("id,at\na,1\n,1\n", ["row 2: `id` is empty"]),
         ("id,at\na,1700000000000\n", ["row 1", "expected seconds"]),

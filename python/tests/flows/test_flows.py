@@ -1,15 +1,20 @@
 import csv
 import json
 import random
+import sqlite3
 import statistics
+from pathlib import Path
 
+import duckdb
 import pytest
 
 from cohort.algorithms.flow.serve import Served
 from cohort.files import Refusal
-from cohort.flows.__main__ import run
+from cohort.flows.__main__ import main, run
 from cohort.flows.preview import Previewer
 from cohort.flows.settings import description
+from cohort.reading import zones
+from cohort.serving import tables
 from cohort.serving.formats import Refused
 
 SMALL = "n,t,d\n1,b a,2024-01-01 10:30\n2,B,2024-03-31\n,b a,\n9,,2024-12-31\n"
@@ -55,6 +60,8 @@ class Flows:
             patch.chdir(self.model)
             served = Served()
             model = served.load(self.model)
+        self.layout = served.layout(model)
+        tables.take_headers()
         return served.encode(
             served.predict(served.decode(body.encode(encoding), kind, model), model), accept, model
         )[0]
@@ -205,7 +212,7 @@ def test_splits_and_balance_keep_their_promises(flows):
         ([step("drop", columns=["dd"])], "there is no column `dd`: did you mean `d`"),
         ([step("filter", column="n", value="1; DROP")], "expected a number"),
         ([step("filter", column="n", value=5)], "no row is left"),
-        ([step("convert", columns=["t"], to="number")], "row 1: column `t` has `b a`"),
+        ([step("convert", columns=["t"], to="number")], r"column `t`: it has `b a` \(row 1\)"),
         ([step("formula", name="a", expression="n - avg(n) OVER ()")], "only on its own row"),
         ([step("formula", name="a", expression="max(n)")], r"step 1 \(formula\)"),
         ([step("formula", name="a", expression="t::INT")], r"step 1 \(formula\)"),
@@ -275,7 +282,7 @@ def test_a_request_has_the_form_of_the_source_or_the_standard_one(flows):
     answer = flows.ask('{"price": 1.234, "day": null}', "application/json", "application/json")
     assert json.loads(answer) == {"instances": [{"price": 1.234, "day_month": None}]}
     for body, expected in (
-        ("1,\ncheap,", "row 2: column `price` has `cheap`"),
+        ("1,\ncheap,", "`price`: it has `cheap`.*line 2"),
         ("1", "expected 2 columns"),
     ):
         with pytest.raises(Refused, match=expected) as refused:
@@ -302,16 +309,17 @@ def test_a_request_has_one_style_of_numbers(flows):
             flows.ask(body, "application/json")
     keys = {"source": {"types": {"x": "text"}}, "target": "y"}
     flows.run("x;y\n1.234,5;a\n", step("convert", columns=["x"], to="number"), **keys)
-    with pytest.raises(Refused, match="row 1: column `x` has `2543.06`"):
+    with pytest.raises(Refused, match="row 1: column `x`.*`2543.06`"):
         flows.ask("2543.06\n12.345")
 
 
 def test_a_request_can_name_its_encoding(flows):
     flows.run("t,y\ngroß,a\n", target="y")
     assert flows.ask("groß €", 'text/csv; charset="ISO-8859-1"', encoding="cp1252") == "groß €\n"
-    for kind, expected in (("text/csv", "charset=cp1252"), ("text/csv;charset=x", "not known")):
-        with pytest.raises(Refused, match=expected):
-            flows.ask("groß", kind, encoding="cp1252")
+    assert flows.ask("groß", encoding="cp1252") == "groß\n"
+    assert "not UTF-8" in tables.take_headers()["notes"]
+    with pytest.raises(Refused, match="`x`"):
+        flows.ask("groß", "text/csv;charset=x", encoding="cp1252")
 
 
 def test_a_preview_shows_a_step_and_warns_of_leaks(flows, tmp_path):
@@ -362,3 +370,155 @@ def test_a_class_that_training_lacks_keeps_its_label(flows):
     ]
     found = flows.run(table("current_step,y", enumerate("acacb")), *steps, target="y")
     assert [it[0] for it in found["train"] + found["test"]] == list("y0202y1")
+
+
+AMOUNTS = 'price,rate\n"$1,147.93",12 %\n$5.00,3 %\n'
+
+
+def test_amounts_are_numbers(flows):
+    found = flows.run(AMOUNTS, step("formula", name="tax", expression="price * rate"))
+    assert found["data"][1:] == [["1147.93", "12", str(1147.93 * 12)], ["5.0", "3", "15.0"]]
+    assert flows.ask("$2.50,4 %\n2.5,4") == "2.5,4,10.0\n" * 2
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        (
+            [
+                step("text", columns=["price"], method="replace", pattern="[$,]"),
+                step("convert", columns=["price"], to="number"),
+            ],
+            ["1147.93", "5.0"],
+        ),
+        ([step("formula", name="price", expression="price[2:]")], ["1,147.93", "5.00"]),
+        ([step("formula", name="price", expression="(price::TEXT)[2:]")], ["1,147.93", "5.00"]),
+        ([step("convert", columns=["price"], to="text")], ["$1,147.93", "$5.00"]),
+        ([step("filter", column="price", keep="contains", value=",")], ["$1,147.93"]),
+        ([step("sql", query="SELECT price || '!', rate FROM data")], ["$1,147.93!", "$5.00!"]),
+    ],
+)
+def test_a_file_whose_steps_take_amounts_as_text_keeps_its_result(flows, tmp_path, steps, expected):
+    rows = flows.run(AMOUNTS, *steps)["data"][1:]
+    assert [it[0] for it in rows] == expected and rows[0][1] == "12 %"
+    assert "amounts are text" in flows.report["notes"][0]
+    assert Previewer(tmp_path / "preview").preview(*flows.flow(AMOUNTS, steps))["rows"] == rows
+    if steps[0]["type"] != "sql":
+        assert next(csv.reader([flows.ask('"$1,147.93",12 %')])) == rows[0]
+
+
+def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
+    with pytest.raises(Refusal, match=r"step 2 \(drop\): there is no column `x`"):
+        flows.run(AMOUNTS, step("scale", columns=["price"]), step("drop", columns=["x"]))
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"reading": 2}, "5.0,3"),
+        ({"reading": 2, "source": {"legacy": True}}, "$5.00,3 %"),
+        # The command of a schedule of a4043d3.
+        ({}, "$5.00,3 %"),
+    ],
+)
+def test_a_stored_flow_keeps_its_reading(tmp_path, monkeypatch, keys, expected):
+    (tmp_path / "table.csv").write_text(AMOUNTS)
+    (tmp_path / "model").mkdir()
+    monkeypatch.setenv("COHORT_FLOW", json.dumps({"source": {}, **keys}))
+    for name, path in (("DATA_SOURCE", "table.csv"), ("OUTPUT_DIR", ""), ("MODEL_DIR", "model")):
+        monkeypatch.setenv(f"CLUSTER_{name}", str(tmp_path / path))
+    main()
+    assert (tmp_path / "data.csv").read_text().splitlines()[-1] == expected
+
+
+def test_a_model_of_a4043d3_reads_requests_as_before(flows):
+    """That release has written the file. Its source had the rows of the first request, and its steps
+    take `cost` as text, encode `region`, and take the month of `day`."""
+    flows.model = flows.folder
+    stored = Path(__file__).with_name("flow-a4043d3.json")
+    (flows.model / "flow.json").write_bytes(stored.read_bytes())
+    sqlite3.connect(flows.model / "joined.sqlite").close()
+    source = "price;cost;region;day;n;y\n1.234,5;$1,147.93;NA;31/12/2024;1;a\n7;$5.00;EU;01/02/2024;unknown;b\n"
+    assert flows.ask(source) == "1234.5,1147.93,0,1,12,1\n7.0,5.0,1,0,2,\n"
+    assert flows.ask("1.234;$5;;2024-03-01;NA") == "1234.0,5.0,0,0,3,\n"
+    row = {"price": 1.234, "cost": "$5", "region": "NA", "day": None, "n": 2}
+    assert flows.ask(json.dumps(row), "application/json") == "1.234,5.0,0,1,,2\n"
+    assert (flows.layout["needed"], flows.layout["label"]) == ([0, 1, 2, 3, 4], 5)
+
+
+def test_a_model_has_its_layout_and_counts_unknown_categories(flows):
+    steps = [
+        step("join", table="towns", on=["t"]),
+        step("formula", name="low", expression="lower(shop)"),
+        step("drop", columns=["id", "t", "size"]),
+        step("encode", columns=["shop", "low"], method="ordinal"),
+    ]
+    flows.run("id;t;shop;y\n1;B;North;1,5\n2;c;South;2\n", *steps, target="y")
+    assert flows.ask("SHOP,T\nNORTH,B\nWest,c\nEast,z\n,c\n") == "0,x,0\n,y,\n,,\n,y,\n"
+    assert tables.take_headers()["unknown_categories"] == "shop=2, t=1, low=2"
+    layout = flows.layout["layout"]
+    assert (flows.layout["needed"], flows.layout["label"], layout["separator"]) == ([1, 2], 3, ";")
+    assert layout["columns"][2]["categories"] == ["North", "South"]
+
+
+def test_a_conversion_keeps_the_split_and_names_the_row_of_the_source(flows):
+    text = table("n,x", [(at, f"{at} kg") for at in range(50)])
+    first = [step("filter", column="n", keep=">", value=5)]
+    first += [step("text", columns=["x"], method="extract", pattern=r"\d+")]
+    convert = step("convert", columns=["x"], to="integer")
+    assert flows.run(text, *first, convert, step("split")) == flows.run(text, *first, step("split"))
+    with pytest.raises(Refusal, match=r"column `x`: it has `6 kg` \(row 7\)"):
+        flows.run(text, first[0], convert)
+
+
+RIDES = (
+    "at,t\n2024-01-08T00:30:00+01:00,B\n2024-07-08T00:30:00+02:00,c\n2024-01-07T18:45:00-05:00,B\n"
+)
+
+
+def test_times_keep_their_zones(flows):
+    steps = [
+        step("sort", columns=["at"]),
+        step("formula", name="h", expression='hour("at") + isodow("at"::DATE) / 10'),
+        step("dates", columns=["at"], parts=["hour", "weekday"], keep=True),
+        step("drop", columns=["t"]),
+    ]
+    expected = [
+        ["2024-01-08 00:30:00+01:00", "0", "0", "0.1"],
+        ["2024-01-07 18:45:00-05:00", "18", "6", "18.7"],
+        ["2024-07-08 00:30:00+02:00", "0", "0", "0.1"],
+    ]
+    assert flows.run(RIDES, *steps)["data"][1:] == expected and not flows.report["notes"]
+    assert flows.ask("2024-01-07T18:45:00-05:00") == ",".join(expected[1]) + "\n"
+    as_text = {"source": {"types": {"at": "text"}}}
+    convert = step("convert", columns=["at"], to="timestamp")
+    assert flows.run(RIDES, convert, *steps, **as_text)["data"][1:] == expected
+    assert flows.ask("2024-01-07T18:45:00-05:00") == ",".join(expected[1]) + "\n"
+    for value, count in (("2024-01-08", 2), ("2024-01-08T00:00:00Z", 1)):
+        kept = flows.run(RIDES, step("filter", column="at", keep=">=", value=value))
+        assert len(kept["data"]) - 1 == count
+    found = flows.run(RIDES, steps[2], source={"legacy": True})["data"]
+    assert found[1][:3] == ["2024-01-07 23:30:00", "23", "6"]
+    for other in (
+        step("sql", query="FROM data"),
+        step("formula", name="e", expression='epoch("at")'),
+    ):
+        flows.run(RIDES, other)
+        assert "in UTC" in flows.report["notes"][0]
+
+
+def test_a_joined_time_keeps_its_zone(flows, monkeypatch):
+    monkeypatch.setitem(globals(), "TOWNS", RIDES.rpartition("2024-01-07")[0])
+    steps = [step("join", table="towns", on=["t"]), step("dates", columns=["at"], parts=["day"])]
+    assert flows.run("t\nc\nB\n", *steps)["data"][1:] == [["c", "8"], ["B", "8"]]
+    assert flows.ask("c") == "c,8\n"
+
+
+def test_a_request_without_an_offset_is_in_the_zone_of_the_source():
+    cells = ["2024-07-08 00:30:00", "2024-07-07 22:30:00+00:00", "2024-03-31 01:30:00"]
+    with duckdb.connect() as db:
+        db.execute("SET TimeZone = 'UTC'")
+        instant, minutes = zones.split("t", "Europe/Rome")
+        query = f"SELECT {instant}::VARCHAR, {minutes} FROM (SELECT unnest(?) AS t)"
+        found = db.execute(query, [cells]).fetchall()
+    assert found == [("2024-07-07 22:30:00", 120)] * 2 + [("2024-03-31 00:30:00", 60)]

@@ -66,28 +66,29 @@ def test_a_table_is_the_same_however_it_was_saved(load, name):
         (["01/02/2024", "13/04/2024"], {}, date(2024, 2, 1), ""),
         (["01/02/2024"], {"date_format": "%m/%d/%Y"}, date(2024, 1, 2), ""),
         (['"1,234"', "5"], {}, "1,234", "two ways"),
-        (['"1,234"', '"0,5"'], {}, 1.234, ""),
+        (['"1,234"', '"0,5"'], {}, 1.234, "decimal comma"),
         (['"1,234"', "5"], {"decimal": "."}, 1234, ""),
         (["1.234"], {}, 1.234, ""),
         (["12345678901234567890123"], {}, "12345678901234567890123", "would change"),
         (["+4915112345678", "1"], {}, "+4915112345678", "would change"),
         (["007"], {"types": {"a": "integer"}}, 7, ""),
         (["1"] * 600 + ["2.5"], {}, 1.0, ""),
-        (["1"] * 600 + ["two"], {}, "1", "row 601 has `two`"),
-        ([""] * 600 + ["2024-02-30"], {}, None, "row 601"),
-        (["2024-01-13", "14.01.2024"], {}, "2024-01-13", "forms are mixed: row 2"),
-        (["1.5", '"2,5"'], {}, "1.5", "forms are mixed: row 2"),
-        (["1.1", "1.10"], {}, 1.1, "`1.1` and `1.10` were read as the same number"),
+        (["1"] * 600 + ["two"], {}, "1", "`two` (it's [1].csv, line 602)"),
+        ([""] * 600 + ["2024-02-30"], {}, None, "line 602"),
+        (["2024-01-13", "14/01/2024"], {}, "2024-01-13", "forms are mixed"),
+        (["1.5", '"2,5"'], {}, "1.5", "forms are mixed"),
+        (["1.1", "1.10"], {}, 1.1, "`1.1` and `1.10` are the same number"),
         (["1.1", "1.20"], {}, 1.1, ""),
-        (["$5"], {}, "$5", "neither"),
+        (["$5"], {}, 5, "amounts in $"),
+        (["$5"], {"legacy": True}, "$5", "no known form"),
         (["NaN", "1.5"], {}, None, ""),
-        (["NA", "DE"], {}, "NA", ""),
+        (["NA", "DE"], {"header": True}, "NA", ""),
         (["-99", "1"], {"missing": ["-99"]}, None, ""),
         (
             ["2024-01-01T01:00:00+02:00", "2024-01-01"],
             {},
             datetime.fromisoformat("2023-12-31T23:00"),
-            "",
+            "counts as UTC",
         ),
         (["1/13/2024 1:05 PM"], {}, datetime.fromisoformat("2024-01-13T13:05"), ""),
     ],
@@ -101,13 +102,13 @@ def test_types_come_from_all_rows_and_nothing_is_guessed(load, cells, options, e
 @pytest.mark.parametrize(
     ("content", "options", "expected"),
     [
-        ("a,b\n1,2\n3\n4,5\n", {}, "line 3: it has 1 cell, expected 2"),
+        ("a,b\n1,2\n3\n4,5\n", {}, "line 3 has 1 cells?, expected 2"),
         ('a,b\n1,2\n1,2\n3,"4\n5,6\n', {}, "line 4"),
         ("a,a\n1,2\n", {}, "two columns named `a`"),
         (
             "a,b\n1,2\nx,3\n",
             {"types": {"a": "number"}},
-            "column `a`: row 2 has `x`, expected a number",
+            "column `a`: it has `x` .*line 3., expected a number",
         ),
         ("a,b\n1,2\n", {"types": {"c": "text"}}, "`types` names `c`"),
         ("a,b\n1,2\n", {"table": "c"}, "is no database"),
@@ -146,51 +147,63 @@ def test_parquet_keeps_its_types_and_its_order(load, tmp_path):
     ("content", "expected", "note"),
     [
         ('a,b\n"1,2",1.125\n', [(1.2, 1.125)], "with a decimal point"),
-        ("a;b\n1,2;1.125\n", [(1.2, 1125)], "style of another column"),
+        ("a;b\n1,2;1.125\n", [(1.2, 1125)], "is read with a decimal comma"),
         ("a,b\n1.2,1.125\n", [(1.2, 1.125)], ""),
-        ('{"a": "1.10", "b": 2}\n', [(1.1, 2)], "`a` is text in the source"),
-        ('{"a": "1.1"}\n{"a": "1.10"}\n', [("1.1",), ("1.10",)], "would be the same number"),
+        ('{"a": "1.10", "b": 2}\n', [(1.1, 2)], "`a`: it is text in the source"),
+        ('{"a": "1.1"}\n{"a": "1.10"}\n', [("1.1",), ("1.10",)], "are the same number"),
         (
             "Bericht;Stand;13.01.2024\nid;a;b\n1;x;y\n2;x;y\n",
             [("id", "a", "b"), ("1", "x", "y"), ("2", "x", "y")],
-            "set `skip`",
+            "it has `id`",
         ),
         ('{"a": "NA"}\n{"a": 1}\n', [(None,), (1,)], ""),
         (
             '{"a": "x", "b": 1}\n{"a": "y", "b": 2}\n{"a": "sum", "b": 3}\n',
             [("x", 1), ("y", 2), ("sum", 3)],
-            "",
+            "remove rows of totals",
         ),
-        (
-            "a,b,c,d\nx,1,1,1\ny,2,1,1\nsum,3,1,1\n",
-            [("x", 1, 1, 1), ("y", 2, 1, 1), ("sum", 3, 1, 1)],
-            "kept the last row",
-        ),
-        ("a,b,c\nx,1,1\ny,2,1\nsum,3,1\n", [("x", 1, 1), ("y", 2, 1)], "skipped the last row"),
+        ("a,b\nx,1\ny,2\nsum,7\n", [("x", 1), ("y", 2), ("sum", 7)], "total"),
+        ("a,b,c\nx,1,1\ny,2,1\nsum,3,1\n", [("x", 1, 1), ("y", 2, 1)], "line 4 is skipped"),
     ],
 )
 def test_a_doubtful_reading_is_noted(load, content, expected, note):
     frame, rows = load(content)
     assert rows == expected
-    assert [note in it for it in frame.notes] == [True] * bool(note)
+    assert note in "".join(frame.notes) and bool(note) == bool(frame.notes)
 
 
 def test_text_of_sqlite_becomes_a_number_only_with_a_note(load, tmp_path):
     with sqlite3.connect(tmp_path / "it's [1].csv") as source:
         source.execute("CREATE TABLE t AS SELECT '1.10' AS version, 2 AS n")
     (note,) = load(None)[0].notes
-    assert "`version` is text in the source" in note
+    assert "`version`: it is text in the source" in note
     frame, rows = load(None, types={"version": "text"})
     assert (rows, frame.notes) == ([("1.10", 2)], [])
     both = "SELECT * FROM t UNION ALL SELECT '1.1', 3"
     assert load(None, query=both)[1] == [("1.10", 2), ("1.1", 3)]
 
 
-def test_parquet_is_cleaned_like_a_request_and_its_partitions_are_noted(tmp_path):
-    query = "SELECT ' Private' t, ' -99' u, -99 i, -99::DOUBLE n, 5 m, 'a' k"
+@pytest.mark.parametrize("options", [{}, {"missing": ["-99"]}], ids=["by DuckDB", "by the reader"])
+def test_parquet_is_cleaned_and_its_folders_are_columns(tmp_path, options):
+    query = (
+        "SELECT ' Private' t, -99 i, 'nan'::DOUBLE n, 2023 + r AS year, 'a' k FROM range(2) s(r)"
+    )
     (tmp_path / "scratch").mkdir()
     with Database(tmp_path / "scratch") as db:
-        db.all(f"COPY ({query}) TO '{tmp_path}/parts' (FORMAT parquet, PARTITION_BY k)")
-        frame = read(db, tmp_path / "parts", {"missing": ["-99"]})
-        assert db.all(frame.named()) == [("Private", None, None, None, 5)]
-    assert frame.notes == ["the names of the folders are not read, so there is no column `k`"]
+        db.all(f"COPY ({query}) TO '{tmp_path}/parts' (FORMAT parquet, PARTITION_BY (year, k))")
+        frame, first = (
+            read(db, tmp_path / "parts", options),
+            ("Private", None if options else -99, None),
+        )
+        assert db.all(frame.named()) == [(*first, 2023, "a"), (*first, 2024, "a")]
+        assert read(db, tmp_path / "parts", options, 1).rows == 1
+        frame = read(db, tmp_path / "parts", {**options, "legacy": True})
+        assert db.all(frame.named()) == [first] * 2
+    assert "there is no column `year`" in frame.notes[0]
+
+
+def test_the_index_of_a_data_frame_is_left_out_unless_it_is_used(load):
+    frame, rows = load(",a\n0,5\n1,6\n")
+    assert rows == [(5,), (6,)] and "left out" in frame.notes[-1]
+    assert load(None, mentions="drop _c0")[1] == load(None, legacy=True)[1] == [(0, 5), (1, 6)]
+    assert load(",a\neast,5\nwest,6\n")[1] == [("east", 5), ("west", 6)]

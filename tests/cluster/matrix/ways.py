@@ -209,11 +209,11 @@ def outcome(way, form, path):
         return None, str(refused)
 
 
-def fault(form, found, expected):
+def fault(form, found, expected, may_skip):
     (result, said), end = found, " ".join(found[1].split())[-300:]
     if result is None and not form.is_refused:
         return f"refused: {end}"
-    if form.is_refused and result is not None:
+    if form.is_refused and result is not None and not (may_skip and form.says):
         return "accepted"
     if not form.is_refused and (result != expected[0] or not result):
         parts = (it.items() if isinstance(it, dict) else it or () for it in (result, expected[0]))
@@ -252,7 +252,8 @@ def main(chosen):
     faults = [
         f"{name}; {title}: {text}"
         for (name, title), it in sorted(found.items())
-        if (text := fault(every[name], it, found[every[name].like, title]))
+        # A monitor reports rows that it cannot read, and checks the others.
+        if (text := fault(every[name], it, found[every[name].like, title], title == "a monitor"))
     ]
     print(*faults, f"{len(faults)} faults in {len(found)} readings of {len(names)} forms", sep="\n")
     sys.exit(bool(faults))

@@ -1,81 +1,36 @@
 """Prepares the rows of a request as a flow has prepared those for training."""
 
-import csv
+import functools
 import json
 import re
 import sqlite3
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import duckdb
 
-from ...files import Refusal, shown
-from ...reading.database import NUMBERS, explained
-from ...serving import formats
+from ... import table
+from ...files import Refusal
+from ...reading.database import explained
+from ...serving import formats, tables
 from ...serving.defaults import Defaults
-from ...serving.formats import CSV, JSON, JSON_LINES, Answer, Refused
-from ..preparation import Preparation
-from . import FILE, JOINED
+from ...serving.formats import CSV, JSON, JSON_LINES, NPY, Answer, Refused
+from . import FILE, JOINED, earlier
 
 READERS: dict[str, Any] = {"integer": int, "number": float, "boolean": "true".__eq__}
-
-TWO_WAYS = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}")
-ONLY_COMMA, ONLY_POINT = re.compile(r".*(,|\..*\.).*"), re.compile(r"[-+]?\d*\.\d*")
-
-
-class Request(Preparation):
-    """Finds the needed columns, and leaves their texts to the query."""
-
-    # Whether the cells of the last request were separated by semicolons.
-    has_semicolons = False
-
-    def with_point(self, cell: Any) -> Any:
-        return cell
-
-    def delimiter_of(self, text: str) -> str:
-        found = super().delimiter_of(text)
-        self.has_semicolons = found == ";"
-        return found
-
-    def places(self, width: int) -> Sequence[int]:
-        if width == self.width - 1 != len(self.features) and self.label == self.width:
-            # No column is known to be left out.
-            raise Refusal(f"found {width} columns, expected {self.width}")
-        return super().places(width)
-
-
-def text_of(cell: Any, name: str, kind: str) -> str | None:
-    if isinstance(cell, float) and cell != cell:  # noqa: PLR0124
-        return None
-    if isinstance(cell, float) and kind == "text":
-        raise Refusal(
-            f"column {shown(name)} is text, but has the number {cell!r}: "
-            "send it in quotes, as the source has it"
-        )
-    if isinstance(cell, float) and cell.is_integer() and kind != "number":
-        return str(int(cell))
-    if isinstance(cell, float) and kind in NUMBERS and "e" not in repr(cell):
-        # The training data may have had points between groups of digits.
-        return f"{cell!r}e0"
-    return (
-        cell if cell is None or isinstance(cell, str) else json.dumps(cell, separators=(",", ":"))
-    )
 
 
 class Served(Defaults):
     content_type = CSV
-    reads_header = True
 
     def load(self, folder: Path) -> Any:
         self.flow = flow = json.loads((folder / FILE).read_text())
-        names, target = flow["names"], flow["target"]
-        label = (
-            names.index(target) if target in names and target not in flow["needed"] else len(names)
-        )
-        self.request = Request(
-            names, len(names), label, [*map(names.index, flow["needed"])], [], None
-        )
+        stored = folder / table.INPUTS_FILE
+        self.is_earlier = not stored.exists()
+        self.inputs = earlier.inputs(flow) if self.is_earlier else json.loads(stored.read_text())
+        # Else the reader would allow a fraction, which the query would round.
+        needed = tables.needed(self.inputs)
+        self.types = {it["name"]: "integer" for it in needed if it["type"] == "integer"}
         off = dict.fromkeys(("autoinstall_known_extensions", "autoload_known_extensions"), False)
         connection = duckdb.connect(config={**off, "threads": 1})
         connection.execute("SET TimeZone = 'UTC'; SET enable_external_access = false")
@@ -85,10 +40,21 @@ class Served(Defaults):
             found = joined.execute("SELECT cells FROM joined WHERE key = ?", [key]).fetchone()
             return str(found[0]) if found else "[]"
 
+        @functools.lru_cache(1 << 16)
+        def converted(number: int, text: str) -> str:
+            """For the step `convert`: a clean cell, or `!` and why there is none."""
+            options = flow["conversions"][number]
+            body = json.dumps([{options["like"]["layout"]["columns"][0]["name"]: text}])
+            try:
+                return table.parse(body.encode(), JSON, **options).cells[0][0] or ""
+            except Refusal as refusal:
+                return "!" + re.sub(r" \(request[^)]*\)", "", str(refusal))
+
         # With parameters or tables, DuckDB would plan the query for each request.
         self.rows = "[]"
         connection.create_function("request_rows", lambda: self.rows, [], "TEXT", side_effects=True)
         connection.create_function("look_up", look_up, ["TEXT"], "TEXT")
+        connection.create_function("converted", converted, ["INTEGER", "TEXT"], "TEXT")
         connection.execute(f"PREPARE answer AS {flow['query']}")
         return connection
 
@@ -98,51 +64,30 @@ class Served(Defaults):
     def accept(self, model: Any) -> str:
         return CSV
 
+    def layout(self, model: Any) -> dict[str, Any]:
+        return {**self.inputs, "answers": {"kind": "other"}}
+
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
-        rows, needed = list[list[str | None]](), self.flow["needed"]
-        self.request.has_semicolons = False
+        """It also runs the query, because that finds unknown categories, too."""
+        if formats.media_type(content_type) == NPY:
+            rows = formats.read_rows(body, NPY).tolist()
+            body, content_type = formats.write_json(rows).encode(), JSON
+        cells = tables.read(body, content_type, like=self.inputs, types=self.types)
+        columns = tables.columns(cells, self.inputs)
+        if self.is_earlier:
+            columns = list(map(earlier.for_query, columns, self.flow["needed"].values()))
+        self.rows = json.dumps(list(zip(*columns, strict=True)))
         try:
-            for record in self.request.records(body, content_type):
-                try:
-                    rows.append(
-                        list(map(text_of, self.request.cells(record), needed, needed.values()))
-                    )
-                except Refusal as refusal:
-                    raise Refusal(f"row {len(rows) + 1}: {refusal}") from None
-            self.check_style(rows)
-        except Refusal as refusal:
-            raise Refused(400, str(refusal)) from None
-        except (ValueError, csv.Error, RecursionError) as error:
-            raise Refused(400, f"the body is no {content_type}: {error}") from None
-        if not rows:
-            raise Refused(400, "the request has no rows")
-        return json.dumps(rows)
-
-    def check_style(self, rows: Sequence[Sequence[str | None]]) -> None:
-        """With decimal commas in training, `1.234` is 1234 only if the whole request has that style."""
-        commas = self.flow.get("commas", {})
-        places = [(at, name) for at, name in enumerate(self.flow["needed"]) if name in commas]
-        cells = [
-            (number, name, (row[at] or "").strip())
-            for number, row in enumerate(rows, 1)
-            for at, name in places
-        ]
-        clear = [text for *_, text in cells if not TWO_WAYS.fullmatch(text)]
-        has_commas = self.request.has_semicolons or any(map(ONLY_COMMA.fullmatch, clear))
-        is_like_source = has_commas and not any(map(ONLY_POINT.fullmatch, clear))
-        for number, name, text in cells:
-            if TWO_WAYS.fullmatch(text) and not (is_like_source and commas[name]):
-                raise Refusal(
-                    f"row {number}: column {shown(name)} has {shown(text)}, which can be read in two "
-                    f"ways, because the source has decimal commas: write {text.replace('.', '')} or {text}0"
-                )
-
-    def predict(self, data: Any, model: Any) -> Any:
-        self.rows = data
-        try:
-            return [row for (row,) in model.execute("EXECUTE answer").fetchall()]
+            found = model.execute("EXECUTE answer").fetchall()
         except (duckdb.InvalidInputException, duckdb.DataError) as error:
             raise Refused(400, explained(error)) from None
+        for at, name in enumerate(self.flow.get("watched", ())):
+            count = sum(bool(row[1][at]) for row in found)
+            tables.unknown[name] = max(count, tables.unknown.get(name, 0))
+        return [row[0] for row in found]
+
+    def predict(self, data: Any, model: Any) -> Any:
+        return data
 
     def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
         kind = formats.negotiate(accept, (CSV, JSON, JSON_LINES))
