@@ -76,6 +76,8 @@ impl<'a> Seen<'a> {
         let usual = FAMILIES
             .into_iter()
             .find(|family| it.count(*family) * 2 > it.values().map(|it| it.1.count).sum());
+        let are_days = usual.is_some() && it.values().all(|it| it.1.form & CONVERTIBLE != 0);
+        let usual = if are_days { Some(DATE) } else { usual };
         let stored = wish.stored.as_ref().map(|it| family(it.kind)).filter(|it| *it != 0);
         it.family = wish.wanted.map(family).or(stored).or(usual).unwrap_or(0);
         let told = match it.family {
@@ -160,8 +162,10 @@ impl<'a> Seen<'a> {
                 "with the day or the month first: write dates as in 2024-01-31, or set `date_format`"
             }
         };
+        let has_no_groups = is_number && self.wish.like.is_some_and(|it| it.has_no_groups);
         let (style, is_guess) = match (other, model) {
-            (Some(style), _) if !is_plain && other == model => (style, false),
+            _ if has_no_groups && (is_point || separator != ',') => (usize::from(!is_point), false),
+            (Some(style), _) if other == model => (style, false),
             (None, Some(style)) if is_as_model || !is_plain => {
                 (style, !is_as_model && style == 1 && is_number)
             }
@@ -277,7 +281,7 @@ impl<'a> Seen<'a> {
         let code = self.find(CODE).map(|it| format!("{} would change as a number", at(it)));
         let code = code
             .or(twins.clone().filter(|_| is_string))
-            .filter(|_| self.family == NUMBER && !is_wanted && stored.kind == Type::Text);
+            .filter(|_| self.family == NUMBER && !is_wanted && stored.kind != Type::Number);
         if self.family == 0 || code.is_some() || stored.usual.is_some() {
             let is_almost = self.values().all(|(_, it)| it.form & ALMOST != 0) && !is_wanted;
             let almost = self

@@ -113,9 +113,48 @@ impl Moment {
         }
     }
 
+    /// A short way for the most common forms.
+    #[inline]
+    fn iso(text: &[u8]) -> Option<Self> {
+        let two = |at: usize| {
+            let [high, low] = [at, at + 1].map(|at| u32::from(text[at].wrapping_sub(b'0')));
+            (high < 10 && low < 10).then_some(high * 10 + low)
+        };
+        let time = match text {
+            [_, _, _, _, b'-', _, _, b'-', _, _] => None,
+            [
+                _,
+                _,
+                _,
+                _,
+                b'-',
+                _,
+                _,
+                b'-',
+                _,
+                _,
+                b' ' | b'T',
+                _,
+                _,
+                b':',
+                b'0'..=b'5',
+                _,
+                b':',
+                b'0'..=b'5',
+                _,
+            ] => Some([two(11).filter(|hour| *hour < 24)?, two(14)?, two(17)?, 0]),
+            _ => return None,
+        };
+        Self { day: [two(0)? * 100 + two(2)?, two(5)?, two(8)?], time, ..Self::default() }.valid()
+    }
+
     fn usual(mut text: &str, is_month_first: bool) -> Option<Self> {
+        if let Some(it) = Self::iso(text.as_bytes()) {
+            return Some(it);
+        }
         if let Some((day, rest)) =
             text.split_at_checked(text.bytes().take_while(u8::is_ascii_alphabetic).count())
+            && day.len() >= 3
             && ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"]
                 .iter()
                 .any(|it| day.starts_with(it))

@@ -130,7 +130,9 @@ impl Forms<'_> {
             (is_finite && !(is_amount && self.is_earlier))
                 .then_some(Written { is_code: it.is_code || is_huge, ..it })
         };
-        let both = [read('.'), read(if is_native { '.' } else { ',' })];
+        let first = read('.');
+        let both =
+            [first, if is_native || !narrowed.contains(['.', ',']) { first } else { read(',') }];
         let Some(it) = both[0].or(both[1]) else {
             let second =
                 self.date_format.is_none().then(|| Moment::read(narrowed, Some(MONTH_FIRST)));

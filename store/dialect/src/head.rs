@@ -182,9 +182,12 @@ fn recurs(line: &Line, at: usize, below: &[Line]) -> bool {
 fn names_model(line: &Line, below: &[Line], like: &Inputs) -> bool {
     let columns = &like.layout.columns;
     if !like.layout.has_header || !line.filled().any(|cell| is_text(cell)) {
-        // Names such as 0, 1, 2.
+        // Names such as 0, 1, 2 count only in their order, and years in any.
         let is_all = |names: &[usize]| {
-            names.len() > 2 && names.iter().map(|at| &columns[*at].name).eq(line.filled())
+            let names = || names.iter().map(|at| &columns[*at].name);
+            let is_there = |name: &String| name.len() > 3 && line.cells.contains(name);
+            (names().count() > 2 && names().eq(line.filled()))
+                || (names().count() > 1 && names().all(is_there))
         };
         return like.layout.has_header
             && (is_all(&like.needed) || is_all(&Vec::from_iter(0..columns.len())));
@@ -402,6 +405,15 @@ fn titles(lines: &[Line], width: usize) -> usize {
         (is_narrow || is_fence) && line.filled().next().is_none_or(|cell| is_text(cell))
     };
     let count = lines.iter().take_while(is_title).count();
+    // A title can fill its line, as `Report,Saved,2024-01-31` does. Then it has words above numbers, like the header below it.
+    let is_header = |at: &usize| {
+        let (title, line, below) = (&lines[at - 1], &lines[*at], &lines[at + 1..]);
+        title.values() > 0
+            && line.values() == 0
+            && above_values(title, below) > 0
+            && above_values(line, below) > 1
+    };
+    let count = (count + 1..lines.len()).take(1).find(is_header).unwrap_or(count);
     if count == lines.len() { 0 } else { count }
 }
 

@@ -50,6 +50,9 @@ pub struct Column {
     pub kind: Type,
     /// The decimal mark; a point if there is none.
     pub decimal: Option<char>,
+    /// Whether a point or a comma is always a decimal mark, as for the trees of format 4.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_no_groups: bool,
     /// As for `strptime`, if its dates could be read in another way.
     pub date_format: Option<String>,
     /// The currency of its amounts, or `%`.

@@ -78,19 +78,11 @@ pub(crate) fn read(text: &str, decimal: char, clean: &mut String) -> Option<Writ
     // Sign, brackets and unit come in any order.
     while !(text.starts_with(is_digit) && text.ends_with(is_digit)) {
         let inner = text.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
-        let without = |(at, signs): (usize, &&[&str])| {
-            let strip = |sign: &&str| text.strip_prefix(sign).or_else(|| text.strip_suffix(sign));
-            Some((at, signs.iter().rev().find_map(strip)?))
-        };
         if let Some(inner) = inner.filter(|_| sign.is_none()) {
             (text, sign, it.has_brackets) = (inner, Some('-'), true);
         } else if text.starts_with(['-', '+']) && sign.is_none() {
             (sign, text) = (text.chars().next(), &text[1..]);
-        } else if it.unit.is_none()
-            && let Some((unit, rest)) = UNITS.iter().enumerate().rev().find_map(without)
-            // `CAD12` is a code.
-            && !(text.starts_with(char::is_alphabetic) && text.ends_with(is_digit) && rest.starts_with(is_digit) && !text.contains('$'))
-        {
+        } else if let Some((unit, rest)) = without_unit(text).filter(|_| it.unit.is_none()) {
             (it.unit, text) = (Some(unit), rest.trim_matches(' '));
         } else {
             break;
@@ -117,6 +109,20 @@ pub(crate) fn read(text: &str, decimal: char, clean: &mut String) -> Option<Writ
     clean.extend(whole.chars().filter(|it| is_digit(*it)));
     clean.extend([if fraction.is_empty() { "" } else { "." }, fraction, exponent]);
     Some(it)
+}
+
+fn without_unit(text: &str) -> Option<(usize, &str)> {
+    let is_inner = |it: char| is_digit(it) || matches!(it, ' ' | '-' | '+' | '(' | ')' | ',');
+    let end = text.trim_end_matches(|it| !is_inner(it)).len();
+    let (unit, rest) = match text.find(is_inner)? {
+        0 => (&text[end..], &text[..end]),
+        at => text.split_at(at),
+    };
+    // `CAD12` is a code.
+    let is_code =
+        text.starts_with(unit) && rest.starts_with(is_digit) && unit.ends_with(char::is_alphabetic);
+    let is_it = |sign: &&str| sign.as_bytes().first() == unit.as_bytes().first() && *sign == unit;
+    Some((UNITS.iter().position(|signs| signs.iter().any(is_it)).filter(|_| !is_code)?, rest))
 }
 
 fn is_digit(letter: char) -> bool {

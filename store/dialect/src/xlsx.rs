@@ -7,6 +7,7 @@ use quick_xml::events::{BytesStart, Event};
 
 use crate::date::Moment;
 use crate::source::{Converted, quote};
+use crate::tail::is_total;
 use crate::{excerpt, listed};
 
 /// Of the archive, and of each file in it.
@@ -197,7 +198,8 @@ pub(crate) fn convert(
         let file = files.get(id).ok_or_else(|| damaged("a sheet has no file"))?;
         let xml = part(&file.strip_prefix('/').map_or(format!("xl/{file}"), String::from))?;
         let (mut cells, mut place, mut cell) = (Vec::new(), (0, 0), <(String, String)>::default());
-        let (mut is_formula, mut uncomputed) = (false, 0);
+        // Libraries save a formula without its value, or with 0.
+        let (mut is_formula, mut uncomputed) = (false, Vec::new());
         walk(&xml, &mut |name, step| match (name, step) {
             (b"row", Step::Open(it)) => {
                 place = (attribute(it, "r").parse::<u32>().map_or(place.0 + 1, |it| it as usize), 0)
@@ -210,7 +212,9 @@ pub(crate) fn convert(
                 place.1 = column.max(place.1 + 1);
                 (cell, is_formula) = ((attribute(it, "t"), attribute(it, "s")), false);
             }
-            (b"c", Step::Close("")) => uncomputed += usize::from(is_formula && cell.0 != "str"),
+            (b"c", Step::Close("")) => {
+                uncomputed.extend((is_formula && cell.0 != "str").then_some((place.0, true)))
+            }
             (b"c", Step::Close(text)) => {
                 let nth = |all: &[String], at: &str| {
                     at.parse().ok().and_then(|at: usize| all.get(at).cloned())
@@ -227,13 +231,21 @@ pub(crate) fn convert(
                     ),
                     _ => quote(text, &mut to),
                 }
+                uncomputed.extend((is_formula && text == "0").then_some((place.0, false)));
                 cells.push((place, to));
             }
             _ => {}
         })?;
-        if uncomputed > 0 {
+        let last = Vec::from_iter(
+            cells.iter().rev().take_while(|it| it.0.0 == place.0).map(|it| it.1.trim_matches('"')),
+        );
+        let has_totals = last.iter().any(|it| is_total(it)) || last.iter().all(|it| *it == "0");
+        if has_totals && !uncomputed.is_empty() && uncomputed.iter().all(|it| it.0 == place.0) {
+            notes.push(format!("row {} is skipped: it has the formulas of totals", place.0));
+            cells.truncate(cells.len() - last.len());
+        } else if let Some((row, _)) = uncomputed.iter().find(|it| it.1) {
             return Err(format!(
-                "has {uncomputed} formulas without a value: open it in a spreadsheet program, and save it"
+                "has a formula without a value in row {row}: open it in a spreadsheet program, and save it"
             ));
         }
         let columns = || cells.iter().map(|it| it.0.1);

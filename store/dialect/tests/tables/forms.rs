@@ -79,6 +79,7 @@ fn each_form_gives_the_clean_table_and_says_what_it_did() {
         (format!("# of \"May\n# by us\n{clean}"), "skipped"),
         (format!("sep=;\n{}", clean.replace(',', ";")), ""),
         (format!("Key,Key,Place,Sales,Sales\n{clean}"), "Key"),
+        (format!("Report,of,visits,saved,2024-05-01\n{clean}"), "Report"),
         (format!(",,,Sales,\n{clean}"), "Sales"),
         (format!("{header}\n,,,count,EUR\n{rows}"), "EUR"),
         (format!("{header}\n[-],[date],[name],[1],[CHF]\n{rows}"), "skipped"),

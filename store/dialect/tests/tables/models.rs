@@ -55,6 +55,7 @@ fn a_request_is_not_guessed_anew() {
         (GERMAN, "1.250;01/02/2024", "area day", "1250,2024-02-01\n", ""),
         (GERMAN, "1.250,2024-02-01", "area day", "1.250,2024-02-01\n", "two ways"),
         (GERMAN, r#"[1.250, 45323]"#, "area day", "1.250,2024-02-01\n", "is read as a date"),
+        ("2019,2020,y\n5,6,7\n8,9,1\n", "2020,2019\n50,4", "2020 2019", "50,4\n", ""),
         ("1,2,3\n4,5,6\n", "a,b\n1.5,true", "_c0 _c1", "1.5,1\n", ""),
     ] {
         let found = ask(training, body).unwrap_or_else(|error| panic!("{body}: {error}"));
