@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import inspect
 import os
 import re
 import sys
 from collections.abc import Callable, Mapping
+from importlib.machinery import SourceFileLoader
 from pathlib import Path, PurePosixPath
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -99,8 +101,24 @@ def model_folder(folder: Path, script: Path | None) -> Path:
     return folder
 
 
+@functools.cache
+def forget_bytecode() -> None:
+    """Every model is at /opt/ml, so with PYTHONPYCACHEPREFIX it would get the code of another one with the same size and time."""
+    usual = SourceFileLoader.path_stats
+
+    def path_stats(loader: SourceFileLoader, path: str) -> Mapping[str, Any]:
+        if path.startswith("/opt/ml/"):
+            # Python then compiles the source, and writes nothing.
+            raise OSError
+        return usual(loader, path)
+
+    SourceFileLoader.path_stats = path_stats  # type: ignore[method-assign, assignment]
+
+
 def run(script: Path, folder: Path) -> ModuleType:
     """Imports the script of the model in `folder`."""
+    if sys.pycache_prefix:
+        forget_bytecode()
     place = script.parent if script.name == "__init__.py" else script.with_suffix("")
     sys.path[:0] = map(str, dict.fromkeys((place.parent, folder / "code", folder)))
     spec = importlib.util.spec_from_file_location(place.name, script)

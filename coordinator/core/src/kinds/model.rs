@@ -67,9 +67,6 @@ pub struct ModelSpec {
     /// Data that must be imported.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
-    /// The versions that become its containers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub combines: Option<Combination>,
     /// The version whose files it shares. A request can also give `NAME` or `NAME@ALIAS`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
@@ -85,6 +82,9 @@ pub struct ModelSpec {
     /// Only in a request: what it changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub edit: Option<Edit>,
+    /// The versions that become its containers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub combines: Option<Combination>,
 }
 
 /// The files of a model in the store.
