@@ -1,20 +1,16 @@
-"""Finds out how a file of text was saved, and words for what is wrong with it."""
+"""Lists and opens users' files, and has words for what is wrong with them. `table.py` reads tables."""
 
 import codecs
 import csv
 import gzip
 import io
-import itertools
 import zlib
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 HEAD_BYTES = 1 << 20
 MOST_COLUMNS = 2000
-# How programs write a missing number.
-MISSING = ("na", "n/a", "#n/a", "nan", "null", "none", "<na>", "?", "-", "\\n")
 
 csv.field_size_limit(1 << 30)
 
@@ -68,7 +64,7 @@ def opened(path: Path) -> Iterator[io.BufferedReader | gzip.GzipFile]:
 
 
 def head(path: Path) -> tuple[str, str]:
-    """The beginning of a text file, and its encoding."""
+    """The beginning of a text that is no table, and its encoding."""
     with opened(path) as stream:
         start = stream.read(HEAD_BYTES)
     encoding = "utf-16" if start[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
@@ -80,38 +76,3 @@ def head(path: Path) -> tuple[str, str]:
         if any(letter > "\x7f" and letter != "\ufffd" for letter in set(text)):
             return text, "utf-8-sig"
         return start.decode("cp1252", "replace"), "cp1252"
-
-
-def is_number(text: str) -> bool:
-    try:
-        float(text.replace(",", "."))
-    except ValueError:
-        return False
-    return True
-
-
-def layout(
-    text: str, name: str, header: bool | None, delimiters: str = ",;\t|"
-) -> tuple[str, int, int, list[list[str]]]:
-    """A table's delimiter and width, the rows above it, and the first rows of the text."""
-    if text[:1000].count("\0") > 3:
-        raise Refusal(f"{shown(name)} is binary: expected CSV, JSON Lines or Parquet")
-
-    def split(delimiter: str) -> tuple[tuple[bool, int, bool], str, int, list[list[str]]]:
-        reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
-        rows = list(itertools.islice(reader, 200))
-        widths = Counter(len(row) for row in rows if "".join(row).strip())
-        width, agreeing = max(widths.items(), key=lambda it: it[1], default=(0, 0))
-        # On a tie, the commas are decimal commas.
-        return (width > 1, agreeing, delimiter != ","), delimiter, width, rows
-
-    _, delimiter, width, rows = max(map(split, delimiters), key=lambda it: it[0])
-    delimiter = delimiter if width > 1 else delimiters[0]
-
-    def is_title(row: list[str]) -> bool:
-        filled = [it for it in row if it.strip()]
-        is_short = len(filled) == 1 and (len(row) == 1 < width or width > 2)
-        return not filled or (header is not False and is_short and not is_number(filled[0]))
-
-    start = next((index for index, row in enumerate(rows) if not is_title(row)), 0)
-    return delimiter, width, start, rows

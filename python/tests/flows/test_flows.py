@@ -444,6 +444,9 @@ def test_a_model_of_a4043d3_reads_requests_as_before(flows):
     row = {"price": 1.234, "cost": "$5", "region": "NA", "day": None, "n": 2}
     assert flows.ask(json.dumps(row), "application/json") == "1.234,5.0,0,1,,2\n"
     assert (flows.layout["needed"], flows.layout["label"]) == ([0, 1, 2, 3, 4], 5)
+    layout = flows.layout["layout"]
+    assert (layout["missing"], layout["columns"][3]["date_format"]) == (["unknown"], "%d/%m/%Y")
+    assert flows.ask("1;$5;EU;01/02/2024;1") == "1.0,5.0,1,0,2,1\n"
 
 
 def test_a_model_has_its_layout_and_counts_unknown_categories(flows):

@@ -6,21 +6,42 @@ from typing import Any
 
 from ... import table
 
-# Its query names the user's words for a missing value after each trimmed cell.
-WORDS = re.compile(r" ELSE cells\[1\] END((?:, '(?:[^']|'')*'\))*)")
+TEXT = "'((?:[^']|'')*)'"
+# How its query begins to read a cell. A `nullif` around that has each word for a missing value.
+CELL = r"((?:nullif\()*)CASE WHEN starts_with\(cells\[{0}\], .*? ELSE cells\[{0}\] END"
+
+
+def missing_words(query: str) -> list[str]:
+    found = re.search(CELL.format(1), query)
+    words = re.findall(TEXT, query[found.end() :])[: found[1].count("(")] if found else []
+    return [it.replace("''", "'") for it in words]
+
+
+def described(flow: dict[str, Any], name: str) -> dict[str, Any]:
+    needed = flow["needed"]
+    column = {"name": name, "type": needed.get(name, "text")}
+    column["decimal"] = "," if name in flow.get("commas", ()) else "."
+    if column["type"] in ("date", "timestamp"):
+        cell = CELL.format(list(needed).index(name) + 1)
+        parsed = rf"try_strptime\({cell}(?:, {TEXT}\))*, (?P<list>\[?)'(?P<format>[^']*)"
+        if found := re.search(parsed, flow["query"]):
+            if not found["list"]:
+                # The user's own format is tried first, and could misread a clean date.
+                column["type"] = "text"
+            elif "/" in found["format"]:
+                column["date_format"] = found["format"]
+    return column
 
 
 def inputs(flow: dict[str, Any]) -> dict[str, Any]:
     names, needed, target = flow["names"], flow["needed"], flow["target"]
-    # Only the query knows the forms of other dates.
-    kept = ("date", "timestamp") if "try_strptime(" in flow["query"] else ()
-    columns = []
-    for name in names:
-        kind, decimal = needed.get(name, "text"), "," if name in flow.get("commas", ()) else "."
-        columns.append({"name": name, "type": "text" if kind in kept else kind, "decimal": decimal})
-    found = WORDS.search(flow["query"])
-    words = re.findall("'((?:[^']|'')*)'", found[1] if found else "")
-    layout = {"columns": columns, "missing": [it.replace("''", "'") for it in words]}
+    layout = {
+        # It was not stored. With decimal commas, `1.234` was 1234 between semicolons.
+        "separator": ";" if flow.get("commas") else ",",
+        "has_header": True,
+        "missing": missing_words(flow["query"]),
+        "columns": [described(flow, name) for name in names],
+    }
     label = names.index(target) if target in names and target not in needed else None
     return table.inputs(layout, [*map(names.index, needed)], label)
 

@@ -14,7 +14,7 @@ from ...files import Refusal
 from ...reading.database import explained
 from ...serving import formats, tables
 from ...serving.defaults import Defaults
-from ...serving.formats import CSV, JSON, JSON_LINES, NPY, Answer, Refused
+from ...serving.formats import CSV, JSON, JSON_LINES, Answer, Refused
 from . import FILE, JOINED, earlier
 
 READERS: dict[str, Any] = {"integer": int, "number": float, "boolean": "true".__eq__}
@@ -69,10 +69,7 @@ class Served(Defaults):
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         """It also runs the query, because that finds unknown categories, too."""
-        if formats.media_type(content_type) == NPY:
-            rows = formats.read_rows(body, NPY).tolist()
-            body, content_type = formats.write_json(rows).encode(), JSON
-        cells = tables.read(body, content_type, like=self.inputs, types=self.types)
+        cells = formats.read_table(body, content_type, like=self.inputs, types=self.types)
         columns = tables.columns(cells, self.inputs)
         if self.is_earlier:
             columns = list(map(earlier.for_query, columns, self.flow["needed"].values()))
