@@ -59,6 +59,7 @@ mod meshes;
 mod metrics;
 mod mistakes;
 mod mlflow_programs;
+mod models;
 mod notices;
 mod object_store;
 mod offered;

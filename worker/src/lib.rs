@@ -33,5 +33,6 @@ pub use host::network::nccl_environment;
 pub use host::procfs;
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use provenance::git::{git_changes, git_state};
+pub use tasks::program::standalone::Standalone;
 pub use worker::{Worker, WorkerOptions};
 pub use working::replaced_by_several;

@@ -232,7 +232,7 @@ pub enum CheckpointCommand {
 /// `cluster serve`.
 #[derive(Debug, Args)]
 pub struct Serve {
-    /// A registered model, `hf://ORG/NAME`, or a folder with model.safetensors and model.json.
+    /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// Address to listen on [default: serve.listen in cluster.toml].
     #[arg(long)]
@@ -240,6 +240,9 @@ pub struct Serve {
     /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows.
     #[arg(long)]
     pub gpu: bool,
+    /// With roles on: run the Python code of another user's model on this machine, with your rights.
+    #[arg(long)]
+    pub trust_code: bool,
     /// Standard input is a socket to a process that computes the network, as for an optimised model.
     #[arg(long, hide = true)]
     pub network_on_stdin: bool,
@@ -248,8 +251,7 @@ pub struct Serve {
 /// `cluster predict`.
 #[derive(Debug, Args)]
 pub struct Predict {
-    /// An endpoint or its URL, a registered model, `hf://ORG/NAME`, or a folder with model.safetensors and
-    /// model.json.
+    /// An endpoint or its URL. Or a model to run on this machine, as for `cluster serve`.
     pub model: String,
     /// File with the request (.json, .jsonl, .csv, .png, .jpg or .txt); `-` for standard input.
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["text", "chat"])]
@@ -260,7 +262,7 @@ pub struct Predict {
     /// Message for a chat model to answer.
     #[arg(long, value_name = "TEXT")]
     pub chat: Option<String>,
-    /// Largest number of tokens to generate [default: 64, with --chat 512].
+    /// Largest number of tokens to generate [default: 64; with --chat, no limit].
     #[arg(long)]
     pub max_tokens: Option<u32>,
     /// Sampling temperature. 0 always picks the most likely token.
@@ -284,6 +286,9 @@ pub struct Predict {
     /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows. Not for an endpoint.
     #[arg(long)]
     pub gpu: bool,
+    /// With roles on: run the Python code of another user's model on this machine, with your rights.
+    #[arg(long)]
+    pub trust_code: bool,
     #[command(flatten)]
     pub queued: Queued,
 }
@@ -301,7 +306,7 @@ pub struct Download {
 /// `cluster export`.
 #[derive(Debug, Args)]
 pub struct Export {
-    /// A registered model, or a folder with model.safetensors and model.json.
+    /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// What to write.
     #[arg(long, value_enum)]

@@ -9,6 +9,7 @@ mod mlflow;
 mod ranks;
 mod replica;
 mod shell;
+pub(crate) mod standalone;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};

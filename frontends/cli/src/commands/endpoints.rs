@@ -43,7 +43,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(2);
 /// Arguments of `cluster deploy`, and the keys of `[deploy]`.
 #[derive(Debug, Args)]
 pub struct Deploy {
-    /// The registered model, as NAME:VERSION, NAME@ALIAS, or NAME for the newest version; or `hf://ORG/NAME`.
+    /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// Name of the endpoint [default: the model's].
     #[arg(long)]
@@ -133,16 +133,21 @@ fn edit(args: &Deploy, model: String, files: &str) -> Edit {
 
 /// `cluster deploy MODEL`.
 pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
-    let name = name(args)?;
+    let name = match name(args) {
+        // A path or an address has none.
+        Err(_) if args.name.is_none() && !args.many.many => None,
+        name => Some(name?),
+    };
     let (access, store, client) = Access::connected(global).await?;
     args.settings.check(&client).await?;
-    let model = if args.many.many {
-        args.many.register((&access, &store), &client, (&name, &args.model)).await?
+    let model = if let Some(name) = name.as_ref().filter(|_| args.many.many) {
+        args.many.register((&access, &store), &client, (name, &args.model)).await?
     } else {
         let model = models::ready(global, &client, &args.model, true).await?;
         args.many.check(&model.id(), &model.fact)?;
         model.id()
     };
+    let name = name.unwrap_or_else(|| model.name.clone());
     // One that is stopping still has the name.
     wait(&client, &name, |endpoint| endpoint.desired == Desired::Running).await?;
     let files = crate::context::files(global).await;

@@ -13,7 +13,8 @@ use serve::{ModelFiles, ServeError};
 use store::{Store, Tree};
 use tokio_stream::StreamExt;
 
-use super::{models, named};
+use super::models::{self, Located};
+use super::named;
 use crate::args::{Download, Export, ExportFormat, Global};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
@@ -32,10 +33,16 @@ pub async fn export(global: &Global, args: &Export) -> Result<()> {
         None => default_output(&args.model, args.format)?,
     };
     check_output(&to)?;
-    if args.format == ExportFormat::Files && args.adapter.is_none() {
-        return copy_files(global, &args.model, &to).await;
+    let found = models::locate(global, &args.model).await?;
+    let is_files = args.format == ExportFormat::Files && args.adapter.is_none();
+    if !found.is_built_in {
+        return copy_files(global, &found, is_files, &to).await;
     }
-    let ModelFiles { mut descriptor, weights, .. } = models::find(global, &args.model).await?;
+    let files = found.built_in().await?;
+    if is_files {
+        return write_learned(global, &args.model, &files, &to);
+    }
+    let ModelFiles { mut descriptor, weights, .. } = files;
     if let Some(name) = &args.adapter {
         let mut model = Adapting::new(&descriptor, &weights)?;
         model.choose(name)?;
@@ -75,21 +82,22 @@ fn tell_of_adapters(model: &Adapting, is_asked: bool) {
     }
 }
 
-/// Writes the files that a command left as its model, or those of a learner.
-async fn copy_files(global: &Global, model: &str, to: &Path) -> Result<()> {
-    if models::is_path(model, Path::new(model)) || crate::hub::Address::parse(model)?.is_some() {
-        return write_learned(global, model, &models::find(global, model).await?, to);
-    }
-    let (store, record) = models::stored(global, model).await?;
-    if let Some(chain) = &record.fact.chain {
-        let text = format!("model `{model}` has several containers ({chain})");
+/// Writes the files of a model that a program serves. `is_asked`: the user has asked for just that.
+async fn copy_files(global: &Global, model: &Located, is_asked: bool, to: &Path) -> Result<()> {
+    let Located { id, kind, fact, .. } = model;
+    if fact.chain.is_some() {
+        let text = format!("model `{id}` has several containers ({kind})");
         return Err(CliError::usage(text).with_hint("export the models that it was made of"));
     }
-    if !record.algorithm.is_empty() {
-        let files = ModelFiles::fetch(&store, &record.fact).await?;
-        return write_learned(global, model, &files, to);
+    if !is_asked {
+        return Err(CliError::usage(format!(
+            "model `{id}` ({kind}) cannot be converted: `--format files` writes it as its library has saved it"
+        )));
     }
-    write_files(global, &store, &Tree::of_model(&store, &record.fact.key).await?, &[], to).await
+    let staged = Staged::beside(to)?;
+    model.write(fact, &staged.path).await?;
+    let bytes = Tree::of_folder(&staged.path)?.bytes();
+    staged.publish(global, bytes)
 }
 
 /// Writes a learner's files for other software, or its own if it has none.
@@ -213,19 +221,11 @@ fn unwritable(to: &Path) -> String {
 
 /// A path in the current folder, named after the model.
 fn default_output(model: &str, format: ExportFormat) -> Result<PathBuf> {
-    // A path such as `.` has a name only when it is absolute.
-    let path = fs::canonicalize(model).unwrap_or_else(|_| model.into());
-    let mut named = if path.is_file() { path.parent().unwrap_or(&path) } else { &path };
-    // A store keeps a job's models in `JOB/model/GENERATION`.
-    if let Some(job) = named.parent().filter(|p| p.ends_with("model")).and_then(Path::parent) {
-        named = job;
-    }
-    let name = named.file_name().ok_or_else(|| {
+    let name = models::stem(Path::new(model)).ok_or_else(|| {
         CliError::usage(format!(
             "cannot name the export after `{model}`: give a path with --output"
         ))
     })?;
-    let name = name.to_string_lossy();
     Ok(match format {
         ExportFormat::Onnx => format!("{name}.onnx"),
         ExportFormat::Safetensors => format!("{name}-safetensors"),

@@ -68,6 +68,7 @@ impl Layout for Records<'_> {
             .retain(|column| !column.ends_with('.') && !fields.iter().any(|field| field == column));
         columns
             .retain(|it| kind != api::records::KIND_MODEL || !kinds::model::UNLISTED.contains(it));
+        columns.retain(|it| *it != kinds::command::LISTED);
         columns.splice(0..0, fields.iter().map(String::as_str));
         let row = |entry: &Entry| {
             let Entry { envelope, row, .. } = entry;

@@ -152,7 +152,7 @@ fn names(formats: &[Format]) -> String {
 }
 
 /// Copies a converted model to the store.
-async fn store(section: &StoreSection, name: &Name, folder: &Path) -> Result<Files> {
+pub(super) async fn store(section: &StoreSection, name: &Name, folder: &Path) -> Result<Files> {
     let (weights, gone) = (folder.join(MODEL_WEIGHTS), "the converted model is gone");
     let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(gone)?;
     let algorithm = serve::read_descriptor(&json)?.algorithm;

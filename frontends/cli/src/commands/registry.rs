@@ -22,7 +22,7 @@ use crate::output;
 /// Arguments of `cluster register`, and the keys of `[register]`.
 #[derive(Debug, Args)]
 pub struct Register {
-    /// The model, as NAME:VERSION, NAME@ALIAS, or NAME for the newest version.
+    /// The model: NAME, NAME:VERSION or NAME@ALIAS; a job, a run or a logged model; a folder; or `hf://ORG/NAME`.
     pub model: String,
     /// The group that gets it as its next version. It is created if there is none.
     #[arg(long, value_name = "NAME")]
@@ -114,7 +114,7 @@ fn request(args: &Register, from: String, is_automatic: bool) -> Apply {
 /// `cluster register MODEL --group NAME`.
 pub async fn register(global: &Global, args: &Register) -> Result<()> {
     let client = connect(global).await?;
-    let from = models::deployable(global, &client, &args.model).await?;
+    let from = models::to_register(global, &client, &args.model, &args.group).await?;
     let version = client.applied::<Model>(request(args, from.to_string(), false)).await?;
     let group = client.group_of(&version.name).await?;
     let next = match (args.approve, group.is_some_and(|it| it.spec.requires_approval)) {
@@ -144,14 +144,11 @@ pub async fn review(global: &Global, args: &Review, approval: Approval) -> Resul
 /// `cluster alias VERSION ALIAS`.
 pub async fn alias(global: &Global, args: &Alias) -> Result<()> {
     let client = connect(global).await?;
-    let aliased = format!("{}@{}", model::name_in(&args.model)?, args.alias);
-    let id =
-        models::registered(&client, if args.remove { &aliased } else { &args.model }).await?.id;
-    if args.remove && args.model.contains([':', '@']) {
-        let named = models::registered(&client, &args.model).await?.id;
-        if named != id {
-            return Err(CliError::usage(format!("`{aliased}` means `{id}`, not `{named}`")));
-        }
+    let named = models::registered(&client, &args.model).await?;
+    let aliased = format!("{}@{}", named.name, args.alias);
+    let id = if args.remove { client.version(&aliased).await?.id } else { named.id.clone() };
+    if id != named.id && args.model != named.name.as_str() {
+        return Err(CliError::usage(format!("`{aliased}` means `{id}`, not `{}`", named.id)));
     }
     let edit = Edit { aliases: [(args.alias.clone(), !args.remove)].into(), ..Edit::default() };
     let version = client.edit_model(&id, edit).await?;

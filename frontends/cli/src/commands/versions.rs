@@ -1,7 +1,9 @@
 //! `cluster models`: all models, the versions of one name, or one version with its history.
 
-use api::records::{ModelRecord, Phase};
+use api::Name;
+use api::records::Phase;
 use clap::Args;
+use client::models::{Logged, Named, kind_of};
 use coordinator_core::kinds::model::{self, Model, Review, Served};
 use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
@@ -19,7 +21,7 @@ type Group = RecordOf<ModelGroup>;
 /// Arguments of `cluster models`.
 #[derive(Debug, Args)]
 pub struct Models {
-    /// NAME lists its versions. NAME:VERSION or NAME@ALIAS shows one, with its approvals and its endpoints.
+    /// NAME lists its versions. NAME:VERSION, NAME@ALIAS, a run or a logged model shows one, with its approvals and its endpoints.
     pub model: Option<String>,
 }
 
@@ -27,22 +29,26 @@ pub struct Models {
 pub async fn list(global: &Global, args: &Models) -> Result<()> {
     let client = Reader::find(global).await?;
     let Some(text) = &args.model else {
-        print_list(global, &client.models(None).await?, &client.groups().await?, "no models");
+        let mut all = client.models(None).await?;
+        let logged = client.logged_besides(&all).await?;
+        all.extend(logged.iter().map(Logged::listed));
+        print_list(global, &all, &client.groups().await?, "no models");
         return Ok(());
     };
-    let name = model::name_in(text)?;
-    let group = client.group_of(&name).await?;
-    if *text != name.as_str() {
-        print_one(global, &models::registered(&client, text).await?, group.as_ref());
-        return Ok(());
+    if let Ok(name) = text.parse::<Name>() {
+        let (group, versions) = (client.group_of(&name).await?, client.models(Some(&name)).await?);
+        if group.is_some() || !versions.is_empty() {
+            if let Some(group) = group.as_ref().filter(|_| !global.json) {
+                output::line(&headline(group));
+            }
+            print_list(global, &versions, group.as_slice(), "no versions");
+            return Ok(());
+        }
     }
-    match &group {
-        Some(group) if !global.json => output::line(&headline(group)),
-        Some(_) => {}
-        // Says what is wrong with the name.
-        None => drop(models::registered(&client, text).await?),
+    match models::in_cluster(&client, text).await? {
+        Named::Version(it) => print_one(global, &it, client.group_of(&it.name).await?.as_ref()),
+        Named::Logged(logged) => print_one(global, &logged.listed(), None),
     }
-    print_list(global, &client.models(Some(&name)).await?, group.as_slice(), "no versions");
     Ok(())
 }
 
@@ -74,6 +80,7 @@ pub(super) fn document(version: &Version, group: Option<&Group>) -> Value {
     let (mut document, row) = (json!(model::flat(version)), Model::row(version));
     for (field, value) in [
         ("id", json!(version.id)),
+        ("kind", json!(kind_of(version))),
         ("owner", json!(version.owner)),
         ("tags", json!(version.tags)),
         ("state", json!(row.phase)),
@@ -93,19 +100,18 @@ pub(super) fn document(version: &Version, group: Option<&Group>) -> Value {
     document
 }
 
-/// What its files are.
+/// What it is. The name of a logged model says nothing, so its run is added.
 fn what(version: &Version) -> String {
-    let ModelRecord { algorithm, fact, .. } = model::flat(version);
-    if let Some(chain) = fact.chain {
-        return chain.to_string();
+    match version.spec.about.run.as_str() {
+        "" => kind_of(version),
+        run => format!("{} (run {run})", kind_of(version)),
     }
-    match (algorithm.is_empty(), &version.spec.source, &version.spec.job) {
-        (false, ..) => algorithm,
-        (true, None, _) if fact.key.is_empty() => "no files".into(),
-        (true, None, None) if version.spec.is_registered => "files".into(),
-        (true, None, _) => "files of a command".into(),
-        (true, Some(_), _) => "files from S3".into(),
-    }
+}
+
+/// That of a logged model is not known.
+fn size(version: &Version) -> String {
+    let bytes = model::id(version).version.map(|_| model::flat(version).fact.bytes);
+    bytes.map_or_else(|| "-".into(), output::bytes)
 }
 
 fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &str) {
@@ -122,7 +128,7 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
         vec![
             version.id.clone(),
             what(version),
-            output::bytes(model::flat(version).fact.bytes),
+            size(version),
             output::ago(version.created_ms),
             approval(version, group(version)),
             aliases(version, group(version)).join(", "),
@@ -147,7 +153,6 @@ fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
         return output::json(&document(version, group));
     }
     let (spec, status) = (&version.spec, &version.status);
-    let size = output::bytes(model::flat(version).fact.bytes);
     let job = spec.job.as_ref().map_or(spec.about.run.clone(), ToString::to_string);
     let facts = [
         ("model", version.id.clone()),
@@ -156,7 +161,7 @@ fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
         ("approval", approval(version, group)),
         ("aliases", aliases(version, group).join(", ")),
         ("stage", spec.about.stage.clone()),
-        ("files", format!("{}, {size}", what(version))),
+        ("files", format!("{}, {}", kind_of(version), size(version))),
         ("registered from", spec.from.clone().unwrap_or_else(|| model::uri(version).to_owned())),
         ("made by", job),
         ("created", output::ago(version.created_ms)),

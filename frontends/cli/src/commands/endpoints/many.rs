@@ -12,9 +12,8 @@ use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::model;
 use serde_json::{Value, json};
-use store::{Store, Tree, keys};
 
-use crate::commands::{run, source};
+use crate::commands::{models, run, source};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 
@@ -77,12 +76,8 @@ impl Many {
         } else if access.is_here() {
             program.shell = run::active_shell();
         }
-        let mut tree = Tree::of_folder(files.path())?;
-        tree.identify(files.path(), "").await?;
-        let sha256 = tree.content_digest();
-        let store = Store::open(section, &section.uri)?;
-        let fact = store::import_model(&store, files.path(), keys::imported_model(&sha256)).await?;
-        let fact = ModelFact { sha256, program: Some(program.into()), many: Some(prefix), ..fact };
+        let fact = models::store_files(section, files.path()).await?;
+        let fact = ModelFact { program: Some(program.into()), many: Some(prefix), ..fact };
         Ok(model::id(&client.register(name.clone(), "", fact).await?))
     }
 

@@ -10,6 +10,7 @@ use api::spec::command::KIND_COMMAND;
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::Envelope;
+use coordinator_core::kinds::command::LISTED;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
@@ -31,7 +32,7 @@ const HYPERPARAMETERS_CHARS_MAX: usize = 120;
 pub struct Jobs {
     /// List only those whose name, program, algorithm or reason contains this text.
     text: Option<String>,
-    /// Also list commands that have ended.
+    /// Also list commands that have ended. Those of algorithms such as XGBoost are always listed.
     #[arg(long, short)]
     all: bool,
     #[command(flatten)]
@@ -46,8 +47,8 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
     let client = Reader::find(global).await?;
     let with_ended = args.all || !query.filter.is_empty() || !client.is_live();
     if !with_ended {
-        let going = Condition::new("ended", Operator::Equal, Value::Null);
-        query.filter.push(Condition { kind: Some(KIND_COMMAND.into()), ..going });
+        let listed = Condition::new(LISTED, Operator::Equal, true);
+        query.filter.push(Condition { kind: Some(KIND_COMMAND.into()), ..listed });
     }
     args.listing.print(global, &client, query, &Table { with_ended }).await
 }

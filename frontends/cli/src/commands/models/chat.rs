@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::parts::{self, Screen};
-use super::{INPUT_BYTES_MAX, endpoint_url, load, post, successful};
+use super::{INPUT_BYTES_MAX, endpoint_url, load, locate, post, successful};
 use crate::args::Global;
 use crate::context::{connect, load_config};
 use crate::error::{Context, Result};
@@ -181,7 +181,8 @@ impl<'a> Peer<'a> {
         }
         let listen = (Ipv4Addr::LOCALHOST, 0).into();
         let options = ServerOptions { listen, section: load_config(global)?.serve };
-        let server = Server::bind(options, load(global, name, false).await?).await?;
+        let server =
+            Server::bind(options, load(&locate(global, name).await?, false).await?).await?;
         let url = format!("http://{}/v1", server.address());
         tokio::spawn(server.run(CancellationToken::new()));
         Ok(Self { global, name, url, is_in_this_process: true })

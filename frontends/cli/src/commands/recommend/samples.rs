@@ -62,7 +62,7 @@ pub(super) async fn usual(
             }
         }
     }
-    let found = models::registered(client, &model.to_string()).await?;
+    let found = client.version(&model.to_string()).await?;
     let (content_type, body, what) = match model::state(&found) {
         State::Ready(files) if files.algorithm == "transformer" => {
             let body = br#"{"prompt": "Once upon a time", "max_tokens": 16}"#;

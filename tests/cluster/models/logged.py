@@ -1,0 +1,10 @@
+"""Logs a model of scikit-learn with MLflow, and knows nothing of the cluster."""
+
+import mlflow
+import pandas
+from sklearn.linear_model import LogisticRegression
+
+table = pandas.read_csv("train.csv")
+model = LogisticRegression().fit(table[["a", "b"]], table["y"])
+with mlflow.start_run():
+    mlflow.sklearn.log_model(model, name="model", pip_requirements="requirements.txt")
