@@ -19,6 +19,15 @@ class ApiError(Refusal):
     """The server answered with an error."""
 
 
+def message_in(content: bytes) -> str:
+    """That of an error in AWS's JSON, or else the whole text."""
+    try:
+        found = json.loads(content)
+        return str(found.get("Message") or found["message"])
+    except (ValueError, KeyError, AttributeError):
+        return content.decode(errors="replace")
+
+
 class Api:
     def __init__(self, settings: Mapping[str, str], is_patient: bool = True) -> None:
         """A run that can do without the answers is not patient."""
@@ -83,7 +92,7 @@ class Api:
                 continue
             if answer.status == 200:
                 return content, answer.getheader("content-type", "")
-            reason = f"status {answer.status}: {content.decode(errors='replace')[:500]}"
+            reason = f"status {answer.status}: {message_in(content)[:500]}"
             if answer.status not in (429, 502, 503):
                 raise ApiError(f"{what} failed with {reason}")
         raise Refusal(f"{what} failed: {reason}")

@@ -115,6 +115,8 @@ class Check:
             "answers": "answer_drift_check",
             "features": "feature_drift_check",
         }.get(part, test.violation.check)
+        # Many features can follow one column, and a record lists only the first violations.
+        test.violation.weight -= part == "features"
         if not self.own.get(part) and part not in self.first.get("of_baseline", ()):
             test.violation.description += " It is compared with the first window."
         if not self.own:
