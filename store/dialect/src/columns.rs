@@ -181,6 +181,11 @@ impl<'a> Seen<'a> {
             _ if is_point && separator != ';' => (0, is_mixed),
             _ => return Err(format!("{two_ways}, {advice}")),
         };
+        if self.options.asks && is_guess && is_number && model == Some(1) {
+            return Err(format!(
+                "{two_ways}, because the model has learnt decimal commas: write thousands without a mark, or add a zero to the fraction"
+            ));
+        }
         let how = [["the day first", "the month first"], ["a decimal point", "a decimal comma"]]
             [usize::from(is_number)][style];
         Ok((Some(style), is_guess.then(|| format!("{two_ways}, and is read with {how}"))))

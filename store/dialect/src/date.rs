@@ -67,7 +67,28 @@ impl Moment {
     pub(crate) fn read(text: &str, format: Option<&str>) -> Option<Self> {
         let given = format.filter(|it| ![DAY_FIRST, MONTH_FIRST].contains(it));
         let is_month_first = format.is_some_and(|it| it.starts_with("%m"));
-        given.and_then(|it| Self::given(text, it)).or_else(|| Self::usual(text, is_month_first))
+        let found = given.and_then(|it| Self::given(text, it)).or_else(|| Self::clean(text));
+        found.or_else(|| Self::usual(text, is_month_first))
+    }
+
+    /// A quick way for `2024-01-31` and `2024-01-31 12:00:00`.
+    #[inline]
+    pub(crate) fn clean(text: &str) -> Option<Self> {
+        let two = |tens: u8, ones: u8| {
+            let (tens, ones) = (tens.wrapping_sub(b'0'), ones.wrapping_sub(b'0'));
+            (tens < 10 && ones < 10).then(|| u32::from(tens) * 10 + u32::from(ones))
+        };
+        let [a, b, c, d, b'-', e, f, b'-', g, h, ref rest @ ..] = *text.as_bytes() else {
+            return None;
+        };
+        let day = [two(a, b)? * 100 + two(c, d)?, two(e, f)?, two(g, h)?];
+        let time = match *rest {
+            [] => None,
+            [b' ', a, b, b':', c, d, b':', e, f] => Some([two(a, b)?, two(c, d)?, two(e, f)?, 0]),
+            _ => return None,
+        };
+        let is_valid = time.is_none_or(|it| it[0] < 24 && it[1] < 60 && it[2] < 60);
+        Self { day, time, ..Self::default() }.valid().filter(|_| is_valid)
     }
 
     fn given(text: &str, format: &str) -> Option<Self> {

@@ -36,6 +36,8 @@ pub(crate) const CONVERTIBLE: Form = 1 << 17;
 pub(crate) const PADDED: Form = 1 << 18;
 /// It is text in a format with types.
 pub(crate) const STRING: Form = 1 << 19;
+/// Programs write it so: it is its own clean cell, with a decimal point.
+pub(crate) const CLEAN: Form = 1 << 23;
 /// The bits from here on number the unit from 1.
 pub(crate) const UNIT_SHIFT: u32 = 24;
 
@@ -80,20 +82,21 @@ impl Forms<'_> {
     #[inline]
     pub(crate) fn of(&mut self, text: &str, is_native: bool) -> Form {
         match number::plain(text.as_bytes()) {
-            Some((_, 0)) => NUMBER | BOTH | WHOLE[0] | WHOLE[1] | ROUND,
+            Some((_, 0)) => CLEAN | NUMBER | BOTH | WHOLE[0] | WHOLE[1] | ROUND,
             Some((whole, decimals)) => {
                 let zeros = text.bytes().rev().take_while(|digit| *digit == b'0').count();
                 let form =
                     NUMBER | STYLES[0] | when(zeros == decimals, ROUND) | when(zeros > 0, PADDED);
                 let is_group =
                     decimals == 3 && whole <= 3 && !text.trim_start_matches('-').starts_with('0');
-                form | if is_native {
-                    BOTH
-                } else {
-                    when(is_group, STYLES[1] | WHOLE[1] | TWO_WAYS)
-                }
+                CLEAN
+                    | form
+                    | if is_native { BOTH } else { when(is_group, STYLES[1] | WHOLE[1] | TWO_WAYS) }
             }
-            None => self.of_other(text, is_native),
+            None => match Moment::clean(text).filter(|_| self.date_format.is_none()) {
+                Some(moment) => CLEAN | BOTH | of_moment(moment),
+                None => self.of_other(text, is_native),
+            },
         }
     }
 

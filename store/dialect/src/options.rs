@@ -66,6 +66,9 @@ pub struct Options {
     pub is_lenient: bool,
     /// A cell that does not fit its declared type is missing, and is counted.
     pub drops_misfits: bool,
+    /// These are errors: `1.234` if only a guess says what it is for a model with decimal commas, and a fraction of JSON
+    /// in a column that is declared as text.
+    pub asks: bool,
     /// Rare spellings of a category become the usual one.
     pub merges: bool,
     /// The rules of flows in format 4: amounts and errors are text, Parquet's texts are no dates, folders are no columns.

@@ -82,6 +82,8 @@ pub struct Part {
     pub(crate) is_sure: bool,
     /// Whether those had another encoding than UTF-8.
     pub(crate) is_recoded: bool,
+    /// Whether its rows are clean CSV already.
+    pub(crate) is_clean: bool,
     pub(crate) rules: Arc<Vec<Rule>>,
     /// For each column, the style of its own cells, if they tell one.
     pub(crate) styles: Vec<Option<usize>>,
@@ -136,6 +138,7 @@ impl Part {
             holes: Vec::new(),
             is_sure: false,
             is_recoded: false,
+            is_clean: false,
             rules: Arc::default(),
             styles: Vec::new(),
             options: options.clone(),

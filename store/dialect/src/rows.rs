@@ -7,13 +7,14 @@ use rayon::prelude::*;
 use serde::Serialize;
 
 use crate::date::{MONTH_FIRST, Moment};
+use crate::form::{CLEAN, DATE, EMPTY, NUMBER, WHOLE};
 use crate::layout::Type;
 use crate::options::Ragged;
 use crate::part::{Block, Cell, Part, Place};
 use crate::source::{Format, quote};
 use crate::spelling::Known;
 use crate::table::Table;
-use crate::tally::BATCH;
+use crate::tally::{BATCH, Tally};
 use crate::{excerpt, form, number};
 
 /// How the cells of a column become clean.
@@ -34,6 +35,29 @@ pub(crate) struct Rule {
 }
 
 impl Part {
+    /// Whether cleaning would change no byte of its rows. `kept`: for each column, its index in the tally.
+    pub(crate) fn is_clean_with(&self, tally: &Tally, kept: &[usize]) -> bool {
+        let is_same = |(at, rule): (usize, &Rule)| {
+            let (needed, excluded) = match rule.kind {
+                Type::Text => return rule.spellings.is_empty() && rule.categories.is_none(),
+                Type::Integer => (CLEAN | NUMBER | WHOLE[0], 0),
+                Type::Number => (CLEAN | NUMBER, 0),
+                Type::Date => (CLEAN | DATE | WHOLE[0], 0),
+                Type::Timestamp => (CLEAN | DATE, WHOLE[0]),
+                Type::Boolean => return false,
+            };
+            let mut forms = tally.columns[kept[at]].groups.iter().map(|group| group.form);
+            (rule.doubt.is_none() && rule.date_format.is_none() && rule.categories.is_none())
+                && self.styles[at].unwrap_or(rule.style) == 0
+                && forms.all(|form| form == EMPTY || form & (needed | excluded) == needed)
+        };
+        let is_bare = tally.is_whole && tally.bare_bytes == tally.bytes;
+        (is_bare && self.format == Format::Csv && self.separator == b',' && self.width > 1)
+            && (self.options.limit.is_none() && self.options.missing.is_empty())
+            && self.places.iter().cloned().eq((0..self.width).map(Place::Cell))
+            && self.rules.iter().enumerate().all(is_same)
+    }
+
     /// Appends a cell of a column of the table as its type, or as its `usual` one. A missing value is empty.
     ///
     /// # Errors
@@ -230,6 +254,15 @@ impl Table {
             while self.left(&all) > 0 {
                 let batch = blocks.by_ref().take(count).collect::<Result<Vec<_>, _>>()?;
                 let write = |block: &Block| {
+                    if part.is_clean
+                        && let Ok(text) = str::from_utf8(&block.text)
+                        && !text.contains('"')
+                        && !text.contains('\r')
+                    {
+                        let rows = text.bytes().filter(|byte| *byte == b'\n').count() as u64;
+                        let origins = vec![(0, index, block.line)];
+                        return Ok((text.to_owned(), Read { rows, origins, ..Read::default() }));
+                    }
                     let mut text = String::with_capacity(block.text.len() + 64);
                     let read = self.rows_of(index, block, self.left(&all), &mut |row| {
                         row.write(&mut text);
@@ -320,6 +353,18 @@ impl Table {
                     Place::Partition(text) => (text.as_str(), false),
                     Place::Absent => ("", false),
                 };
+                let is_fraction = || cell.contains('.') && cell.parse::<f64>().is_ok();
+                if options.asks
+                    && (part.format == Format::Json && !is_quoted && is_fraction())
+                    && options.types.get(&column.name) == Some(&Type::Text)
+                {
+                    return Err(format!(
+                        "{}: column `{}` is text, but has the number {}: send it in quotes, as the source has it",
+                        part.place(line),
+                        excerpt(&column.name),
+                        excerpt(cell)
+                    ));
+                }
                 let (start, is_mixed) = (text.len(), column.usual.is_some());
                 if is_mixed && !options.is_lenient {
                     text.push_str(if options.is_missing(cell, true) { "" } else { cell });

@@ -137,6 +137,7 @@ impl Table {
             part.places = kept.iter().map(|at| part.places[*at].clone()).collect();
             (part.styles, part.rules) =
                 (kept.iter().map(|at| styles[*at][index]).collect(), rules.clone());
+            part.is_clean = part.is_clean_with(&tallies[index], &kept);
         }
         Ok(Self {
             layout,

@@ -68,6 +68,8 @@ pub(crate) struct Tally {
     pub(crate) columns: Vec<Counts>,
     pub(crate) rows: u64,
     pub(crate) bytes: usize,
+    /// What its whole rows need without quotes and blanks.
+    pub(crate) bare_bytes: usize,
     /// The last rows with cells, and the line of an empty one after them.
     pub(crate) last: Vec<Last>,
     pub(crate) empty: Option<u64>,
@@ -162,6 +164,9 @@ impl Tally {
                 it.swallowed = Some(line);
             }
             it.rows += 1;
+            if cells.len() == part.width {
+                it.bare_bytes += cells.iter().map(|cell| cell.text.len() + 1).sum::<usize>();
+            }
             let is_used = part.is_even(cells)
                 || (options.ragged == crate::Ragged::Fill && cells.len() < part.least);
             for ((counts, place), wanted) in
@@ -212,6 +217,7 @@ impl Tally {
         }
         (self.rows, self.bytes) = (self.rows + other.rows, self.bytes + other.bytes);
         self.empty = if other.last.is_empty() { self.empty.or(other.empty) } else { other.empty };
+        self.bare_bytes += other.bare_bytes;
         self.swallowed = self.swallowed.or(other.swallowed);
         self.headers.extend(other.headers);
         self.last.extend(other.last);

@@ -318,3 +318,21 @@ fn a_glance_notices_when_the_end_has_totals() {
         assert_eq!(table.write(&mut std::io::sink()).expect("rows").rows, 200_000);
     }
 }
+
+#[test]
+fn rows_are_only_copied_if_all_of_them_are_clean() {
+    let first = "Bern,1,2.5,2024-01-31 12:00:00\n".repeat(20_000);
+    for (last, expected) in [
+        ("Ulm,,,\n", "Ulm,,,\n"),
+        ("Ulm, 2,1,\n", "Ulm,2,1,\n"),
+        ("\nUlm,2,1,", "Ulm,2,1,\n"),
+        ("Ulm,NA,1,\n", "Ulm,,1,\n"),
+        ("Ulm,2,1,2024-02-01\n", "Ulm,2,1,2024-02-01 00:00:00\n"),
+        ("BERN,2,1,\n", "Bern,2,1,\n"),
+        ("12\",2,1,\n", "\"12\"\"\",2,1,\n"),
+    ] {
+        let found = read_with(format!("a,b,c,d\n{first}{last}"), json!({"merges": true}));
+        let found = found.expect("a table");
+        assert_eq!((found.rows.strip_prefix(&first), found.read.rows), (Some(expected), 20_001));
+    }
+}

@@ -95,3 +95,13 @@ fn only_rare_spellings_are_merged() {
     assert_eq!(found.rows, towns.replace("BERN", "Bern").replace("Ｂｅｒｎ", "Bern"));
     assert!(found.notes.contains("is read as `Bern`"), "{}", found.notes);
 }
+
+#[test]
+fn a_caller_that_asks_gets_no_guess() {
+    let like = json!({"layout": read("area;code\n1.250,5;x\n").layout, "needed": [0, 1]});
+    let ask =
+        |body| read_with(body, json!({"like": like, "asks": true, "types": {"code": "text"}}));
+    assert_eq!(ask("1.250;1.5").expect("as in training").rows, "1250,1.5\n");
+    assert!(ask("1.250,x").expect_err("ambiguous").contains("two ways"));
+    assert!(ask(r#"{"area": 1, "code": 1.5}"#).expect_err("no text").contains("in quotes"));
+}

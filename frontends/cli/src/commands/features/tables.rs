@@ -33,7 +33,7 @@ pub struct Reading {
     /// Leave a column out. May be repeated.
     #[arg(long, value_name = "COLUMN")]
     without: Vec<String>,
-    /// How to read the table where it is ambiguous: delimiter, encoding, skip, decimal, date_format or missing, as for the
+    /// How to read the table where it is ambiguous: delimiter, encoding, skip, decimal, date_format, missing or sheet, as for the
     /// source of a flow. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     read: Vec<String>,
@@ -44,7 +44,7 @@ pub struct Reading {
 pub struct Load {
     /// The feature group.
     group: String,
-    /// A file or a folder with CSV, JSON Lines or Parquet, as a path or as s3://bucket/key.
+    /// A file or a folder with CSV, JSON, Parquet or workbooks, as a path or as s3://bucket/key.
     table: String,
     #[command(flatten)]
     reading: Reading,
