@@ -38,6 +38,8 @@ pub struct Body {
     pub form: AnswerForm,
     /// Whether to stream the text.
     pub stream: bool,
+    /// What was guessed or skipped in a table.
+    pub notes: Vec<String>,
 }
 
 impl Body {
@@ -86,9 +88,10 @@ pub fn parse_body(content_type: &str, body: &[u8], accepted: &[String]) -> Resul
     if bodies.iter().any(|body| body.stream) {
         return Err(cannot_stream().into());
     }
+    let notes = bodies.iter().flat_map(|body| body.notes.clone()).collect();
     let requests: Vec<Request> = bodies.into_iter().flat_map(|body| body.requests).collect();
     check_count(requests.len(), "files")?;
-    Ok(Body { requests, form: AnswerForm::Instances, stream: false })
+    Ok(Body { requests, form: AnswerForm::Instances, stream: false, notes })
 }
 
 /// Name, content type and bytes of every file in a form.
@@ -138,7 +141,8 @@ fn parse_file(content_type: &str, body: &[u8], accepted: &[String]) -> Result<Bo
             accepted.join(", ")
         )));
     }
-    let (documents, form) = documents_of(&media, content_type, body)?;
+    let mut notes = Vec::new();
+    let (documents, form) = documents_of(&media, content_type, body, &mut notes)?;
     let stream = documents.iter().any(|(_, document)| document.stream == Some(true));
     if stream && form != AnswerForm::Single {
         return Err(cannot_stream().into());
@@ -150,7 +154,7 @@ fn parse_file(content_type: &str, body: &[u8], accepted: &[String]) -> Result<Bo
             request(document, takes_prompts).map_err(|error| format!("{place}{error}"))
         })
         .collect();
-    Ok(Body { requests: requests?, form, stream })
+    Ok(Body { requests: requests?, form, stream, notes })
 }
 
 fn cannot_stream() -> String {
@@ -191,6 +195,7 @@ fn documents_of(
     media: &str,
     content_type: &str,
     body: &[u8],
+    notes: &mut Vec<String>,
 ) -> Result<(Vec<(String, Document)>, AnswerForm), String> {
     let one = |document| (vec![(String::new(), document)], AnswerForm::Single);
     Ok(match media {
@@ -219,7 +224,7 @@ fn documents_of(
             (documents, AnswerForm::Lines)
         }
         "text/csv" => {
-            let rows = parse_rows(&text(content_type, body)?)?;
+            let rows = parse_rows(&text(content_type, body)?, notes)?;
             (rows.into_iter().map(|row| (String::new(), row)).collect(), AnswerForm::Csv)
         }
         "text/plain" => one(Input::Prompt(text(content_type, body)?.into_owned().into()).into()),
@@ -416,6 +421,8 @@ mod tests {
             "\u{feff}a,b\r\n1, 2.5\r\n3,0\r\n",
             "\"a\";\"b\"\n\"1\";\"2.5\"\n3;False",
             "1\t2.5\n3\t0\n",
+            "1;2,5\n3;0\n",
+            "1 2.5\n3 0\n",
         ] {
             assert_eq!(parse("text/csv", text).expect(text).requests, expected, "{text:?}");
         }
@@ -470,7 +477,7 @@ mod tests {
         let mut cut = form(&[(json, "[3]")]);
         cut.truncate(cut.len() - 12);
         for (body, expected) in [
-            (form(&[(csv, "x1\n1,2\nz\n")]), "file `a`: row 3, column 1: `z`"),
+            (form(&[(csv, "x1\n1\nz\n")]), "file `a`: row 3, column 1: `z`"),
             (form(&[("name=\"max_tokens\"", "5")]), "`max_tokens` is not a file"),
             (form(&[]), "holds no files"),
             (cut, "the form cannot be read"),
@@ -514,8 +521,7 @@ mod tests {
             ("application/jsonlines", "{\"prompt\":\"a\"}\n{\"pixel\":[1]}\n", "line 2: unknown"),
             ("application/jsonlines", "{\"prompt\":\"a\"}\n\nx\n", "line 3: the text is not JSON"),
             ("text/csv", "1,2\n3,x\n", "row 2, column 2: `x`"),
-            ("text/csv", "0,5;1,5\n", "`0,5` is not a number: write a decimal point"),
-            ("text/csv", "1 2 3\n", "separate cells by commas"),
+            ("text/csv", "1,234;2\n7;3\n", "can be read in two ways"),
             ("text/csv", "a,b\n", "holds no rows"),
             ("text/csv", "#DIV/0!,NA\n1,2\n", "row 1, column 1: `#DIV/0!`"),
             (

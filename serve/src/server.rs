@@ -267,7 +267,10 @@ async fn list_models(State(state): State<Arc<ServerState>>) -> Response {
 }
 
 async fn show_model(State(state): State<Arc<ServerState>>, Path(id): Path<String>) -> Response {
-    axum::Json(state.models.find(&id)).into_response()
+    match state.model.queue.reader().and_then(|reader| reader.removed_adapter(&id)) {
+        Some(message) => refuse(StatusCode::NOT_FOUND, &message),
+        None => axum::Json(state.models.find(&id)).into_response(),
+    }
 }
 
 async fn layout(State(state): State<Arc<ServerState>>) -> Response {
@@ -372,7 +375,10 @@ async fn answer(state: &BuiltIn, headers: &HeaderMap, body: HeldBody) -> Respons
     match state.queue.ask(parsed.requests, share).await {
         Ok(answers) => {
             let (content_type, body) = write_answers(form, &answers);
-            ([(header::CONTENT_TYPE, content_type)], body).into_response()
+            let mut response = ([(header::CONTENT_TYPE, content_type)], body).into_response();
+            let remarks = learners::Remarks { notes: parsed.notes, ..Default::default() };
+            crate::remarks::write(&remarks, response.headers_mut());
+            response
         }
         Err(refusal) => Failure::of(&refusal, several).into_response(),
     }

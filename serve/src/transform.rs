@@ -257,7 +257,7 @@ impl Work {
             let send = |step| sender.blocking_send(Ok(step)).is_ok();
             let read = cut::read(&work, &runtime, send);
             // It comes after the records before it, whose answers are then saved.
-            let _ = read.map_err(|error| sender.blocking_send(Err(error)));
+            let _ = read.map_err(|error| sender.blocking_send(Err(error)).is_ok());
         });
         let panicked = |error: tokio::task::JoinError| ServeError::Server(error.to_string());
         let answer = |step: Result<Step<shape::Group>, ServeError>| {

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::common::{ask, scratch, start, submit, up_with_slots, weights_digest};
+use crate::common::{
+    Running, ask, command, http, scratch, start, submit, up_with_slots, weights_digest,
+};
 use chaos::Random;
 use nix::sys::signal::{Signal, kill};
 
@@ -114,6 +116,36 @@ fn every_learner_has_the_same_bits_on_any_ranks_and_answers() {
         let answer = answer.expect_code(0).stdout;
         assert!(answer.contains(expected), "{algorithm}: {answer}");
     }
+}
+
+#[test]
+fn a_served_learner_shows_its_layout_and_counts_unknown_categories() {
+    let folder = &*scratch();
+    let dir = &folder.join("c");
+    let _up = up_with_slots(dir, 1, &[]);
+    write_data(folder);
+    submit(&job(folder, CASES[0]), dir, &[]).finish().expect_code(0);
+    let mut serving =
+        Running::start(&mut command(dir, &["serve", "job", "--listen", "127.0.0.1:0", "--json"]));
+    let event = serving.wait_for("serving", |event| event["event"] == "serving");
+    let address = event["address"].as_str().expect("an address");
+    let layout = http(address, "GET /layout", "", b"").1;
+    let layout: serde_json::Value = serde_json::from_str(&layout).expect("JSON");
+    assert_eq!(layout["needed"], serde_json::json!([1, 2, 3]), "{layout}");
+    assert_eq!(layout["layout"]["columns"][3]["categories"], serde_json::json!(["s0", "s1", "s2"]));
+    assert_eq!(layout["answers"]["classes"], serde_json::json!(["no", "yes"]));
+
+    let request = folder.join("row.csv");
+    std::fs::write(&request, "Shops\nSHOP;x;y\ns7;0,5;1\ns1;1;1\ns8;1;1\n").expect("written");
+    let words = ["predict", &format!("http://{address}"), "-i", request.to_str().expect("UTF-8")];
+    let told = ask(dir, &words).expect_code(0).stderr;
+    assert!(told.contains("(`Shops`) is skipped") && told.contains("know: `shop` (2)"), "{told}");
+    let metrics = http(address, "GET /metrics", "", b"").1;
+    assert!(
+        metrics.contains("cohort_serve_unknown_categories_total{column=\"shop\"} 2"),
+        "{metrics}"
+    );
+    serving.stop();
 }
 
 #[test]

@@ -231,7 +231,8 @@ async fn forms_and_mistakes() {
     for (content_type, body, expected_status, expected) in [
         ("application/json", "{", 400, "not JSON"),
         ("application/json", r#"{"pixels":[1]}"#, 400, "found 1 pixels, expected 2"),
-        ("text/csv", "1,2\n1\n", 400, "request 2: found 1 pixels"),
+        ("text/csv", "1,2\n1\n", 400, "line 2 has 1 cells, expected 2"),
+        ("application/jsonlines", "[1,2]\n[1]\n", 400, "request 2: found 1 pixels"),
         ("application/json", r#"{"prompt":"","stream":true}"#, 400, "`prompt` is empty"),
         ("application/json", r#"{"prompt":"a","max_tokens":70000}"#, 400, "at most 65536"),
         ("application/xml", "<a/>", 415, "not one this model reads"),
@@ -455,6 +456,8 @@ async fn an_answer_names_the_adapter_that_has_written_it() {
         assert_eq!(answer.status(), 404, "{path} {key}");
         assert!(answer.text().await.expect("a body").contains("`bank` has been removed"));
     }
+    let shown = running.client.get(format!("{}/v1/models/bank", running.url)).send().await;
+    assert_eq!(shown.expect("an answer").status(), 404);
     running.stop().await;
 }
 

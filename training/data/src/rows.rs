@@ -4,8 +4,9 @@
 pub(crate) mod columns;
 pub(crate) mod json_lines;
 pub(crate) mod parquet;
-pub(crate) mod parquet_file;
 pub(crate) mod parquet_records;
+#[cfg(test)]
+pub(crate) mod parquet_writing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

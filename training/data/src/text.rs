@@ -195,7 +195,7 @@ mod tests {
     use parquet::data_type::{ByteArrayType, Int32Type};
 
     use super::*;
-    use crate::rows::parquet_file::writing::{file, levels, values};
+    use crate::rows::parquet_writing::{file, levels, values};
     use crate::testing::{Folder, gzip};
 
     /// The texts, what was found, and the error unless skipping is allowed.

@@ -102,7 +102,7 @@ mod tests {
     use ::parquet::data_type::{ByteArrayType, DoubleType, Int32Type, Int64Type};
 
     use crate::dataset::Dataset;
-    use crate::rows::parquet_file::writing::{Values, file, levels, values};
+    use crate::rows::parquet_writing::{Values, file, levels, values};
     use crate::testing::{Folder, gzip};
     use crate::{Channel, ImageOptions, open_images};
 

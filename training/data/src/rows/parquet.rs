@@ -8,6 +8,7 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
 use parquet::record::Field;
 use parquet::schema::types::SchemaDescriptor;
+use sniff::{ParquetColumn as Column, ParquetFile};
 
 use crate::error::DataError;
 use crate::files::source::Source;
@@ -16,7 +17,6 @@ use crate::images::geometry::Shape;
 use crate::images::labels::excerpt;
 use crate::images::pictures::{Content, Picture};
 use crate::rows::columns::{Columns, canonical_label};
-use crate::rows::parquet_file::{Column, ParquetFile};
 use crate::rows::{Piece, Rows};
 
 /// Rows decoded at once. Each may hold a large image.

@@ -4,12 +4,12 @@ use std::fs::File;
 
 use parquet::record::Field;
 use serde_json::{Map, Value};
+use sniff::ParquetFile;
 
 use crate::error::DataError;
 use crate::files::source::Source;
 use crate::images::labels::excerpt;
 use crate::rows::parquet::{number, text, unreadable};
-use crate::rows::parquet_file::ParquetFile;
 
 /// Calls `each` for every row. NaN is null, and times are texts with the offset of their zone. A list that is
 /// missing or empty, or whose only value is missing, is null.
@@ -84,5 +84,36 @@ fn value(field: Field) -> Value {
         Field::Float(value) if !value.is_infinite() => f64::from(value).into(),
         Field::Float16(_) | Field::Decimal(_) => f64::from(number(field)).into(),
         other => text(other).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use parquet::data_type::Int64Type;
+
+    use super::*;
+    use crate::rows::parquet_writing::{file, values};
+    use crate::testing::Folder;
+
+    /// What pyarrow writes for a column `start` with times in Europe/Rome.
+    const IN_ROME: &str = "/////5AAAAAQAAAAAAAKAAwABgAFAAgACgAAAAABBAAMAAAACAAIAAAABAAIAAAABAAAAAEAAAAUAAAAEAAUAAgABgAHAAwAAAAQ\
+        ABAAAAAAAAEKEAAAACAAAAAEAAAAAAAAAAUAAABzdGFydAAAAAgADAAGAAgACAAAAAAAAQAEAAAACwAAAEV1cm9wZS9Sb21lAAAA\
+        AAA=";
+
+    #[test]
+    fn times_are_those_on_the_clock_of_their_zone() {
+        for (metadata, expected) in
+            [(IN_ROME, "2020-01-01 00:00:00+01:00"), ("", "2019-12-31 23:00:00")]
+        {
+            let columns = [values::<Int64Type>(vec![1_577_833_200_000])];
+            let bytes = file("required int64 start (TIMESTAMP_MILLIS);", &columns, metadata);
+            let (folder, mut found) = (Folder::of(&[("a", &bytes)]), Vec::new());
+            let each = |record: Map<String, Value>| {
+                found.push(record["start"].clone());
+                Ok(())
+            };
+            parquet_records(&Source::plain(&folder.path("a")), each).expect("reads");
+            assert_eq!(found, [expected]);
+        }
     }
 }

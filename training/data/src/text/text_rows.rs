@@ -7,10 +7,10 @@ use std::path::Path;
 use parquet::basic::ConvertedType;
 use parquet::record::Field;
 use rayon::prelude::*;
+use sniff::ParquetFile;
 
 use crate::error::DataError;
 use crate::findings::Findings;
-use crate::rows::parquet_file::ParquetFile;
 use crate::text::json_rows::{EXPECTED, NAMES, Shape};
 use crate::text::layout::{Text, TextLayout};
 

@@ -148,6 +148,8 @@ fn an_exported_model_is_read_back_and_a_damaged_one_never_panics() {
     assert!(exported(&*again, "model.bin") == bytes);
     let request = Request::new("text/plain", "", b"cat the1 ships");
     assert_eq!(again.answer(&request), model.answer(&request));
+    let empty = model.answer(&Request::new("text/plain", "", b"")).expect("an empty text");
+    assert_eq!(empty.body.iter().filter(|byte| **byte == b'\n').count(), 1);
     let mut random = Random::new(0, "test", &[]);
     for round in 0..2000 {
         let (mut damaged, at) = (bytes.clone(), random.below(bytes.len() as u64) as usize);
