@@ -20,6 +20,8 @@ pub enum Shape {
     Object,
     /// A value that meets this JSON Schema. It is text, because the order of the properties counts.
     Schema(String),
+    /// The same, but a model that skips an optional property can return to it, in objects of up to 8 properties.
+    Unordered(String),
     /// Exactly this text.
     Literal(String),
     /// One after another.
@@ -40,7 +42,10 @@ impl Shape {
     fn bytes(&self) -> usize {
         match self {
             Self::Object | Self::Text | Self::Space => 0,
-            Self::Schema(text) | Self::Literal(text) | Self::Through(text) => text.len(),
+            Self::Schema(text)
+            | Self::Unordered(text)
+            | Self::Literal(text)
+            | Self::Through(text) => text.len(),
             Self::Sequence(parts) | Self::OneOf(parts) => parts.iter().map(Self::bytes).sum(),
             Self::Repeat(part) => part.bytes(),
         }
@@ -60,8 +65,9 @@ impl Shape {
             parts.iter().map(|part| part.language(make)).collect()
         };
         Ok(match self {
-            Self::Object => values::of_schema(make, r#"{"type": "object"}"#)?,
-            Self::Schema(text) => values::of_schema(make, text)?,
+            Self::Object => values::of_schema(make, r#"{"type": "object"}"#, true)?,
+            Self::Schema(text) => values::of_schema(make, text, true)?,
+            Self::Unordered(text) => values::of_schema(make, text, false)?,
             Self::Literal(text) => make.text(text),
             Self::Sequence(parts) => all(parts).map(|parts| make.sequence(&parts))?,
             Self::OneOf(parts) => all(parts).map(|parts| make.any_of(&parts))?,

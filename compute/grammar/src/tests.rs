@@ -179,6 +179,19 @@ fn a_value_meets_a_schema_in_any_spelling() {
 }
 
 #[test]
+fn unordered_properties_come_once_each_in_any_order() {
+    let text = r#"{"properties": {"a": {"const": 1}, "b": {"const": 1}, "c": {"const": 1}, "d": false}, "required": ["b"]}"#;
+    let grammar = Grammar::new(&Shape::Unordered(text.into())).unwrap();
+    for number in 0..625 {
+        let digits = [1, 5, 25, 125].map(|unit| number / unit % 5);
+        let members = digits.iter().filter_map(|at| ["a", "b", "c", "d"].get(*at));
+        let members: Vec<_> = members.map(|name| format!("\"{name}\": 1")).collect();
+        let object = format!("{{{}}}", members.join(", "));
+        assert_eq!(accepts(&grammar, &object), meets(text, &object), "{object}");
+    }
+}
+
+#[test]
 fn free_text_ends_at_the_first_trigger() {
     let parts = vec![Shape::Through("<<a".into()), Shape::Space, Shape::Object];
     let grammar = Grammar::new(&Shape::Sequence(parts)).unwrap();

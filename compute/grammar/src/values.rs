@@ -17,16 +17,24 @@ use crate::schema::{
 
 /// Levels of objects and arrays in an answer.
 const DEPTH_MAX: usize = 20;
+/// Most properties that can come in any order. The work doubles with each.
+const UNORDERED_MAX: usize = 8;
 /// Between two parts: nothing, a space, or a new line with an indent. A small model would write more for ever.
 const SPACE: &str = r"( |\n( {0,80}|\t{1,20}))?";
 
-pub(crate) fn of_schema(languages: &mut Languages, text: &str) -> Result<ExprRef> {
+/// Unless `is_ordered`, the properties of a small object can come in any order if one of them is optional.
+pub(crate) fn of_schema(
+    languages: &mut Languages,
+    text: &str,
+    is_ordered: bool,
+) -> Result<ExprRef> {
     let nodes = schema::read(text, crate::formats::pattern)?;
     let space = languages.regex(SPACE)?;
     let (comma, colon) = (languages.regex(&format!(",{SPACE}"))?, languages.regex(": ?")?);
     let mut cases = Cases { nodes: &nodes, languages };
     cases.check_one_of()?;
-    Values { cases, space, comma, colon, known: HashMap::new() }.value(&[ROOT], DEPTH_MAX)
+    Values { cases, space, comma, colon, is_ordered, known: HashMap::new() }
+        .value(&[ROOT], DEPTH_MAX)
 }
 
 struct Values<'a> {
@@ -34,6 +42,7 @@ struct Values<'a> {
     space: ExprRef,
     comma: ExprRef,
     colon: ExprRef,
+    is_ordered: bool,
     known: HashMap<(Vec<Id>, usize), Result<ExprRef>>,
 }
 
@@ -216,6 +225,7 @@ impl<'a> Values<'a> {
             }
         }
         let has_key_rules = case.nodes.iter().any(|node| node.keys.is_some());
+        let mut members = Vec::new();
         for name in names.into_iter().rev() {
             let value = match !has_key_rules || self.make().contains(keys, &quoted(name))? {
                 true => self.value(&case.property(name), depth),
@@ -227,11 +237,35 @@ impl<'a> Values<'a> {
             let is_required = required.contains(name);
             let value = if is_required { value? } else { optional(value)? };
             let make = self.make();
-            let parts = [make.text(&quoted(name)), colon, value, after(make, next, may_end)];
-            let member = make.sequence(&parts);
-            next = make.any_of(&[member, if is_required { NEVER } else { next }]);
-            may_end &= !is_required;
+            let name_text = make.text(&quoted(name));
+            members.push((make.sequence(&[name_text, colon, value]), is_required));
             make.spend(name.len())?;
+        }
+        let has_optional = members.iter().any(|(_, is_required)| !is_required);
+        let is_unordered = !self.is_ordered && has_optional && members.len() <= UNORDERED_MAX;
+        let make = self.make();
+        if is_unordered {
+            // For each set of members that have been written, as bits: what can follow them.
+            let needed =
+                (0..members.len()).filter(|at| members[*at].1).fold(0, |set, at| set | (1 << at));
+            let (others, mut rests) = (next, vec![NEVER; 1 << members.len()]);
+            for written in (0..rests.len()).rev() {
+                may_end = written & needed == needed;
+                let mut all = vec![if may_end { others } else { NEVER }];
+                for at in (0..members.len()).filter(|at| written & (1 << at) == 0) {
+                    all.push(make.sequence(&[members[at].0, rests[written | (1 << at)]]));
+                }
+                next = make.any_of(&all);
+                rests[written] = after(make, next, may_end);
+                make.spend(all.len())?;
+            }
+        } else {
+            for (member, is_required) in members {
+                let rest = after(make, next, may_end);
+                let member = make.sequence(&[member, rest]);
+                next = make.any_of(&[member, if is_required { NEVER } else { next }]);
+                may_end &= !is_required;
+            }
         }
         Ok(self.enclosed(["{", "}"], next, may_end))
     }

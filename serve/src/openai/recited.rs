@@ -334,6 +334,16 @@ fn a_call_that_is_not_valid_is_written_again() {
 }
 
 #[test]
+fn a_required_call_keeps_the_order_of_its_arguments() {
+    let arguments = r#"{"mode": "b", "path": "a", "offset": 5}"#;
+    for ([open, key, close], mut model) in models() {
+        let script = format!(r#"{open}{{"name": "read", "{key}": {arguments}}}{close}"#);
+        let found = model.ask(&script, &format!(r#"{TOOLS}, "tool_choice": "required""#));
+        assert_eq!(found, seen("", "", &[["read", arguments]], "tool_calls"));
+    }
+}
+
+#[test]
 fn a_call_can_be_cut_or_be_the_only_one() {
     let call =
         "<tool_call>\n{\"name\": \"read\", \"arguments\": {\"path\": \"a!b\"}}\n</tool_call>";

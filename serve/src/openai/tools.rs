@@ -103,12 +103,21 @@ impl Offer {
             schema => Shape::Schema(schema.into()),
         };
         let mut arguments: Vec<Shape> = self.tools.iter().map(shape).collect();
-        let (strict, unchecked) = match Grammar::new(&strict(&arguments)) {
+        // The schema's order is less work, but would make the model leave out an argument that it has skipped.
+        let compiled = |arguments: &[Shape]| {
+            let unordered = arguments.iter().map(|shape| match shape {
+                Shape::Schema(schema) => Shape::Unordered(schema.clone()),
+                other => other.clone(),
+            });
+            let grammar = compile("tools", &strict(&Vec::from_iter(unordered)));
+            grammar.or_else(|_| compile("tools", &strict(arguments)))
+        };
+        let (strict, unchecked) = match compiled(&arguments) {
             Ok(grammar) => (grammar, Vec::new()),
             Err(_) => {
                 let unchecked = self.unchecked(&arguments)?;
                 unchecked.iter().for_each(|at| arguments[*at] = Shape::Object);
-                (compile("tools", &strict(&arguments))?, unchecked)
+                (compiled(&arguments)?, unchecked)
             }
         };
         let (grammar, repair) = match self.format.clone() {
