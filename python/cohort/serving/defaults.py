@@ -323,7 +323,8 @@ class Logged(Defaults):
         return mlflow.pyfunc.load_model(str(folder))
 
     def prepare(self, model: Any, is_predicting: bool) -> None:
-        self.columns = estimators.Columns.of_logged(model)
+        # A script's model_fn can return anything.
+        self.columns = estimators.Columns.of_logged(model) if hasattr(model, "metadata") else None
         schema = model.metadata.get_input_schema() if self.columns else None
         self.is_optional = bool(schema and schema.optional_input_names())
 
