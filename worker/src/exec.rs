@@ -33,6 +33,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use api::config::StoreSection;
+use api::protocol::environment::APART_VARIABLE;
 use api::provenance::Packages;
 use api::spec::buckets::Selection;
 use api::spec::command::GIT_SECRET;
@@ -440,6 +441,7 @@ impl ExecPlan {
         }
         offer_view();
         if let Some(working) = &self.working {
+            environment.insert(APART_VARIABLE.into(), "1".into());
             working.offer_appends().map_err(ExecError::Working)?;
         }
         if let Some(network) = &self.network {

@@ -11,6 +11,9 @@ use crate::ids::{Rank, TaskId};
 /// The worker's folder for copies of training data.
 pub const SCRATCH_VARIABLE: &str = "COHORT_SCRATCH";
 
+/// Set for a program whose changes to its working folder are its own until it ends.
+pub const APART_VARIABLE: &str = "COHORT_APART";
+
 /// Longest value of `TF_CONFIG`. Linux allows 128 KiB.
 const TF_CONFIG_BYTES_MAX: usize = 100_000;
 

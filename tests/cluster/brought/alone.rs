@@ -7,6 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::common::moto::{self, Moto};
 use crate::common::{Finished, ask, ask_json, command, eventually, repository, run, scratch, up};
 use crate::sagemaker::{client, python};
 
@@ -173,6 +174,42 @@ fn steps_get_the_content_of_links_and_cannot_change_it_for_others() {
         fs::write(folder.join("user/pipeline.toml"), STEPS).expect("written");
         cluster(before, folder, &["pipeline", "run", "--local"]).expect_code(0);
     }
+}
+
+#[test]
+fn steps_are_alone_on_s3_and_with_roles() {
+    let Some(server) = Moto::start() else { return };
+    server.make_bucket("store");
+    for has_roles in [false, true] {
+        let folder = &*scratch();
+        let (dir, user) = (&folder.join("c"), folder.join("user"));
+        shell(folder, "chmod 755 .; mkdir -p user/raw; echo 3 > user/raw/x");
+        fs::write(user.join("pipeline.toml"), STEPS).expect("written");
+        let config = moto::config(folder, &server.address, "store");
+        let on_s3 = ["--config", config.to_str().expect("UTF-8")];
+        let _up = up(dir, if has_roles { &[] } else { &on_s3[..] });
+        let mut words = vec!["pipeline", "run"];
+        if has_roles {
+            ask(dir, &["user", "add", "ada", "--administrator"]).expect_code(0);
+            ask(dir, &["project", "add", "a", "--folder", user.to_str().expect("UTF-8")])
+                .expect_code(0);
+            ask(dir, &["roles", "on"]).expect_code(0);
+            words.splice(..0, ["--project", "a"]);
+        }
+        run(command(dir, &words).current_dir(&user)).expect_code(0);
+    }
+}
+
+#[test]
+fn a_trial_is_told_that_its_jobs_do_not_see_its_files() {
+    let folder = &*scratch();
+    shell(
+        folder,
+        "mkdir user; echo '\"$COHORT_PROGRAM\" submit none.toml 2> said; echo loss1' > user/trial.sh",
+    );
+    let words = "tune --local --param x=1,2 --trials 1 --minimize loss --metric loss=loss(.) -- sh trial.sh {x}";
+    cluster(&[], folder, &Vec::from_iter(words.split(' '))).expect_code(0);
+    assert!(shell(folder, "cat user/said").contains("do not see what this run has written"));
 }
 
 #[test]

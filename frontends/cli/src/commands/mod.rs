@@ -378,6 +378,20 @@ pub enum Command {
 /// Runs a command to its end.
 pub async fn run(cli: Cli) -> Result<()> {
     let global = &cli.global;
+    let starts_work = matches!(
+        cli.command,
+        Command::Submit(_)
+            | Command::Run(_)
+            | Command::Tune(_)
+            | Command::Flow(_)
+            | Command::Pipeline(_)
+    );
+    if starts_work && std::env::var_os(api::protocol::environment::APART_VARIABLE).is_some() {
+        eprintln!(
+            "warning: jobs on the cluster do not see what this run has written to its working folder until it ends; if they \
+             need that, give its search, schedule or trigger --shared-folder"
+        );
+    }
     match cli.command {
         Command::Example(args) => example::example(global, &args),
         Command::Up(args) => up::up(global, &args).await,
