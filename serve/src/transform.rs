@@ -161,7 +161,15 @@ impl Transform {
         let progress = Mutex::new(Progress { all_files, all_bytes, ..Progress::default() });
         let (open, warning) = (Mutex::default(), Default::default());
         let proxy = Proxy::lasting(port);
-        let layout = proxy.json("/layout").await;
+        // The server answers only while it is polled.
+        let mut server = std::pin::pin!(server);
+        let layout = tokio::select! {
+            biased;
+            ended = &mut server => {
+                return Err(ended.err().unwrap_or(ServeError::Crash("the model has ended".into())));
+            }
+            layout = proxy.json("/layout") => layout,
+        };
         // `label_size` changes what the positions mean, which only the model knows.
         let has_sizes = share.batch.content_type.iter().any(|kind| kind.contains("label_size"));
         let model =

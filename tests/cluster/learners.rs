@@ -157,11 +157,8 @@ fn a_learner_keeps_its_bits_when_a_rank_is_killed() {
     let expected = crate::common::undisturbed_digest(&job, folder, &sets);
     // The checkpoints make it slow enough.
     let sets = [&sets[..], &["resources.ranks=2", "checkpoint.every_steps=2"]].concat();
-    let mut running = crate::common::Running::start(&mut crate::common::submit_local(
-        &job,
-        &folder.join("killed"),
-        &sets,
-    ));
+    let mut running =
+        Running::start(&mut crate::common::submit_local(&job, &folder.join("killed"), &sets));
     running.wait_for_checkpoint(2);
     kill(running.ranks()[1].1, Signal::SIGKILL).expect("killed");
     let ended = running.finish().expect_code(0);

@@ -40,11 +40,19 @@ impl<'a> Names<'a> {
     /// For each of these, its index among the names.
     pub fn find_all(&self, others: &[String]) -> Vec<Option<usize>> {
         let exact = Vec::from_iter(others.iter().map(|name| self.0.get(name.as_str()).copied()));
-        let mut taken = HashSet::<usize>::from_iter(exact.iter().flatten().copied());
-        let mut alike = |name: &String| {
-            self.1.get(&self::name(name)).copied().flatten().filter(|at| taken.insert(*at))
-        };
-        exact.iter().zip(others).map(|(at, name)| at.or_else(|| alike(name))).collect()
+        let alike = |name: &String| self.1.get(&self::name(name)).copied().flatten();
+        let all =
+            Vec::from_iter(exact.iter().zip(others).map(|(at, name)| at.or_else(|| alike(name))));
+        // Of `Age` and `AGE`, neither is `age`.
+        let mut seen = HashSet::new();
+        let twice = HashSet::<usize>::from_iter(
+            all.iter().flatten().copied().filter(|at| !seen.insert(*at)),
+        );
+        exact
+            .iter()
+            .zip(all)
+            .map(|(exact, at)| exact.or(at.filter(|at| !twice.contains(at))))
+            .collect()
     }
 }
 

@@ -190,6 +190,14 @@ impl Tally {
                         form & NUMBER != 0 && Moment::of_digits(text, forms.date_format).is_some(),
                         CONVERTIBLE,
                     ),
+                    // pandas writes a day as its milliseconds.
+                    None if part.format == Format::Json && !is_quoted && !options.is_earlier => {
+                        let is_day = |it: u64| {
+                            it.is_multiple_of(86_400_000)
+                                && (1..50).contains(&(it / 10_u64.pow(11)))
+                        };
+                        when(text.len() > 11 && text.parse().is_ok_and(is_day), CONVERTIBLE)
+                    }
                     _ => when(is_typed && is_quoted && form != EMPTY, STRING),
                 };
                 // A folder `month=01` has a number.

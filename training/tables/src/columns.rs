@@ -114,7 +114,11 @@ impl Columns {
     /// The place of the column that a hyperparameter names.
     pub(crate) fn find(&self, key: &str, name: &str) -> Result<usize, String> {
         let names = || self.list.iter().map(|column| &column.name);
-        let numbered = name.parse::<usize>().ok().filter(|at| (1..=self.list.len()).contains(at));
+        // The reader's messages call the first column without a name `_c0`.
+        let unnamed = name.strip_prefix("_c").and_then(|at| at.parse::<u32>().ok());
+        let unnamed = unnamed.filter(|_| !self.has_names).map(|at| at as usize + 1);
+        let numbered =
+            name.parse::<usize>().ok().or(unnamed).filter(|at| (1..=self.list.len()).contains(at));
         let found = names().position(|it| it == name).or(numbered.map(|at| at - 1));
         found.or_else(|| names().position(|it| it.eq_ignore_ascii_case(name))).ok_or_else(|| {
             let has = match self.has_names {

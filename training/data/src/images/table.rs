@@ -6,14 +6,14 @@
 use std::io::{BufRead, Read};
 
 use rayon::prelude::*;
-use sniff::{Block, Cell, Options, Part, Place, Table, Type};
+use sniff::{Block, Cell, Options, Part, Place, Table};
 
 use crate::error::{DataError, Flaw};
 use crate::files::source::Source;
 use crate::findings::Findings;
 use crate::images::geometry::Shape;
 use crate::images::labels::excerpt;
-use crate::rows::columns::{Columns, LABELS};
+use crate::rows::columns::{Columns, LABELS, canonical_label};
 use crate::rows::{Piece, Rows};
 
 /// The rows that tell the header and the decimal mark. Every other cell is a number, so they need not be looked at twice.
@@ -38,8 +38,9 @@ pub(crate) fn read(
         findings.not_data("holds no rows", source.path.display().to_string());
         return Ok(());
     };
-    let line = first.as_ref().map_or(1, |block| block.line);
-    let columns = columns_of(&table, rows).and_then(|columns| {
+    let first = first.as_ref().map_err(|message| source.malformed(message))?;
+    let line = first.line;
+    let columns = columns_of(&table, first, rows).and_then(|columns| {
         let values = columns.pixels.len();
         rows.begin(columns, values, declared, findings)
     });
@@ -84,19 +85,25 @@ fn declared_shape(source: &Source<'_>) -> Result<Option<Shape>, DataError> {
     shape.map_err(|message| source.malformed(format!("line 1: {message}")))
 }
 
-/// Without a header, the label is the last column if only that holds text, or else the first.
-fn columns_of(table: &Table, rows: &Rows<'_>) -> Result<Columns, Flaw> {
-    let (part, all) = (&table.parts[0], &table.layout.columns);
+/// Without a header, the label is the last column if only that holds text in the `first` row, or else the first column.
+fn columns_of(table: &Table, first: &Block, rows: &Rows<'_>) -> Result<Columns, Flaw> {
+    let (part, count) = (&table.parts[0], table.layout.columns.len());
     if let Some(names) = &part.header {
         return Columns::named(&names.iter().map(String::as_str).collect::<Vec<_>>());
     }
-    let is_text = |at: usize| {
-        all[at].kind == Type::Text && all[at].usual.is_none() && all[at].doubt.is_empty()
-    };
-    let last = all.len().checked_sub(1).filter(|last| is_text(*last) && !is_text(0));
-    Ok(rows
-        .continued(part.width)
-        .map_or_else(|| Columns::unnamed(all.len(), last.unwrap_or(0)), Ok)?)
+    let mut label = 0;
+    part.each_row(&first.text, first.line, |_, _, cells| {
+        let is_number =
+            |text: &str| ['.', ','].iter().any(|mark| sniff::number(text, *mark).is_some());
+        let is_text = |at: usize| {
+            cells
+                .get(at)
+                .is_some_and(|it| !is_number(&it.text) && canonical_label(&it.text).is_some())
+        };
+        label = count.checked_sub(1).filter(|last| is_text(*last) && !is_text(0)).unwrap_or(0);
+        Ok(false)
+    })?;
+    Ok(rows.continued(part.width).map_or_else(|| Columns::unnamed(count, label), Ok)?)
 }
 
 /// How the rows of a file are read.
@@ -214,8 +221,8 @@ mod tests {
             ("x,1,#WERT!,3,4\nx,1,2,3,4\n", None, "line 1: column 3: `#WERT!` is not a"),
             ("a,b,c,d,label\n#?,NA,NA,NA,x\n", None, "line 2: column 1: `#?` is not a"),
             ("#REF!,1,2,3,4\nx,1,2,3,4\n", None, "line 1: the label is missing"),
-            ("x,1\nx,1,2,3,4\ny,1,2,3,4\n", None, "line 2: 5 cells, expected 2"),
-            ("a,b,c,d,e\n", None, "no column is named `label`"),
+            ("7,1\n7,1,2,3,4\n8,1,2,3,4\n", None, "line 1: 2 cells, expected 5"),
+            ("a,b,c,d,e\n1,2,3,4,5\n", None, "no column is named `label`"),
             ("5\n", None, "line 1: 1 cells, expected a label and at least one pixel"),
             ("# 2x2x3\n0,1,2,3,4\n", None, "line 2: 4 pixel values, expected 12 for the declared"),
             ("# 2x2\n0,1,2,3,4\n", None, "line 1: shape `2x2`, expected height x width x channels"),
@@ -235,18 +242,18 @@ mod tests {
         let clean = open(&format!("{header}{rows}"), None).expect("reads");
         for (text, titles) in [
             (format!("Report,,,,\n,,,,\n{header}{rows}"), 1),
-            (format!("Animals; 5\" wide\nYear,2024\nMade by,me,today\n\n{header}{rows}"), 3),
+            (format!("Animals; 5\" wide\nYear,2024\nMade by,me,today\n\n{header}{rows}"), 1),
             (format!("\"Two\nlines\",,,,\n{header}{rows}").replace(',', ";"), 1),
             (format!("Class,Report,,,\n{header}{rows}"), 1),
             (format!("Report\n{rows}"), 1),
-            (format!("# 5\" wide\n# 0,1,2,3,label\n{rows}"), 0),
+            (format!("# 5\" wide\n# 0,1,2,3,label\n{rows}"), 1),
             (format!("\"p\n0\",\"p\n1\",\"p\n2\",\"p\n3\",label\n{rows}"), 0),
             (header.to_owned() + &rows.replace("cat", "\"cat\r\n\""), 0),
         ] {
             let found = open(&text, None).unwrap_or_else(|error| panic!("{text:?}: {error}"));
             assert_eq!(found.digest(), clean.digest(), "{text:?}");
             let notes = found.report().notes.concat();
-            assert_eq!(notes.matches("a.csv line").count(), titles, "{text:?}: {notes}");
+            assert_eq!(notes.matches("is skipped: a.csv").count(), titles, "{text:?}: {notes}");
         }
     }
 

@@ -247,7 +247,7 @@ mod tests {
             if at == 3 { format!("{label},{a},,{c},{d}") } else { plain(at, label, [a, b, c, d]) }
         });
         for (text, message) in [
-            (fraction, "line 1: column 2: `0,5` has a decimal comma"),
+            (fraction.replacen(",5", ",5,5", 1), "line 1: column 2: `0,5,5` is not a number"),
             (counted, "the first column holds row numbers"),
             (lfs, "is a Git LFS pointer, not the file itself: run `git lfs pull`"),
             (gap.clone(), "1 of 12 samples cannot be used, the first: a.csv line 4: column 3"),

@@ -24,7 +24,7 @@ fn mistakes_are_named() {
         ("x,label\n1,cat\n", Target::Number, "line 2: the label `cat` is not a number"),
         ("0,5\n\n,6\n", CLASSES, "line 3: the label is missing"),
         ("0,5\n1,6\n1,2,3\n", CLASSES, "line 3: 3 cells, expected 2"),
-        ("0,5\n1,inf\n", CLASSES, "line 2: column `_c1` has `inf`"),
+        ("0,5\n1,inf\n0,6\n", CLASSES, "line 2: column `_c1` has `inf`"),
         ("0,5\n1,1e39\n", CLASSES, "too large for a 32-bit number"),
         (
             "0,5\n1,6\n0,six\n",
