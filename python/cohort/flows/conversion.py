@@ -76,6 +76,8 @@ def through_reader(table: Table, name: str, keys: Keys) -> Column:
     table.sql = f"(SELECT * EXCLUDE (own, place), own AS place FROM {kept})"
     clean.unlink()
 
+    # Requests are converted cell by cell, so none may have a style of its own.
+    rules |= {key: described[key] for key in ("decimal", "date_format") if described[key]}
     table.conversions.append({"like": reader.inputs(found.layout, [0], None), **rules})
     call = f"converted({len(table.conversions) - 1}, {text})"
     cell = f"cell{number}"
@@ -103,6 +105,9 @@ def convert(table: Table, keys: Keys) -> None:
         if kind == "text":
             table.uses_as_text(name)
         if kind in (column.type, "text") or (column.type, kind) in CASTS:
+            for key in keys.keys() & {"decimal", "date_format"}:
+                why = f"{shown(name)} has the type {column.type} already: set it for the source"
+                table.notes.append(f"`{key}` has no effect, because {why}")
             sql = {"text": zones.written, "date": zones.local}.get(kind, lambda it: it.sql)(column)
             table.change({name: [(name, sql, kind)]})
         elif table.rows:

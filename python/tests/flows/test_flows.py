@@ -296,13 +296,14 @@ def test_a_request_has_one_style_of_numbers(flows):
         ("2543.06,1\n12.3450,2", "2543.06,1\n12.345,2\n"),
         ('"2,5",1\n12.345,2.000', "2.5,1\n12345.0,2000\n"),
         ("12.345;1", "12345.0,1\n"),
+        ("2543.06;1\n12.345;1", "2543.06,1\n12.345,1\n"),
     ):
         assert flows.ask(body) == expected
-    for body in ("2543.06,1\n12.345,1", "12.345,1", "2543.06;1\n12.345;1", "1.5,2.000"):
+    for body in ("12.345,1", "1.5,2.000"):
         with pytest.raises(Refused, match="two ways"):
             flows.ask(body)
     for body, expected in (
-        ('{"price": "2.543", "count": 1}', "write 2543 or 2.5430"),
+        ('{"price": "2.543", "count": 1}', "add a zero to the fraction"),
         ('{"price": "2,5", "count": 1.234}', "expected a whole number"),
     ):
         with pytest.raises(Refused, match=expected):
@@ -357,6 +358,8 @@ def test_a_missing_number_is_missing_in_any_spelling(flows):
 def test_a_float_is_refused_for_a_text(flows):
     steps = [step("convert", columns=["x"], to="number", decimal=",")]
     flows.run("x;y\n1,234;a\n", *steps, target="y")
+    assert "`decimal` has no effect" in flows.report["notes"][-1]
+    flows.run("x;y\n1,234;a\n", *steps, target="y", source={"types": {"x": "text"}})
     assert flows.ask('{"x": "1,234"}', "application/json") == "1.234\n"
     with pytest.raises(Refused, match=r"`x` is text.*send it in quotes"):
         flows.ask('{"x": 1.234}', "application/json")

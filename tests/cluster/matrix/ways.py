@@ -124,7 +124,7 @@ def transform(form, path):
 
 def request_to(model):
     cluster("deploy", model, "--listen", "127.0.0.1:0")
-    address = json.loads(cluster("--json", "env").splitlines()[0])["AWS_ENDPOINT_URL_S3"]
+    address = json.loads(cluster("--json", "env").splitlines()[0])["AWS_ENDPOINT_URL"]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     def request(form, path):
@@ -149,6 +149,7 @@ def trees_train(form, path):
     (base / "input/data/train").symlink_to(path if path.is_dir() else path.parent)
     (base / "input/config/hyperparameters.json").write_text(json.dumps(settings("xgboost", form)))
     os.environ |= {"SAGEMAKER_BASE_DIR": str(base), "COHORT_THREADS": "1"}
+    os.environ["CLUSTER_METRICS_FILE"] = str(base / "metrics")
     source = (ROOT / "frontends/sagemaker/src/xgboost.py").read_text()
     try:
         exec(source, {"__name__": "__main__", "__package__": "cohort.algorithms.xgboost"})  # noqa: S102

@@ -28,9 +28,9 @@ class Served(Defaults):
         stored = folder / table.INPUTS_FILE
         self.is_earlier = not stored.exists()
         self.inputs = earlier.inputs(flow) if self.is_earlier else json.loads(stored.read_text())
-        # Else the reader would allow a fraction, which the query would round.
+        # So a fraction is refused: the query would round it, or a step would misread its text.
         needed = tables.needed(self.inputs)
-        self.types = {it["name"]: "integer" for it in needed if it["type"] == "integer"}
+        self.types = {it["name"]: it["type"] for it in needed if it["type"] in ("integer", "text")}
         off = dict.fromkeys(("autoinstall_known_extensions", "autoload_known_extensions"), False)
         connection = duckdb.connect(config={**off, "threads": 1})
         connection.execute("SET TimeZone = 'UTC'; SET enable_external_access = false")
@@ -69,7 +69,9 @@ class Served(Defaults):
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         """It also runs the query, because that finds unknown categories, too."""
-        cells = formats.read_table(body, content_type, like=self.inputs, types=self.types)
+        cells = formats.read_table(
+            body, content_type, like=self.inputs, types=self.types, asks=True
+        )
         columns = tables.columns(cells, self.inputs)
         if self.is_earlier:
             columns = list(map(earlier.for_query, columns, self.flow["needed"].values()))
