@@ -17,7 +17,7 @@ from .constraints import Test
 from .drift import Drift
 from .job import Job, Json
 from .profile import Profile
-from .watch import Profiles, Rows, entries, loaded
+from .watch import ANSWERS, Profiles, Rows, entries, loaded
 
 LEAST_REFERENCE_ROWS = 100
 # The same score is written with more or fewer digits in CSV and in JSON.
@@ -140,9 +140,11 @@ class Check:
         if self.keep("amounts", amounts, list(amounts)):
             for name, old, new in pairs(self.before("amounts"), amounts):
                 self.add("amounts", name, (old, new, drift.between(old, new, "")), ruled[name])
-        if self.job.get("watched_endpoint") or self.before("answers"):
+        # A table that is checked against a monitor's baseline has no answers and no flow.
+        is_watched = self.job.get("watched_endpoint")
+        if is_watched or ANSWERS["class"] in self.rows.table.columns:
             self.answers("(answers)" if "answers" in ruled else "answers", lacks_answers)
-        if self.rows.model.get("has_features"):
+        if is_watched and self.rows.model.get("has_features"):
             self.features(ruled)
 
     def dates(self, ruled: dict[str, Json]) -> None:
@@ -255,8 +257,6 @@ class Check:
             "the flow's features",
         )
         try:
-            if not self.job.get("watched_endpoint"):
-                raise Refusal("the endpoint is gone")
             found, dated = self.rows.features(
                 before, bool(self.advanced) or not self.before("dates")
             )
