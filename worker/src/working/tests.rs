@@ -54,10 +54,10 @@ fn end(run: WorkingUse) -> String {
 #[test]
 fn changes_reach_the_folder_when_the_run_ends() {
     let fixture =
-        Fixture::new("mkdir in old; echo 1 > in/a; echo 2 > old/b; echo 3 > c; echo 4 > ../d");
+        Fixture::new("mkdir in old; echo 1 > in/a; echo 2 > old/b; echo 33 > c; echo 4 > ../d");
     let script = "mkdir done; mv in/a done; rm -r old; cat ../d > c; ln -s $PWD/c link";
     let run = fixture.start("a", Apart::Run, script);
-    assert_eq!(fixture.user("ls; cat c; echo 5 > old/new"), "c in old 3");
+    assert_eq!(fixture.user("ls; cat c; echo 5 > old/new"), "c in old 33");
     assert_eq!(end(run), "");
     assert_eq!(
         fixture.user("ls . in old; cat done/a link"),
@@ -82,7 +82,7 @@ fn a_log_keeps_the_lines_of_all_writers() {
 
 #[test]
 fn a_version_that_a_run_has_not_seen_is_kept() {
-    for before in ["true", "printf 'head\\n0\\n' > table"] {
+    for before in ["true", "printf 'head\\n00\\n' > table"] {
         let fixture = Fixture::new(before);
         let [one, other] = ["a", "b"]
             .map(|id| fixture.start(id, Apart::Run, &format!("printf 'head\\n{id}\\n' > table")));
@@ -121,9 +121,10 @@ fn a_database_is_shared_and_never_lost() {
     end(one);
     assert!(end(other).contains("has written the database"));
     assert_eq!(fixture.user("tail -qc 2 x.db .cohort/working/*/kept/b/x.db"), "a b");
-    let run = fixture.start("c", Apart::Trial, "printf %512s c >> x.db; mv x.db y.db");
+    let run = fixture.start("c", Apart::Trial, "printf %512s c >> x.db");
     assert_eq!(fixture.user("tail -c 1 x.db"), "c");
     end(run);
+    end(fixture.start("d", Apart::Trial, "mv x.db y.db"));
     assert_eq!(fixture.user("ls; tail -c 1 y.db"), "y.db c");
 }
 
