@@ -109,6 +109,11 @@ impl Lines {
         if b" :".contains(&self.separator) && (is_time || !last.cells.iter().all(is_plain)) {
             return None;
         }
+        // In a column of texts, one can have a separator by chance.
+        let is_single = self.width == 2 && self.lines.len() > 1 && usual.clone().count() == 1;
+        if is_single && like.is_none() && last.values() == 0 {
+            return None;
+        }
         let as_model = like.map_or(0, |like| {
             let is_typed = |(at, cell): (&usize, &String)| {
                 like.layout.columns[*at].kind == Type::Text
