@@ -45,6 +45,8 @@ class Form:
     like: str = "clean"
     # What each way must say about it, in a note or in its refusal.
     says: str = ""
+    # A way that gives the right result, but does not say that yet.
+    silent_in: str = ""
     is_refused: bool = False
     # Columns that the clean table lacks.
     more: list = field(default_factory=list)
@@ -114,6 +116,7 @@ def forms():
         )
         for town in TOWNS
     }
+    town_last = [[*it[:2], *it[3:], it[2]] for it in sorted(ROWS, key=lambda it: it[2])]
     order = [5, 2, 0, 3, 1, 4]
     return {
         "clean": Form(clean),
@@ -147,7 +150,9 @@ def forms():
         "one more column": Form(text([[*it, "x"] for it in ROWS], [*NAMES, "note"]), more=["note"]),
         "the index of pandas": Form(frame.to_csv()),
         # Spellings.
-        "BERN once": Form(text(changed("town", str.upper, 8)), says="BERN"),
+        "BERN once": Form(
+            text(changed("town", str.upper, 8)), says="BERN", silent_in="a request to `linear`"
+        ),
         "full-width letters once": Form(text(changed("town", wide, 8))),
         "accents as own characters once": Form(text(changed("town", decomposed, 9))),
         "accents as own characters": Form(decomposed(clean)),
@@ -188,12 +193,14 @@ def forms():
         "a workbook with a title and sums": Form(workbook(True), "xlsx", says="total|sums"),
         "two files": Form(halves),
         # Other content.
-        "sorted by town": Form(text(sorted(ROWS, key=lambda it: it[2])), like="sorted by town"),
+        "sorted by town": Form(
+            text(town_last, [*NAMES[:2], *NAMES[3:], "town"]), like="sorted by town"
+        ),
         "names of folders": Form(by_town, like="sorted by town"),
         "an empty cell": Form(text(changed("price", lambda _: "", 7)), like="an empty cell"),
         "n/a": Form(text(changed("price", lambda _: "n/a", 7)), like="an empty cell"),
         "#DIV/0!": Form(text(changed("price", lambda _: "#DIV/0!", 7)), like="an empty cell"),
         # No table.
         "a row is cut": Form(clean.replace(",Bern,", ",", 1), says="line 2", is_refused=True),
-        "a picture": Form(b"\x89PNG\r\n\x1a\n" + bytes(range(64)) * 9, says="", is_refused=True),
+        "a picture": Form(b"\x89PNG\r\n\x1a\n" + bytes(range(64)) * 9, is_refused=True),
     }

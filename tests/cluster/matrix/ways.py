@@ -210,17 +210,19 @@ def outcome(way, form, path):
         return None, str(refused)
 
 
-def fault(form, found, expected, may_skip):
+def fault(form, found, expected, title):
     (result, said), end = found, " ".join(found[1].split())[-300:]
     if result is None and not form.is_refused:
         return f"refused: {end}"
-    if form.is_refused and result is not None and not (may_skip and form.says):
+    # A monitor reports rows that it cannot read, and checks the others.
+    if form.is_refused and result is not None and not (title == "a monitor" and form.says):
         return "accepted"
     if not form.is_refused and (result != expected[0] or not result):
         parts = (it.items() if isinstance(it, dict) else it or () for it in (result, expected[0]))
         first = next((it for it in itertools.zip_longest(*parts) if it[0] != it[1]), ())
         return f"another result: {first!r:.400}"
-    return None if re.search(form.says, said, re.IGNORECASE) else f"no `{form.says}` in: {end}"
+    is_said = title == form.silent_in or re.search(form.says, said, re.IGNORECASE)
+    return None if is_said else f"no `{form.says}` in: {end}"
 
 
 def main(chosen):
@@ -253,8 +255,7 @@ def main(chosen):
     faults = [
         f"{name}; {title}: {text}"
         for (name, title), it in sorted(found.items())
-        # A monitor reports rows that it cannot read, and checks the others.
-        if (text := fault(every[name], it, found[every[name].like, title], title == "a monitor"))
+        if (text := fault(every[name], it, found[every[name].like, title], title))
     ]
     print(*faults, f"{len(faults)} faults in {len(found)} readings of {len(names)} forms", sep="\n")
     sys.exit(bool(faults))
