@@ -266,11 +266,12 @@ fn verdict(line: &Line, below: &[Line], options: &Options) -> Verdict {
         || options.is_earlier
         || cells[0].is_empty()
         || below.iter().all(has_fractions);
+    let has_other_names = is_asked && options.like.as_ref().is_some_and(|it| it.layout.has_header);
     let is_range = values >= 3
         && values == line.filled().count()
         && line.filled().zip(0..).all(|(it, at)| *it == format!("{at}"));
     match () {
-        () if is_range && is_unlike && !below.is_empty() => {
+        () if is_range && is_unlike && !below.is_empty() && !has_other_names => {
             Verdict::Guessed("it numbers the columns")
         }
         () if words > 0 && values == 0 && (!is_asked || (0..cells.len()).all(is_new)) => {

@@ -45,8 +45,6 @@ class Form:
     like: str = "clean"
     # What each way must say about it, in a note or in its refusal.
     says: str = ""
-    # A way that gives the right result, but does not say that yet.
-    silent_in: str = ""
     is_refused: bool = False
     # Columns that the clean table lacks.
     more: list = field(default_factory=list)
@@ -150,9 +148,7 @@ def forms():
         "one more column": Form(text([[*it, "x"] for it in ROWS], [*NAMES, "note"]), more=["note"]),
         "the index of pandas": Form(frame.to_csv()),
         # Spellings.
-        "BERN once": Form(
-            text(changed("town", str.upper, 8)), says="BERN", silent_in="a request to `linear`"
-        ),
+        "BERN once": Form(text(changed("town", str.upper, 8)), says="BERN"),
         "full-width letters once": Form(text(changed("town", wide, 8))),
         "accents as own characters once": Form(text(changed("town", decomposed, 9))),
         "accents as own characters": Form(decomposed(clean)),

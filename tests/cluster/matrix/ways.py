@@ -221,7 +221,7 @@ def fault(form, found, expected, title):
         parts = (it.items() if isinstance(it, dict) else it or () for it in (result, expected[0]))
         first = next((it for it in itertools.zip_longest(*parts) if it[0] != it[1]), ())
         return f"another result: {first!r:.400}"
-    is_said = title == form.silent_in or re.search(form.says, said, re.IGNORECASE)
+    is_said = re.search(form.says, said, re.IGNORECASE)
     return None if is_said else f"no `{form.says}` in: {end}"
 
 

@@ -147,7 +147,16 @@ impl Preparation {
         }
         let rows = Rows::new(&mut found, self, Vec::new());
         let unknown = unknown(self, &rows, &found);
-        let notes = found.findings.described(0, "").notes;
+        let mut notes = found.findings.described(0, "").notes;
+        let columns = self.columns.of_kind(Kind::Category).zip(&self.categories);
+        for ((column, known), dictionary) in columns.zip(&found.dictionaries[1..]) {
+            notes.extend(dictionary.texts().into_iter().find_map(|text| {
+                let usual =
+                    Some(known.texts()[known.find(text)?].as_str()).filter(|it| *it != text)?;
+                let [name, text, usual] = [column.name.as_str(), text, usual].map(excerpt);
+                Some(format!("column `{name}`: `{text}` is read as `{usual}`"))
+            }));
+        }
         request.remarks.get_or_init(|| Remarks { notes, unknown });
         Ok(rows)
     }
