@@ -87,7 +87,7 @@ struct Found {
     inode: u64,
     bytes: u64,
     modified: Time,
-    /// The run sees a link to it, so that all runs use the same one.
+    /// The run sees a link to it, or its folder as it is, so that all runs use the same one.
     is_shared: bool,
     /// The inode and the time of its copy or link, if there is no overlay.
     copy: Option<(u64, Time)>,

@@ -165,6 +165,71 @@ fn trials_say_so_if_the_host_has_no_namespaces() {
     assert!(logs.contains("this host allows no overlay of the working folder"), "{logs}");
 }
 
+/// Runs a script as trials with `$1` from `values`, one after the other. Returns what `tune` and the logs say.
+fn trials(folder: &Path, values: &str, script: &str) -> (String, String) {
+    fs::write(folder.join("user/trial.sh"), format!("{script}\necho loss1")).expect("written");
+    let words = format!(
+        "tune --local --strategy grid --parallel 1 --param x={values} --minimize loss \
+         --metric loss=loss(.) -- sh -e trial.sh {{x}}"
+    );
+    let ended = cluster(&[], folder, &Vec::from_iter(words.split(' '))).expect_code(0);
+    let logs = "find user/.cohort -path '*/logs/*' -type f -exec cat {} + | tr -cd ' -~'";
+    (ended.stderr, shell(folder, logs))
+}
+
+#[test]
+fn a_file_that_arrives_between_two_deletions_stays() {
+    let folder = &*scratch();
+    shell(folder, "mkdir -p user/inbox; echo old | tee user/inbox/orders.csv > user/inbox/lock");
+    let script = "rm inbox/orders.csv; touch ../deleted
+                  until [ -e ../arrived ]; do sleep 0.05; done; rm -f inbox/lock";
+    let (_, logs) = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            eventually("the deletion", || folder.join("deleted").exists().then_some(()));
+            shell(folder, "echo new > new; mv new user/inbox/orders.csv; touch arrived");
+        });
+        trials(folder, "1,2", &format!("if [ $1 = 1 ]; then {script}; fi"))
+    });
+    assert_eq!(shell(folder, "cat user/inbox/*"), "new");
+    assert!(logs.contains("orders.csv` is not deleted"), "{logs}");
+}
+
+#[test]
+fn databases_can_be_copied_and_moved_or_the_log_says_that_they_are_links() {
+    if !has_namespaces(&[]) {
+        return eprintln!("SKIPPED: databases in an overlay: needs namespaces");
+    }
+    let folder = &*scratch();
+    let create = r#"mkdir -p archive user/tpl user/inbox; cd user
+        python3 -c "import sqlite3; sqlite3.connect('top.db').executescript('create table t (x); insert into t values (7)')"
+        cp top.db tpl/t.db; cp top.db inbox/in.db"#;
+    shell(folder, create);
+    let script = r#"rm -rf work; cp -r tpl work
+        python3 -c "import sqlite3; sqlite3.connect('work/t.db').executescript('delete from t')"
+        if [ $1 = 1 ]; then mv inbox/in.db ../archive; rm top.db; fi"#;
+    let (_, logs) = trials(folder, "1,2", script);
+    shell(
+        folder,
+        "cd user; cmp top.db tpl/t.db; cmp top.db ../archive/in.db; test ! -e inbox/in.db",
+    );
+    assert_eq!(shell(folder, "cmp -s user/top.db user/work/t.db || ls user/work"), "t.db");
+    for said in ["SQLite: `inbox`, `tpl`", "all runs share: `top.db`", "top.db` is not deleted"] {
+        assert!(logs.contains(said), "{said}: {logs}");
+    }
+}
+
+#[test]
+fn files_that_trials_write_and_then_append_to_get_a_warning() {
+    let folder = &*scratch();
+    shell(folder, "mkdir user");
+    let script = r"printf 'x\n%s\n' $1 > preds.csv; echo x > head.csv
+                   for it in preds head log; do echo $1 >> $it.csv; done";
+    let (said, _) = trials(folder, "1,2", script);
+    assert_eq!(shell(folder, "cd user; cat preds.csv head.csv log.csv"), "x 2 2 x 1 2 1 2");
+    assert!(said.contains("`preds.csv`") && said.contains("`head.csv`"), "{said}");
+    assert!(!said.contains("`log.csv`"), "{said}");
+}
+
 #[test]
 fn steps_get_the_content_of_links_and_cannot_change_it_for_others() {
     let hosts = [&[][..], ORDINARY_USER, NO_NAMESPACES];

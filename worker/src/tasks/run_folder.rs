@@ -718,3 +718,14 @@ impl Patience {
         Ok(())
     }
 }
+
+/// A few paths for a line of a log. `None`: there are none.
+pub(crate) fn first_names<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Option<String> {
+    let mut paths = paths.into_iter();
+    let first: Vec<_> = paths.by_ref().take(5).map(|it| format!("`{}`", it.display())).collect();
+    match paths.count() {
+        _ if first.is_empty() => None,
+        0 => Some(first.join(", ")),
+        more => Some(format!("{} and {more} more", first.join(", "))),
+    }
+}

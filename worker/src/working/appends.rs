@@ -4,7 +4,7 @@
 //! `cluster exec` and the worker talk over a socket. The process intercepts its calls only when the worker has shown that it
 //! can take them over, because they would fail without anybody to answer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -19,10 +19,11 @@ use nix::unistd::geteuid;
 use sha2::{Digest, Sha256};
 
 use super::Working;
+use crate::exec::namespace::upper;
 use crate::exec::seccomp::{Calls, copy_descriptor};
 use crate::tasks::run_folder::normal;
 
-/// The relative paths, each with a NUL after it.
+/// For each file `LENGTH/PATH` and a NUL. The length is that of the run's own version before it has appended, or empty.
 const FILE: &str = "appended";
 
 /// The worker's side, for one process.
@@ -81,8 +82,13 @@ impl Working {
             if let Some(inside) = roots.iter().find_map(|root| path.strip_prefix(root).ok())
                 && known.insert(inside.to_owned())
             {
+                let places = [upper(&self.own), self.copy()];
+                let own = places.iter().find_map(|it| it.join(inside).symlink_metadata().ok());
+                let length = own.filter(fs::Metadata::is_file).map(|it| it.len().to_string());
+                let length = format!("{}/", length.unwrap_or_default());
+                let entry = [length.as_bytes(), inside.as_os_str().as_bytes(), b"\0"].concat();
                 // The program goes on, also if the disk is full.
-                let _ = list.write_all(&[inside.as_os_str().as_bytes(), b"\0"].concat());
+                let _ = list.write_all(&entry);
             }
             calls.answer(&call, None);
         }
@@ -90,8 +96,15 @@ impl Working {
     }
 }
 
-/// The files that a run has opened for appending. `None`: it was not watched. `own`: its folder in the ledger.
-pub(super) fn appended(own: &Path) -> Option<BTreeSet<PathBuf>> {
+/// The files that a run has opened for appending, with these lengths. `None`: it was not watched. `own`: its folder in the ledger.
+pub(super) fn appended(own: &Path) -> Option<BTreeMap<PathBuf, Option<u64>>> {
     let list = fs::read(own.join(FILE)).ok()?;
-    Some(list.split(|byte| *byte == 0).map(|path| OsStr::from_bytes(path).into()).collect())
+    let mut all = BTreeMap::new();
+    for entry in list.split(|byte| *byte == 0) {
+        let Some(at) = entry.iter().position(|byte| *byte == b'/') else { continue };
+        let length = String::from_utf8_lossy(&entry[..at]).parse::<u64>().ok();
+        // Further processes of the run find what the first one has appended.
+        all.entry(PathBuf::from(OsStr::from_bytes(&entry[at + 1..]))).or_insert(length);
+    }
+    Some(all)
 }

@@ -63,6 +63,11 @@ impl Journal {
         self.written.insert(key(path), written);
     }
 
+    /// The same for a file that keeps what it had.
+    pub(super) fn mixed(&mut self, path: &Path, written: Written) {
+        self.written.insert(key(path), written);
+    }
+
     pub(super) fn deleted(&mut self, path: &Path) {
         self.appended.remove(&key(path));
         self.written.remove(&key(path));

@@ -3,7 +3,7 @@
 //! What it has added to the end of a file is added to that file as it is now, so a log keeps the lines of all runs. Other
 //! files are replaced. If the run has not seen the version that it replaces, that one is kept in the ledger.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, BufRead, BufReader, ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
@@ -35,8 +35,8 @@ struct Merge<'a> {
     start: &'a Start,
     journal: Journal,
     notes: &'a Notes,
-    /// The files that the run has opened for appending, if that is known.
-    appended: Option<BTreeSet<PathBuf>>,
+    /// The files that the run has opened for appending, if that is known, and the length of its own version before that.
+    appended: Option<BTreeMap<PathBuf, Option<u64>>>,
     /// The folders that are new in the user's folder.
     created: BTreeSet<PathBuf>,
     /// The databases of this run that have not replaced those of others.
@@ -71,7 +71,7 @@ pub(super) fn merge(of: &Working, own: &Path, start: &Start, notes: &Notes) -> i
 }
 
 impl Merge<'_> {
-    /// What the run has, in order. A shared file that it has renamed becomes its own, before the old name is deleted.
+    /// What the run has, in order. A link to a shared file that it has copied or renamed becomes a copy of that file.
     fn list(&self, folder: &Path, entries: &mut Vec<(PathBuf, Metadata)>) -> io::Result<()> {
         let inside = fs::read_dir(self.upper.join(folder))?;
         let inside = inside.map(|entry| Ok(folder.join(entry?.file_name())));
@@ -83,6 +83,12 @@ impl Merge<'_> {
                 if former == path {
                     continue;
                 }
+                self.notes.add(format!(
+                    "warning: this run has copied or moved only a link from `{0}` to `{1}`, so what it has written to \
+                     `{1}` has changed `{0}`; copy with `cp -L`, or use --shared-folder",
+                    former.display(),
+                    path.display()
+                ));
                 let former = self.folder.join(former);
                 fs::remove_file(&own)?;
                 if former.is_dir() { copy_over(&former, &own) } else { copy_file(&former, &own) }?;
@@ -124,7 +130,8 @@ impl Merge<'_> {
         let start = self.start;
         for (path, file) in entries.iter().filter(|_| start.is_overlay) {
             if is_hidden(file) {
-                self.delete(path, changed(file));
+                // All marks are one inode, which each deletion changes. It was created at the first one.
+                self.delete(path, file.created().map_or(start.time, time_of));
             } else if file.is_dir() && is_opaque(&self.upper.join(path)) {
                 // The kernel marks every new folder so, not only one that replaces another.
                 self.delete(path, start.time);
@@ -142,12 +149,18 @@ impl Merge<'_> {
     fn delete(&mut self, path: &Path, when: Time) {
         let at = self.folder.join(path);
         let Ok(real) = at.symlink_metadata() else { return };
-        if self.is_unseen(path) {
+        // A database that stays needs its journal.
+        let name = key(path);
+        let database = JOURNALS.iter().find_map(|suffix| name.strip_suffix(suffix));
+        if self.is_unseen(path) || database.is_some_and(|it| self.is_only_linked(Path::new(it))) {
             return;
         }
         let is_shared = self.found(path).is_some_and(|found| found.is_shared);
-        let deleted = if real.is_dir() && is_shared {
-            Err(io::Error::other("this run had only a link to it"))
+        let deleted = if self.is_only_linked(path) || real.is_dir() && is_shared {
+            Err(io::Error::other(
+                "this run had only a link to it, which leads nowhere if it was moved out of the folder; \
+                 delete it yourself, or use --shared-folder",
+            ))
         } else if real.is_dir() {
             for entry in fs::read_dir(&at).into_iter().flatten().flatten() {
                 self.delete(&path.join(entry.file_name()), when);
@@ -157,10 +170,10 @@ impl Merge<'_> {
                 let _ = fs::remove_dir(&at);
             }
             return;
-        } else if changed(&real) > when && !self.is_as_found(path, &real) {
-            Err(io::Error::other("it has changed meanwhile"))
+        } else if changed(&real) >= when && !self.is_as_found(path, &real) {
+            Err(io::Error::other("it has changed meanwhile, and this run may not have seen that"))
         } else if is_shared {
-            // The program may have meant only the link.
+            // The run has put something else in the place of the link.
             self.keep(&at, path).map(drop)
         } else {
             fs::remove_file(&at)
@@ -169,6 +182,13 @@ impl Merge<'_> {
             Ok(()) => self.journal.deleted(path),
             Err(error) => self.notes.add(format!("`{}` is not deleted: {error}", at.display())),
         }
+    }
+
+    /// Whether the run has had a link at a path, and has written nothing in its place.
+    fn is_only_linked(&self, path: &Path) -> bool {
+        let own = self.upper.join(path).symlink_metadata();
+        self.found(path).is_some_and(|found| found.is_shared)
+            && !own.is_ok_and(|own| own.is_file() || own.is_dir())
     }
 
     /// Moves a file to the ledger. Returns where it is.
@@ -241,6 +261,11 @@ impl Merge<'_> {
 
     /// Call this before the file is moved.
     fn record(&mut self, path: &Path, file: &Metadata, is_contested: bool) {
+        let written = self.written(path, file, is_contested);
+        self.journal.wrote(path, written);
+    }
+
+    fn written(&self, path: &Path, file: &Metadata, is_contested: bool) -> Written {
         let run = &self.start.run;
         let former = self.journal.writer(path).filter(|former| former.parent == run.parent);
         let is_new = |above: &&Path| {
@@ -250,15 +275,14 @@ impl Merge<'_> {
         };
         let top = path.ancestors().filter(|it| it.file_name().is_some()).filter(is_new).last();
         let top = top.map(key).or_else(|| former.and_then(|former| former.top.clone()));
-        let written = Written {
+        Written {
             run: run.id.clone(),
             parent: run.parent.clone(),
             time: time_of(SystemTime::now()),
             // Later trials add to a database, such as that of MLflow.
             top: top.filter(|_| !is_database(&self.upper.join(path), file)),
             is_contested: is_contested || former.is_some_and(|former| former.is_contested),
-        };
-        self.journal.wrote(path, written);
+        }
     }
 
     /// The run has a file or link, and the user's folder has one, too.
@@ -271,10 +295,13 @@ impl Merge<'_> {
             if !is_as_found && self.found(path).is_some_and(|found| found.is_like(file)) {
                 return Ok(());
             }
-            let is_appended = self.appended.as_ref().map(|all| all.contains(path));
+            let is_appended = self.appended.as_ref().map(|all| all.contains_key(path));
+            let begun = self.appended.as_ref().and_then(|all| *all.get(path)?);
             let is_log = is_appended.unwrap_or(path.extension().is_some_and(|it| it == "log"));
             let common = Common::of(&from, &to, u64::MAX)?;
             let base = match is_unseen {
+                // Those who share a log write at most its header first.
+                true if has_rows(&from, begun.unwrap_or(0))? => None,
                 true if is_log => Some(repeated_header(&from, file, &common)?),
                 true => None,
                 // Any file begins with an empty one.
@@ -287,7 +314,16 @@ impl Merge<'_> {
                 false => self.base(path, file, real, &common, is_log)?,
             };
             if let Some(base) = base.filter(|base| *base < file.len()) {
-                if base < real.len() && (is_unseen || is_appended != Some(true)) {
+                if begun.is_some_and(|length| is_unseen || base < length.min(real.len())) {
+                    // Only the program knows whether it would have left the lines of others.
+                    let written = self.written(path, file, true);
+                    self.journal.mixed(path, written);
+                    self.notes.add(format!(
+                        "warning: this run has begun `{shown}` anew and then appended to it; others have written to it, too, \
+                         so it has the lines of all; write each run's results to $CLUSTER_OUTPUT_DIR, or create a shared \
+                         log before the runs start"
+                    ));
+                } else if base < real.len() && (is_unseen || is_appended != Some(true)) {
                     self.notes.add(format!(
                         "others have written to `{shown}`, too: the lines of this run are added to its end"
                     ));
@@ -444,6 +480,13 @@ fn repeated_header(path: &Path, file: &Metadata, common: &Common) -> io::Result<
     let has_names = !String::from_utf8_lossy(&line).split([',', ';', '\t']).any(is_number);
     let length = line.len() as u64;
     Ok(if is_table && has_names && length < file.len() { length } else { 0 })
+}
+
+/// Whether the first `length` bytes of a file are more than one line.
+fn has_rows(path: &Path, length: u64) -> io::Result<bool> {
+    let mut begun = BufReader::new(io::Read::take(File::open(path)?, length));
+    begun.skip_until(b'\n')?;
+    Ok(!begun.fill_buf()?.is_empty())
 }
 
 fn ends_line(path: &Path, file: &Metadata) -> bool {

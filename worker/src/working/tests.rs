@@ -124,8 +124,11 @@ fn a_database_is_shared_and_never_lost() {
     let run = fixture.start("c", Apart::Trial, "printf %512s c >> x.db");
     assert_eq!(fixture.user("tail -c 1 x.db"), "c");
     end(run);
-    end(fixture.start("d", Apart::Trial, "mv x.db y.db"));
-    assert_eq!(fixture.user("ls; tail -c 1 y.db"), "y.db c");
+    fixture.user("echo rows > x.db-wal");
+    let said = end(fixture.start("d", Apart::Trial, "mv x.db y.db; rm x.db-wal"));
+    assert!(said.contains("only a link from `x.db` to `y.db`"), "{said}");
+    assert!(said.contains("x.db` is not deleted"), "{said}");
+    assert_eq!(fixture.user("ls; tail -c 1 y.db"), "x.db x.db-wal y.db c");
 }
 
 #[test]

@@ -3,7 +3,8 @@
 //! With an overlay, it is at the path of the user's folder, and nothing is copied before the run writes to it. Without one, it
 //! is a folder with copies of the small files and links to the large ones.
 //!
-//! Databases of SQLite are links in both. SQLite follows a link before it names its journal, so all runs use the same locks.
+//! Runs that use a database of SQLite must also have the same journal beside it. So an overlay shows a subfolder with a
+//! database as it is. Other databases are links, which SQLite follows before it names its journal.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -19,6 +20,7 @@ use nix::unistd::{AccessFlags, access, getgid, getuid};
 use super::journal::Journal;
 use super::{Found, START, Start, Time, Working, is_database, key, time_of};
 use crate::exec::namespace::{self, bind, hide};
+use crate::tasks::run_folder::first_names;
 
 /// So many entries of the user's folder are looked at, the nearest first.
 const ENTRIES_MAX: usize = 50_000;
@@ -50,25 +52,42 @@ impl Working {
     /// Returns whether there is an overlay. The ledger must be locked.
     pub(super) fn prepare(&self) -> io::Result<bool> {
         let time = time_of(SystemTime::now());
-        let hidden = Journal::read(&self.ledger).hidden_from(&self.run);
+        let journal = Journal::read(&self.ledger);
+        let hidden = journal.hidden_from(&self.run);
         let passed = self.passed.iter().filter_map(|path| {
             Some(path.canonicalize().ok()?.strip_prefix(&self.folder).ok()?.to_owned())
         });
         let passed: BTreeSet<PathBuf> = passed.filter(|it| it.file_name().is_some()).collect();
         let mut entries = self.entries(&hidden, &passed);
+        let mut whole = database_folders(&entries, &journal, &hidden);
         let mounted = match self.obstacle(&entries) {
             Some(why) => Err(why),
-            None => self.mount(&entries, &hidden, &passed).map_err(|error| {
+            None => self.mount(&entries, &hidden, &(&passed | &whole)).map_err(|error| {
                 format!("this host allows no overlay of the working folder ({error})")
             }),
         };
         let mut copies = BTreeMap::new();
         if let Err(why) = &mounted {
+            whole.clear();
             copies = self.fill_copy(&mut entries)?;
             eprintln!(
                 "cluster: {why}, so it runs in the copy `{}`; it shares with other runs what it reaches by absolute paths, \
                  and the large files and folders, which are links there",
                 self.copy().display()
+            );
+        }
+        if let Some(names) = first_names(&whole) {
+            eprintln!(
+                "cluster: all runs share these folders at once, because they have databases of SQLite: {names}"
+            );
+        }
+        let is_link = |entry: &&Entry| {
+            entry.is_shared && !whole.iter().chain(&passed).any(|it| entry.path.starts_with(it))
+        };
+        if let Some(names) = first_names(entries.iter().filter(is_link).map(|it| &it.path)) {
+            eprintln!(
+                "cluster: this run sees links to what all runs share: {names}; `cp -r`, `mv` and `tar` take only the link, \
+                 so use `cp -L`, `tar -h` or --shared-folder"
             );
         }
         let found = entries.iter().map(|Entry { path, file, is_shared, .. }| {
@@ -220,6 +239,20 @@ impl Working {
         }
         Ok(inodes)
     }
+}
+
+/// The subfolders with a database of the user. Not those with files that runs have made: runs must be able to delete such a
+/// folder and make it again, and must not see the files of other trials.
+fn database_folders(
+    entries: &[Entry],
+    journal: &Journal,
+    hidden: &BTreeSet<PathBuf>,
+) -> BTreeSet<PathBuf> {
+    let databases = entries.iter().filter(|it| it.is_shared && it.file.is_file());
+    let given = databases.filter(|it| journal.writer(&it.path).is_none());
+    let folders = given.filter_map(|it| it.path.parent()).filter(|it| it.file_name().is_some());
+    let folders = folders.filter(|folder| !hidden.iter().any(|it| it.starts_with(folder)));
+    folders.map(Path::to_owned).collect()
 }
 
 /// Where the links of a run find the user's folder itself. `own`: its folder in the ledger.

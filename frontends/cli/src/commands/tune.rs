@@ -112,7 +112,7 @@ async fn conclude(global: &Global, client: &ClusterClient, name: &str, dir: &Pat
     let replaced = worker::replaced_by_several(dir, &here, name);
     for path in replaced.iter().take(FILES_SHOWN) {
         eprintln!(
-            "warning: several trials have replaced `{}`, so it need not be that of the best one; write it to \
+            "warning: several trials have replaced `{}` or begun it anew, so it need not be that of the best one; write it to \
              $CLUSTER_OUTPUT_DIR or $CLUSTER_MODEL_DIR",
             worker::plain(path)
         );

@@ -10,9 +10,11 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
+use nix::unistd::{AccessFlags, access};
 
 use super::OPT_ML;
 use crate::exec::namespace::{self, bind};
+use crate::tasks::run_folder::first_names;
 
 const IN_MEMORY: &str = "/dev/shm";
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", IN_MEMORY];
@@ -31,7 +33,7 @@ pub(super) fn provide(
         Some(path)
             .filter(|path| path.is_dir() && path.parent().is_some() && !path.starts_with(OPT_ML))
     };
-    let mut shared = Vec::new();
+    let (mut shared, mut staying) = (Vec::new(), BTreeSet::new());
     // At another path, so that absolute paths, such as those of the cluster, lead where they did.
     for (name, home) in HOMES.iter().filter_map(|name| Some((name, folder(name)?))) {
         let own = changes.join(name).join("own");
@@ -50,10 +52,13 @@ pub(super) fn provide(
         let own = changes.join(format!("tmp-{number}"));
         fs::create_dir_all(&own)?;
         fs::set_permissions(&own, Permissions::from_mode(0o1777))?;
-        if !can_mount || cover(path, &own).is_err() {
+        if !can_mount || cover(path, &own, &mut staying).is_err() {
             shared.push(path.display().to_string());
             environment.insert(TEMPORARY_VARIABLE.to_owned(), own.into());
         }
+    }
+    if let Some(names) = first_names(&staying) {
+        eprintln!("cluster: later jobs find what this one writes to the host's folders {names}");
     }
     if !shared.is_empty() {
         eprintln!(
@@ -65,8 +70,8 @@ pub(super) fn provide(
 }
 
 /// Shows `own` at `path`. The host's folders and sockets there stay, because the cluster or the user's data may be among
-/// them, and so do the files that a variable names.
-fn cover(path: &Path, own: &Path) -> io::Result<()> {
+/// them, and so do the files that a variable names. `staying` gets the folders that a script is likely to write to.
+fn cover(path: &Path, own: &Path, staying: &mut BTreeSet<PathBuf>) -> io::Result<()> {
     let named: BTreeSet<PathBuf> = std::env::vars_os().map(|(_, value)| value.into()).collect();
     let former = File::open(path)?;
     let covered = PathBuf::from(format!("/proc/self/fd/{}", former.as_raw_fd()));
@@ -87,7 +92,10 @@ fn cover(path: &Path, own: &Path) -> io::Result<()> {
             Ok(bind(&from, &to)?)
         };
         // Other programs delete their files at any time.
-        let _ = show();
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if show().is_ok() && !is_hidden && to.is_dir() && access(&to, AccessFlags::W_OK).is_ok() {
+            staying.insert(to);
+        }
     }
     Ok(())
 }
