@@ -245,6 +245,21 @@ fn every_kind_of_model_takes_every_command_with_roles_on_s3() {
     assert_eq!(bob.predict("fit --trust-code"), "one");
     assert_eq!(classes(&bob.predict("linear:1")), ["high", "low"]);
     bob.ends("deploy fit", DENIED);
+    // A version of one's own does not make the code one's own.
+    admin.does("user add cy --role ours=member");
+    let (cy, key) = (User::new(root, "cy"), admin.does("--json key create --user cy").last_json());
+    login(&admin.dir, &cy.dir, &key["key"]).expect_code(0);
+    for (line, model) in [
+        ("register trees --group copied", "copied"),
+        ("register fit --group kept", "kept"),
+        ("combine linear copied --direct --name both", "both"),
+    ] {
+        cy.does(line);
+        cy.is_told(&format!("predict {model} --input new.csv"), DENIED, "code of the user `ann`");
+    }
+    assert_eq!(cy.predict("kept --trust-code"), "one");
+    ann.does("register trees --group own");
+    assert_eq!(classes(&ann.predict("own")), ["high", "low"]);
     assert_eq!(eve.does("models").stdout.trim(), "no models");
     for model in ["fit", &id, "runs:/fit/model"] {
         let refused = run(&mut eve.command(&format!("export {model} --format files -o taken")));

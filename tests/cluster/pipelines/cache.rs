@@ -154,7 +154,10 @@ fn a_log_may_grow_and_a_hit_says_what_it_has_not_checked() {
     let (dir, file, log) = (&folder.join("c"), folder.join("flow/p.toml"), folder.join("log"));
     let line =
         format!("['sh', '-c', 'echo ran >> {}', 'https://host/{{parameters.x}}']", log.display());
-    write(&file, &format!("[parameters]\nx = ''\n[steps.a]\ncode = []\nrun = {line}"));
+    write(
+        &file,
+        &format!("[parameters]\nx = ''\n[steps.a]\ncache = '1h'\ncode = []\nrun = {line}"),
+    );
     let _up = up(dir, &[]);
     state(dir, &file, &[]);
     write(&log, "ran\nof another program\n");
@@ -173,6 +176,48 @@ fn a_log_may_grow_and_a_hit_says_what_it_has_not_checked() {
     assert!(
         state(dir, &file, &["-p", "x= models:/m@best"]).contains("which version models:/m@best")
     );
+}
+
+#[test]
+fn what_the_cache_cannot_see_is_a_miss_with_its_reason() {
+    let folder = &*scratch();
+    let (dir, file) = (&folder.join("c"), folder.join("flow/p.toml"));
+    let step = "command = ['true', '{parameters.x}', '--index-url', 'http://127.0.0.1/simple']\n\
+                env = { HTTPS_PROXY = 'http://127.0.0.1', OWN = 'sub' }";
+    write(&file, &format!("[parameters]\nx = ''\n[steps.a.run]\n{step}"));
+    let _up = up(dir, &[]);
+    let with = |text: &str| state(dir, &file, &["-p", &format!("x={text}")]);
+    for (text, why) in [
+        ("cat /tmp/*.csv", "the files at /tmp/*.csv"),
+        ("$HOME/rows.csv", "the files in $HOME"),
+        ("postgres://127.0.0.1/rows", "the server of its postgres://"),
+    ] {
+        let told = with(text);
+        assert!(told.contains(&format!("the cache cannot see {why}")), "{told}");
+    }
+    let database = folder.join("rows");
+    write(&database, "monday");
+    let text = format!("run /usr/bin/env $OWN/a sqlite:///{} >/dev/null", database.display());
+    with(&text);
+    assert!(with(&text).starts_with("\"cached\""));
+    for changed in [database, folder.join("rows-wal")] {
+        write(&changed, "tuesday");
+        assert!(with(&text).contains(&format!("its data ({})", changed.display())));
+    }
+}
+
+#[test]
+fn rows_that_are_added_while_a_step_runs_do_not_make_its_input_a_log() {
+    let folder = &*scratch();
+    let (dir, file, rows) = (&folder.join("c"), folder.join("flow/p.toml"), folder.join("a.csv"));
+    write(&rows, "1\n");
+    // The cache cannot tell who has added the row.
+    write(&file, &format!("[steps.a]\nrun = ['sh', '-c', 'echo 2 >> {}']", rows.display()));
+    let _up = up(dir, &[]);
+    state(dir, &file, &[]);
+    write(&rows, "1\n2\n3\n");
+    let told = state(dir, &file, &[]);
+    assert!(told.starts_with("\"succeeded\""), "{told}");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The files that a step names in its arguments and variables. Nothing says whether its program reads or writes them.
 //!
 //! So they are no part of the key. A result is used while they are as the step has left them, and it is only kept if those
-//! that were there before have stayed the same. A file to which the step has added, such as a log, may go on growing.
+//! that were there before have stayed the same. Only a log to which the step has added may go on growing:
+//! any other file may have grown because a producer has added rows.
 
 use std::fs::File;
 use std::io::Read;
@@ -126,10 +127,17 @@ fn beginning(path: &str, bytes: u64) -> std::io::Result<String> {
     Ok(format!("{read} {:.32}", hasher.finalize().to_hex().as_str()))
 }
 
-/// Whether a file still begins with all that it had.
+/// Whether a file is called like `train.log`, `job.err` or `log.txt`.
+fn is_log(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or_default().to_lowercase();
+    let ending = name.rsplit_once('.').map(|(_, ending)| ending);
+    matches!(ending, Some("log" | "out" | "err")) || matches!(name.as_str(), "log" | "log.txt")
+}
+
+/// Whether it is a log that still begins with all that it had.
 fn has_grown(Data { uri, digest, .. }: &Data) -> bool {
     let bytes = digest.split_once(' ').and_then(|(bytes, _)| bytes.parse().ok());
-    let path = uri.strip_prefix("file://").filter(|path| Path::new(path).is_file());
+    let path = uri.strip_prefix("file://").filter(|path| is_log(path) && Path::new(path).is_file());
     path.zip(bytes)
         .is_some_and(|(path, bytes)| beginning(path, bytes).is_ok_and(|it| it == *digest))
 }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::cache::{Candidate, Lookup, digest, outputs};
-use super::mentions::{Mention, is_address, mentions};
+use super::mentions::{Mention, is_address, is_service, mentions};
 use super::record::{Data, Inputs, StepStatus};
 
 /// Members that say where results go. Their content is no input.
@@ -54,6 +54,8 @@ const JOB_NAMES: [&str; 4] = [
     "/TrainingJobName",
     "/TransformJobName",
 ];
+/// How the names of SQLite's files end.
+const DATABASES: [&str; 3] = [".db", ".sqlite", ".sqlite3"];
 /// Most addresses and paths in the texts of a step. They are in the record of its run.
 const NAMED_MAX: usize = 100;
 
@@ -77,6 +79,8 @@ struct Around<'a> {
     folder: &'a str,
     /// The program is Cohort's own, which reads only its channels.
     is_known: bool,
+    /// It is the value of an option or a variable that names no source of data.
+    is_service: bool,
 }
 
 /// An action, taken apart.
@@ -93,6 +97,10 @@ pub struct Parts {
     /// The outputs of the steps before it, each with what it is called in every run.
     origins: Vec<(String, String)>,
     run: String,
+    /// The variables that the step sets. Their values are among its texts.
+    variables: Vec<String>,
+    /// Its user has asked for results by their age, or by SageMaker's rules. What the cache cannot see is then no miss.
+    is_lenient: bool,
 }
 
 impl Parts {
@@ -105,7 +113,9 @@ impl Parts {
         let origins = before.flat_map(|status| origins(status, &lookup.run)).collect();
         let mut parts = Self { origins, run: lookup.run.clone(), ..Self::default() };
         let rule = action.get("request").map(|_| Rule::Prefix);
-        let around = Around { place: Place::Setting, rule, folder: "", is_known: false };
+        parts.is_lenient = rule.is_some() || step.cache.expire_ms.is_some();
+        let around =
+            Around { place: Place::Setting, rule, folder: "", is_known: false, is_service: false };
         let mut meant = step.meant.clone()?;
         parts.inputs.meant = if meant.is_empty() { String::new() } else { digest(&json!(meant)) };
         for value in [&mut action].into_iter().chain(&mut meant) {
@@ -134,10 +144,22 @@ impl Parts {
                 Ok(())
             }
             Value::String(text) if is_address(text) => self.mention(text),
-            Value::String(text) if around.place == Place::Text && !around.is_known => {
+            Value::String(text) if around.place == Place::Data && text.contains("://") => {
                 self.mention(text)
             }
-            Value::Array(all) => all.iter_mut().try_for_each(|it| self.take(it, around)),
+            Value::String(text) if around.place == Place::Text && !around.is_known => {
+                mentions(text).into_iter().try_for_each(|it| self.note(it, around.is_service))
+            }
+            Value::Array(all) => {
+                let mut around = around;
+                for item in all {
+                    self.take(item, around)?;
+                    around.is_service = item.as_str().is_some_and(|it| {
+                        it.starts_with('-') && !it.contains('=') && is_service(it)
+                    });
+                }
+                Ok(())
+            }
             Value::Object(members) => self.take_members(members, around),
             _ => Ok(()),
         }
@@ -181,7 +203,8 @@ impl Parts {
                 Place::Setting if TEXTS.contains(&name) => Place::Text,
                 place => place,
             };
-            self.take(inner, Around { place, rule, folder: &folder, is_known })?;
+            let is_service = place == Place::Text && is_service(name);
+            self.take(inner, Around { place, rule, folder: &folder, is_known, is_service })?;
         }
         Ok(())
     }
@@ -195,6 +218,8 @@ impl Parts {
                 return Err("its commands run in different folders".into());
             }
         }
+        let variables = members.get("environment").and_then(Value::as_object);
+        self.variables.extend(variables.into_iter().flat_map(Map::keys).cloned());
         // They are encrypted anew each time.
         let secrets = members.remove("secrets").and_then(|it| BTreeMap::deserialize(it).ok());
         self.secrets.extend(secrets.unwrap_or_default());
@@ -215,23 +240,50 @@ impl Parts {
     /// # Errors
     /// Why the cache cannot tell what it means.
     pub fn mention(&mut self, text: &str) -> Result<(), String> {
-        for mention in mentions(text) {
-            let (uri, is_guess) = match mention {
-                Mention::Address(uri) => (uri.to_owned(), false),
-                Mention::Path(path) => (format!("file://{path}"), true),
-                Mention::Server(scheme) => {
-                    self.inputs.leave_out(format!("the server of its {scheme:.20}:// address"));
-                    continue;
-                }
-                Mention::Registry(uri) => {
-                    return Err(format!("the cache cannot tell which version {uri} means"));
-                }
-            };
-            self.inputs.name(uri, is_guess);
-            if self.inputs.named.len() > NAMED_MAX {
-                return Err(format!("it names more than {NAMED_MAX} addresses and paths"));
+        mentions(text).into_iter().try_for_each(|it| self.note(it, false))
+    }
+
+    fn note(&mut self, mention: Mention<'_>, is_service: bool) -> Result<(), String> {
+        let server = |scheme: &str| format!("the server of its {scheme:.20}:// address");
+        let (uri, is_guess) = match mention {
+            Mention::Address(uri) => (uri.to_owned(), false),
+            Mention::Database(path) if is_service => return self.unseen(path.to_owned(), true),
+            Mention::Path(path) | Mention::Database(path) => (format!("file://{path}"), true),
+            Mention::Variable(name) if self.variables.iter().any(|it| it == name) => return Ok(()),
+            Mention::Variable(name) => {
+                return self.unseen(format!("the files in ${name:.80}"), is_service);
             }
+            Mention::Unseen(word) => {
+                return self.unseen(format!("the files at {word:.80}"), is_service);
+            }
+            Mention::Server(scheme) => return self.unseen(server(scheme), is_service),
+            Mention::Service(scheme) => return self.unseen(server(scheme), true),
+            Mention::Registry(uri) => {
+                return Err(format!("the cache cannot tell which version {uri} means"));
+            }
+        };
+        // While another program has a database open, its new rows are only in the file beside it.
+        let is_database = matches!(mention, Mention::Database(_))
+            || (uri.starts_with("file://") && DATABASES.iter().any(|it| uri.ends_with(it)));
+        let journal = is_database.then(|| format!("{uri}-wal"));
+        self.inputs.name(uri, is_guess);
+        if let Some(journal) = journal {
+            self.inputs.name(journal, true);
         }
+        if self.inputs.named.len() > NAMED_MAX {
+            return Err(format!("it names more than {NAMED_MAX} addresses and paths"));
+        }
+        Ok(())
+    }
+
+    /// What the cache cannot see is a miss. Where it is not, a hit says so.
+    fn unseen(&mut self, what: String, is_service: bool) -> Result<(), String> {
+        if !(is_service || self.is_lenient) {
+            return Err(format!(
+                "the cache cannot see {what}; with `cache = \"12h\"`, it uses a result for so long"
+            ));
+        }
+        self.inputs.leave_out(what);
         Ok(())
     }
 

@@ -1,8 +1,32 @@
 //! Finds what a program may read by itself: the addresses and paths in its arguments, variables and hyperparameters.
 
 /// Folders of the system, and the one that each job of SageMaker has for itself.
-const NO_DATA: [&str; 9] =
-    ["/bin", "/dev", "/lib", "/lib64", "/opt/ml", "/proc", "/sbin", "/sys", "/usr"];
+const NO_DATA: [&str; 4] = ["/dev", "/opt/ml", "/proc", "/sys"];
+/// Where programs are installed.
+const PREFIXES: [&str; 3] = ["/usr/local", "/usr", ""];
+/// The folders with programs and libraries in each of them.
+const PROGRAMS: [&str; 7] = ["bin", "cuda", "include", "lib", "lib64", "libexec", "sbin"];
+/// Folders in which all programs leave files, so that they change all the time.
+const TEMPORARY: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
+/// How the variables begin in which the cluster gives a program its folders.
+const OWN_VARIABLES: [&str; 2] = ["CLUSTER_", "SM_"];
+/// How the options and variables begin whose addresses are no data: packages, tracking, and the way to S3.
+const SERVICES: [&str; 14] = [
+    "aws_",
+    "conda_",
+    "default_index",
+    "extra_index_url",
+    "find_links",
+    "hf_endpoint",
+    "index_url",
+    "mlflow_",
+    "otel_",
+    "pip_",
+    "registry_uri",
+    "tracking_uri",
+    "uv_",
+    "wandb_",
+];
 /// What files are called that say that those beside them are complete.
 const MARKERS: [&str; 11] = [
     "committed",
@@ -25,8 +49,16 @@ pub(super) enum Mention<'a> {
     Address(&'a str),
     /// It looks like an absolute path.
     Path(&'a str),
+    /// The path in an address such as `sqlite:////data/x.db`.
+    Database(&'a str),
+    /// Files that cannot be told from others, such as `/tmp/*.csv` or `~/rows.csv`.
+    Unseen(&'a str),
+    /// The name of a variable with which a path begins.
+    Variable(&'a str),
     /// The scheme of any other address, such as `https`.
     Server(&'a str),
+    /// The same, after an option or a variable of which [`is_service`] holds.
+    Service(&'a str),
     /// An address of MLflow's registry that can mean another version tomorrow.
     Registry(&'a str),
 }
@@ -35,9 +67,27 @@ pub(super) fn is_address(text: &str) -> bool {
     text.starts_with("s3://") || text.starts_with("file:///")
 }
 
+/// Whether the address in an option or a variable of this name is no source of data.
+pub(super) fn is_service(name: &str) -> bool {
+    let name = name.trim_start_matches('-').to_lowercase().replace('-', "_");
+    name.ends_with("_proxy") || name == "proxy" || SERVICES.iter().any(|it| name.starts_with(it))
+}
+
+fn is_end(it: char) -> bool {
+    it.is_whitespace() || "\"'`,;&|<>()\\".contains(it)
+}
+
+fn is_in_name(it: char) -> bool {
+    it.is_ascii_alphanumeric() || it == '_'
+}
+
+/// Whether a path can begin after this text.
+fn is_start(before: &str) -> bool {
+    before.chars().next_back().is_none_or(|it| is_end(it) || "=:@[".contains(it))
+}
+
 /// All that a text names, as in `--input=s3://a/b`, `cat /data/a | wc` or a list in JSON.
 pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
-    let is_end = |it: char| it.is_whitespace() || "\"'`,;&|<>()\\".contains(it);
     let (mut found, mut at) = (Vec::new(), 0);
     // A value that is one name can have any character. SageMaker's SDK passes hyperparameters in quotes.
     let whole = text.trim_matches('"');
@@ -47,7 +97,7 @@ pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
         return vec![Mention::Address(value)];
     }
     if value.starts_with('/') && value.contains(is_end) && !value.contains('\n') {
-        found.extend(path(value));
+        found.extend(path(value).filter(|it| matches!(it, Mention::Path(_))));
     }
     while let Some(slash) = text[at..].find('/').map(|offset| at + offset) {
         let (before, rest) = text.split_at(slash);
@@ -59,15 +109,11 @@ pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
             (&head[start..], text[start..slash + length].trim_end_matches([']', '}']));
         at = slash + length;
         if !scheme.is_empty() && rest.starts_with("//") {
-            found.push(if is_address(word) {
-                Mention::Address(word)
-            } else {
-                Mention::Server(scheme)
-            });
+            found.extend(address(&text[..start], scheme, word));
         } else if scheme == "models" {
             let is_fixed = word.rsplit('/').next().is_some_and(|it| it.parse::<u64>().is_ok());
             found.extend((!is_fixed).then_some(Mention::Registry(word)));
-        } else if before.chars().next_back().is_none_or(|it| is_end(it) || "=:@[".contains(it)) {
+        } else if is_start(before) && !ends_with_variable(before) {
             found.extend(
                 rest[..length].split(':').filter_map(|it| path(it.trim_end_matches([']', '}']))),
             );
@@ -75,21 +121,89 @@ pub(super) fn mentions(text: &str) -> Vec<Mention<'_>> {
             at = slash + 1;
         }
     }
+    let signs = text.match_indices(['$', '~']).filter(|(at, _)| is_start(&text[..*at]));
+    found.extend(signs.filter_map(|(at, _)| expanded(text, at)));
     found
+}
+
+/// What `word` means, which begins with `scheme://`.
+fn address<'a>(before: &str, scheme: &'a str, word: &'a str) -> Option<Mention<'a>> {
+    if is_address(word) {
+        return Some(Mention::Address(word));
+    }
+    let rest = word.split_once("://")?.1;
+    // As in `${1#file://}`.
+    if rest.is_empty() || rest.starts_with('}') {
+        return None;
+    }
+    let option = before.rsplit(|it| is_end(it) || "=:{".contains(it)).find(|it| !it.is_empty());
+    if option.is_some_and(|it| is_service(it) || (it == "-i" && before.contains("pip install"))) {
+        return Some(Mention::Service(scheme));
+    }
+    match scheme.split('+').next() {
+        Some("file") => match rest.strip_prefix("localhost") {
+            Some(rest) => path(rest),
+            None => Some(Mention::Unseen(word)),
+        },
+        Some("duckdb" | "sqlite" | "sqlite3") => {
+            // Three slashes begin a relative path for SQLAlchemy, and an absolute one for others.
+            let file = rest.split('?').next()?;
+            let file = file.strip_prefix('/').filter(|it| it.starts_with('/')).unwrap_or(file);
+            match path(file) {
+                _ if file.starts_with(['$', '~']) => Some(Mention::Unseen(word)),
+                Some(Mention::Path(file)) => Some(Mention::Database(file)),
+                other => other,
+            }
+        }
+        _ => Some(Mention::Server(scheme)),
+    }
+}
+
+/// As the text before the slash in `"$FOLDER"/a`.
+fn ends_with_variable(before: &str) -> bool {
+    let inner = before.strip_suffix('"').unwrap_or_default().trim_end_matches('}');
+    inner.trim_end_matches(is_in_name).trim_end_matches('{').ends_with('$')
+}
+
+/// The path that begins with the `$` or `~` at this place, unless its folder is seen in another way.
+fn expanded(text: &str, at: usize) -> Option<Mention<'_>> {
+    let word = text[at..].split(is_end).next()?;
+    if let Some(rest) = word.strip_prefix('~') {
+        let is_home = rest.trim_start_matches(is_in_name).starts_with('/')
+            || (rest.is_empty() && text[..at].ends_with("cd "));
+        return is_home.then_some(Mention::Unseen(word));
+    }
+    let name = word[1..].trim_start_matches('{').split(|it| !is_in_name(it)).next()?;
+    let is_path =
+        name == "HOME" || word.contains('/') || text[at + word.len()..].starts_with("\"/");
+    // Arguments and the values that the text itself gives are looked at where they stand.
+    let is_given = |form: String| text.match_indices(&form).any(|(at, _)| is_start(&text[..at]));
+    let is_seen = !name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_')
+        || name == "PWD"
+        || OWN_VARIABLES.iter().any(|it| name.starts_with(it))
+        || [format!("{name}="), format!("for {name} in ")].into_iter().any(is_given);
+    (is_path && !is_seen).then_some(Mention::Variable(name))
 }
 
 /// A pattern or a variable stands for all of its folder.
 fn path(word: &str) -> Option<Mention<'_>> {
+    let rest = word.strip_prefix('/')?;
     let fixed = match word.find(['*', '?', '[', '{', '$']) {
         Some(at) => word[..at].rsplit_once('/')?.0,
         None => word,
     };
     let fixed = fixed.trim_end_matches('/');
+    if TEMPORARY.contains(&fixed) || fixed.split('/').all(|it| it.trim_matches('.').is_empty()) {
+        return rest.contains(char::is_alphanumeric).then_some(Mention::Unseen(word));
+    }
     let is_below = |folder: &&str| std::path::Path::new(fixed).starts_with(folder);
-    let is_top = ["/tmp", "/var/tmp"].contains(&fixed)
-        || fixed.split('/').all(|it| it.trim_matches('.').is_empty());
-    (fixed.starts_with('/') && !is_top && !NO_DATA.iter().any(is_below))
-        .then_some(Mention::Path(fixed))
+    let has_programs = |prefix: &&str| {
+        let folder = fixed.strip_prefix(prefix).and_then(|it| it.strip_prefix('/'));
+        let folder = folder.and_then(|it| it.split('/').next());
+        fixed == *prefix || folder.is_some_and(|it| PROGRAMS.contains(&it))
+    };
+    let is_system = NO_DATA.iter().any(is_below) || PREFIXES.iter().any(has_programs);
+    (!is_system || TEMPORARY.iter().any(is_below)).then_some(Mention::Path(fixed))
 }
 
 /// Whether a file is called like `_SUCCESS` or `monday.done`. Who is given its address reads the files beside it.
@@ -101,12 +215,12 @@ pub fn is_marker(uri: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Mention::{Address, Path, Registry, Server};
+    use super::Mention::{Address, Database, Path, Registry, Server, Service, Unseen, Variable};
     use super::*;
 
     #[test]
     fn addresses_and_paths_are_found_wherever_they_stand() {
-        let table: [(&str, &[Mention<'_>]); 13] = [
+        let table: [(&str, &[Mention<'_>]); 26] = [
             ("\"s3://a/my file, 2\"", &[Address("s3://a/my file, 2")]),
             ("--in=s3://a/day=1/b", &[Address("s3://a/day=1/b")]),
             ("s3://a/b,file:///c", &[Address("s3://a/b"), Address("file:///c")]),
@@ -116,8 +230,36 @@ mod tests {
             ("/a/lib:/usr/lib:/b", &[Path("/a/lib"), Path("/b")]),
             ("curl https://me:secret@host/a/b", &[Server("https")]),
             ("models:/churn@champion models:/churn/3", &[Registry("models:/churn@champion")]),
-            ("1 / 2 // 3, a/b ./c $HOME/d /. /*", &[]),
-            ("cd /tmp; ls /opt/ml/input", &[]),
+            ("1 / 2 // 3, a/b ./c /. /* y ~ x", &[]),
+            ("cd /tmp; ls /opt/ml/input", &[Unseen("/tmp")]),
+            (
+                "cat /tmp/*.csv /day*/a /tmp/a",
+                &[Unseen("/tmp/*.csv"), Unseen("/day*/a"), Path("/tmp/a")],
+            ),
+            ("cat ~/a ~ann/b; cd ~", &[Unseen("~/a"), Unseen("~ann/b"), Unseen("~")]),
+            (
+                r#"cat $HOME/a ${IN}/b "$TO"/c $N"#,
+                &[Variable("HOME"), Variable("IN"), Variable("TO")],
+            ),
+            (r#"cp "$CLUSTER_DATA_A"/*.csv $PWD/a ${1#file://}/b $SM_MODEL_DIR/c"#, &[]),
+            ("d=/a; for e in b; do cat $d/x $e/y; done", &[Path("/a")]),
+            ("env /usr/bin/python /usr/local/bin/a /lib/b /usr/local", &[]),
+            (
+                "cat /usr/local/share/a /dev/shm/b",
+                &[Path("/usr/local/share/a"), Path("/dev/shm/b")],
+            ),
+            ("--db=sqlite:////data/x.db?mode=ro sqlite://", &[Database("/data/x.db")]),
+            ("cat file://localhost/a file://b/c", &[Path("/a"), Unseen("file://b/c")]),
+            (
+                "pip install -i https://a --extra-index-url=http://b",
+                &[Service("https"), Service("http")],
+            ),
+            (
+                "MLFLOW_TRACKING_URI=http://a load -i postgres://b",
+                &[Service("http"), Server("postgres")],
+            ),
+            (r#"{"tracking_uri": "sqlite:////a.db"}"#, &[Service("sqlite")]),
+            ("/tmp/a.sh $N", &[Path("/tmp/a.sh")]),
             ("é/é=/é", &[Path("/é")]),
             ("", &[]),
         ];
@@ -128,7 +270,7 @@ mod tests {
 
     #[test]
     fn an_address_is_found_between_any_words() {
-        let pieces = ["/", ":", "=", "s3", "é", "*", "]", "models", "\"", " ", ".", "$"];
+        let pieces = ["/", ":", "=", "s3", "é", "*", "]", "models", "\"", " ", ".", "$", "~", "{"];
         for mut number in (0..3_000_u64).map(|it| it.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24) {
             let mut text = String::new();
             while number > 0 {

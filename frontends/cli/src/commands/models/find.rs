@@ -11,9 +11,10 @@ use api::job::ModelSection;
 use api::protocol::events::ModelFact;
 use api::records::{KIND_MODEL, ModelRecord};
 use api::{ExitClass, ModelId, Name};
-use client::ClusterClient;
 use client::models::{Named, is_address, kind_of};
+use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::logged_model::LoggedModel;
 use coordinator_core::kinds::model::{self, Model, State};
 use sagemaker::Buckets;
 use serve::{DESCRIPTOR_FILE, ModelFiles};
@@ -191,7 +192,7 @@ pub(in crate::commands) struct Located {
     pub(in crate::commands) is_built_in: bool,
     /// Its program or its containers.
     pub(in crate::commands) fact: ModelFact,
-    /// Its owner, if roles are on and that is another user.
+    /// Whose code it has, as a message says it, if roles are on and that is not only the user's own.
     pub(super) stranger: Option<String>,
     pub(super) place: Place,
     /// Empty for a folder.
@@ -307,8 +308,7 @@ async fn stored(
     store: StoreSection,
 ) -> Result<Located> {
     let rights = client.whoami().await?;
-    let stranger =
-        |owner: String| (rights.are_roles_on && owner != rights.caller.user).then_some(owner);
+    let user = rights.are_roles_on.then_some(rights.caller.user.as_str());
     Ok(match named {
         Named::Logged(logged) => {
             let program = Some(mlflow::logged_program(logged.name()).into());
@@ -317,7 +317,7 @@ async fn stored(
                 id: logged.id,
                 is_built_in: false,
                 fact: ModelFact { program, ..ModelFact::default() },
-                stranger: stranger(logged.owner),
+                stranger: user.and_then(|user| other_than(user, &logged.owner)),
                 place: Place::Artifacts(logged.uri),
                 store,
             }
@@ -325,17 +325,78 @@ async fn stored(
         Named::Version(version) => {
             let version = imported(global, client, text, *version, client.is_live()).await?;
             let ModelRecord { algorithm, fact, .. } = model::flat(&version);
+            let stranger = match user {
+                Some(user) => stranger(client, user, &version).await?,
+                None => None,
+            };
             Located {
                 kind: kind_of(&version),
                 id: version.id,
                 is_built_in: !algorithm.is_empty() && fact.chain.is_none(),
                 fact,
-                stranger: stranger(version.owner),
+                stranger,
                 place: Place::Store,
                 store,
             }
         }
     })
+}
+
+fn other_than(user: &str, owner: &str) -> Option<String> {
+    (owner != user).then(|| format!("the user `{}`", output::cell(owner)))
+}
+
+/// Who else has made a version, or what it was registered or combined from. What can no longer be read may be anybody's.
+async fn stranger(
+    client: &ClusterClient,
+    user: &str,
+    version: &RecordOf<Model>,
+) -> Result<Option<String>> {
+    let unknown = |id: &str| Some(format!("the unknown owner of `{}`", output::cell(id)));
+    let (mut left, mut seen) = (vec![version.clone()], vec![version.id.clone()]);
+    while let Some(copy) = left.pop() {
+        if let Some(other) = other_than(user, &copy.owner) {
+            return Ok(Some(other));
+        }
+        // The version of a logged model belongs to whoever has first used it.
+        let uri = copy.spec.about.uri.as_str();
+        if let Some(path) = uri.strip_prefix("mlflow-artifacts:/") {
+            let owner = match path.split('/').collect::<Vec<_>>()[..] {
+                [_, "models", id, ..] => {
+                    readable(client.record::<LoggedModel>(id).await)?.map(|it| it.owner)
+                }
+                [_, id, ..] => readable(client.run(&format!("@{id}")).await)?.map(|it| it.user),
+                _ => None,
+            };
+            if let Some(other) = owner.map_or_else(|| unknown(uri), |it| other_than(user, &it)) {
+                return Ok(Some(other));
+            }
+        }
+        let members = model::flat(&copy).fact.chain.into_iter().flat_map(|it| it.containers);
+        let members = members.filter(|it| it.fact.program.is_some()).filter_map(|it| it.from);
+        let originals = Vec::from_iter(members.chain(copy.spec.from.clone()));
+        for id in originals {
+            if seen.contains(&id) {
+                continue;
+            }
+            // An id can be used again after a deletion.
+            let original = readable(client.record::<Model>(&id).await)?;
+            let Some(original) = original.filter(|it| it.created_ms <= copy.created_ms) else {
+                return Ok(unknown(&id));
+            };
+            left.push(original);
+            seen.push(id);
+        }
+    }
+    Ok(None)
+}
+
+/// Nothing if a record is gone, or of another project.
+fn readable<T>(found: std::result::Result<T, ClientError>) -> Result<Option<T>> {
+    match found {
+        Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Ok(None),
+        found => Ok(Some(found?)),
+    }
 }
 
 /// The version that `cluster delete` deletes, by its own name only. Prints it if `text` has no number.

@@ -114,8 +114,7 @@ pub(super) async fn start(
         && !is_trusted
     {
         let text = format!(
-            "model `{id}` would run code of the user `{}` here, with your rights: add --trust-code, or use `cluster deploy`",
-            output::cell(owner)
+            "model `{id}` would run code of {owner} here, with your rights: add --trust-code, or use `cluster deploy`"
         );
         return Err(CliError::new(ExitClass::Denied, text));
     }
