@@ -173,13 +173,18 @@ impl<'a> Seen<'a> {
         let (style, is_guess) = match (other, model) {
             _ if has_no_groups && (is_point || separator != ',') => (usize::from(!is_point), false),
             (Some(style), _) if other == model => (style, false),
-            (None, Some(style)) if is_as_model || !is_plain => {
-                (style, !is_as_model && style == 1 && is_number)
+            (None, Some(style)) if is_as_model || !is_number => (style, false),
+            (None, Some(1)) if !is_plain => (1, true),
+            (None, Some(0)) if is_point => (0, separator == ';'),
+            (None, Some(0)) if separator == ';' && !is_dollars => {
+                return Err(format!("{two_ways}, {advice}"));
             }
+            (None, Some(0)) => (0, !is_dollars),
             _ if is_plain => (
                 0,
                 other == Some(1)
                     || model == Some(1)
+                    || (group.form >> UNIT_SHIFT > 1 && !is_dollars)
                     || (is_mixed && self.find(TWO_WAYS | PADDED).is_some()),
             ),
             (Some(style), _) => (style, true),
@@ -429,6 +434,7 @@ impl<'a> Seen<'a> {
             (column.decimal == Some(',') && self.styles.contains(&Some(1)) && model.decimal != Some(',')).then(|| "its numbers have a decimal comma".into()),
             column.unit.as_ref().filter(|_| model.unit.is_none()).map(|unit| format!("its amounts in {unit} are read as numbers")),
             model.date_format.zip(column.date_format.as_ref()).filter(|(a, b)| a != *b).map(|(a, b)| format!("its dates are read as {b}, although the model has learnt {a}")),
+            (model.unit.as_deref() == Some("%") && column.unit.is_none() && self.values().all(|it| it.1.example.starts_with("0."))).then(|| self.values().next()).flatten().map(|it| format!("the model has learnt percent, so {} is less than 1 %", at(it))),
             self.find(ERROR).map(|it| format!("{} is an error of a spreadsheet, and is read as missing", at(it))),
             self.find(NUMBER | CONVERTIBLE).filter(|_| self.family == DATE && rule.date_format.is_none()).map(|it| format!("the number {} is read as a date", at(it))),
             self.values().find(|it| rule.kind == Type::Date && !is_whole(it)).map(|it| format!("only the day of {} is used", at(it))),

@@ -114,25 +114,33 @@ impl Lines {
         if is_single && like.is_none() && last.values() == 0 {
             return None;
         }
-        let as_model = like.map_or(0, |like| {
-            let is_typed = |(at, cell): (&usize, &String)| {
-                like.layout.columns[*at].kind == Type::Text
-                    || !is_text(cell)
-                    || !like.needed.contains(at)
-            };
-            match like.order(self.width) {
-                _ if self
-                    .lines
-                    .iter()
-                    .take(LINES.0)
-                    .any(|line| line.cells.len() == self.width && names_model(line, &[], like)) =>
-                {
-                    3
+        let as_model =
+            like.map_or(0, |like| {
+                let is_typed = |(at, cell): (&usize, &String)| {
+                    like.layout.columns[*at].kind == Type::Text
+                        || !is_text(cell)
+                        || !like.needed.contains(at)
+                };
+                match like.order(self.width) {
+                    _ if self.lines.iter().take(LINES.0).any(|line| {
+                        line.cells.len() == self.width && names_model(line, &[], like)
+                    }) =>
+                    {
+                        4
+                    }
+                    Some(order) => {
+                        let cells = || order.iter().zip(&last.cells).take(100);
+                        let is_known = |(at, cell): (&usize, &String)| {
+                            like.layout.columns[*at]
+                                .categories
+                                .as_ref()
+                                .is_none_or(|it| cell.is_empty() || it.find(cell).is_some())
+                        };
+                        1 + u8::from(cells().all(is_typed)) * (1 + u8::from(cells().all(is_known)))
+                    }
+                    None => 0,
                 }
-                Some(order) => 1 + u8::from(order.iter().zip(&last.cells).take(100).all(is_typed)),
-                None => 0,
-            }
-        });
+            });
         let is_own = like.is_some_and(|it| it.layout.separator == char::from(self.separator));
         Some((
             as_model,

@@ -123,17 +123,18 @@ fn sums(part: &Part, end: u64) -> Result<Vec<[f64; 2]>, String> {
     Ok(sums)
 }
 
-/// The line from which nothing is a row. `rows` are the last ones with cells, and `empty` is the line of an empty one after them.
+/// The line from which nothing is a row. `rows` are the last ones with cells, and `empty` are the lines of the empty ones after them.
 pub(crate) fn end_of(
     part: &Part,
     mut rows: &[Last],
-    empty: Option<u64>,
+    empty: Option<(u64, u64)>,
     notes: &mut Vec<String>,
 ) -> Result<Option<u64>, String> {
     if !has_tail(part) || rows.is_empty() {
         return Ok(None);
     }
-    let mut end = empty.filter(|_| part.width > 1);
+    // A spreadsheet leaves several. A single one is more likely a record whose values are all missing.
+    let mut end = empty.filter(|(first, last)| part.width > 1 && first < last).map(|it| it.0);
     notes.extend(end.map(|line| format!("the rows without cells from line {line} on are skipped")));
     while let [above @ .., last] = rows
         && !above.is_empty()

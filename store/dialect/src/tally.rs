@@ -70,9 +70,9 @@ pub(crate) struct Tally {
     pub(crate) bytes: usize,
     /// What its whole rows need without quotes and blanks.
     pub(crate) bare_bytes: usize,
-    /// The last rows with cells, and the line of an empty one after them.
+    /// The last rows with cells, and the first and last line of the empty ones after them.
     pub(crate) last: Vec<Last>,
-    pub(crate) empty: Option<u64>,
+    pub(crate) empty: Option<(u64, u64)>,
     /// The lines that are the header again.
     pub(crate) headers: Vec<u64>,
     /// The line of a cell in quotes that has what could be whole rows.
@@ -145,7 +145,7 @@ impl Tally {
                 return Ok(true);
             }
             if cells.iter().all(|cell| cell.text.is_empty()) {
-                it.empty.get_or_insert(line);
+                it.empty.get_or_insert((line, line)).1 = line;
             } else {
                 it.empty = None;
                 last.push_back((bytes.start, line));
@@ -224,7 +224,10 @@ impl Tally {
             own.add_texts(more);
         }
         (self.rows, self.bytes) = (self.rows + other.rows, self.bytes + other.bytes);
-        self.empty = if other.last.is_empty() { self.empty.or(other.empty) } else { other.empty };
+        self.empty = match self.empty.filter(|_| other.last.is_empty()) {
+            Some((first, last)) => Some((first, other.empty.map_or(last, |it| it.1))),
+            None => other.empty,
+        };
         self.bare_bytes += other.bare_bytes;
         self.swallowed = self.swallowed.or(other.swallowed);
         self.headers.extend(other.headers);

@@ -128,6 +128,7 @@ fn formats(xml: &str) -> Result<Vec<String>, String> {
             let id = attribute(it, "numFmtId");
             formats.push(own.get(&id).cloned().unwrap_or_else(|| match id.parse() {
                 Ok(14..=17 | 22 | 27..=31 | 34..=36 | 50..=58) => "d".into(),
+                Ok(9 | 10) => "%".into(),
                 Ok(18..=21 | 45..=47) => "h".into(),
                 _ => String::new(),
             }));
@@ -149,6 +150,12 @@ fn write_number(text: &str, format: &str, first_day: f64, to: &mut String) {
             let [hour, minute, second, _] = it.time.unwrap_or_default();
             let hour = hour + 24 * value.unwrap_or(0.0) as u32;
             *to += &format!("{hour:02}:{minute:02}:{second:02}");
+        }
+        // As in the CSV that it is saved as. Without the rounding, 0.07 would give 7.000000000000001.
+        None if format.contains('%') && value.is_some() => {
+            let percent =
+                format!("{:.14e}", value.unwrap_or(0.0) * 100.0).parse().unwrap_or(0.0_f64);
+            *to += &format!("{percent}%");
         }
         // Such as postal codes.
         None if format.len() > 1

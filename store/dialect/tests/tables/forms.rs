@@ -168,6 +168,7 @@ fn a_column_gets_the_type_of_all_its_cells_or_says_why_not() {
         ("1.5|2,5|3.5", Type::Text, "1.5|\"2,5\"|3.5", "mixed"),
         ("$1,147.93|($5.00)|-$2|$1,200", Type::Number, "1147.93|-5.00|-2|1200", "in $"),
         ("$5|5 €", Type::Text, "$5|5 €", "one unit"),
+        ("5 SEK|5 NOK", Type::Text, "5 SEK|5 NOK", "one unit"),
         ("12 %|0.5", Type::Text, "12 %|0.5", "one unit"),
         ("1,23,456|.5|+3|1e-3|−4", Type::Number, "123456|0.5|3|1e-3|-4", ""),
         ("TRUE|false", Type::Boolean, "true|false", ""),

@@ -33,6 +33,8 @@ fn a_request_is_not_guessed_anew() {
             "Bern,2\n,\nZürich,\n007,1\n,\n",
             "is read as",
         ),
+        (PLAIN, "town,area\nBern,2\n,\n", "town area", "Bern,2\n,\n", ""),
+        ("rate,y\n12 %,1\n", "0.12", "rate", "0.12\n", "less than 1 %"),
         (PLAIN, "Bern,2,9", "town area y", "Bern,2,9\n", ""),
         (
             PLAIN,
@@ -78,6 +80,7 @@ fn a_request_that_does_not_fit_is_refused() {
         (PLAIN, "town,size\nBern,2", "these columns are missing: `area`"),
         (PLAIN, "Bern,big\nBern,2", "`big` (t.csv, line 1), expected a number"),
         (PLAIN, "Bern,1\nBern,2\nBern", "line 3 has 1 cells"),
+        (PLAIN, "Bern;1,250", "two ways"),
         (PLAIN, "Bern,inf", "infinite"),
         ("1,2,3\n4,5,6\n", "1,2,3", "found 3 columns, expected 2"),
         ("price,y\n$5,1\n", "5 €", "amounts in $"),
