@@ -8,10 +8,10 @@ use crate::layout::{Column, Type};
 use crate::number::{UNITS, number};
 use crate::options::Options;
 use crate::part::Part;
-use crate::rows::Rule;
+use crate::rule::Rule;
 use crate::source::Format;
 use crate::tally::{Counts, Group};
-use crate::{excerpt, spelling, tail};
+use crate::{excerpt, spelling};
 
 const FAMILIES: [Form; 3] = [NUMBER, DATE, BOOLEAN];
 const NOTHING: Form = EMPTY | MISSING | ERROR;
@@ -247,7 +247,7 @@ impl<'a> Seen<'a> {
             Vec::from_iter(self.texts.texts.iter().map(|(text, count)| (&**text, *count)));
         counts.sort_unstable();
         if let Some((text, _)) =
-            counts.iter().find(|(text, _)| tail::is_total(text)).filter(|_| column.doubt.is_empty())
+            counts.iter().find(|(text, _)| is_total(text)).filter(|_| column.doubt.is_empty())
         {
             notes.push(format!(
                 "it has `{}`: remove rows of totals, if these are any",

@@ -44,6 +44,15 @@ pub(crate) const UNIT_SHIFT: u32 = 24;
 const WORDS: [&str; 12] =
     ["na", "n/a", "n.a.", "nan", "-nan", "nat", "null", "none", "<na>", "?", "-", "\\n"];
 
+pub(crate) const TOTALS: &str = "total totals totale totaal totalt subtotal sum sums summe somme suma gesamt \
+    gesamtergebnis insgesamt razem итого 合計 合计";
+
+/// Whether a cell is nothing but a word such as `Total`.
+pub(crate) fn is_total(cell: &str) -> bool {
+    let word = cell.to_lowercase();
+    TOTALS.split(' ').any(|it| it == word.trim_start_matches("grand ").trim_end_matches(':'))
+}
+
 /// Whether a cell stands for no value, in a column that is not text.
 pub fn is_missing(text: &str) -> bool {
     let text = text.trim();

@@ -22,6 +22,7 @@ mod parquet;
 mod parquet_file;
 mod part;
 mod rows;
+mod rule;
 pub mod service;
 mod source;
 pub mod spelling;

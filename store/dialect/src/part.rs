@@ -11,7 +11,7 @@ use crate::decoded::Decoded;
 use crate::head::{Head, LINES};
 use crate::layout::Column;
 use crate::options::Options;
-use crate::rows::Rule;
+use crate::rule::Rule;
 use crate::source::{Format, Source, unreadable};
 use crate::split::{Cells, Ends, whole_rows};
 use crate::{excerpt, json, listed, parquet, tail, xlsx};

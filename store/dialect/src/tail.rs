@@ -1,51 +1,27 @@
 //! What stands below the rows of a table: totals, footers, and rows without cells.
 
 use crate::excerpt;
-use crate::form::{is_missing, is_value};
+use crate::form::{TOTALS, is_missing, is_total, is_value};
 use crate::number::number;
 use crate::part::{Block, Part};
 use crate::source::Format;
 
 /// The last rows that are looked at.
 pub(crate) const ROWS: usize = 8;
-const TOTALS: [&str; 18] = [
-    "total",
-    "totals",
-    "totale",
-    "totaal",
-    "totalt",
-    "subtotal",
-    "sum",
-    "sums",
-    "summe",
-    "somme",
-    "suma",
-    "gesamt",
-    "gesamtergebnis",
-    "insgesamt",
-    "razem",
-    "итого",
-    "合計",
-    "合计",
-];
-const SUMMARIES: [&str; 7] = ["mean", "average", "avg", "median", "count", "min", "max"];
+const SUMMARIES: &str = "mean average avg median count min max";
 
 /// A row with its line.
 pub(crate) type Last = (u64, Vec<String>);
 
-fn has_word(cell: &str, words: &[&str]) -> bool {
+fn has_word(cell: &str, words: &str) -> bool {
     cell.len() < 40
-        && cell.split([' ', ':', '(']).any(|word| words.contains(&&*word.to_lowercase()))
-}
-
-/// Whether a cell is nothing but a word such as `Total`.
-pub(crate) fn is_total(cell: &str) -> bool {
-    cell.len() < 20
-        && TOTALS.contains(&cell.to_lowercase().trim_start_matches("grand ").trim_end_matches(':'))
+        && cell
+            .split([' ', ':', '('])
+            .any(|word| words.split(' ').any(|it| it == word.to_lowercase()))
 }
 
 fn is_named(row: &Last) -> bool {
-    row.1.iter().any(|cell| has_word(cell, &TOTALS))
+    row.1.iter().any(|cell| has_word(cell, TOTALS))
 }
 
 /// A remark, a fence, or a count of the rows. A row that was cut off is an error instead.
@@ -147,7 +123,7 @@ pub(crate) fn end_of(
         ));
         (end, rows) = (Some(last.0), above);
     }
-    let is_summary = |row: &Last| row.1.iter().any(|cell| has_word(cell, &SUMMARIES));
+    let is_summary = |row: &Last| row.1.iter().any(|cell| has_word(cell, SUMMARIES));
     let Some(at) = rows.iter().rposition(|row| !is_summary(row) || is_named(row)) else {
         return Ok(end);
     };

@@ -6,8 +6,8 @@ use std::io::Read;
 use quick_xml::events::{BytesStart, Event};
 
 use crate::date::Moment;
+use crate::form::is_total;
 use crate::source::{Converted, quote};
-use crate::tail::is_total;
 use crate::{excerpt, listed};
 
 /// Of the archive, and of each file in it.
