@@ -15,6 +15,7 @@ mod exec;
 mod host;
 pub mod offload;
 mod output;
+mod paths;
 mod prometheus;
 mod provenance;
 mod rules;

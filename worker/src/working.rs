@@ -38,7 +38,7 @@ use self::appends::Watching;
 use self::journal::Journal;
 use crate::exec::container::delete_changes;
 use crate::exec::namespace;
-use crate::tasks::run_folder::Notes;
+use crate::tasks::run_folder::notes::Notes;
 
 /// How long replaced versions of files are kept.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);

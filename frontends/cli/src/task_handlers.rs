@@ -1,6 +1,7 @@
 //! The handlers of the leader's tasks that need a front, the client or the algorithms. The coordinator has the others.
 
 mod analysis;
+pub mod combine;
 mod load;
 pub mod metrics;
 mod objective;
@@ -56,7 +57,7 @@ pub async fn run_heavy(Order { task, host, scratch }: Order) -> Result<Value, Ta
     });
     handlers.add(&COMBINE, &options, async |options: ApiOptions, input| {
         let store = Store::open(&options.store, &options.store.uri).map_err(TaskError::lasting)?;
-        crate::commands::combine::join(&store, &options.staging, input).await.map_err(of_store)
+        combine::join(&store, &options.staging, input).await.map_err(of_store)
     });
     handlers.add(&SEND_LOAD, &options, async |options, test| {
         load::test(options, test).await.map_err(TaskError::lasting)

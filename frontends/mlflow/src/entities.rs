@@ -19,6 +19,8 @@ const USER: &str = "mlflow.user";
 pub(crate) const USER_DETAIL: &str = "mlflow.user_id";
 /// The detail with the location of artifacts that are not in the cluster's store.
 pub(crate) const ARTIFACTS_DETAIL: &str = "mlflow.artifact_location";
+/// The detail of a job with the state and the time with which its script has ended its run.
+pub(crate) const END_DETAIL: &str = "mlflow.end";
 
 pub(crate) const STATES: [Phase; 7] = [
     Phase::Queued,
@@ -37,6 +39,13 @@ pub(crate) const STATUSES: [(&str, i64, Phase); 5] = [
     ("FAILED", 4, Phase::Failed),
     ("KILLED", 5, Phase::Stopped),
 ];
+
+/// The state and the end of a run. A script ends the run that is its job, as it ends any other; until then, they are the job's.
+pub(crate) fn state(run: &Run) -> (Phase, Option<u64>) {
+    let end =
+        run.tracking.details.get(END_DETAIL).and_then(|it| <(Phase, u64)>::deserialize(it).ok());
+    end.map_or((run.phase, run.ended_ms), |(phase, time)| (phase, Some(time)))
+}
 
 pub(crate) fn status(phase: Phase) -> &'static str {
     STATUSES.iter().find(|(.., own)| *own == phase).map_or("RUNNING", |(name, ..)| name)
@@ -183,7 +192,7 @@ pub(crate) struct Info<'a> {
 
 impl<'a> Info<'a> {
     pub(crate) fn of(run: &'a Run) -> Self {
-        let (phase, end_time) = crate::job::state(run);
+        let (phase, end_time) = state(run);
         Self {
             run_id: &run.id,
             run_uuid: &run.id,

@@ -2,7 +2,6 @@
 //!
 //! `MLFLOW_RUN_ID` cannot do this. Lightning ignores it, and MLflow fails if the script chooses an experiment.
 
-use api::records::Phase;
 use api::tracking::{DEFAULT_EXPERIMENT, Log};
 use api::{Generation, Rank, TaskId};
 use client::{ClientError, Experiment};
@@ -11,12 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::auth::Caller;
+use crate::entities::END_DETAIL;
 use crate::error::Result;
 use crate::{experiments, runs};
 
 pub(crate) const PARENT: &str = "mlflow.parentRunId";
-/// The detail of a job with the state and the time with which its script has ended its run.
-const END: &str = "mlflow.end";
 /// Lightning's logger asks for this experiment if the script names none.
 const LIGHTNING_DEFAULT: &str = "lightning_logs";
 
@@ -65,7 +63,7 @@ pub(crate) async fn create(caller: &Caller, job: Option<Run>, mut log: Log) -> R
         (change.run, change.creates) = (job.id.clone(), false);
         change.details.insert(ADOPTION.into(), json!(next));
         if !next.has_others {
-            change.details.insert(END.into(), Value::Null);
+            change.details.insert(END_DETAIL.into(), Value::Null);
         }
         change.expects.insert(ADOPTION.into(), known.clone());
         match caller.client.log(change).await {
@@ -100,13 +98,7 @@ fn next(before: Option<Adoption>, task: &TaskId, is_renamed: bool) -> Option<Ado
     }
 }
 
-/// The state and the end of a run. A script ends the run that is its job, as it ends any other; until then, they are the job's.
-pub(crate) fn state(run: &Run) -> (Phase, Option<u64>) {
-    let end = run.tracking.details.get(END).and_then(|it| <(Phase, u64)>::deserialize(it).ok());
-    end.map_or((run.phase, run.ended_ms), |(phase, time)| (phase, Some(time)))
-}
-
-/// Adds to a change of a run's state what [`state`] needs. A job whose script has started no run keeps its own state.
+/// Adds to a change of a run's state what [`crate::entities::state`] needs. A job whose script has started no run keeps its own state.
 pub(crate) async fn note_state(caller: &Caller, id: &str, log: &mut Log) -> Result<()> {
     let Some(phase) = log.phase.filter(|_| !coordinator_core::kinds::run::is_id(id)) else {
         return Ok(());
@@ -114,7 +106,7 @@ pub(crate) async fn note_state(caller: &Caller, id: &str, log: &mut Log) -> Resu
     let is_own = caller.task.as_ref().is_some_and(|task| task.workload.as_str() == id);
     if is_own || runs::find(&caller.client, id).await?.tracking.details.contains_key(ADOPTION) {
         let end = phase.is_terminal().then(|| (phase, log.ended_ms.unwrap_or_else(api::now_ms)));
-        log.details.insert(END.into(), json!(end));
+        log.details.insert(END_DETAIL.into(), json!(end));
     }
     Ok(())
 }

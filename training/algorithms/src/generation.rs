@@ -6,7 +6,7 @@ use data::Conversation;
 use serde::{Deserialize, Serialize};
 
 use crate::shaping::Shaping;
-use crate::transformer::{CallForm, Thought};
+use crate::transformer::chat::{CallForm, Thought};
 
 /// What a language model continues.
 #[derive(Clone, Debug, PartialEq)]

@@ -15,7 +15,7 @@
 mod deleted;
 mod layout;
 mod listing;
-mod notes;
+pub(crate) mod notes;
 mod unsaved;
 pub(crate) mod view;
 
@@ -42,7 +42,7 @@ use tracing::warn;
 pub(crate) use self::deleted::free_deleted;
 use self::layout::Part;
 pub(crate) use self::layout::{Layout, Owner};
-pub(crate) use self::listing::{Listing, Places, normal};
+pub(crate) use self::listing::{Listing, Places};
 pub(crate) use self::notes::Notes;
 pub(crate) use self::view::{METRICS_FILE, View};
 use crate::exec::container::delete_changes;
@@ -716,16 +716,5 @@ impl Patience {
         warn!(%error, "cannot {} yet", self.what);
         tokio::time::sleep(RETRY).await;
         Ok(())
-    }
-}
-
-/// A few paths for a line of a log. `None`: there are none.
-pub(crate) fn first_names<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Option<String> {
-    let mut paths = paths.into_iter();
-    let first: Vec<_> = paths.by_ref().take(5).map(|it| format!("`{}`", it.display())).collect();
-    match paths.count() {
-        _ if first.is_empty() => None,
-        0 => Some(first.join(", ")),
-        more => Some(format!("{} and {more} more", first.join(", "))),
     }
 }

@@ -21,7 +21,7 @@ use sha2::{Digest, Sha256};
 use super::Working;
 use crate::exec::namespace::upper;
 use crate::exec::seccomp::{Calls, copy_descriptor};
-use crate::tasks::run_folder::normal;
+use crate::paths::normal;
 
 /// For each file `LENGTH/PATH` and a NUL. The length is that of the run's own version before it has appended, or empty.
 const FILE: &str = "appended";

@@ -18,7 +18,7 @@ use super::tree::{copy_file, make_like, real_in};
 use super::{Found, Start, Time, Working, is_database, key, time, time_of, upper_in};
 use crate::exec::namespace::{hide, is_hidden, is_opaque};
 use crate::exec::start::copy_over;
-use crate::tasks::run_folder::Notes;
+use crate::tasks::run_folder::notes::Notes;
 
 /// A larger version is kept only while a fifth of the disk is free.
 const ALWAYS_KEPT_BYTES_MAX: u64 = 16 << 20;

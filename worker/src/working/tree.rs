@@ -20,7 +20,7 @@ use nix::unistd::{AccessFlags, access, getgid, getuid};
 use super::journal::Journal;
 use super::{Found, START, Start, Time, Working, is_database, key, time_of};
 use crate::exec::namespace::{self, bind, hide};
-use crate::tasks::run_folder::first_names;
+use crate::paths::first_names;
 
 /// So many entries of the user's folder are looked at, the nearest first.
 const ENTRIES_MAX: usize = 50_000;

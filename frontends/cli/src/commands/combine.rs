@@ -1,9 +1,6 @@
 //! `cluster combine`: makes one model with several containers from registered ones.
 
-use std::path::Path;
-
 use api::protocol::command::Apply;
-use api::protocol::events::ModelFact;
 use api::records::KIND_MODEL;
 use api::spec::model::Chain;
 use api::{Name, now_ms};
@@ -11,7 +8,7 @@ use clap::Args;
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::model::{self, Combination, ModelSpec};
 use serde_json::json;
-use store::{Store, StoreError, Tree, keys};
+use store::{Store, keys};
 
 use super::{import, models, table, versions};
 use crate::args::Global;
@@ -19,6 +16,7 @@ use crate::context::Access;
 use crate::error::{CliError, Result};
 use crate::output;
 use crate::reader::Reader;
+use crate::task_handlers::combine::join;
 
 /// `cluster combine`.
 #[derive(Debug, Args)]
@@ -66,44 +64,4 @@ pub(super) fn step(origin: &str, mut keys: toml::Table) -> Result<Child> {
     asked.containers().map_err(CliError::usage)?;
     let spec = ModelSpec { combines: Some(asked), ..ModelSpec::default() };
     Ok(Child::Record(Apply::new(KIND_MODEL, name, json!(spec))))
-}
-
-/// Copies the containers below the folder of the new model. `staging`: an empty folder of this host.
-pub async fn join(
-    store: &Store,
-    staging: &Path,
-    model::Combine { name, key, mut chain }: model::Combine,
-) -> Result<ModelFact, StoreError> {
-    for (index, member) in chain.containers.iter_mut().enumerate() {
-        let folder = staging.join(index.to_string());
-        let failed = |error: std::io::Error| StoreError::Host {
-            path: folder.display().to_string(),
-            problem: error.to_string(),
-        };
-        std::fs::create_dir_all(&folder).map_err(failed)?;
-        member.fact = copy(store, member.fact.clone(), Chain::key(&key, index), &folder).await?;
-        std::fs::remove_dir_all(&folder).map_err(failed)?;
-    }
-    Ok(store::join_models(&name, key, chain))
-}
-
-/// Copies the files of a model to the folder `key` of the store. `staging`: an empty folder of this host.
-async fn copy(
-    store: &Store,
-    fact: ModelFact,
-    key: String,
-    staging: &Path,
-) -> Result<ModelFact, StoreError> {
-    if fact.program.is_some() {
-        Tree::of_model(store, &fact.key).await?.restore(store, staging, false).await?;
-        store::import_model(store, staging, key.clone()).await?;
-    } else {
-        for name in [keys::MODEL_WEIGHTS, keys::MODEL_DESCRIPTOR] {
-            let file = store.open_object(&format!("{}/{name}", fact.key)).await?;
-            store
-                .put_stream(&format!("{key}/{name}"), Some(file.bytes), file.read(0..file.bytes))
-                .await?;
-        }
-    }
-    Ok(ModelFact { key, ..fact })
 }

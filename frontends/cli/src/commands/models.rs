@@ -24,8 +24,7 @@ use serve::{ModelFiles, ServeError, ServerOptions};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::find::{
-    Located, base, deployable, in_cluster, locate, ready, registered, to_register,
-    version_to_delete,
+    Located, base, deployable, locate, ready, registered, to_register, version_to_delete,
 };
 pub(super) use self::folder::{is_path, stem, store_files};
 use self::local::load;

@@ -5,13 +5,14 @@ use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_EXPERIMENT, KIND_RUN};
 use clap::builder::PossibleValuesParser;
+use client::models::Named;
 use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::{KINDS, run};
 
 use super::listing::Entry;
 use crate::error::{CliError, Result};
-use crate::hub;
+use crate::{hub, output};
 
 /// A new name that begins with that of a model, or else with `otherwise`.
 pub fn after(model: &str, otherwise: &str) -> Result<api::Name> {
@@ -101,6 +102,11 @@ pub async fn find(
         }
     }
     first.ok_or_else(|| CliError::new(ExitClass::NotFound, missing.unwrap_or_default()))
+}
+
+/// A model that the cluster has.
+pub async fn model(client: &ClusterClient, text: &str) -> Result<Named> {
+    Ok(client.model(text, &|note| eprintln!("note: {}", output::cell(&note))).await?)
 }
 
 /// The run that `cluster runs` lists under a name. `missing` is the error of another search for it.

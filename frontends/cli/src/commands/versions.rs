@@ -9,7 +9,7 @@ use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::{models, runs, tag};
+use super::{named, runs, tag};
 use crate::args::Global;
 use crate::error::Result;
 use crate::output;
@@ -45,7 +45,7 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
             return Ok(());
         }
     }
-    match models::in_cluster(&client, text).await? {
+    match named::model(&client, text).await? {
         Named::Version(it) => print_one(global, &it, client.group_of(&it.name).await?.as_ref()),
         Named::Logged(logged) => print_one(global, &logged.listed(), None),
     }

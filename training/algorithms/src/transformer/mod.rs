@@ -6,7 +6,7 @@ mod adapting;
 mod architecture;
 mod beside;
 mod blocks;
-mod chat;
+pub(crate) mod chat;
 mod decoder;
 mod examples;
 mod export;

@@ -14,7 +14,7 @@ use nix::unistd::{AccessFlags, access};
 
 use super::OPT_ML;
 use crate::exec::namespace::{self, bind};
-use crate::tasks::run_folder::first_names;
+use crate::paths::first_names;
 
 const IN_MEMORY: &str = "/dev/shm";
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", IN_MEMORY];

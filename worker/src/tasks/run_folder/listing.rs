@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
@@ -19,6 +19,7 @@ use super::layout::{Layout, Part};
 use super::notes::Notes;
 use super::view::View;
 use crate::exec::OPT_ML;
+use crate::paths::normal;
 
 /// Files and folders that links may add. A tree has room for about twice as many.
 const FOLLOWED_MAX: usize = 500_000;
@@ -288,19 +289,6 @@ fn check_readable(path: &Path, metadata: &Metadata) -> io::Result<()> {
 
 fn inside(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
-}
-
-/// The same path without `.` and `..`. `None` if it leads above its beginning.
-pub(crate) fn normal(path: &Path) -> Option<PathBuf> {
-    let mut normal = PathBuf::new();
-    for part in path.components() {
-        match part {
-            Component::CurDir => {}
-            Component::ParentDir => normal.pop().then_some(())?,
-            part => normal.push(part),
-        }
-    }
-    Some(normal)
 }
 
 #[cfg(test)]

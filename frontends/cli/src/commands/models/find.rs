@@ -23,6 +23,7 @@ use store::{Store, StoreKey, Tree};
 use super::folder::{self, is_path, refuse_foreign};
 use crate::args::Global;
 use crate::commands::import::published;
+use crate::commands::named;
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
 use crate::hub::Address;
@@ -62,7 +63,7 @@ async fn find(client: &ClusterClient, text: &str) -> Result<Found> {
     if let Some(found) = outside(text)? {
         return Ok(found);
     }
-    match in_cluster(client, text).await {
+    match named::model(client, text).await {
         Err(error) if matches!(error.class(), ExitClass::NotFound | ExitClass::Usage) => {
             or_folder(text, error)
         }
@@ -87,17 +88,12 @@ fn or_folder(text: &str, missing: CliError) -> Result<Found> {
     }
 }
 
-/// A model that the cluster has.
-pub(in crate::commands) async fn in_cluster(client: &ClusterClient, text: &str) -> Result<Named> {
-    Ok(client.model(text, &|note| eprintln!("note: {}", output::cell(&note))).await?)
-}
-
 /// A version that the registry has already.
 pub(in crate::commands) async fn registered(
     client: &ClusterClient,
     text: &str,
 ) -> Result<RecordOf<Model>> {
-    match in_cluster(client, text).await? {
+    match named::model(client, text).await? {
         Named::Version(version) => Ok(*version),
         Named::Logged(logged) => Err(CliError::new(
             ExitClass::NotFound,
