@@ -1,5 +1,7 @@
 //! A model with several containers: in series, or each called by its name.
 
+mod handover;
+
 use api::spec::model::{Chain, Member, TARGET_CONTAINER};
 use api::spec::serving::TARGET_MODEL;
 use axum::body::to_bytes;
@@ -12,6 +14,7 @@ use learners::Remarks;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
+use self::handover::Handover;
 use crate::container::{ATTRIBUTES, Around, Container, Payload, Preferences, length_of};
 use crate::error::ServeError;
 use crate::remarks::{self, remarks_of};
@@ -31,6 +34,8 @@ struct Named {
     name: String,
     container: Box<dyn Container>,
     has_models: bool,
+    /// How it answers the next container of a series.
+    handover: Handover,
 }
 
 impl Containers {
@@ -47,7 +52,17 @@ impl Containers {
             let gpu = gpu.take_if(|_| exec.is_none());
             Named::start(member, exec, Around { gpu, ..around.clone() })
         });
-        let all = try_join_all(started).await?;
+        let mut all = try_join_all(started).await?;
+        if !chain.is_direct && all.len() > 1 {
+            let layouts = join_all(all.iter().map(|one| one.container.layout())).await;
+            for (at, pair) in layouts.windows(2).enumerate() {
+                let [Some(own), Some(next)] = pair else { continue };
+                let both = format!("`{}` and `{}`", all[at].name, all[at + 1].name);
+                all[at].handover = Handover::between(own, next).map_err(|why| {
+                    ServeError::Handler(format!("its containers {both} do not fit together: {why}"))
+                })?;
+            }
+        }
         let held_max = usize::try_from(around.section.queue_bytes.0).unwrap_or(usize::MAX);
         Ok(Self { all, is_direct: chain.is_direct, held_max })
     }
@@ -78,7 +93,8 @@ impl Containers {
         Fault::Invalid.refuse(StatusCode::BAD_REQUEST, &text)
     }
 
-    /// Only the last container gets the caller's `Accept`. The others answer in their own format, as in SageMaker.
+    /// Only the last container gets the caller's `Accept`. The others answer in their own format, as in SageMaker, but
+    /// a flow names its columns for a model that knows names.
     async fn in_series(&self, mut head: Parts, mut body: Payload) -> Response {
         // A monitor asks for what the last container would get.
         let wants_features = head.headers.get(PROBE_HEADER).is_some_and(|it| it == "features");
@@ -92,7 +108,7 @@ impl Containers {
         let mut remarked = Remarks::default();
         for one in others {
             let mut own = head.clone();
-            own.headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
+            own.headers.insert(header::ACCEPT, HeaderValue::from_static(one.handover.accept));
             own.headers.remove(header::ACCEPT_ENCODING);
             let answer = one.answer(own, body).await;
             if !answer.status().is_success() {
@@ -100,6 +116,8 @@ impl Containers {
             }
             let (said, content) = answer.into_parts();
             remarked.add(remarks_of(&said.headers));
+            let notes = one.handover.note.iter().cloned().collect();
+            remarked.add(Remarks { notes, ..Remarks::default() });
             head.headers.remove(header::CONTENT_TYPE);
             for name in [header::CONTENT_TYPE, ATTRIBUTES] {
                 if let Some(value) = said.headers.get(&name) {
@@ -152,7 +170,8 @@ impl Named {
                 let _ = around.failed.send(blame(error)).await;
             }
         });
-        Ok(Self { name: member.name.clone(), container, has_models: member.fact.many.is_some() })
+        let (has_models, handover) = (member.fact.many.is_some(), Handover::default());
+        Ok(Self { name: member.name.clone(), container, has_models, handover })
     }
 
     async fn answer(&self, head: Parts, body: Payload) -> Response {
@@ -202,6 +221,7 @@ impl Container for Containers {
                 let answers = last.container.layout().await.map(|it| it["answers"].clone());
                 let answers = answers.unwrap_or_else(|| json!({ "kind": "other" }));
                 layout.as_object_mut()?.insert("answers".into(), answers);
+                layout.as_object_mut()?.remove("outputs");
                 layout.as_object_mut()?.insert("has_features".into(), true.into());
             }
             Some(layout)

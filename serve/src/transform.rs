@@ -193,6 +193,7 @@ impl Transform {
             batch,
             joins_csv,
             has_fields,
+            legend: shape::legend(&layout).filter(|_| joins_csv),
             remarks: Arc::clone(&remarks),
             open,
             warning,

@@ -68,6 +68,24 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
     let (prepared, raw) = (Vec::from_iter(prepared), answer("both", "customer.csv"));
     assert!(prepared.iter().any(|it| (it - raw).abs() < 1e-6), "{raw}, {prepared:?}");
 
+    // A model with names gets the flow's columns by name, and with decimal points.
+    let write = |name: &str, text: &str| fs::write(example.join(name), text).expect("written");
+    write("pairs.csv", "a;b;label\n1,125;9;1\n9,5;1;5\n");
+    write("pair.csv", "a;b\n1,125;9\n");
+    let job = "name = 'near'\nalgorithm = 'knn'\nchannels.train.uri = 'pairs.csv'";
+    write("near.toml", &format!("{job}\n[hyperparameters]\nk = 1\npredictor_type = 'regressor'"));
+    ask("submit near.toml --follow").expect_code(0);
+    for (name, columns) in [("swapped", "['b', 'a']"), ("short", "['b']")] {
+        let step = format!("[[steps]]\ntype = 'select'\ncolumns = {columns}");
+        write("pairs.toml", &format!("name = '{name}'\nsource.uri = 'pairs.csv'\n{step}"));
+        ask(&format!("flow run pairs.toml --output {name}")).expect_code(0);
+        ask(&format!("combine {name} near --name {name}-near")).expect_code(0);
+    }
+    let found = ask("predict swapped-near --input pair.csv --json").expect_code(0).last_json();
+    assert_eq!(found["predictions"][0]["predicted_label"], 1.0, "{found}");
+    let refused = ask("predict short-near --input pair.csv");
+    assert!(refused.stderr.contains("do not fit together: the model needs `a`"), "{refused:?}");
+
     // A run without a split removes the earlier parts, but not one that the user has edited.
     let is_there = |name: &str| example.join("tables").join(name).exists();
     fs::write(example.join("whole.toml"), WHOLE).expect("written");

@@ -104,7 +104,8 @@ fn each_record_is_answered_once_and_a_bad_one_is_named() {
     write("near.toml", &format!("{job}\n[hyperparameters]\nk = 1\nlabel = 3"));
     ask("submit near.toml --follow").expect_code(0);
     write("new.csv", "New rows\n\nY;X\n1;6,5\n");
-    ask("transform near --data new.csv --output near.csv --join").expect_code(0);
+    let told = ask("transform near --data new.csv --output near.csv --join").expect_code(0).stderr;
+    assert!(told.contains("`prediction_0` is the answer's `closest_cluster`"), "{told}");
     assert_eq!(
         read("near.csv").expect("written"),
         "Y,X,prediction_0,prediction_1\n1,6.5,0.0,1.5\n"

@@ -34,6 +34,8 @@ pub(super) struct Asker {
     pub(super) joins_csv: bool,
     /// Whether the model's answers are objects with known members.
     pub(super) has_fields: bool,
+    /// What the columns of an answer in CSV are, if they only have numbers in the header of a join.
+    pub(super) legend: Option<String>,
     /// How the files and the requests were read.
     pub(super) remarks: Arc<Mutex<Remarks>>,
     /// The places of the records that the model has now.
@@ -79,7 +81,16 @@ impl Asker {
         let fault = match result {
             Ok(answer) if is_counted(batch, &group.format) => {
                 match answer.split(all.len(), is_alone) {
-                    Ok(answers) => return group.lines(batch, &answers, self.has_fields),
+                    Ok(answers) => {
+                        if answers.0 == Syntax::Csv
+                            && group.is_first
+                            && group.format.names.is_some()
+                        {
+                            let notes = self.legend.iter().cloned().collect();
+                            super::remark(&self.remarks, Remarks { notes, ..Remarks::default() });
+                        }
+                        return group.lines(batch, &answers, self.has_fields);
+                    }
                     Err(text) => Fault { text, may_pass: false, has_cause: true },
                 }
             }

@@ -126,6 +126,31 @@ fn as_cell(json: &str) -> String {
     }
 }
 
+/// The header of the cells of an answer that is an object. Its names differ from those in the header `taken`.
+fn field_names(answer: &str, taken: &str) -> Option<String> {
+    let mut names = Vec::<String>::new();
+    for (name, value) in members(answer).ok()? {
+        match table::width(&as_cells(value)) {
+            1 => names.push(name),
+            width => names.extend((0..width).map(|at| format!("{name}_{at}"))),
+        }
+    }
+    let taken: Vec<String> = table::cells(taken).map(table::unquoted).collect();
+    while names.iter().any(|name| taken.iter().any(|it| it.eq_ignore_ascii_case(name))) {
+        names = names.iter().map(|name| format!("{PREDICTION}_{name}")).collect();
+    }
+    Some(names.iter().map(|name| table::quoted(name)).collect::<Vec<_>>().join(","))
+}
+
+/// What the numbered columns of a learner with this layout are. Its CSV begins with the class.
+pub(super) fn legend(layout: &Value) -> Option<String> {
+    let (class, score) =
+        (layout["answers"]["class"].as_str()?, layout["answers"]["score"].as_str()?);
+    Some(format!(
+        "the column `{PREDICTION}_0` is the answer's `{class}`, and its `{score}` follows"
+    ))
+}
+
 /// An answer as JSON: a number, a text, or a list of them.
 fn as_json(syntax: Syntax, answer: &str) -> String {
     let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();
@@ -251,9 +276,13 @@ impl Group {
             Syntax::Json => as_cells(answer),
             Syntax::Text | Syntax::Binary => table::quoted(answer).into(),
         };
+        let fields = answers.first().copied().filter(|_| has_fields && *syntax == Syntax::Json);
         let names = self.format.names.as_ref().filter(|_| batch.joins).map(|names| {
             match answers.first().map_or(1, |first| table::width(&cells(first))) {
                 1 => format!("{names},{PREDICTION}"),
+                _ if let Some(fields) = fields.and_then(|it| field_names(it, names)) => {
+                    format!("{names},{fields}")
+                }
                 width => {
                     (0..width).fold(names.clone(), |all, at| format!("{all},{PREDICTION}_{at}"))
                 }
@@ -349,6 +378,15 @@ mod tests {
         let answer = ("", r#"{"predictions": [{"label": "a,b", "shares": [0.25, 0.75]}]}"#);
         let found = shape("a.csv", "7,8", batch("$[1]", "$"), answer);
         assert_eq!(found, "8|>7,8,\"a,b\",0.25,0.75|");
+        for (header, expected) in [
+            ("id,x", ">id,x,label,shares_0,shares_1|"),
+            ("Label,x", ">Label,x,prediction_label,prediction_shares_0,prediction_shares_1|"),
+        ] {
+            let mut named = batch("$[1]", "$");
+            named["header"] = "yes".into();
+            let found = shape("a.csv", &format!("{header}|7,8"), named, answer);
+            assert!(found.contains(expected), "{found}");
+        }
         let (records, answer) = (r#"{"id":1e400,"x":[1]}|{"x":[2]}"#, ("text/csv", "a\n1,2\n"));
         let found = shape("a.jsonl", records, batch("$.x", "$"), answer);
         let expected = r#"[1]|[2]|>{"id":1e400,"x":[1],"SageMakerOutput":"a"}|{"x":[2],"SageMakerOutput":[1,2]}|"#;
