@@ -400,6 +400,7 @@ impl<'a> Seen<'a> {
         let unreadable = style.clone().err().or(unit.clone().err()).or(halved);
         rule.style = common.unwrap_or(0);
         rule.doubt = unreadable.clone();
+        rule.has_zone = wish.like.is_some_and(|it| it.zone.is_some());
         rule.keeps_codes = !is_wanted && stored.kind == Type::Text;
         rule.date_format = options.date_format.clone().or_else(|| {
             wish.like?.date_format.clone().filter(|it| ![DAY_FIRST, MONTH_FIRST].contains(&&**it))
@@ -427,18 +428,22 @@ impl<'a> Seen<'a> {
                 .filter(|_| self.find(SLASHED).is_some())
                 .map(|style| [DAY_FIRST, MONTH_FIRST][style].into());
             column.date_format = rule.date_format.clone().or(order);
-            column.zone = stored.zone.or_else(|| self.find(ZONED).map(|_| "offset".into()));
+            column.zone = stored.zone.or_else(|| {
+                self.find(ZONED)
+                    .or(self.find(NUMBER | CONVERTIBLE).filter(|_| rule.has_zone))
+                    .map(|_| "offset".into())
+            });
         }
         let model = wish.like.cloned().unwrap_or_default();
         let remarks = [
             (column.decimal == Some(',') && self.styles.contains(&Some(1)) && model.decimal != Some(',')).then(|| "its numbers have a decimal comma".into()),
             column.unit.as_ref().filter(|_| model.unit.is_none()).map(|unit| format!("its amounts in {unit} are read as numbers")),
             model.date_format.zip(column.date_format.as_ref()).filter(|(a, b)| a != *b).map(|(a, b)| format!("its dates are read as {b}, although the model has learnt {a}")),
-            (model.unit.as_deref() == Some("%") && column.unit.is_none() && self.values().all(|it| it.1.example.starts_with("0."))).then(|| self.values().next()).flatten().map(|it| format!("the model has learnt percent, so {} is less than 1 %", at(it))),
+            self.values().find(|it| model.unit.as_deref() == Some("%") && column.unit.is_none() && it.1.form & ROUND == 0 && it.1.example.starts_with('0')).map(|it| format!("the model has learnt percent, so {} is less than 1 %", at(it))),
             self.find(ERROR).map(|it| format!("{} is an error of a spreadsheet, and is read as missing", at(it))),
             self.find(NUMBER | CONVERTIBLE).filter(|_| self.family == DATE && rule.date_format.is_none()).map(|it| format!("the number {} is read as a date", at(it))),
             self.values().find(|it| rule.kind == Type::Date && !is_whole(it)).map(|it| format!("only the day of {} is used", at(it))),
-            self.values().find(|it| column.zone.is_some() && it.1.form & ZONED == 0).map(|it| format!("{} has no zone, unlike other times, and counts as UTC", at(it))),
+            self.values().find(|it| column.zone.is_some() && model.zone.as_ref().is_none_or(|it| it == "offset") && it.1.form & (ZONED | NUMBER) == 0).map(|it| format!("{} has no zone, unlike other times, and counts as UTC", at(it))),
             twins.map(|it| format!("{it}: if they are codes, declare the column as text")),
             (is_string && !is_wanted).then(|| "it is text in the source, and is read as numbers: if they are codes, declare the column as text".into()),
         ];

@@ -249,7 +249,10 @@ impl Part {
                         .map(|it| it.0),
                 );
                 if !rare.is_empty() {
-                    notes.push(format!("some rows lack {}, which is missing there", listed(rare)));
+                    notes.push(format!(
+                        "some rows lack a key, and have a missing value there: {}",
+                        listed(rare)
+                    ));
                 }
                 (self.format, self.header) =
                     (Format::Json, Some(rows.names).filter(|it| !it.is_empty()));

@@ -18,6 +18,8 @@ pub(crate) struct Rule {
     pub(crate) date_format: Option<String>,
     /// Whether `007` is no number.
     pub(crate) keeps_codes: bool,
+    /// Whether the model knows the zone of its times.
+    pub(crate) has_zone: bool,
     /// Why no cell can be read as `kind`.
     pub(crate) doubt: Option<String>,
     pub(crate) spellings: HashMap<String, String>,
@@ -51,8 +53,16 @@ pub(crate) fn convert(rule: &Rule, cell: &str, style: usize, to: &mut String) ->
         _ => {
             let format = rule.date_format.as_deref().or((style == 1).then_some(MONTH_FIRST));
             let narrowed = (!cell.is_ascii()).then(|| number::narrow(cell));
-            let moment = Moment::read(narrowed.as_deref().unwrap_or(cell), format)
+            let mut moment = Moment::read(narrowed.as_deref().unwrap_or(cell), format)
                 .or_else(|| Moment::of_digits(cell, format))?;
+            // Milliseconds count from 1970 in UTC.
+            if rule.has_zone
+                && cell.len() > 11
+                && cell.bytes().all(|it| it.is_ascii_digit())
+                && rule.date_format.is_none()
+            {
+                moment.offset = Some(0);
+            }
             moment.write(rule.kind == Type::Timestamp, to);
         }
     }

@@ -13,6 +13,7 @@ use crate::tail::{self, Last};
 
 /// More different texts are no categories.
 const TEXTS_MAX: usize = 1000;
+const CLOCK: [&str; 6] = ["quarter", "month", "week", "day", "hour", "minute"];
 /// So many blocks are read at once, and worked on in parallel.
 pub(crate) const BATCH: usize = 8;
 
@@ -200,8 +201,15 @@ impl Tally {
                     }
                     _ => when(is_typed && is_quoted && form != EMPTY, STRING),
                 };
-                // A folder `month=01` has a number.
-                form &= !when(text.len() <= 2 && matches!(place, Place::Partition(_)), form::CODE);
+                // A folder `month=01` has a number, and `shop=01` a code.
+                if form & form::CODE != 0 && matches!(place, Place::Partition(_)) {
+                    let is_clock = |(key, value): &(String, String)| {
+                        value == text
+                            && text.len() == 2
+                            && CLOCK.iter().any(|it| key.to_lowercase().ends_with(it))
+                    };
+                    form &= !when(part.source.partitions.iter().any(is_clock), form::CODE);
+                }
                 counts.add(form, 1, text, line);
                 if !counts.has_more_texts && form & (WHOLE[0] | form::DATE | EMPTY) == 0 {
                     counts.add_text(text, 1);

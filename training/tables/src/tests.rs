@@ -306,7 +306,7 @@ fn requests_are_prepared_as_the_training_data_were() {
         assert_eq!(ask(plain.preparation(), content_type, body), Ok(vec![0., 2.5, 0.]), "{body}");
     }
     assert_says(ask(plain.preparation(), "", "[[1, 2]]"), "2 values, expected 3");
-    assert_says(ask(plain.preparation(), "text/csv", "1,2,3,"), "ends with a separator");
+    assert_says(ask(plain.preparation(), "text/csv", "1,2,3,"), "end with a separator");
 
     let mut damaged = stored;
     damaged["numbers"] = 1.into();

@@ -300,6 +300,10 @@ fn files_are_matched_by_name_and_folders_are_columns() {
     .expect("read");
     assert_eq!(found.table.join(" "), "x:Number Kind:Text month:Integer town:Text");
     assert_eq!(found.rows, "1.5,u,1,St Gallen\n2.5,v,12,Bern\n");
+    assert_eq!(
+        read_all(vec![file("shop=01/a.csv", "x,y\n1,2\n")], json!({})).expect("read").rows,
+        "1,2,01\n"
+    );
     let error = read_all(vec![file("a.csv", "x,y\n1,2\n"), file("b.csv", "x,z\n1,2\n")], json!({}))
         .expect_err("they differ");
     assert!(error.contains("a.csv lacks the columns `z`"), "{error}");

@@ -34,7 +34,14 @@ fn a_request_is_not_guessed_anew() {
             "is read as",
         ),
         (PLAIN, "town,area\nBern,2\n,\n", "town area", "Bern,2\n,\n", ""),
-        ("rate,y\n12 %,1\n", "0.12", "rate", "0.12\n", "less than 1 %"),
+        ("rate,y\n12 %,1\n", "1.0\n0.12", "rate", "1.0\n0.12\n", "less than 1 %"),
+        (
+            "at,y\n2026-03-01 03:00+09:00,1\n",
+            "1772301600000",
+            "at",
+            "2026-02-28 18:00:00+00:00\n",
+            "is read as a date",
+        ),
         (PLAIN, "Bern,2,9", "town area y", "Bern,2,9\n", ""),
         (
             PLAIN,
