@@ -345,6 +345,13 @@ class Reader:
                 )
             columns[at]["categories"] = known if columns[at]["type"] == "text" else None
             self.changes += [it for it in known if earlier_category(it) != it][:1]
+            if columns[at]["type"] in ("date", "timestamp"):
+                self.say(
+                    f"warning: {found.title(at)} has dates, which become {len(known):,} categories, "
+                    "so any other date counts as missing: take it apart with a flow's step "
+                    "`dates`, or leave it out with ignored_columns"
+                )
+                continue
             advice = "; if they identify rows, name it in ignored_columns" * (len(known) > rows / 2)
             self.say(f"{found.title(at)} has {len(known):,} categories{advice}")
 

@@ -28,6 +28,7 @@ CALENDAR = re.compile(
     r"|date(_?(part|trunc))?|strftime|last_day"
 )
 CONCATENATIONS = ("||", "concat", "concat_ws", "format", "printf")
+ARITHMETIC = ("COLUMN_REF", "CONSTANT", "COMPARISON", "CONJUNCTION", "CASE", "+", "-", "*", "/")
 WORD = r"[\p{L}\p{N}]+"
 
 
@@ -129,12 +130,30 @@ def expression(table: Table, text: str) -> tuple[str, str, frozenset[str]]:
     return f"({query.removeprefix('SELECT ')})", types[0][1], frozenset(origins)
 
 
+def is_arithmetic(table: Table, text: str) -> bool:
+    """Whether an expression computes alike with integers and with DOUBLE."""
+    tree = json.loads(table.db.one("SELECT json_serialize_sql(?)", f"SELECT {text}\n")[0])
+    found = [it for it in nodes(tree["statements"]) if "class" in it]
+    numbers = {name.lower() for name, it in table.columns.items() if it.type in NUMBERS}
+    # With an integer, 0.1 is an exact decimal.
+    return "." not in text and all(
+        it.get("function_name", it["class"]) in ARITHMETIC
+        and {name.lower() for name in it.get("column_names", ())} <= numbers
+        for it in found
+    )
+
+
 def formula(table: Table, keys: Keys) -> None:
     name, added = keys["name"], list[str]()
     if name not in table.columns:
         table.check_free(name)
     sql, own, origins = expression(table, keys["expression"])
-    made = table.compute([(name, *adopted(sql, own))], origins, added)
+    takes_fractions = is_arithmetic(table, keys["expression"])
+    takes_fractions &= own in ("INTEGER", "BIGINT", "DOUBLE", "BOOLEAN", "VARCHAR")
+    value, kind = adopted(sql, own)
+    # That has a cast, which would round.
+    value = sql if takes_fractions and kind == "integer" else value
+    made = table.compute([(name, value, kind)], origins, added, takes_fractions)
     table.extend(added)
     table.show(table.columns | made)
     # So that an error names this step.
@@ -166,8 +185,8 @@ def fill(table: Table, keys: Keys) -> None:
             kind = "number"
         made[name] = [(name, f"coalesce({column.sql}, {value})", kind)]
         if keys["indicator"]:
-            made[name].append((f"{name}_missing", f"{column.sql} IS NULL", "integer"))
-    table.change(made)
+            made[name].append((f"{name}_missing", f"({column.sql} IS NULL)::BIGINT", "integer"))
+    table.change(made, takes_fractions=True)
 
 
 def watch(table: Table, name: str, values: list[str]) -> None:
@@ -232,7 +251,7 @@ def scale(table: Table, keys: Keys) -> None:
         else:
             centre, width = known[name].least, known[name].most - known[name].least
         made[name] = [(name, f"({column.sql} - {real(centre)}) / {real(width or 1.0)}", "number")]
-    table.change(made)
+    table.change(made, takes_fractions=True)
 
 
 def bin(table: Table, keys: Keys) -> None:
@@ -257,7 +276,7 @@ def bin(table: Table, keys: Keys) -> None:
         made[name] = [
             (name, " + ".join(f"({column.sql} > {real(it)})::INTEGER" for it in edges), "integer")
         ]
-    table.change(made)
+    table.change(made, takes_fractions=True)
 
 
 def dates(table: Table, keys: Keys) -> None:
@@ -344,4 +363,4 @@ def outliers(table: Table, keys: Keys) -> None:
     if keys["action"] == "remove rows":
         table.keep_rows(f"part > 0 OR ({' AND '.join(inside)})")
     else:
-        table.change(made)
+        table.change(made, takes_fractions=True)

@@ -58,6 +58,7 @@ def through_reader(table: Table, name: str, keys: Keys) -> Column:
     except Refusal as refusal:
         raise Refusal(with_row(table, str(refusal), source.name)) from None
     source.unlink()
+    table.whole |= column.origins
     table.notes += [with_row(table, it, source.name) for it in found.notes]
     if lost := sum(found.misfits.values()):
         table.notes.append(f"{counted(lost, 'value')} of {shown(name)} did not fit")
@@ -109,7 +110,7 @@ def convert(table: Table, keys: Keys) -> None:
                 why = f"{shown(name)} has the type {column.type} already: set it for the source"
                 table.notes.append(f"`{key}` has no effect, because {why}")
             sql = {"text": zones.written, "date": zones.local}.get(kind, lambda it: it.sql)(column)
-            table.change({name: [(name, sql, kind)]})
+            table.change({name: [(name, sql, kind)]}, takes_fractions=kind == "number")
         elif table.rows:
             made = {name: through_reader(table, name, keys)}
             table.show(table.columns | made)

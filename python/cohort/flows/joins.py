@@ -74,6 +74,7 @@ def join(table: Table, keys: Keys) -> None:
     other = table.others[name]
     pairs = key_columns(table, other, keys)
     origins = frozenset[str]().union(*(left.origins for left, _ in pairs))
+    table.whole |= origins
     columns, added = dict(table.columns), dict[str, str]()
     for their, column in other.columns.items():
         if their not in (keys.get("table_on") or keys["on"]):

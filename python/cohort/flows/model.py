@@ -9,9 +9,21 @@ from pathlib import Path
 from .. import table as reader
 from ..algorithms import MARKER
 from ..algorithms.flow import FILE, JOINED
-from ..reading import zones
+from ..reading import Column, zones
 from ..reading.sources import cast
 from .table import Table
+
+
+def with_fractions(table: Table, needed: list[str]) -> list[str]:
+    """The columns of integers in which a request may have a fraction."""
+    columns = table.source.columns
+    names = [it for it in needed if columns[it].type == "integer" and it not in table.whole]
+    if not names:
+        return []
+    # Long numbers are ids, and DOUBLE would change their last digits.
+    tests = ", ".join(f"max(abs({columns[it].sql}::DOUBLE)) > 1e12" for it in names)
+    are_long = table.db.one(f"SELECT {tests} FROM (FROM {table.source.sql} LIMIT 10000)")
+    return [name for name, is_long in zip(names, are_long, strict=True) if not is_long]
 
 
 def save(table: Table, folder: Path) -> list[str]:
@@ -21,16 +33,24 @@ def save(table: Table, folder: Path) -> list[str]:
     layout, cells = table.source.layout, list[str]()
     names = list(table.source.columns)
     needed = [name for name in names if name in origins] or names
+    fractional = with_fractions(table, needed)
+
+    def written(column: Column) -> str:
+        text = f"{zones.written(column)}::VARCHAR"
+        is_double = column.type == "integer" and not column.origins.isdisjoint(fractional)
+        return rf"regexp_replace({text}, '^-(0)\.0$|\.0$', '\1')" if is_double else text
+
     for (name, column), described in zip(
         table.source.columns.items(), layout["columns"], strict=True
     ):
         text = f"cells[{needed.index(name) + 1}]" if name in needed else "(NULL::VARCHAR)"
-        pairs = zip(cast(text, described), column.held(), strict=False)
+        read = described | {"type": "number"} if name in fractional else described
+        pairs = zip(cast(text, read), column.held(), strict=False)
         cells += [f"{sql} AS {own}" for sql, own in pairs]
         described["categories"] = table.categories.get(name)
     rows = """SELECT unnest(list) AS cells, generate_subscripts(list, 1) - 1 AS place
         FROM (SELECT from_json(request_rows(), '[["VARCHAR"]]') AS list)"""
-    answers = ", ".join(f"{zones.written(it)}::VARCHAR" for it in outputs.values())
+    answers = ", ".join(map(written, outputs.values()))
     unknown = ", ".join(sql for _, sql in table.unknown)
     # An earlier attempt may have left it.
     (folder / JOINED).unlink(missing_ok=True)
@@ -42,6 +62,7 @@ def save(table: Table, folder: Path) -> list[str]:
                 joined.executemany("INSERT INTO joined VALUES (?, ?)", batch)
     fitted = {
         "outputs": {name: it.type for name, it in outputs.items()},
+        "fractional": fractional,
         "conversions": table.conversions,
         # The second column of the query says for each whether its value is unknown.
         "watched": [name for name, _ in table.unknown],

@@ -46,6 +46,8 @@ class Table:
         self.categories: dict[str, list[str]] = {}
         # For other columns: their names, and SQL for whether a request has an unknown value.
         self.unknown: list[tuple[str, str]] = []
+        # The columns of the source for which a request cannot have a fraction in place of an integer.
+        self.whole = set((flow.get("source") or {}).get("types") or ())
         self.is_legacy = str((flow.get("source") or {}).get("legacy")).lower() == "true"
         # Whether `uses_as_text` refuses.
         self.is_strict = False
@@ -86,12 +88,19 @@ class Table:
         return f"(FROM {self.sql} WHERE part = 0)"
 
     def compute(
-        self, made: Iterable[Made], origins: frozenset[str], added: list[str]
+        self, made: Iterable[Made], origins: frozenset[str], added: list[str], takes_fractions: bool
     ) -> dict[str, Column]:
+        """`takes_fractions`: the SQL is also right if its integers are DOUBLE in a request."""
         found = {}
         for name, sql, kind in made:
             found[name] = Column(f"d{next(self.numbers)}", kind, origins=origins)
-            added.append(f"CAST({sql} AS {TYPES[kind]}) AS {found[name].sql}")
+            value = f"CAST({sql} AS {TYPES[kind]})"
+            if not takes_fractions:
+                self.whole |= origins
+            elif kind == "integer":
+                # A cast would round.
+                value = f"({sql}) + 0::BIGINT"
+            added.append(f"{value} AS {found[name].sql}")
         return found
 
     def extend(self, added: Sequence[str]) -> None:
@@ -99,7 +108,9 @@ class Table:
             self.sql = f"(SELECT *, {', '.join(added)} FROM {self.sql})"
             self.served = f"(SELECT *, {', '.join(added)} FROM {self.served})"
 
-    def change(self, made: Mapping[str, Sequence[Made]], keeps: bool = False) -> None:
+    def change(
+        self, made: Mapping[str, Sequence[Made]], keeps: bool = False, takes_fractions: bool = False
+    ) -> None:
         """Puts new columns in the place of each of these, or with `keeps` behind it."""
         found, added = dict[str, Column](), list[str]()
         if len(self.columns) + sum(len(it) - (not keeps) for it in made.values()) > MOST_COLUMNS:
@@ -111,7 +122,7 @@ class Table:
             for new, sql, kind in made.get(name, ()):
                 own = new if new == name and new not in found else unique(new, taken)
                 taken.add(own)
-                found |= self.compute([(own, sql, kind)], column.origins, added)
+                found |= self.compute([(own, sql, kind)], column.origins, added, takes_fractions)
                 if kind == "timestamp":
                     found[own] = replace(found[own], offset=column.offset)
         self.extend(added)

@@ -68,6 +68,14 @@ def test_codes_stay_text_as_categories_and_as_classes(train, declared):
     assert ask(model, "38.10,NA\n38.1,") == [[1, 1], [0, None]]
 
 
+@pytest.mark.parametrize("time", ["", " 10:30"])
+def test_dates_as_categories_get_a_warning(train, time):
+    text = "day,label\n" + "".join(f"2024-01-{day}{time},{day % 2}\n" for day in range(10, 20))
+    (warning,) = [it for it in train(text)[2].splitlines() if it.startswith("warning:")]
+    assert all(it in warning for it in ("`day`", "10 categories", "`dates`", "ignored_columns"))
+    assert "warning:" not in train(text, categorical_columns="day")[2]
+
+
 def test_unknown_categories_are_counted_and_other_spellings_are_none(train):
     model, _, _ = train("größe,town,label\n" + "S,Bern,1\nM,Köln,0\n" * 5 + "S,BERN,1\n")
     assert model.categories == [["M", "S"], ["Bern", "Köln"]]

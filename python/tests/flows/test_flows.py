@@ -302,16 +302,67 @@ def test_a_request_has_one_style_of_numbers(flows):
     for body in ("12.345,1", "1.5,2.000"):
         with pytest.raises(Refused, match="two ways"):
             flows.ask(body)
-    for body, expected in (
-        ('{"price": "2.543", "count": 1}', "add a zero to the fraction"),
-        ('{"price": "2,5", "count": 1.234}', "expected a whole number"),
-    ):
-        with pytest.raises(Refused, match=expected):
-            flows.ask(body, "application/json")
+    with pytest.raises(Refused, match="add a zero to the fraction"):
+        flows.ask('{"price": "2.543", "count": 1}', "application/json")
+    assert flows.ask('{"price": "2,5", "count": 1.234}', "application/json") == "2.5,1.234\n"
     keys = {"source": {"types": {"x": "text"}}, "target": "y"}
     flows.run("x;y\n1.234,5;a\n", step("convert", columns=["x"], to="number"), **keys)
     with pytest.raises(Refused, match="row 1: column `x`.*`2543.06`"):
         flows.ask("2543.06\n12.345")
+
+
+WHOLE = "n;size\n1 %;5\n3 %;6\n;5\n"
+
+
+@pytest.mark.parametrize(
+    ("one", "expected"),
+    [
+        (step("select", columns=["size", "n"]), "5,2.5\n6,3\n"),
+        (step("fill", method="value", value=0, indicator="true"), "2.5,0,5,0\n3,0,6,0\n"),
+        (step("fill", method="most frequent"), "2.5,5\n3,6\n"),
+        (step("scale", columns=["n"], method="min-max"), "0.75,5\n1.0,6\n"),
+        (step("convert", columns=["n"], to="number"), "2.5,5\n3.0,6\n"),
+        (step("formula", name="n", expression="n * size + 1"), "13.5,5\n19,6\n"),
+        (step("encode", columns=["size"]), "2.5,1,0\n3,0,1\n"),
+    ],
+)
+def test_a_fraction_is_not_rounded_where_training_had_whole_numbers(flows, one, expected):
+    flows.run(WHOLE, one)
+    assert flows.ask("n;size\n2,5 %;5\n3 %;6") == expected
+    rows = json.loads(flows.ask("2.5,5\n3,6", accept="application/json"))["instances"]
+    assert table("", [it.values() for it in rows]) == "\n" + expected
+
+
+@pytest.mark.parametrize(
+    ("steps", "source"),
+    [
+        ([step("encode", columns=["n"])], {}),
+        ([step("formula", name="n", expression="n // 2")], {}),
+        ([step("formula", name="n", expression="DATE '2024-01-01' + n::INTEGER")], {}),
+        ([step("convert", columns=["n"], to="text")], {}),
+        ([step("join", table="towns", on=["n"], table_on=["size"])], {}),
+        ([], {"types": {"n": "integer"}}),
+    ],
+)
+def test_a_fraction_is_refused_where_a_flow_needs_whole_numbers(flows, steps, source):
+    flows.run(WHOLE.replace(" %", ""), *steps, source=source)
+    with pytest.raises(Refused, match="`n`.*give it the type `number`"):
+        flows.ask("n;size\n2,5;5")
+
+
+def test_long_integers_keep_their_digits(flows):
+    flows.run(f"id,n\n{2**60},1\n")
+    assert flows.ask(f"{2**60 + 1},1.5") == f"{2**60 + 1},1.5\n"
+
+
+def test_a_chain_can_ask_for_the_names(flows):
+    flows.run("y,a,b\n1,2,x\n", step("select", columns=["y", "b", "a"]), target="y")
+    assert flows.ask("2,x", accept="text/csv; exact=1; header=present") == "b,a\nx,2\n"
+    assert flows.ask("2,x", accept="*/*") == "x,2\n"
+    assert [tuple(it.values()) for it in flows.layout["outputs"]] == [
+        ("b", "text"),
+        ("a", "integer"),
+    ]
 
 
 def test_a_request_can_name_its_encoding(flows):

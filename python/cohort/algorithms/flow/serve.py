@@ -17,7 +17,12 @@ from ...serving.defaults import Defaults
 from ...serving.formats import CSV, JSON, JSON_LINES, Answer, Refused
 from . import FILE, JOINED, earlier
 
-READERS: dict[str, Any] = {"integer": int, "number": float, "boolean": "true".__eq__}
+# A column of integers can pass on a fraction.
+READERS: dict[str, Any] = {"integer": json.loads, "number": float, "boolean": "true".__eq__}
+WHOLE = (
+    "; the flow uses this column as whole numbers: to take fractions, give it the type `number` "
+    "in `types` of the source, and run the flow again"
+)
 
 
 class Served(Defaults):
@@ -29,7 +34,9 @@ class Served(Defaults):
         self.is_earlier = not stored.exists()
         self.inputs = earlier.inputs(flow) if self.is_earlier else json.loads(stored.read_text())
         # So a fraction is refused: the query would round it, or a step would misread its text.
-        needed = tables.needed(self.inputs)
+        needed = [
+            it for it in tables.needed(self.inputs) if it["name"] not in flow.get("fractional", ())
+        ]
         self.types = {it["name"]: it["type"] for it in needed if it["type"] in ("integer", "text")}
         off = dict.fromkeys(("autoinstall_known_extensions", "autoload_known_extensions"), False)
         connection = duckdb.connect(config={**off, "threads": 1})
@@ -65,13 +72,21 @@ class Served(Defaults):
         return CSV
 
     def layout(self, model: Any) -> dict[str, Any]:
-        return {**self.inputs, "answers": {"kind": "other"}}
+        # A chain compares these with the columns of the next model.
+        outputs = [{"name": name, "type": kind} for name, kind in self.flow["outputs"].items()]
+        own = {"outputs": outputs, "is_earlier": self.is_earlier}
+        return {**self.inputs, **own, "answers": {"kind": "other"}}
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         """It also runs the query, because that finds unknown categories, too."""
-        cells = formats.read_table(
-            body, content_type, like=self.inputs, types=self.types, asks=True
-        )
+        try:
+            cells = formats.read_table(
+                body, content_type, like=self.inputs, types=self.types, asks=True
+            )
+        except Refused as refused:
+            status, text = refused.args
+            is_fraction = re.search(r"has `[^`]*\d[.,]\d.*expected a whole number$", text)
+            raise Refused(status, text + WHOLE * bool(is_fraction)) from None
         columns = tables.columns(cells, self.inputs)
         if self.is_earlier:
             columns = list(map(earlier.for_query, columns, self.flow["needed"].values()))
@@ -90,6 +105,11 @@ class Served(Defaults):
 
     def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
         kind = formats.negotiate(accept, (CSV, JSON, JSON_LINES))
+        if kind == CSV and "header=present" in accept:
+            # A chain asks so for a model that knows names.
+            exact = "; exact=1" * ("exact=1" in accept)
+            text = formats.write_csv([list(self.flow["outputs"]), *prediction])
+            return text, f"{CSV}{exact}; header=present"
         if kind == CSV:
             # Without a header, because every model takes that.
             return formats.write_csv(prediction), CSV
