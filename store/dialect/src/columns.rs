@@ -163,12 +163,7 @@ impl<'a> Seen<'a> {
                 ("with the day or the month first: write dates as in 2024-01-31", "date_format")
             }
         };
-        // Training and requests have no such settings.
-        let advice =
-            match self.options.merges || self.options.is_request || self.options.like.is_some() {
-                true => advice.to_owned(),
-                false => format!("{advice}, or set `{setting}`"),
-            };
+        let advice = format!("{advice}, or set `{setting}` for a flow or a feature group");
         let has_no_groups = is_number && self.wish.like.is_some_and(|it| it.has_no_groups);
         let (style, is_guess) = match (other, model) {
             _ if has_no_groups && (is_point || separator != ',') => (usize::from(!is_point), false),
