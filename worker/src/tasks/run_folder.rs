@@ -13,6 +13,7 @@
 //! ```
 
 mod deleted;
+mod folder_use;
 mod layout;
 mod listing;
 pub(crate) mod notes;
@@ -26,37 +27,27 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use api::lock;
-use api::protocol::events::ModelFact;
-use api::protocol::session::ExitCause;
-use api::spec::command::{CommandSpec, SourceId};
+use api::spec::command::CommandSpec;
 use api::{Generation, Name, Rank, TaskId};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use sha2::{Digest, Sha256};
-use store::{Entry, Locate, Store, StoreError, Tree, keys, restore_source};
+use store::Store;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 pub(crate) use self::deleted::free_deleted;
-use self::layout::Part;
 pub(crate) use self::layout::{Layout, Owner};
 pub(crate) use self::listing::{Listing, Places};
 pub(crate) use self::notes::Notes;
 pub(crate) use self::view::{METRICS_FILE, View};
+use crate::exec::HostCache;
 use crate::exec::container::delete_changes;
-use crate::exec::{HostCache, OPT_ML, StoredData, keep_requirements};
 use crate::host::procfs::{OpenFiles, Stat, processes, variable};
 use crate::tasks::saved_files::{Ends, SavedFiles};
 use crate::tenant::acting::Acting;
 
-/// How often new files are looked for.
-const INTERVAL: Duration = Duration::from_secs(2);
-/// Pause before the next attempt while the store is down.
-const RETRY: Duration = Duration::from_secs(2);
-/// Attempts to save what a process left. Each is repeated for as long as the store's patience lasts.
-const LAST_ATTEMPTS: u32 = 2;
 /// How much later than another process of its generation a process may start.
 const LATE_START_MAX: Duration = Duration::from_secs(60);
 /// Folders of ended commands that stay on this host, so that a restart need not fetch everything.
@@ -389,302 +380,6 @@ impl Counted {
     }
 }
 
-impl FolderUse {
-    /// What the log of the process should say about its files.
-    pub(crate) fn notes(&self) -> Notes {
-        self.run.notes.clone()
-    }
-
-    /// Prepares the folders. The first process of a generation restores what earlier ones have saved, and the others
-    /// wait for it. While the store is down, all wait.
-    pub(crate) async fn prepare(
-        &self,
-        source: Option<&SourceId>,
-        checkpoints: Option<&SourceId>,
-    ) -> Result<(), StoreError> {
-        let folders = Arc::clone(&self.folders);
-        // It cannot fail.
-        let _ = tokio::task::spawn_blocking(move || folders.remove_old()).await;
-        let (own, source, checkpoints) = (self.clone(), source.cloned(), checkpoints.cloned());
-        self.acting.run(async move { own.fill(source.as_ref(), checkpoints.as_ref()).await }).await
-    }
-
-    async fn fill(
-        &self,
-        source: Option<&SourceId>,
-        checkpoints: Option<&SourceId>,
-    ) -> Result<(), StoreError> {
-        let mut files = self.run.files.lock().await;
-        if files.is_none() {
-            *files = Some(self.restore(source, checkpoints).await?);
-        }
-        drop(files);
-        // An earlier process may have left one.
-        let _ = fs::remove_file(self.folders.metrics(&self.task));
-        let mut saving = lock(&self.run.saving);
-        if saving.is_none() {
-            let (run, stop) = (Arc::clone(&self.run), CancellationToken::new());
-            *saving = Some(stop.clone().drop_guard());
-            let acting = self.acting.clone();
-            tokio::spawn(async move {
-                // Its threads must stay when this process ends before the others.
-                let _acting = acting;
-                while tokio::time::timeout(INTERVAL, stop.cancelled()).await.is_err() {
-                    if let Some(files) = &mut *run.files.lock().await
-                        && !stop.is_cancelled()
-                        && let Err(error) = files.save(run.view(), None).await
-                    {
-                        warn!(%error, "cannot save the files of a command: the next attempt follows");
-                        run.notes.add(cannot_save(&error));
-                    }
-                }
-            });
-        }
-        Ok(())
-    }
-
-    /// The name under which the files are stored.
-    fn writer(&self) -> Name {
-        let own = self.key.2.and_then(|_| instance(&self.task).parse().ok());
-        own.unwrap_or_else(|| self.folders.worker.clone())
-    }
-
-    async fn restore(
-        &self,
-        source: Option<&SourceId>,
-        checkpoints: Option<&SourceId>,
-    ) -> Result<SavedFiles, StoreError> {
-        let (task, HostRun { layout, notes, .. }) = (&self.task, &*self.run);
-        let has_model = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
-        if has_model && layout.of_model().is_some() {
-            notes.add(
-                "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
-                 in CLUSTER_CHECKPOINT_DIR"
-                    .into(),
-            );
-        }
-        let own = layout.clone();
-        let cleared = blocking(move || own.clear());
-        cleared.await.map_err(|error| StoreError::host(&layout.root, &error))?;
-        let store = &self.store;
-        let fetch = || async {
-            let Some(source) = source else { return Ok(()) };
-            let folder = self.folders.source(&task.workload);
-            let mut patience = Patience::new("fetch the folder of a command", u32::MAX);
-            while let Err(error) = restore_source(store, source, &folder).await {
-                patience.wait(error).await?;
-            }
-            Ok::<_, StoreError>(())
-        };
-        self.run.source.get_or_try_init(fetch).await?;
-        let writer = self.writer();
-        let mut patience = Patience::new("restore the files of a command", u32::MAX);
-        while unsaved::marker(&layout.root).exists()
-            && let Err(error) = unsaved::set_aside(store, task, layout).await
-        {
-            patience.wait(error).await?;
-        }
-        let files = loop {
-            match SavedFiles::restore(store, task, &writer, layout, checkpoints, notes).await {
-                Ok(files) => break files,
-                Err(error) => patience.wait(error).await?,
-            }
-        };
-        for folder in [layout.checkpoints(), layout.output(), layout.model()] {
-            if !folder.is_dir() {
-                // It may be a link to what only another host has.
-                let _ = fs::remove_file(&folder);
-                fs::create_dir_all(&folder).map_err(|error| StoreError::host(&folder, &error))?;
-            }
-        }
-        if self.is_patient && layout.owner == Owner::Host {
-            unsaved::begin(task, layout, notes)?;
-        }
-        Ok(files)
-    }
-
-    /// The process has ended. If it was the last one to use the folders, returns when everything that they left is in the
-    /// store: what they have saved, and the model if all have succeeded or a library was stopped.
-    pub(crate) async fn leave(
-        self,
-        cause: &ExitCause,
-        requirements: Option<&Path>,
-    ) -> Result<Option<ModelFact>, StoreError> {
-        let (acting, cause) = (self.acting.clone(), cause.clone());
-        let requirements = requirements.map(Path::to_owned);
-        acting.run(async move { self.finish(&cause, requirements.as_deref()).await }).await
-    }
-
-    async fn finish(
-        self,
-        cause: &ExitCause,
-        requirements: Option<&Path>,
-    ) -> Result<Option<ModelFact>, StoreError> {
-        let Self { folders, task, key, run, .. } = &self;
-        lock(&run.ends).has_failed |= *cause != ExitCause::Completed;
-        if let Some(counted) = lock(&folders.runs).get_mut(key) {
-            (counted.processes, counted.ended) = (counted.processes - 1, Instant::now());
-            if counted.processes > 0 {
-                return Ok(None);
-            }
-            drop(lock(&run.saving).take());
-        }
-        // Waits for the end of a save that is under way.
-        let mut files = run.files.lock().await;
-        let views = match lock(&folders.runs).get(key) {
-            // Another process has started meanwhile, and does the rest.
-            Some(counted) if counted.processes > 0 => return Ok(None),
-            _ => std::mem::take(&mut *lock(&run.views)),
-        };
-        let ends = std::mem::take(&mut *lock(&run.ends));
-        // Remains for a process that starts later.
-        lock(&run.ends).has_failed = ends.has_failed;
-        let view = views.values().flatten().next().cloned();
-        let is_stopped = matches!(
-            cause,
-            ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. }
-        );
-        let has_model = !ends.has_failed || is_stopped && run.layout.owner == Owner::Library;
-        let saved = match &mut *files {
-            Some(files) => self.save(files, view, &ends, has_model, requirements).await,
-            None => Ok(None),
-        };
-        if let Err(error) = &saved {
-            run.notes.add(format!("the last files are not saved: {error}"));
-        }
-        let is_done = files.is_some() && saved.is_ok() && has_model;
-        if is_done {
-            // Only apps have one.
-            let _ = fs::remove_file(unsaved::marker(&run.layout.root));
-        }
-        let (layout, host) = (run.layout.clone(), folders.of_host(task));
-        let changes =
-            views.keys().map(|rank| folders.changes(&TaskId { rank: *rank, ..task.clone() }));
-        let changes: Vec<PathBuf> = changes.collect();
-        if changes.iter().any(|folder| StoredData::was_changed(&folder.join(STORED))) {
-            run.notes.add(
-                "the changes to its data are dropped, because other runs read them, too: results belong in \
-                 CLUSTER_OUTPUT_DIR"
-                    .into(),
-            );
-        }
-        let cleaned = blocking(move || {
-            // This ends the mounts of the processes.
-            drop(views);
-            changes.iter().try_for_each(|folder| delete_changes(folder))?;
-            match layout.owner {
-                Owner::Host => Ok(()),
-                Owner::Instance | Owner::Library if is_done => {
-                    layout.hand_over(&host).and_then(|()| layout.clear())
-                }
-                _ => layout.clear(),
-            }
-        });
-        if let Err(error) = cleaned.await {
-            warn!(%task, %error, "cannot tidy the folders of a command");
-        }
-        saved
-    }
-
-    async fn save(
-        &self,
-        files: &mut SavedFiles,
-        view: Option<Arc<View>>,
-        ends: &Ends,
-        has_model: bool,
-        requirements: Option<&Path>,
-    ) -> Result<Option<ModelFact>, StoreError> {
-        let attempts = if self.is_patient { u32::MAX } else { LAST_ATTEMPTS };
-        let mut patience = Patience::new("save the files of a command", attempts);
-        while let Err(error) = files.save(view.clone(), Some(ends)).await {
-            patience.wait(error).await?;
-        }
-        for path in self.run.layout.misplaced() {
-            let path = Path::new(OPT_ML).join(path);
-            let text =
-                format!("`{}` is not saved: write it to {OPT_ML}/output/data", path.display());
-            self.run.notes.add(text);
-        }
-        let Some(model) = self.run.layout.of_model().filter(|_| has_model) else {
-            return Ok(None);
-        };
-        let mut patience = Patience::new("save a model", LAST_ATTEMPTS);
-        loop {
-            match self.save_model(&model, view.clone(), requirements).await {
-                Ok(model) => return Ok(model),
-                Err(error) => patience.wait(error).await?,
-            }
-        }
-    }
-
-    /// Saves what these folders add to the model. `None`: nothing. `requirements`: the packages with which it is served.
-    async fn save_model(
-        &self,
-        layout: &Layout,
-        view: Option<Arc<View>>,
-        requirements: Option<&Path>,
-    ) -> Result<Option<ModelFact>, StoreError> {
-        let (task, store, notes) = (&self.task, &self.store, &self.run.notes);
-        let mut listing = Listing::of(layout, view.clone(), notes).await?;
-        let is_empty = listing.tree.bytes() == 0;
-        if is_empty && listing.tree.entries.values().any(|entry| *entry != Entry::Folder) {
-            notes.add("empty files and links to nothing make no model, and CLUSTER_MODEL_DIR has nothing else".into());
-        }
-        if listing.tree.files().next().is_none() {
-            return Ok(None);
-        }
-        if let Some(requirements) = requirements.map(Path::to_owned) {
-            // The folder of the model may be a link.
-            let to = self.folders.changes(task).join(ENVIRONMENT);
-            if !self.is_kept {
-                let (folder, cache) = (to.clone(), self.folders.cache("environments"));
-                let kept = blocking(move || keep_requirements(&requirements, &folder, &cache));
-                kept.await.map_err(|error| StoreError::host(&to, &error))?;
-            }
-            let mut layout = layout.clone();
-            layout.parts.push(Part::new(ENVIRONMENT, to));
-            listing = Listing::of(&layout, view, notes).await?;
-        }
-        let Listing { mut tree, places, .. } = listing;
-        let key = keys::model(&task.workload, task.generation);
-        tree.identify(&places, &key).await?;
-        let changed = tree.upload(store, &places, |_| false, &mut |_| ()).await?;
-        if let Some(path) = changed.first() {
-            let problem = "a process still writes to it".to_owned();
-            return Err(StoreError::Host {
-                path: places.locate(path).display().to_string(),
-                problem,
-            });
-        }
-        tree.write(store, &keys::model_files(&key, &self.writer())).await?;
-        let of = |writer: &Name| keys::model_files(&key, writer);
-        notes.add_conflicts(store, &key, &of, &self.writer(), &Tree::default(), &tree).await;
-        // `cluster run --local` names this folder as the model, so its links must not lead to what ends with the process.
-        if store.folder().is_some()
-            && !layout.model().is_symlink()
-            && let Err(error) = tree.restore(store, &layout.model(), true).await
-        {
-            warn!(%task, %error, "cannot complete this host's copy of a model");
-        }
-        // Its files still belong to a model that another host saves.
-        if is_empty {
-            return Ok(None);
-        }
-        let mut hash = Sha256::new();
-        for (path, file) in tree.files() {
-            hash.update(format!("{} {path}\n", file.hash()));
-        }
-        let sha256 = api::hex(hash.finalize());
-        Ok(Some(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() }))
-    }
-}
-
-/// What the log of a process says about a save that has failed. An outage gets one line, whatever the files are.
-fn cannot_save(error: &StoreError) -> String {
-    let why = if error.is_retryable() { "the store is down".into() } else { error.to_string() };
-    format!("the newest files are not saved yet: {why}")
-}
-
 /// The name that a process has on SageMaker.
 fn instance(task: &TaskId) -> String {
     format!("algo-{}", task.rank.0 + 1)
@@ -694,27 +389,4 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
-}
-
-/// Attempts at something that fails while the store is down.
-struct Patience {
-    what: &'static str,
-    left: u32,
-}
-
-impl Patience {
-    fn new(what: &'static str, attempts: u32) -> Self {
-        Self { what, left: attempts }
-    }
-
-    /// Waits before the next attempt. Returns the error if another one is of no use.
-    async fn wait(&mut self, error: StoreError) -> Result<(), StoreError> {
-        self.left -= 1;
-        if self.left == 0 || !error.is_retryable() {
-            return Err(error);
-        }
-        warn!(%error, "cannot {} yet", self.what);
-        tokio::time::sleep(RETRY).await;
-        Ok(())
-    }
 }
