@@ -28,7 +28,7 @@ pub(crate) const EMPTY: Form = 1 << 13;
 pub(crate) const MISSING: Form = 1 << 14;
 /// That of a spreadsheet.
 pub(crate) const ERROR: Form = 1 << 15;
-/// It has nothing but digits and signs, and is no number or date.
+/// It has nothing but digits and signs, but is neither a number nor a date.
 pub(crate) const ALMOST: Form = 1 << 16;
 /// It is a boolean or a date if its column must be one.
 pub(crate) const CONVERTIBLE: Form = 1 << 17;

@@ -16,7 +16,7 @@ pub(crate) struct Rule {
     /// An index of `form::STYLES`.
     pub(crate) style: usize,
     pub(crate) date_format: Option<String>,
-    /// Whether `007` is no number.
+    /// Whether `007` is a code instead of a number.
     pub(crate) keeps_codes: bool,
     /// Whether the model knows the zone of its times.
     pub(crate) has_zone: bool,

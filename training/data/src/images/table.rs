@@ -45,7 +45,7 @@ pub(crate) fn read(
         rows.begin(columns, values, declared, findings)
     });
     let columns = columns.map_err(|flaw| source.malformed(flaw.in_line(line)))?;
-    // A pixel that is no number is listed below, and labels have their own checks.
+    // A pixel that is not a number is listed below, and labels have their own checks.
     let is_shape =
         |note: &str| declared.is_some() && note.contains("line 1 (`#") && !note.contains(" more ");
     let matters = |note: &&String| {
