@@ -58,14 +58,18 @@ class _Reader:
         self.lock = threading.Lock()
         self.process: Any = None
         self.options: Mapping[str, Any] | None = None
+        self.layout: dict[str, Any] | None = None
 
     def ask(self, question: Mapping[str, Any], options: Mapping[str, Any], body: bytes) -> Any:
         with self.lock:
             # A signal to the whole group may have ended it.
             line = self.exchange(question, options, body) or self.exchange(question, options, body)
-        if not line:
-            raise OSError("the reader of tables has ended: is there enough memory?")
-        answer = json.loads(line)
+            if not line:
+                raise OSError("the reader of tables has ended: is there enough memory?")
+            answer = json.loads(line)
+            if "content_type" in question and "layout" in answer:
+                # It is sent only if it has changed, so requests share it.
+                answer["layout"] = self.layout = answer["layout"] or self.layout
         if "error" in answer:
             raise Refusal(answer["error"])
         return answer
