@@ -104,6 +104,11 @@ class Meaning:
     def is_told(self) -> bool:
         return self.label is not None or self.probability is not None
 
+    @property
+    def known(self) -> Json:
+        """What a baseline keeps for the windows, in which the model is not asked."""
+        return self.stated | ({"classes": self.classes} if self.classes else {})
+
     def learn(self, answers: Iterable[Any]) -> None:
         """Decides about each new form from many answers, because one alone can mean several things."""
         forms = defaultdict[Hashable, list[Any]](list)

@@ -9,7 +9,7 @@ import numpy as np
 
 from ..files import Refusal, counted, listed, shown
 from . import charts, constraints, drift, fairness, report
-from .analysis import BIAS, Data
+from .analysis import BIAS, PREDICTED, Data
 from .answers import numbers
 from .drift import Estimate
 from .features import column
@@ -115,6 +115,25 @@ def accepted(job: Job, config: Json, data: Data, positive: Selection) -> str:
     return positive.condition(guess)
 
 
+def check_answers(job: Job) -> None:
+    """If the classes of the answers were swapped, every metric would have the wrong sign."""
+    shares = job.database.all(
+        "SELECT avg((guess = truth)::INTEGER), count(*) FROM outcomes GROUP BY truth"
+    )
+    recall = sum(share for share, _ in shares) / 2
+    error = math.sqrt(sum(0.25 / rows for _, rows in shares)) / 2
+    if len(shares) < 2 or recall + 3 * error >= 0.45:
+        return
+    text = (
+        f"the model is far worse than a constant answer: its mean recall is {recall:.3g}, and "
+        "that of a constant is 0.5. Check the label and the order of the columns"
+    )
+    # SageMaker's jobs name their model in the configuration, and analyze any model.
+    if job.get("endpoint_name"):
+        raise Refusal(f"{text}, or say what the answers mean with --class, --score and --positive")
+    job.note(f"On these rows, {text}.")
+
+
 def wanted(config: Json, stage: str) -> list[str]:
     given = config["methods"][stage].get("methods", "all")
     names = [given] if isinstance(given, str) else list(given)
@@ -156,6 +175,8 @@ def analyze(job: Job, config: Json, data: Data, baseline: Json | None) -> Json:
         raise Refusal(
             f"no row has {shown(positive)} in {shown(data.label)}: give the positive label"
         )
+    if baseline is None and len(needed) > 1 and data.predicted == PREDICTED:
+        check_answers(job)
     head = {"label": data.label, "label_value_or_threshold": str(positive)}
     found: Json = {f"{stage}_metrics": head | {"facets": {}} for stage in stages}
     tests: list[constraints.Test] = []

@@ -9,6 +9,7 @@ from . import analysis, bias_report, explain, predictor
 from .analysis import BIAS, PREDICTED, Data
 from .answers import Meaning
 from .job import Job, Json, main
+from .model_quality import name_positions
 
 
 def analyze(job: Job) -> None:
@@ -36,15 +37,12 @@ def results(job: Job, config: Json) -> Json:
     )
     where.drops_scores = is_explained and bool(earlier) and "is_clean" not in earlier
     data = analysis.read(job, config, earlier, layout, where)
-    data.classes = where.classes
     columns = list(data.table.without([PREDICTED]).columns)
     # For monitors. These are not in an object, which the SDK would take for bias metrics.
     found: Json = {"version": "1.0", "columns": columns}
     found |= {"features": data.features, "label": data.label, "is_clean": data.is_clean}
     if data.like:
         found["like"] = json.dumps(data.like)
-    if where.stated:
-        found["model"] = json.dumps({"answers": where.stated})
     if is_bias:
         bias_report.check_config(config, data)
     if "shap" in methods:
@@ -59,7 +57,12 @@ def results(job: Job, config: Json) -> Json:
             model = stack.enter_context(connection)
         if needs_answers:
             data = with_answers(job, data, model, where)
+        if where.gives_positions and data.label and data.predicted == PREDICTED:
+            data.table = name_positions(job, data.table, where, data.label, PREDICTED)
+        if stated := where.known:
+            found["model"] = json.dumps({"answers": stated})
         if is_bias:
+            data.classes = where.classes
             found |= bias_report.analyze(job, config, data, baseline)
         if is_explained:
             scores, shapley = explain.scorer(model, where), None

@@ -228,6 +228,8 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
     whole, table = replace(rows, table=table), table.without([*ignored, *watch.ANSWERS.values()])
     job.untested = {}
 
+    times = layout.period or period(job)
+    clock = dates.Clock((own or first).get("made_at", times[0]), *times) if times else None
     tests, columns = list[constraints.Test](), list[Compared]()
     for name in table.columns:
         feature, old = ruled.get(name), before.get(name)
@@ -246,6 +248,9 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
                 found = drift.between(
                     old, new, str(method(job, chosen["categorical_drift_method"]))
                 )
+                if clock and (advanced := dates.of_numbers(old, new, clock)):
+                    job.note(f"The numbers of {shown(name)} are taken as times that advance.")
+                    found = advanced
             if chosen["evaluate_constraints"] == "Enabled":
                 with reading(f"the constraints of {shown(name)}"):
                     tests += constraints.tests(feature, chosen, old, new, found)
@@ -262,7 +267,7 @@ def check(job: Job, statistics: Json, rules: Json | None) -> tuple[Json, Json]:
             else why_blind(table, replace(old, is_time=new.is_time))
         )
         job.untested[new.name] = own.get("untested", {}).get(new.name, why)
-    more = Check(rows, own, first, rules, layout.period or period(job))
+    more = Check(rows, own, first, rules, times)
     if table.rows:
         lacks = layout.lacks_answers.most_common(1)
         with reading("the statistics of the baseline"):

@@ -14,6 +14,8 @@ DAY = 86_400.0
 NEAR = 14 * DAY
 # Dates that are spread over more time, such as those of births, do not all become current.
 WIDEST = 20 * 365 * DAY
+# Numbers that would be times before 2001 are none.
+EARLIEST = 1e9
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,24 @@ def between(old: Profile, new: Profile, clock: Clock) -> tuple[Drift, bool]:
         found.append(drift.outside([old, newest], new))
     best = min(found, key=lambda it: it.distance)
     return best, still.distance - best.distance > drift.TOLERANCE
+
+
+def of_numbers(old: Profile, new: Profile, clock: Clock) -> Drift | None:
+    """The distance of numbers that are the present time: since 1970, or digits as in 20240131."""
+
+    def of_digits(number: float) -> float:
+        found = seconds(f"{number:.0f}") if 1e7 < number < 1e8 and number % 1 == 0 else None
+        return np.nan if found is None else found
+
+    if not (len(old.points) and len(new.points)) or old.points[0] < 1e7:
+        return None
+    for convert in (np.asarray, lambda it: it / 1000, np.vectorize(of_digits)):
+        before, after = (replace(it, points=convert(it.points)) for it in (old, new))
+        is_time = np.isfinite(after.points).all() and (before.points > EARLIEST).all()
+        if is_time and clock.first - NEAR <= quantile(after, 0.99) <= clock.last + NEAR:
+            found, has_advanced = between(before, after, clock)
+            return found if has_advanced else None
+    return None
 
 
 def seconds(clean: str | None) -> float | None:

@@ -160,9 +160,13 @@ def by_value(label: str) -> tuple[float, str]:
     return (numbers(label) or [math.inf])[0], label
 
 
-def name_positions(job: Job, table: Table, meaning: Meaning) -> Table:
-    """If the answers are scores of unnamed classes, the position of the highest stands for a label."""
-    query = f"SELECT DISTINCT as_class(c0) AS t FROM {table.source} WHERE t IS NOT NULL LIMIT 5000"
+def name_positions(job: Job, table: Table, meaning: Meaning, truth: str, guess: str) -> Table:
+    """If the answers are scores of unnamed classes, the position of the highest stands for a label.
+
+    `truth` and `guess` name the columns of the labels and of these positions.
+    """
+    different = f"SELECT DISTINCT as_class({table.columns[truth]}) AS t FROM {table.source}"
+    query, position = f"{different} WHERE t IS NOT NULL LIMIT 5000", table.columns[guess]
     labels = sorted((it for (it,) in job.database.all(query)), key=by_value)
     if set(labels) <= {str(it) for it in range(meaning.width)}:
         return table
@@ -173,8 +177,10 @@ def name_positions(job: Job, table: Table, meaning: Meaning) -> Table:
         )
     job.note(f"The scores are taken as those of the classes {listed(labels)}, in this order.")
     meaning.classes = labels
-    named = f"coalesce([{', '.join(map(literal, labels))}][TRY_CAST(c1 AS INTEGER) + 1], c1)"
-    return job.database.store(f"SELECT c0, {named}, c2 FROM {table.source}", list(table.columns))
+    named = f"[{', '.join(map(literal, labels))}][TRY_CAST({position} AS INTEGER) + 1]"
+    chosen = table.columns | {guess: f"coalesce({named}, {position})"}
+    query = f"SELECT {', '.join(chosen.values())} FROM {table.source}"
+    return job.database.store(query, list(chosen), table.is_named)
 
 
 def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
@@ -205,6 +211,10 @@ def check_baseline(job: Job, found: dict[str, Estimate], matrix: Json) -> None:
             "label and the order of the columns, or say what the answers mean with --class, "
             "--score, --positive and --problem"
         )
+    usual = found.get("accuracy" + metrics.CONSTANT)
+    if best("r2") < 0 or (usual and best("accuracy") < usual.value):
+        name = "accuracy" if usual else "squared error"
+        job.note(f"On the baseline, a constant answer has a better {name} than the model.")
 
 
 def measure(job: Job, source: Path, rules: Json) -> tuple[Json, Json, dict[str, Estimate]]:
@@ -213,7 +223,7 @@ def measure(job: Job, source: Path, rules: Json) -> tuple[Json, Json, dict[str, 
     if not table.rows:
         job.expect_rows(0)
     if meaning.gives_positions:
-        table = name_positions(job, table, meaning)
+        table = name_positions(job, table, meaning, "truth", "guess")
     db.all(
         "CREATE OR REPLACE TEMP VIEW given AS SELECT as_class(c0) AS truth, as_class(c1) AS guess, "
         f"as_number(c2) AS score FROM {table.source}"
@@ -238,9 +248,8 @@ def measure(job: Job, source: Path, rules: Json) -> tuple[Json, Json, dict[str, 
         found = multiclass(job, extra)
     if not rules:
         check_baseline(job, found, extra.get("confusion_matrix", {}))
-    # For the windows, in which the model is not asked.
-    if stated := meaning.stated | ({"classes": meaning.classes} if meaning.classes else {}):
-        suggested["answers"] = stated
+    if meaning.known:
+        suggested["answers"] = meaning.known
     if like:
         suggested["requests"] = like
     limits = {}

@@ -105,6 +105,41 @@ def test_a_temporary_endpoint_is_deleted_even_if_the_model_fails(work, server):
     assert "status 424" in result.message
 
 
+def test_bias_knows_which_class_a_score_belongs_to(work, server):
+    data = people(0, 300)
+    scores = data.pop("answer")
+    skills = linear(0, 1)
+
+    def run(model, labels, positive, **settings):
+        server.model = model
+        config = BIAS | {"label_values_or_threshold": [positive]}
+        config["predictor"] = {"endpoint_name": "e"}
+        table = work.csv(data | {"y": labels})
+        return work.run(
+            clarify, table, analysis_config=config, AWS_ENDPOINT_URL=server.url, **settings
+        )
+
+    def both(body):
+        return "\n".join(f"{1 - float(it)},{it}" for it in skills(body).split())
+
+    expected = run(skills, data["y"], 1)["summary"]["metrics"]
+    baseline = run(both, data["y"] + 1, 2)
+    assert baseline["summary"]["metrics"] == pytest.approx(expected)
+    # A window knows the classes from the baseline.
+    rows = list(enumerate(zip(data["sex"], scores, strict=True)))
+    requests = work.lines(work.request(f"{a},{b}", both(f"{a},{b}"), id) for id, (a, b) in rows)
+    labels = work.lines(work.label(*it) for it in enumerate(data["y"] + 1))
+    config = BIAS | {"label_values_or_threshold": [2]}
+    window = work.run(
+        clarify, requests, baseline, analysis_config=config, ground_truth_source=labels
+    )["summary"]
+    assert window["metrics"] == pytest.approx(expected) and "in this order" not in str(window)
+    # The score is that of the class 2.
+    assert "far worse than a constant" in str(run(skills, data["y"] + 1, 1)["summary"]["notes"])
+    refused = run(skills, data["y"] + 1, 1, endpoint_name="e")
+    assert refused.code == 1 and "far worse than a constant" in refused.message
+
+
 def test_json_with_templates_and_partial_dependence(work, server):
     def model(body):
         scores = [{"p": it["a"] * 2 + (it["b"] == "x")} for it in json.loads(body)["rows"]]

@@ -184,7 +184,8 @@ def test_a_baseline_far_worse_than_a_constant_is_refused(work):
         assert result.code == 1 and "far worse than a constant" in result.message
     # This one finds a rare class at the price of its accuracy.
     eager = {"y": [1] * 20 + [0] * 480, "answer": [1] * 160 + [0] * 340}
-    assert quality(work, work.csv(eager), **COLUMNS)["summary"]["metrics"]["accuracy"] == 0.72
+    found = quality(work, work.csv(eager), **COLUMNS)["summary"]
+    assert found["metrics"]["accuracy"] == 0.72 and "a better accuracy" in found["notes"][-1]
     # A window is not refused: it has violations.
     baseline = quality(work, work.csv(data), **COLUMNS)
     assert quality(

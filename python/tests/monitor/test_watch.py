@@ -214,3 +214,21 @@ def test_dates_may_advance_with_the_clock(old, new, age, drifts):
 
     found, _ = dates.between(spread(old), spread(new), dates.Clock(-age * dates.DAY, 0, 0))
     assert found.distance > 0.3 if drifts else found.distance < 0.01
+
+
+@pytest.mark.parametrize(
+    "number",
+    [datetime.timestamp, lambda it: round(it.timestamp() * 1000), lambda it: f"{it:%Y%m%d}"],
+)
+def test_times_that_are_numbers_may_advance_with_the_clock(work, number):
+    now = datetime.now(UTC)
+
+    def table(newest, days):
+        ages = np.linspace(0, days, 200) - newest
+        return work.csv({"at": [number(now - timedelta(it)) for it in ages], "x": range(200)})
+
+    baseline = work.run(analyzer, table(-400, 300))
+    window = {"start_time": now.isoformat(), "end_time": now.isoformat()}
+    assert names(work.run(analyzer, table(0, 1), baseline, **window)) == set()
+    for newest in (-250, 150):
+        assert names(work.run(analyzer, table(newest, 300), baseline, **window)) == {"at"}
