@@ -10,6 +10,9 @@ os.environ |= {"MLFLOW_DISABLE_TELEMETRY": "true", "COHORT_IMAGE": "mlflow"}
 import mlflow
 import pandas
 from mlflow.models import infer_signature
+from sklearn.linear_model import LinearRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder
 
 from cohort.serving.handler import Handler
 
@@ -43,3 +46,17 @@ with tempfile.TemporaryDirectory() as scratch:
     # A column with a missing value in the example is optional.
     ask, _ = served(Path(scratch, "optional"), code=["a", "b"], price=[0.5, None])
     assert (ask(b"price,code\n1.5,NA"), ask(b"code\nNA")) == ([["NA", 1.5]], [["NA"]])
+
+    rows = pandas.DataFrame({"zip": [1, 2, 3]})
+    model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), LinearRegression())
+    folder, signature = Path(scratch, "codes"), infer_signature(rows)
+    mlflow.sklearn.save_model(
+        model.fit(rows, [1, 2, 3]), folder, signature=signature, pip_requirements=[]
+    )
+    for kind, body in [
+        ("text/csv", b"zip\n9\n1"),
+        ("application/json", b'{"dataframe_records": [{"zip": 9}, {"zip": 1}]}'),
+    ]:
+        head = {"content_type": kind, "accept": ""}
+        ((status, _),) = Handler(folder).answer([(head, body)])
+        assert (status, head.get("reply")) == (200, {"unknown_categories": "zip=1"}), (kind, head)

@@ -303,13 +303,18 @@ def train():
     channels = JOB.channels
     if "train" not in channels:
         sys.exit("the channel train is missing")
-    # Validation comes last, because it is what stops the training. Test must never do that.
-    names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name != "test", name))
+    # Validation comes last, because it is what stops the training.
+    names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name))
     tables = Data(JOB, given, gather)
     data = {name: read(name, channels[name].content_type or channels["train"].content_type, tables) for name in names}
     has_folds = "_kfold" in given
-    if set(names) <= {"train", "test"} and not has_folds and given.pop("early_stopping_rounds", None):
-        print("early_stopping_rounds has no effect, because there is no channel validation")
+    if "validation" not in names and not has_folds and "early_stopping_rounds" in given:
+        # SageMaker's API has always watched the last channel, whatever its name.
+        if JOB.is_requested and len(names) > 1:
+            print(f"warning: there is no channel validation, so {names[-1]} stops the training early, and its metrics are too good")
+        else:
+            del given["early_stopping_rounds"]
+            print("early_stopping_rounds has no effect, because there is no channel validation")
     job = None if has_folds else identity(written | ({"changes": tables.reader.changes} if tables.reader.changes else {}))
     former, done = gather(former_model(job, int(given["num_round"])) if rank == 0 else None)[0]
     # Files of libsvm can leave out the last columns.

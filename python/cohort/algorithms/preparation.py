@@ -16,7 +16,7 @@ import numpy
 
 from ..files import shown
 from ..serving import formats, tables
-from ..serving.formats import JSON, JSON_LINES, Refused
+from ..serving.formats import CSV, JSON, JSON_LINES, Refused
 from ..table import INPUTS_FILE
 
 FILE = "preparation.json"
@@ -36,6 +36,10 @@ def amount(text: str) -> float | None:
     except ValueError:
         return None
     return value if abs(value) < 2**53 and text in (written(value), repr(value)) else None
+
+
+def with_point(text: str) -> str:
+    return text.replace(",", ".") if re.fullmatch(r"[-+]?\d+,\d+([eE][-+]?\d+)?", text) else text
 
 
 def earlier_category(text: str) -> str:
@@ -113,12 +117,11 @@ class Preparation:
                 found[at] = {text: float(code) for code, text in enumerate(texts)}
         return found
 
-    def code(self, feature: int, text: str, separator: str) -> float | None:
+    def code(self, feature: int, text: str, separator: str = ",") -> float | None:
         """None for a category that training has not seen. `separator`: that of the cell's table."""
         if self.inputs:
             return self.codes[feature].get(text)
-        if separator != "," and re.fullmatch(r"[-+]?\d+,\d+([eE][-+]?\d+)?", text):
-            text = text.replace(",", ".")
+        text = text if separator == "," else with_point(text)
         return self.codes[feature].get(text) if (text := earlier_category(text)) else math.nan
 
     @cached_property
@@ -159,20 +162,34 @@ class Preparation:
                 return [tables.read(one, JSON, like=self.like) for one in bodies]
         raise refused
 
+    def table(self, body: bytes, content_type: str) -> Any:
+        """For a model of a4043d3, any cell can have a decimal comma, unless commas separate them."""
+        is_csv = formats.media_type(content_type) == CSV
+        if is_csv and not self.inputs and re.search(rb"[;\t|]", body):
+            types = {column["name"]: "text" for column in tables.needed(self.like)}
+            texts = tables.read(body, content_type, like=self.like, types=types)
+            if texts.layout["separator"] != ",":
+                rows = [
+                    [with_point(cell or "") for cell in row]
+                    for row in tables.rows(texts, self.like)
+                ]
+                body = formats.write_csv(rows).encode()
+                return tables.read(body, CSV, like=self.like, separator=",", header=False)
+        return formats.read_table(body, content_type, like=self.like)
+
     def request(self, body: bytes, content_type: str) -> Any:
         """The features of a request, as an array. An unknown category counts as missing."""
         try:
-            parts = [formats.read_table(body, content_type, like=self.like)]
+            parts = [self.table(body, content_type)]
         except Refused as refused:
             parts = self.one_by_one(body, content_type, refused)
         rows = [row for part in parts for row in tables.rows(part, self.like)]
-        separator = parts[0].layout["separator"]
         tables.unknown.clear()
         for at in self.codes:
             count = 0
             for row in rows:
                 if row[at] is not None:
-                    row[at] = self.code(at, row[at], separator)
+                    row[at] = self.code(at, row[at])
                     count += row[at] is None
             if count:
                 tables.unknown[self.like["layout"]["columns"][self.features[at]]["name"]] = count

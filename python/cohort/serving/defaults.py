@@ -8,6 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -336,9 +337,15 @@ class Logged(Defaults):
 
     def decode(self, body: bytes, content_type: str, model: Any) -> Any:
         """MLflow reads JSON, which can have parameters, and what its model has no names for."""
-        if not self.columns or formats.media_type(content_type) == JSON:
+        if not (columns := self.columns):
             return body, content_type
-        columns = self.columns
+        if formats.media_type(content_type) == JSON:
+            if columns.codes or any(it.get("categories") for it in tables.needed(columns.like)):
+                # Only to count the unknown categories.
+                with suppress(Refused):
+                    columns.values(body, content_type)
+                tables.notes.clear()
+            return body, content_type
         try:
             rows = columns.values(body, content_type)
         except Refused:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+import numbers
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from . import boosters, formats, tables
@@ -91,7 +92,15 @@ def inspect(step: Any, columns: Sequence[Column]) -> bool:
     for column, values in zip(columns, known if known is not None else ()):  # noqa: B905
         if texts := [str(it) for it in values if isinstance(it, str)]:
             column.update(type="text", categories=texts)
+        elif getattr(getattr(values, "dtype", None), "kind", "M") in "biufO":
+            with contextlib.suppress(TypeError, ValueError):
+                column["codes"] = {float(it) for it in values if it is not None}
     return False
+
+
+def take_codes(columns: Sequence[Column]) -> dict[str, set[float]]:
+    """Removes the numeric categories that `inspect` has found, and returns them by name."""
+    return {column["name"]: column.pop("codes") for column in columns if "codes" in column}
 
 
 def is_vectorizer(step: Any) -> bool:
@@ -138,6 +147,8 @@ class Columns:
     like: tables.Inputs
     # Whether it needs a DataFrame instead of an array.
     needs_frame: bool = False
+    # By name, the known values of the columns whose categories are numbers. The reader counts only texts.
+    codes: Mapping[str, set[float]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, model: Any) -> Columns | None:
@@ -151,14 +162,16 @@ class Columns:
             columns = [{"name": f"_c{at}", "type": "number"} for at in range(width)]
             inspect(first, columns)
             is_numeric = all(column["type"] == "number" for column in columns)
-            return cls(tables.inputs(columns, False)) if is_numeric else None
+            codes = take_codes(columns)
+            return cls(tables.inputs(columns, False), codes=codes) if is_numeric else None
         columns = [{"name": name, "type": "number"} for name in names]
         picks = inspect(first, columns)
         needed = [at for at, column in enumerate(columns) if not column.pop("is_dropped", False)]
         needs_frame = picks or any(column["type"] == "text" for column in columns)
         if needs_frame and not importlib.util.find_spec("pandas"):
             return None
-        return cls(tables.inputs(columns, True) | {"needed": needed}, needs_frame)
+        codes = take_codes(columns)
+        return cls(tables.inputs(columns, True) | {"needed": needed}, needs_frame, codes)
 
     @classmethod
     def of_logged(cls, model: Any) -> Columns | None:
@@ -176,7 +189,7 @@ class Columns:
             {"name": str(it.name), "type": kind, "categories": known.get(it.name)}
             for it, kind in zip(schema.inputs, kinds)  # noqa: B905
         ]
-        return cls(tables.inputs(columns, True))
+        return cls(tables.inputs(columns, True), codes=own.codes if own else {})
 
     @property
     def has_names(self) -> bool:
@@ -186,7 +199,16 @@ class Columns:
         """With only these columns needed."""
         columns = self.like["layout"]["columns"]
         needed = [at for at in self.like["needed"] if columns[at]["name"] in names]
-        return Columns(self.like | {"needed": needed or self.like["needed"]})
+        return Columns(self.like | {"needed": needed or self.like["needed"]}, codes=self.codes)
+
+    def count_unknown(self, rows: Any) -> None:
+        """`rows`: the needed columns, as numbers."""
+        for at, column in enumerate(tables.needed(self.like) if self.codes else ()):
+            if known := self.codes.get(column["name"]):
+                cells = (row[at] for row in rows if isinstance(row[at], numbers.Real))
+                tables.unknown[column["name"]] = sum(
+                    cell not in known and not math.isnan(cell) for cell in cells
+                )
 
     def values(self, body: bytes, content_type: str) -> list[list[Any]]:
         """The needed columns of each row, with Python's types."""
@@ -195,10 +217,12 @@ class Columns:
         whole = {name: kind for name, kind in kinds.items() if kind == "integer"}
         found = formats.read_table(body, content_type, like=self.like, types=whole)
         readers = [VALUES.get(kind, str) for kind in kinds.values()]
-        return [
+        rows = [
             [cell if cell is None else read(cell) for read, cell in zip(readers, row)]  # noqa: B905
             for row in tables.rows(found, self.like)
         ]
+        self.count_unknown(rows)
+        return rows
 
     def read(self, body: bytes, content_type: str, width: int | None) -> Any:
         """An array with the columns in the model's order. `width`: for libsvm."""
@@ -212,10 +236,14 @@ class Columns:
         if is_json and self.has_names:
             is_json = b"{" not in formats.WRAPPER.sub(b"", body, 1)
         if is_json or kind in (NPY, LIBSVM):
-            return formats.read_rows(body, content_type, width)
+            found = formats.read_rows(body, content_type, width)
+            if isinstance(found, numpy.ndarray) and found.shape[1:] == (len(names),):
+                self.count_unknown(found)
+            return found
         if kind == CSV and not self.needs_frame:
             found = formats.plain_rows(body, names)
             if found is not None and found.shape[1] == len(names):
+                self.count_unknown(found)
                 return found
         return numpy.array(self.values(body, content_type), object if self.needs_frame else float)
 

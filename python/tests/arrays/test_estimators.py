@@ -109,3 +109,22 @@ def model_fn(folder): return Model()
 """
     handler = serve(None, script)
     assert (ask(handler, "2,3")[0], handler.layout) == ([6], None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        ("text/csv", "9,70\n1,10\n4,20"),
+        ("text/csv", "net income;age\n70;9\n10;1,0\n20;4"),
+        ("application/json", "[[9, 70], [1, 10], [4, 20]]"),
+    ],
+)
+@pytest.mark.parametrize("is_picked", [False, True])
+def test_unknown_categories_that_are_numbers_are_counted(serve, kind, body, is_picked):
+    encoder = OneHotEncoder(handle_unknown="ignore")
+    if is_picked:
+        encoder = make_column_transformer((encoder, ["age"]), remainder="passthrough")
+    handler = serve(make_pipeline(encoder, LinearRegression()).fit(ROWS, SUMS))
+    answer, headers = ask(handler, body, kind)
+    assert (len(answer), headers.get("unknown_categories")) == (3, "age=2")
+    assert ask(handler, "5,40")[1] == {}

@@ -189,6 +189,8 @@ def test_a_blank_line_in_one_column_shifts_no_answer(read):
 def test_an_earlier_model_has_learnt_no_groups_of_digits():
     model = Preparation([], 3, 0, [1, 2], [None, None], None)
     assert ask(model, "1.250;2,5") == ask(model, "1,250;2.5") == [[1.25, 2.5]]
+    # The other cells of a column do not change that.
+    assert ask(model, "2,5;1.5\n1.250;1,250\n7.5;NA") == [[2.5, 1.5], [1.25, 1.25], [7.5, None]]
 
 
 def test_an_empty_last_cell_is_a_missing_value():
