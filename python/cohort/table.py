@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import functools
 import json
 import os
 import subprocess
@@ -16,9 +17,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from .clean_row import CleanRow
 from .files import Refusal
 
 INPUTS_FILE = "layout.json"
+FORMS_MAX = 256
 
 
 class Table:
@@ -37,14 +40,16 @@ class Table:
         self.skipped: int = done["skipped"]
         # Files of Parquet that need no conversion, each with the values of its folders.
         self.direct = [(Path(path), values) for path, values in answer["direct"] or ()]
-        self._origins, self._places = done["origins"], answer["places"]
+        # For each file, such as `train.csv, line `.
+        self.places: list[str] = answer["places"]
+        self._origins = done["origins"]
 
     def place(self, row: int) -> str:
         """Such as `train.csv, line 17`, for a row that is counted from 0."""
         if not self._origins:
             return f"row {row + 1}"
         first, part, line = self._origins[bisect.bisect_left(self._origins, [row + 1]) - 1]
-        return f"{self._places[part]}{line + row - first}"
+        return f"{self.places[part]}{line + row - first}"
 
 
 class _Reader:
@@ -96,7 +101,26 @@ class _Reader:
         return line
 
 
+class _Form:
+    """Requests with one row that have the same options, header and width."""
+
+    def __init__(self, options: Mapping[str, Any], header: str, answer: Mapping[str, Any]) -> None:
+        self.options, self.header, self.table = options, header, vars(Table(answer))
+
+    @functools.cached_property
+    def row(self) -> CleanRow:
+        return CleanRow(self.table["names"], self.options)
+
+    def parse(self, line: str) -> Table | None:
+        if not (cells := self.row.cells(line)):
+            return None
+        found = Table.__new__(Table)
+        vars(found).update(self.table, cells=[cells])
+        return found
+
+
 _READER = _Reader()
+_FORMS: dict[tuple[object, ...], _Form] = {}
 
 
 def _given(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -125,9 +149,28 @@ def read(
 
 
 def parse(body: bytes, content_type: str, **options: Any) -> Table:
-    """The rows of a request, in `cells`."""
+    """The rows of a request, in `cells`. Only these may be changed: requests share the rest."""
+    body, key, header, line = bytes(body), None, "", ""
+    if options.get("like") and len(body) < 1 << 16 and body.count(b"\n") <= 2:
+        header, end, line = body.decode("latin-1").removesuffix("\n").rpartition("\n")
+        header, line = header + end, line.removesuffix("\r")
+        key = (id(options["like"]), content_type, line.count(","), bool(header))
+        form = _FORMS.get(key)
+        if form and (form.header, form.options) == (header, options) and (it := form.parse(line)):
+            return it
     question = {"content_type": content_type or "", "bytes": len(body)}
-    return Table(_READER.ask(question, {"is_request": True, **_given(options)}, bytes(body)))
+    answer = _READER.ask(question, {"is_request": True, **_given(options)}, body)
+    found = Table(answer)
+    if key and key not in _FORMS and found.rows == 1 and not (found.notes or found.unknown):
+        is_unchanged = [it or "" for it in found.cells[0]] == line.split(",")
+        # Only the model's names make a header whatever stands below them.
+        is_named = options["like"]["layout"].get("has_header", True) and not {*header} & {*";|\t"}
+        is_named = is_named and header.rstrip().split(",") == found.names
+        if is_unchanged and (is_named if found.layout["has_header"] else not header):
+            if len(_FORMS) >= FORMS_MAX:
+                _FORMS.clear()
+            _FORMS[key] = _Form(options, header, answer)
+    return found
 
 
 def find(names: Sequence[str], name: str) -> int | None:
