@@ -20,8 +20,6 @@ from .payloads import Row
 
 # The inference id of our own requests, which are not the endpoint's traffic.
 OWN_REQUEST = "cohort-clarify"
-# Each request can have other notes.
-MOST_NOTES = 6
 
 
 @dataclass
@@ -80,9 +78,10 @@ def rows_of(
     ):
         # Nothing tells a header from a row of texts, and few requests have one.
         found = reader.parse(body, content_type, is_lenient=True, header=False)
-    for note in found.notes if len(job.notes) < MOST_NOTES else ():
+    for note in found.notes if len(job.notes) < payloads.MOST_NOTES else ():
         job.note(f"In a request: {note}")
-    if not found.layout["has_header"] and found.names == datasets.positions(len(found.names)):
+    is_unnamed = not found.layout["has_header"] and found.names[:1] == ["_c0"]
+    if is_unnamed and found.names == datasets.positions(len(found.names)):
         return list(found.cells)
     return [dict(zip(found.names, row, strict=True)) for row in found.cells]
 

@@ -16,7 +16,7 @@ from typing import Any
 import duckdb
 
 from ..files import Refusal, counted, shown
-from . import report
+from . import payloads, report
 from .tables import Database
 
 Json = dict[str, Any]
@@ -157,6 +157,27 @@ def portable(value: Any) -> Any:
     return value
 
 
+def compare_models(job: Job) -> None:
+    """Warns if the endpoint has another model than when the baseline was made."""
+    baseline = job.get("baseline_constraints") or job.get("baseline_statistics")
+    if not (model := job.get("watched_model")) or not baseline or job.violations is None:
+        return
+    try:
+        former = json.loads(Path(baseline, "summary.json").read_bytes())["model"]
+    except (OSError, ValueError, KeyError, TypeError):
+        former = None
+    # Both are in UTC, and sort as texts.
+    made, since = job.get("watched_model_time"), job.get("baseline_time")
+    if former and former != model:
+        text = f"The endpoint has {shown(model)}, but the baseline was made with {shown(former)}."
+    elif not former and made and since and made > since:
+        text = f"The endpoint has {shown(model)}, which is newer than the baseline."
+    else:
+        return
+    text += " Differences may come from the model instead of the data: make the baseline again."
+    job.warnings.insert(0, Violation("(model)", "model_change_check", text, {}))
+
+
 def conclude(job: Job) -> tuple[str, str]:
     """Writes the violations, and returns the status and the exit message."""
     lost = job.unreadable.total()
@@ -192,6 +213,7 @@ def publish(job: Job, status: str, message: str) -> None:
         "warnings": [{"name": n, "check": c, "description": d} for n, c, d in warnings],
         "untested": [{"name": name, "reason": why} for name, why in job.untested.items()],
         "is_reference": job.is_reference,
+        "model": job.get("watched_model"),
         "metrics": {name: it for name, it in job.metrics.items() if math.isfinite(it)},
     }
     job.write("summary.json", summary)
@@ -223,7 +245,10 @@ def run(analyze: Callable[[Job], None], settings: Mapping[str, str]) -> tuple[in
         job = Job(settings, db)
         try:
             postprocess = job.run_script("post_analytics_processor_script", "postprocess_handler")
+            payloads.notes.clear()
             analyze(job)
+            job.notes += payloads.notes
+            compare_models(job)
             status, message = conclude(job)
             publish(job, status, message)
         except NoData as reason:

@@ -3,16 +3,18 @@
 import ast
 import base64
 import codecs
-import csv
 import io
 import json
+import re
 from collections.abc import Callable, Iterator
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from typing import Any
 
 import jmespath
 import numpy as np
 
+from .. import table as reader
 from ..files import Refusal, shown
 from .tables import Cell
 
@@ -22,27 +24,64 @@ Row = dict[str, Cell] | list[Cell]
 MANY = ("instances", "predictions", "dataframe_records", "inputs", "outputs", "data")
 ONE = ("features", "values")
 NPY = b"\x93NUMPY"
+CELL_TYPES = {str, type(None)}
+# One row of words and numbers, which the reader would only cut at its commas.
+PLAIN = re.compile(rb"[\w.+-]+(?:(?:,| +)[\w.+-]+)*\r?\n?")
+# Each body can have other notes.
+MOST_NOTES = 6
+
+# What the reader has remarked since a job has begun.
+notes: dict[str, None] = {}
 
 
 def parse(body: bytes, content_type: str) -> Any:
     """The document that a program has written.
 
-    CSV becomes a list of lists of strings, and JSON Lines a list.
+    CSV and JSON Lines become lists of rows.
     """
+    kind, _, parameters = content_type.partition(";")
+    if PLAIN.fullmatch(body) and not re.search("json|libsvm|header", content_type):
+        return [body.decode().rstrip().split(",")]
     try:
         if body.startswith(NPY):
             return np.load(io.BytesIO(body), allow_pickle=False).astype(str).tolist()
-        text, content_type = body.decode("utf-8-sig"), content_type.split(";")[0].strip()
     except (ValueError, EOFError, MemoryError):
         raise ValueError("it is not CSV, JSON or NPY") from None
+    if is_json(body, kind):
+        try:
+            return parse_json(body.decode("utf-8-sig"), kind.strip())
+        except (ValueError, RecursionError):
+            if "csv" not in kind:
+                raise ValueError("it is not valid JSON") from None
+    if "libsvm" in kind:
+        raise ValueError("it is not CSV, JSON or NPY")
     try:
-        if is_json(body, content_type):
-            return parse_json(text, content_type)
-        if "libsvm" in content_type or "\0" in text:
-            raise ValueError("it is not CSV, JSON or NPY")
-        return parse_csv(text)
-    except (csv.Error, RecursionError):
-        raise ValueError("it is not valid CSV or JSON") from None
+        found = table_of(body, f"text/csv;{parameters}")
+    except Refusal as refusal:
+        raise ValueError(f"it is not CSV, JSON or NPY: {refusal}") from None
+    for note in found.notes if len(notes) < MOST_NOTES else ():
+        notes[f"In an answer or a label: {note}"] = None
+    rows = [[it or "" for it in row] for row in found.cells if row != [None]]
+    is_named = found.layout["has_header"]
+    return [dict(zip(found.names, row, strict=True)) for row in rows] if is_named else rows
+
+
+def table_of(body: bytes, content_type: str) -> reader.Table:
+    """Classes are the user's texts, and can have any sign. So only numbers show a table's form."""
+    read = partial(reader.parse, body, content_type, is_lenient=True, ragged="fill", skip=0)
+    if b";" in body or b"\t" in body:
+        with suppress(Refusal):
+            found = read()
+            separator, kinds = found.layout["separator"], [it["type"] for it in found.columns]
+            if separator in ";\t" and len(kinds) > 1 and "number" in kinds:
+                found.notes.append(f"{separator!r} is taken as the separator")
+                return found
+    found = read(separator=",", rest="text")
+    # In one column, a class can stand above its score.
+    is_doubtful = len(found.names) == 1 or any("header" in it for it in found.notes)
+    if found.layout["has_header"] and is_doubtful:
+        return read(separator=",", rest="text", header=False)
+    return found
 
 
 def is_json(body: bytes, content_type: str) -> bool:
@@ -54,26 +93,13 @@ def is_nested(cell: Cell) -> bool:
     return cell is not None and cell[:1] + cell[-1:] in ("{}", "[]")
 
 
-def parse_csv(text: str) -> list[list[str]]:
-    return [
-        row
-        for row in csv.reader(io.StringIO(text, newline=""), strict=True)
-        if any(map(str.strip, row)) or len(row) > 1
-    ]
-
-
 def parse_json(text: str, content_type: str) -> Any:
     try:
         if not content_type.endswith(("lines", "jsonl")):
             return json.loads(text)
     except ValueError:
         pass
-    try:
-        return [json.loads(line) for line in text.split("\n") if line.strip()]
-    except ValueError:
-        if "csv" in content_type:
-            return parse_csv(text)
-        raise ValueError("it is not valid JSON") from None
+    return [json.loads(line) for line in text.split("\n") if line.strip()]
 
 
 def body_of(part: Any) -> tuple[bytes, str]:
@@ -167,8 +193,9 @@ def flatten(record: Any, convert: Callable[[Any], Cell] = cell) -> Row:
             break
         record = inner
     if isinstance(record, dict):
-        return dict(leaves(record, "", convert))
-    if isinstance(record, list) and all(type(it) is str for it in record):
+        is_flat = CELL_TYPES.issuperset(map(type, record.values()))
+        return record if is_flat else dict(leaves(record, "", convert))
+    if isinstance(record, list) and CELL_TYPES.issuperset(map(type, record)):
         return record
     return [value for _, value in leaves(record, "", convert)]
 

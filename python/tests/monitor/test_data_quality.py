@@ -307,3 +307,48 @@ def test_any_body_gives_rows_or_a_reason():
         cells = [it for row in rows for it in (row.values() if isinstance(row, dict) else row)]
         assert all(it is None or isinstance(it, str) for it in cells)
     assert readable > 1000
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ("007,NA,1.50\n", [["007", "NA", "1.50"]]),
+        ("Action|Comedy\nDrama;War\n\n$5", [["Action|Comedy"], ["Drama;War"], ["$5"]]),
+        ("cat\n0.9", [["cat"], ["0.9"]]),
+        ("cat,pet\ndog,animal", [["cat", "pet"], ["dog", "animal"]]),
+        ('yes,"[0.1, 0.9]"', [["yes", "[0.1, 0.9]"]]),
+        ("cat;0,93\ndog;0,6", [["cat", "0.93"], ["dog", "0.6"]]),
+        ("1\t0.93", [["1", "0.93"]]),
+        ("label,score\ncat,0.9\n", [{"label": "cat", "score": "0.9"}]),
+    ],
+)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_answers_and_labels_are_read_by_the_reader(body, expected, encoding):
+    assert payloads.parse(body.encode(encoding), "text/csv") == expected
+
+
+def test_a_guess_about_answers_is_in_the_report(work):
+    baseline = work.run(analyzer, work.file("x,y\n" + "1,2\n3,4\n" * 20, "csv"))
+    result = work.run(analyzer, work.lines([work.request("1,2", "cat;0,93")] * 30), baseline)
+    assert any("';' is taken as the separator" in it for it in result["summary"]["notes"])
+
+
+@pytest.mark.parametrize(
+    ("former", "model", "made", "expected"),
+    [
+        ("m:1", "m:1", "2026-03-01", ""),
+        ("m:2", "m:1", "2026-01-01", "has `m:1`, but the baseline was made with `m:2`"),
+        # The baselines of earlier releases do not name their model.
+        ("", "m:2", "2026-03-01", "`m:2`, which is newer than the baseline"),
+        ("", "m:2", "2026-01-01", ""),
+    ],
+)
+def test_another_model_than_that_of_the_baseline_is_a_warning(work, former, model, made, expected):
+    file = work.file("x,y\n" + "1,2\n3,4\n" * 20, "csv")
+    baseline = work.run(analyzer, file, watched_model=former)
+    times = {"watched_model_time": made, "baseline_time": "2026-02-01"}
+    result = work.run(analyzer, file, baseline, watched_model=model, **times)
+    warnings = result["summary"]["warnings"]
+    assert [it["check"] for it in warnings] == ["model_change_check"] * bool(expected)
+    assert all(expected in it["description"] for it in warnings) and not result.violations()
+    assert ("The endpoint has" in (result.folder / "report.html").read_text()) == bool(expected)
