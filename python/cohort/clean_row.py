@@ -24,6 +24,8 @@ CELLS = {
     "timestamp": DAY + " (?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9]",
     "text": r"[\w<>][\w .:/+()&<>=@-]*(?<! )",
 }
+# A value of JSON. The reader's first answer shows whether these are the cells.
+VALUE = re.compile(r'(?<=[:,[])( ?(?:"[^",]*"|[-.0-9a-z]+))(?=[]},])')
 SIGNS = str.maketrans("", "", " _-.")
 
 
@@ -31,8 +33,27 @@ def squeezed(name: str) -> str:
     return name.translate(SIGNS).lower()
 
 
+def split(body: bytes) -> tuple[tuple[str, ...], list[str], bool]:
+    """What stands around the cells, these as they are written, and whether it is JSON."""
+    text = body.decode("latin-1")
+    if text.startswith(("{", "[")):
+        parts = VALUE.split(text)
+        return tuple(parts[::2]), [it.lstrip() for it in parts[1::2]], True
+    header, end, line = text.removesuffix("\n").rpartition("\n")
+    return (header + end,), line.removesuffix("\r").split(","), False
+
+
+def unquoted(values: Sequence[str]) -> list[str]:
+    return ["" if it == "null" else it.strip('"') for it in values]
+
+
+def pattern(kind: str, is_json: bool) -> str:
+    quote = '"' * (is_json and kind in ("text", "date", "timestamp"))
+    return f"(?:{quote}(?:{CELLS[kind]}){quote}|{'null' * is_json}),"
+
+
 class CleanRow:
-    def __init__(self, names: Sequence[str], options: Mapping[str, Any]) -> None:
+    def __init__(self, names: Sequence[str], options: Mapping[str, Any], is_json: bool) -> None:
         """`names`: those that the reader has given the cells. `options`: with the model's `like`."""
         layout, types = options["like"]["layout"], options.get("types", {})
         known = {column["name"]: column for column in layout["columns"]}
@@ -50,8 +71,9 @@ class CleanRow:
             and all(kinds)
         )
         runs = itertools.groupby(kinds) if is_plain else ()
-        cells = "".join(f"(?:(?:{CELLS[it]})?,){{{len(list(run))}}}" for it, run in runs)
-        self.pattern = re.compile(f"(?!sep=){cells}(?<!,,)" if is_plain else "(?!)", re.ASCII)
+        cells = "".join(f"(?:{pattern(it, is_json)}){{{len(list(run))}}}" for it, run in runs)
+        self.pattern = re.compile(cells or "(?!)", re.ASCII)
+        self.is_json = is_json
         # A row with one of these could be a header.
         self.names = {*known, *map(squeezed, known)}
         self.categories = {
@@ -62,11 +84,14 @@ class CleanRow:
         texts = (at for at, kind in enumerate(kinds) if kind == "text")
         self.texts = [at for at in texts if at not in self.categories]
 
-    def cells(self, line: str) -> list[str | None] | None:
+    def cells(self, written: list[str]) -> list[str | None] | None:
         """None if the reader has to look at it."""
-        if not self.pattern.fullmatch(line + ","):
+        cells = unquoted(written) if self.is_json else written
+        if not self.pattern.fullmatch(",".join(written) + ","):
             return None
-        cells = line.split(",")
+        # These could name a separator, and end with one.
+        if cells[0].startswith("sep=") or not cells[-1]:
+            return None
         for at, known in self.categories.items():
             if cells[at] not in known:
                 return None

@@ -17,11 +17,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from .clean_row import CleanRow
+from . import clean_row
 from .files import Refusal
 
 INPUTS_FILE = "layout.json"
-FORMS_MAX = 256
+FORMS_MAX, CLEAN_BYTES_MAX = 256, 1 << 14
 
 
 class Table:
@@ -102,17 +102,17 @@ class _Reader:
 
 
 class _Form:
-    """Requests with one row that have the same options, header and width."""
+    """Requests with one row that differ only in their cells."""
 
-    def __init__(self, options: Mapping[str, Any], header: str, answer: Mapping[str, Any]) -> None:
-        self.options, self.header, self.table = options, header, vars(Table(answer))
+    def __init__(self, options: Mapping[str, Any], is_json: bool, first: Table) -> None:
+        self.options, self.is_json, self.table = options, is_json, dict(vars(first))
 
     @functools.cached_property
-    def row(self) -> CleanRow:
-        return CleanRow(self.table["names"], self.options)
+    def row(self) -> clean_row.CleanRow:
+        return clean_row.CleanRow(self.table["names"], self.options, self.is_json)
 
-    def parse(self, line: str) -> Table | None:
-        if not (cells := self.row.cells(line)):
+    def parse(self, written: list[str]) -> Table | None:
+        if not (cells := self.row.cells(written)):
             return None
         found = Table.__new__(Table)
         vars(found).update(self.table, cells=[cells])
@@ -150,27 +150,31 @@ def read(
 
 def parse(body: bytes, content_type: str, **options: Any) -> Table:
     """The rows of a request, in `cells`. Only these may be changed: requests share the rest."""
-    body, key, header, line = bytes(body), None, "", ""
-    if options.get("like") and len(body) < 1 << 16 and body.count(b"\n") <= 2:
-        header, end, line = body.decode("latin-1").removesuffix("\n").rpartition("\n")
-        header, line = header + end, line.removesuffix("\r")
-        key = (id(options["like"]), content_type, line.count(","), bool(header))
-        form = _FORMS.get(key)
-        if form and (form.header, form.options) == (header, options) and (it := form.parse(line)):
-            return it
-    question = {"content_type": content_type or "", "bytes": len(body)}
-    answer = _READER.ask(question, {"is_request": True, **_given(options)}, body)
-    found = Table(answer)
-    if key and key not in _FORMS and found.rows == 1 and not (found.notes or found.unknown):
-        is_unchanged = [it or "" for it in found.cells[0]] == line.split(",")
-        # Only the model's names make a header whatever stands below them.
-        is_named = options["like"]["layout"].get("has_header", True) and not {*header} & {*";|\t"}
-        is_named = is_named and header.rstrip().split(",") == found.names
-        if is_unchanged and (is_named if found.layout["has_header"] else not header):
-            if len(_FORMS) >= FORMS_MAX:
-                _FORMS.clear()
-            _FORMS[key] = _Form(options, header, answer)
+    body, like = bytes(body), options.get("like")
+    if not like or len(body) > CLEAN_BYTES_MAX or body.count(b"\n") > 2:
+        return _parse(body, content_type, options)
+    around, written, is_json = clean_row.split(body)
+    key = (id(like), content_type, around, len(written))
+    if form := _FORMS.get(key):
+        known = form.options == options and form.parse(written)
+        return known or _parse(body, content_type, options)
+    found, header = _parse(body, content_type, options), around[0]
+    cells = clean_row.unquoted(written) if is_json else written
+    if found.notes or found.unknown or found.cells != [[it or None for it in cells]]:
+        return found
+    # Only the model's names make a header whatever stands below them.
+    is_named = like["layout"].get("has_header", True) and not {*header} & {*";|\t"}
+    is_named = is_named and header.rstrip().split(",") == found.names
+    if is_json or (is_named if found.layout["has_header"] else not header):
+        if len(_FORMS) >= FORMS_MAX:
+            _FORMS.clear()
+        _FORMS[key] = _Form(options, is_json, found)
     return found
+
+
+def _parse(body: bytes, content_type: str, options: Mapping[str, Any]) -> Table:
+    question = {"content_type": content_type or "", "bytes": len(body)}
+    return Table(_READER.ask(question, {"is_request": True, **_given(options)}, body))
 
 
 def find(names: Sequence[str], name: str) -> int | None:

@@ -1,6 +1,8 @@
 """The client of the reader of tables."""
 
+import json
 import random
+import re
 
 from cohort import table
 from cohort.files import Refusal
@@ -18,6 +20,8 @@ ODD = [
     *["2023-02-29", "2024-04-31", "03/04/2024", "2024-01-30 24:00:00", "$5", "5%", "-99", "é"],
     *['"red"', "a;b", "a|b", "a\tb", "#x", "sep=x", "[1]", "Col 0", "col_1", "COL2", "1,5", "a\nb"],
 ]
+FORMS = ["csv", "csv", "csv with a header", "{MEMBERS}\n", '{"instances": [{MEMBERS}]}']
+FORMS += ["[VALUES]", "[[VALUES]]", '{"instances": [{"features": [VALUES]}]}']
 CONVENTIONS = [{"decimal": ","}, {"unit": "%"}, {"unit": "$"}, {"zone": "offset"}]
 CONVENTIONS += [{"date_format": "%Y-%d-%m"}, {"has_no_groups": True}, {"decimal": "."}]
 
@@ -35,6 +39,17 @@ def model(rng):
     return table.inputs(layout, range(len(columns)), None)
 
 
+def written(rng, form, names, cells):
+    if "csv" in form:
+        header = (",".join(names) + "\n") * ("header" in form)
+        return header + ",".join(cells) + rng.choice(["", "\n", "\r\n"])
+    is_bare = [re.fullmatch(r"-?[\d.]+|true|false", it) and rng.random() < 0.9 for it in cells]
+    pairs = zip(cells, is_bare, strict=True)
+    values = [it if bare else json.dumps(it or rng.choice([None, None, ""])) for it, bare in pairs]
+    members = ", ".join(f'"{name}": {it}' for name, it in zip(names, values, strict=True))
+    return form.replace("VALUES", ",".join(values)).replace("MEMBERS", members)
+
+
 def outcome(body, content_type, options):
     try:
         found = table.parse(body, content_type, **options)
@@ -47,18 +62,18 @@ def outcome(body, content_type, options):
 def test_a_clean_row_is_read_as_by_the_reader_without_asking_it(monkeypatch):
     rng, asked, spared, ask = random.Random(0), [], 0, table._READER.ask
     monkeypatch.setattr(table._READER, "ask", lambda *it: asked.append(1) or ask(*it))
-    for _ in range(150):
+    for _ in range(250):
         like = model(rng)
         columns = like["layout"]["columns"]
         types = {it["name"]: it["type"] for it in columns if it["type"] in ("integer", "text")}
         options = {"like": like} | rng.choice([{}, {"is_lenient": True}, {"types": types}])
-        header = rng.choice(["", "", ",".join(it["name"] for it in columns) + "\n"])
+        names, form = [it["name"] for it in columns], rng.choice(FORMS)
         kind = rng.choice(
-            ["text/csv"] * 3 + ["text/csv; exact=1" + "; header=present" * bool(header)]
+            ["text/csv", "text/csv; exact=1"] if "csv" in form else ["application/json"]
         )
         for _ in range(20):
             cells = [rng.choice(ODD if rng.random() < 0.1 else USUAL[it["type"]]) for it in columns]
-            body = (header + ",".join(cells) + rng.choice(["", "\n", "\r\n"])).encode()
+            body = written(rng, form, names, cells).encode()
             asked.clear()
             found = outcome(body, kind, options)
             if not asked:
