@@ -1,8 +1,7 @@
 //! Rows of CSV with commas, in the output and in answers. A cell keeps its quotes and its digits as they were written.
 
-use std::borrow::Cow;
-
 use api::json_path::{JsonPath, Step};
+pub(super) use sniff::quoted;
 
 /// Follows the quotes in a row. One counts only at the beginning of a cell.
 #[derive(Clone, Copy)]
@@ -61,14 +60,6 @@ pub(super) fn width(row: &str) -> usize {
 pub(super) fn unquoted(cell: &str) -> String {
     let inner = cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     inner.map_or_else(|| cell.trim().to_owned(), |inner| inner.replace("\"\"", "\""))
-}
-
-/// A cell with this text.
-pub(super) fn quoted(text: &str) -> Cow<'_, str> {
-    match text.contains([',', '"', '\n', '\r']) {
-        true => format!("\"{}\"", text.replace('"', "\"\"")).into(),
-        false => text.into(),
-    }
 }
 
 /// The same row without quotes around numbers, which many handlers cannot read.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::date::{DAY_FIRST, MONTH_FIRST};
+use crate::date::{DAY_FIRST, MONTH_FIRST, Moment};
 use crate::form::*;
 use crate::layout::{Column, Type};
 use crate::number::{UNITS, number};
@@ -185,7 +185,7 @@ impl<'a> Seen<'a> {
             (Some(style), _) => (style, true),
             _ if is_number && is_dollars => (0, false),
             _ if is_number && separator == ';' && !is_mixed => (usize::from(!is_point), true),
-            _ if is_point && separator != ';' => (0, is_mixed),
+            _ if is_point && separator != ';' => (0, is_mixed || separator != ','),
             _ => return Err(format!("{two_ways}, {advice}")),
         };
         if self.options.asks && is_guess && is_number && model == Some(1) {
@@ -321,32 +321,24 @@ impl<'a> Seen<'a> {
             group.form & (WHOLE[style_of(part)] | BOOLEAN | CONVERTIBLE) != 0
         };
         let is_round = |it: &&(usize, Group)| is_whole(it) || it.1.form & ROUND != 0;
-        let mut fitting = self.values().filter(fits);
-        rule.kind = match (self.family, wish.wanted.unwrap_or(stored.kind)) {
-            (BOOLEAN, _) => Type::Boolean,
-            (_, kind) if kind != Type::Text && (wish.is_declared || kind != Type::Integer) => kind,
-            (NUMBER, kind) if kind == Type::Integer || self.find(LONG).is_some() => {
-                if fitting.all(|it| is_round(&it) && it.1.form & (CODE | LONG) != CODE | LONG) {
-                    Type::Integer
-                } else {
-                    Type::Number
+        let fitting = || self.values().filter(fits);
+        let are_whole = fitting().all(|it| is_whole(&it));
+        let are_round =
+            fitting().all(|it| is_round(&it) && it.1.form & (CODE | LONG) != CODE | LONG);
+        rule.kind =
+            match (self.family, wish.wanted.unwrap_or(stored.kind)) {
+                (BOOLEAN, _) => Type::Boolean,
+                (_, kind) if kind != Type::Text && (wish.is_declared || kind != Type::Integer) => {
+                    kind
                 }
-            }
-            (NUMBER, _) => {
-                if fitting.all(|it| is_whole(&it)) {
-                    Type::Integer
-                } else {
-                    Type::Number
+                (NUMBER, kind) if kind == Type::Integer || self.find(LONG).is_some() => {
+                    if are_round { Type::Integer } else { Type::Number }
                 }
-            }
-            _ => {
-                if fitting.all(|it| is_whole(&it)) {
-                    Type::Date
-                } else {
-                    Type::Timestamp
-                }
-            }
-        };
+                (NUMBER, _) if are_whole => Type::Integer,
+                (NUMBER, _) => Type::Number,
+                _ if are_whole => Type::Date,
+                _ => Type::Timestamp,
+            };
         let is_too_fine = |it: &&(usize, Group)| match rule.kind {
             Type::Integer => !is_round(it),
             Type::Date => !is_whole(it) && wish.is_declared,
@@ -430,7 +422,14 @@ impl<'a> Seen<'a> {
             });
         }
         let model = wish.like.cloned().unwrap_or_default();
+        let has_short_year = |it: &&(usize, Group)| {
+            Moment::read(&it.1.example, rule.date_format.as_deref())
+                .is_some_and(|it| it.has_short_year)
+        };
+        let tells_order = |format: &String| format.starts_with("%d") || format.starts_with("%m");
         let remarks = [
+            self.values().find(has_short_year).map(|it| format!("{} has no century, so its years are read as 1969 to 2068", at(it))),
+            self.find(SLASHED).zip(rule.date_format.as_ref().filter(|it| !tells_order(it))).map(|(it, format)| format!("{} is not written as {format}, and is read with the day first", at(it))),
             (column.decimal == Some(',') && self.styles.contains(&Some(1)) && model.decimal != Some(',')).then(|| "its numbers have a decimal comma".into()),
             column.unit.as_ref().filter(|_| model.unit.is_none()).map(|unit| format!("its amounts in {unit} are read as numbers")),
             model.date_format.zip(column.date_format.as_ref()).filter(|(a, b)| a != *b).map(|(a, b)| format!("its dates are read as {b}, although the model has learnt {a}")),

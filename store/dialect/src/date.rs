@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use jiff::civil::DateTime;
+use jiff::civil::{Date, DateTime};
 
 pub(crate) const DAY_FIRST: &str = "%d/%m/%Y";
 pub(crate) const MONTH_FIRST: &str = "%m/%d/%Y";
@@ -31,6 +31,8 @@ pub(crate) struct Moment {
     pub(crate) offset: Option<i32>,
     /// Whether only a convention says which number is the month.
     pub(crate) is_slashed: bool,
+    /// Whether only a convention says which century it is.
+    pub(crate) has_short_year: bool,
 }
 
 fn digits(text: &mut &str) -> Option<(u32, usize)> {
@@ -68,12 +70,18 @@ impl Moment {
         let given = format.filter(|it| ![DAY_FIRST, MONTH_FIRST].contains(it));
         let is_month_first = format.is_some_and(|it| it.starts_with("%m"));
         let found = given.and_then(|it| Self::given(text, it)).or_else(|| Self::clean(text));
-        found.or_else(|| Self::usual(text, is_month_first))
+        found.or_else(|| Self::iso(text, b'T')).or_else(|| Self::usual(text, is_month_first))
     }
 
-    /// A quick way for `2024-01-31` and `2024-01-31 12:00:00`.
+    /// A cell that [`Self::write`] would not change, if it has neither a fraction nor an offset.
     #[inline]
     pub(crate) fn clean(text: &str) -> Option<Self> {
+        Self::iso(text, b' ')
+    }
+
+    /// A quick way for `2024-01-31`, and for that with `gap` and `12:00:00`.
+    #[inline]
+    fn iso(text: &str, gap: u8) -> Option<Self> {
         let two = |tens: u8, ones: u8| {
             let (tens, ones) = (tens.wrapping_sub(b'0'), ones.wrapping_sub(b'0'));
             (tens < 10 && ones < 10).then(|| u32::from(tens) * 10 + u32::from(ones))
@@ -84,7 +92,9 @@ impl Moment {
         let day = [two(a, b)? * 100 + two(c, d)?, two(e, f)?, two(g, h)?];
         let time = match *rest {
             [] => None,
-            [b' ', a, b, b':', c, d, b':', e, f] => Some([two(a, b)?, two(c, d)?, two(e, f)?, 0]),
+            [own, a, b, b':', c, d, b':', e, f] if own == gap => {
+                Some([two(a, b)?, two(c, d)?, two(e, f)?, 0])
+            }
             _ => return None,
         };
         let is_valid = time.is_none_or(|it| it[0] < 24 && it[1] < 60 && it[2] < 60);
@@ -134,45 +144,7 @@ impl Moment {
         }
     }
 
-    /// A short way for the most common forms.
-    #[inline]
-    fn iso(text: &[u8]) -> Option<Self> {
-        let two = |at: usize| {
-            let [high, low] = [at, at + 1].map(|at| u32::from(text[at].wrapping_sub(b'0')));
-            (high < 10 && low < 10).then_some(high * 10 + low)
-        };
-        let time = match text {
-            [_, _, _, _, b'-', _, _, b'-', _, _] => None,
-            [
-                _,
-                _,
-                _,
-                _,
-                b'-',
-                _,
-                _,
-                b'-',
-                _,
-                _,
-                b' ' | b'T',
-                _,
-                _,
-                b':',
-                b'0'..=b'5',
-                _,
-                b':',
-                b'0'..=b'5',
-                _,
-            ] => Some([two(11).filter(|hour| *hour < 24)?, two(14)?, two(17)?, 0]),
-            _ => return None,
-        };
-        Self { day: [two(0)? * 100 + two(2)?, two(5)?, two(8)?], time, ..Self::default() }.valid()
-    }
-
     fn usual(mut text: &str, is_month_first: bool) -> Option<Self> {
-        if let Some(it) = Self::iso(text.as_bytes()) {
-            return Some(it);
-        }
         if let Some((day, rest)) =
             text.split_at_checked(text.bytes().take_while(u8::is_ascii_alphabetic).count())
             && day.len() >= 3
@@ -197,7 +169,8 @@ impl Moment {
             (1..=2, 1..=2, 4) if mark == again && (is_slashed || mark == '.') => [year, b.0, a.0],
             _ => return None,
         };
-        let mut it = Self { day, is_slashed, ..Self::default() };
+        let has_short_year = a.1 < 4 && c.1 == 2;
+        let mut it = Self { day, is_slashed, has_short_year, ..Self::default() };
         *text = text.trim_start_matches('日');
         if !text.is_empty() {
             *text = text.strip_prefix(['T', ' ', ','])?.trim_start();
@@ -240,12 +213,7 @@ impl Moment {
 
     fn valid(self) -> Option<Self> {
         let [year, month, day] = self.day;
-        let last = match month {
-            2 => 28 + u32::from(year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)),
-            4 | 6 | 9 | 11 => 30,
-            _ => 31,
-        };
-        ((1..=12).contains(&month) && (1..=last).contains(&day)).then_some(self)
+        Date::new(year as i16, month as i8, day as i8).ok().map(|_| self)
     }
 
     /// Whether day and month can be exchanged, and differ.

@@ -344,13 +344,13 @@ impl Head {
         mend(&mut upper[top], below, width);
         let found = match options.header {
             Some(true) => Verdict::Names,
-            None if !options.is_exact => verdict(&lines[top], &lines[top + 1..], options),
+            None if !options.is_exact => match verdict(&lines[top], &lines[top + 1..], options) {
+                Verdict::Texts if !is_first => Verdict::Row,
+                other => other,
+            },
             _ => Verdict::Row,
         };
         let (header, first) = match found {
-            Verdict::Texts if !is_first => {
-                (None, titles_without_header(&lines[..top], width, options))
-            }
             Verdict::Row => (None, titles_without_header(&lines[..top], width, options)),
             _ if is_told => (Some(top), top + 1),
             _ => among_headers(&lines, top, options),
@@ -360,7 +360,7 @@ impl Head {
             Verdict::Guessed(reason) => {
                 notes.push(format!("{shown} is taken for the header: {reason}"))
             }
-            Verdict::Texts if is_first => {
+            Verdict::Texts => {
                 notes.push(format!("{shown} is taken for the header, although all cells are texts"))
             }
             Verdict::Row
@@ -393,7 +393,7 @@ impl Head {
             (Some(row), _) if width > 1 || header.is_none() => (row.number, row.offset),
             (_, last) => last.map_or(start, |at| lines[at].end),
         };
-        it.is_guessed = matches!(found, Verdict::Texts) && header.is_some();
+        it.is_guessed = matches!(found, Verdict::Texts);
         it.names = header.map(|at| std::mem::take(&mut lines[at].cells));
         if let Some(names) = &mut it.names {
             // NumPy writes its header as a comment.

@@ -1,13 +1,16 @@
 //! Tables in JSON: objects or lists, one in each line or all in a list, and the forms of pandas, SageMaker and MLflow.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::{BufRead, Read};
+use std::marker::PhantomData;
 
+use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::excerpt;
 use crate::source::{Converted, quote, unreadable};
+use crate::{excerpt, listed};
 
 const DOCUMENT_BYTES_MAX: u64 = 1 << 30;
 /// Objects that differ in their keys can have any number together.
@@ -17,7 +20,7 @@ const AROUND_ROWS: [&str; 5] =
     ["instances", "inputs", "dataframe_records", "dataframe_split", "records"];
 const AROUND_CELLS: [&str; 3] = ["data", "features", "values"];
 
-type Members<'a> = Vec<(String, &'a RawValue)>;
+type Members<'a> = Vec<(Cow<'a, str>, &'a RawValue)>;
 
 fn is_comment(line: &[u8]) -> bool {
     line.starts_with(b"#") || line.starts_with(b"//")
@@ -38,19 +41,48 @@ pub fn is_json(mut begin: &[u8]) -> bool {
     }
 }
 
-/// Those of an object, in their order.
-fn members(value: &RawValue) -> Option<Members<'_>> {
-    struct InOrder;
-    impl<'a> Visitor<'a> for InOrder {
-        type Value = Members<'a>;
-        fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            to.write_str("an object")
+/// An object with its keys in the order of the text.
+pub struct Object<'a, V> {
+    /// One that is there twice is here twice.
+    pub keys: Vec<Cow<'a, str>>,
+    /// One for each key.
+    pub values: Vec<V>,
+}
+
+impl<'a, V: Deserialize<'a>> Deserialize<'a> for Object<'a, V> {
+    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
+        struct InOrder<V>(PhantomData<V>);
+        impl<'a, V: Deserialize<'a>> Visitor<'a> for InOrder<V> {
+            type Value = Object<'a, V>;
+            fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                to.write_str("an object")
+            }
+            fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+                let (mut keys, mut values) = (Vec::new(), Vec::new());
+                while let Some((Key(key), value)) = map.next_entry()? {
+                    keys.push(key);
+                    values.push(value);
+                }
+                Ok(Object { keys, values })
+            }
         }
-        fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Members<'a>, A::Error> {
-            std::iter::from_fn(|| map.next_entry().transpose()).collect()
-        }
+        deserializer.deserialize_map(InOrder(PhantomData))
     }
-    value.get().starts_with('{').then(|| value.deserialize_map(InOrder).ok())?
+}
+
+impl<'a> Object<'a, &'a RawValue> {
+    /// The text of the value under a key.
+    pub fn get(&self, key: &str) -> Option<&'a str> {
+        self.keys.iter().position(|it| it == key).map(|at| self.values[at].get())
+    }
+}
+
+fn members(value: &RawValue) -> Option<Members<'_>> {
+    let Object { keys, values } =
+        value.get().starts_with('{').then(|| serde_json::from_str(value.get()).ok())??;
+    Some(keys.into_iter().zip(values).collect())
 }
 
 fn items(value: &RawValue) -> Option<Vec<&RawValue>> {
@@ -96,6 +128,8 @@ pub(crate) struct Rows<'a> {
     /// For each name, how many objects have it.
     pub(crate) given: Vec<u64>,
     pub(crate) count: u64,
+    /// What was guessed.
+    pub(crate) notes: Vec<String>,
     has_lists: bool,
     /// The names of a model's columns, which are never keys around others.
     known: Vec<&'a str>,
@@ -173,7 +207,7 @@ impl<'k> Rows<'k> {
             return rows.into_iter().try_for_each(|row| {
                 match items(row).filter(|_| !names.is_empty()) {
                     Some(cells) if cells.len() == names.len() => {
-                        self.object(names.iter().cloned().zip(cells).collect())
+                        self.object(names.iter().map(Cow::from).zip(cells).collect())
                     }
                     Some(cells) => Err(format!(
                         "row {} has {} cells, expected {}",
@@ -189,10 +223,14 @@ impl<'k> Rows<'k> {
         let lists: Option<Vec<_>> = members.iter().map(|it| items(it.1)).collect();
         let objects: Option<Vec<_>> = members.iter().map(|it| self::members(it.1)).collect();
         let is_index = |keys: &Members<'_>| keys.iter().all(|it| it.0.parse::<i64>().is_ok());
+        let is_known = |keys: &Members<'_>| keys.iter().any(|it| self.known.contains(&&*it.0));
+        let are_rows = |first: &Members<'_>| {
+            (is_index(&members) && !is_index(first)) || (is_known(first) && !is_known(&members))
+        };
         let columns = match (lists, objects) {
             _ if self.below(&members, &AROUND_CELLS).is_some() => return self.row(value),
             (Some(lists), _) if lists.iter().all(|it| it.len() == lists[0].len()) => lists,
-            (_, Some(rows)) if is_index(&members) && !is_index(&rows[0]) => {
+            (_, Some(rows)) if are_rows(&rows[0]) => {
                 return rows.into_iter().try_for_each(|row| self.object(row));
             }
             (_, Some(all))
@@ -200,6 +238,13 @@ impl<'k> Rows<'k> {
                     .iter()
                     .all(|it| it.iter().map(|it| &it.0).eq(all[0].iter().map(|it| &it.0))) =>
             {
+                // The numbers of rows are small, unlike times in milliseconds.
+                if all[0].iter().any(|it| it.0.parse::<u32>().is_err()) {
+                    self.notes.push(format!(
+                        "each object is taken for a column, and its keys ({}) are not read: if they are data or names of columns, write a list with an object for each row",
+                        listed(all[0].iter().map(|it| &it.0))
+                    ));
+                }
                 all.iter().map(|cells| cells.iter().map(|it| it.1).collect()).collect()
             }
             _ => return self.row(value),
@@ -236,13 +281,13 @@ impl<'k> Rows<'k> {
     fn object(&mut self, members: Members<'_>) -> Result<(), String> {
         let (mut cells, row) = (vec![None; self.names.len()], self.count + 1);
         for (at, (key, value)) in members.into_iter().enumerate() {
-            let place = Some(at).filter(|at| self.names.get(*at) == Some(&key));
+            let place = Some(at).filter(|at| self.names.get(*at).is_some_and(|it| *it == key));
             let place =
-                place.unwrap_or_else(|| *self.places.entry(key.clone()).or_insert(cells.len()));
+                place.unwrap_or_else(|| *self.places.entry(key.to_string()).or_insert(cells.len()));
             if place == cells.len() {
                 cells.push(None);
                 self.given.push(0);
-                self.names.push(key);
+                self.names.push(key.into_owned());
             }
             self.given[place] += 1;
             if cells[place].replace(value).is_some() {

@@ -36,7 +36,7 @@ pub use self::parquet::write as write_parquet_cell;
 pub use decoded::Decoded;
 pub use encoding::{Content, decode, is_control};
 pub use form::is_missing;
-pub use json::is_json;
+pub use json::{Object as JsonObject, is_json};
 pub use layout::{Column, INPUTS_FILE, Inputs, Layout, Type};
 pub use number::number;
 pub use options::{Options, Ragged};
@@ -45,6 +45,14 @@ pub use part::{Block, Cell, Part, Place};
 pub use rows::{Read, Row};
 pub use source::{Format, Source};
 pub use table::Table;
+
+/// A cell of CSV with commas that has this text.
+pub fn quoted(text: &str) -> std::borrow::Cow<'_, str> {
+    match text.contains([',', '"', '\n', '\r']) {
+        true => format!("\"{}\"", text.replace('"', "\"\"")).into(),
+        false => text.into(),
+    }
+}
 
 /// The beginning of a user's text, for a message.
 pub fn excerpt(text: &str) -> String {

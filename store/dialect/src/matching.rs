@@ -189,7 +189,7 @@ pub(crate) fn match_columns<'a>(
         );
         let absent = Vec::from_iter(all.iter().filter(|name| {
             !own.contains(name.as_str())
-                && !name.starts_with("_c")
+                && name.strip_prefix("_c").is_none_or(|at| at.parse::<usize>().is_err())
                 && !name.starts_with("__index_level_")
         }));
         if !missing.is_empty() {

@@ -92,6 +92,7 @@ fn walk(xml: &str, each: &mut dyn FnMut(&[u8], Step<'_>)) -> Result<(), String> 
             Event::Text(more) if is_text => {
                 text += &more.decode().map_err(damaged)?.replace("_x000D_", "")
             }
+            Event::CData(more) if is_text => text += &more.decode().map_err(damaged)?,
             Event::GeneralRef(name) if is_text => {
                 let entity = format!("&{};", name.decode().map_err(damaged)?);
                 text += &quick_xml::escape::unescape(&entity).map_err(damaged)?;
@@ -119,6 +120,8 @@ fn formats(xml: &str) -> Result<Vec<String>, String> {
         (b"cellXfs", step) => is_of_cells = matches!(step, Step::Open(_)),
         (b"numFmt", Step::Open(it)) => {
             let code = attribute(it, "formatCode").to_lowercase();
+            // Durations have their hours in brackets, as colours and currencies have their names.
+            let code = code.replace("[h]", "h").replace("[hh]", "h");
             let code = String::from_iter(code.split(['"', '[', ']']).step_by(2));
             let parts = code.split(['\\', '_', '*']).enumerate();
             let code = String::from_iter(parts.flat_map(|(at, it)| it.chars().skip(at.min(1))));
@@ -206,7 +209,7 @@ pub(crate) fn convert(
         let xml = part(&file.strip_prefix('/').map_or(format!("xl/{file}"), String::from))?;
         let (mut cells, mut place, mut cell) = (Vec::new(), (0, 0), <(String, String)>::default());
         // Libraries save a formula without its value, or with 0.
-        let (mut is_formula, mut uncomputed) = (false, Vec::new());
+        let (mut is_formula, mut has_results, mut uncomputed) = (false, false, Vec::new());
         walk(&xml, &mut |name, step| match (name, step) {
             (b"row", Step::Open(it)) => {
                 place = (attribute(it, "r").parse::<u32>().map_or(place.0 + 1, |it| it as usize), 0)
@@ -239,6 +242,7 @@ pub(crate) fn convert(
                     _ => quote(text, &mut to),
                 }
                 uncomputed.extend((is_formula && text == "0").then_some((place.0, false)));
+                has_results |= is_formula && text != "0";
                 cells.push((place, to));
             }
             _ => {}
@@ -253,6 +257,10 @@ pub(crate) fn convert(
         } else if let Some((row, _)) = uncomputed.iter().find(|it| it.1) {
             return Err(format!(
                 "has a formula without a value in row {row}: open it in a spreadsheet program, and save it"
+            ));
+        } else if let Some((row, _)) = uncomputed.first().filter(|_| !has_results) {
+            notes.push(format!(
+                "all formulas, from row {row} on, have the value 0: if they were never computed, open the file in a spreadsheet program, and save it"
             ));
         }
         let columns = || cells.iter().map(|it| it.0.1);

@@ -2,7 +2,6 @@
 //! is used or listed in the findings.
 
 pub(crate) mod answers;
-pub(crate) mod blocks;
 pub(crate) mod conversation;
 pub(crate) mod crates;
 pub(crate) mod examples;

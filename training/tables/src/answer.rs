@@ -64,9 +64,7 @@ impl<'a> Values<'a> {
         }
         for text in texts {
             match format {
-                Format::Csv if text.contains([',', '"', '\n', '\r']) => {
-                    write!(into, "\"{}\"", text.replace('"', "\"\""))?;
-                }
+                Format::Csv => into.extend(sniff::quoted(text).as_bytes()),
                 Format::Json | Format::JsonLines if self.are_texts => {
                     serde_json::to_writer(&mut *into, text)?
                 }

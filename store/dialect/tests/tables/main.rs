@@ -1,6 +1,7 @@
 //! Tables as people save them. `tests/cluster` has those that need other programs to write them.
 
 mod forms;
+mod guesses;
 mod models;
 mod random;
 

@@ -2,12 +2,10 @@
 //! a document has a list of them, alone or under `instances`.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::io::Read;
 
 use data::excerpt;
-use serde::de::{MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::{Pieces, RECORD_BYTES_MAX, whole_lines};
@@ -15,52 +13,17 @@ use crate::collected::Collected;
 use crate::piece::{Parsed, Piece};
 use crate::plan::Plan;
 
-/// An object with its keys in the order of the text. Its values are not parsed.
-#[derive(Default)]
-struct Object<'a> {
-    keys: Vec<Cow<'a, str>>,
-    values: Vec<&'a str>,
-}
+/// Its values are not parsed.
+type Object<'a> = sniff::JsonObject<'a, &'a RawValue>;
 
-impl<'de> Deserialize<'de> for Object<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
-        struct Pairs;
-        impl<'de> Visitor<'de> for Pairs {
-            type Value = Object<'de>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut object = Object::default();
-                while let Some((Key(key), value)) = map.next_entry::<_, &RawValue>()? {
-                    object.keys.push(key);
-                    object.values.push(value.get());
-                }
-                Ok(object)
-            }
-        }
-        deserializer.deserialize_map(Pairs)
-    }
-}
-
-impl<'a> Object<'a> {
-    fn get(&self, key: &str) -> Option<&'a str> {
-        self.keys.iter().position(|it| it == key).map(|at| self.values[at])
-    }
-
-    /// The field that holds the vector of a row, if it has one.
-    fn vector(&self, plan: &Plan<'_>) -> Option<&'a str> {
-        let told = plan.attributes.first().map(String::as_str);
-        let known = told.into_iter().chain(["features", "data"]).filter_map(|key| self.get(key));
-        let label = plan.label_among(&self.keys);
-        let mut others = (0..self.keys.len()).filter(|at| Some(*at) != label);
-        let only = others.next().filter(|_| others.next().is_none()).map(|at| self.values[at]);
-        known.chain(only.filter(|only| only.starts_with('['))).find(|value| is_vector(value))
-    }
+/// The field that holds the vector of a row, if it has one.
+fn vector_in<'a>(object: &Object<'a>, plan: &Plan<'_>) -> Option<&'a str> {
+    let told = plan.attributes.first().map(String::as_str);
+    let known = told.into_iter().chain(["features", "data"]).filter_map(|key| object.get(key));
+    let label = plan.label_among(&object.keys);
+    let mut others = (0..object.keys.len()).filter(|at| Some(*at) != label);
+    let only = others.next().filter(|_| others.next().is_none()).map(|at| object.values[at].get());
+    known.chain(only.filter(|only| only.starts_with('['))).find(|value| is_vector(value))
 }
 
 fn is_nested(value: &str) -> bool {
@@ -140,7 +103,7 @@ pub(super) fn has_vectors(text: impl Read + Send, plan: &Plan<'_>) -> bool {
     let Ok(rows) = listed(line) else { return false };
     let Some(row) = rows.map_or(Some(line), |rows| rows.first().copied()) else { return false };
     match row.starts_with('{') {
-        true => parsed::<Object<'_>>(row).is_ok_and(|object| object.vector(plan).is_some()),
+        true => parsed::<Object<'_>>(row).is_ok_and(|object| vector_in(&object, plan).is_some()),
         // The texts of a plain list may need the layout of training.
         false => !row.contains('"') || plan.is_training(),
     }
@@ -194,7 +157,7 @@ fn parse(text: &[u8], plan: &Plan<'_>) -> Parsed {
 fn add(row: &str, place: u64, piece: &mut Piece<'_>) {
     let added = match row.starts_with('{') {
         true => parsed::<Object<'_>>(row).and_then(|object| {
-            let features = object.vector(piece.plan).ok_or("has no list `features`")?;
+            let features = vector_in(&object, piece.plan).ok_or("has no list `features`")?;
             label(&object, piece)?;
             vector(features, place, piece)
         }),
@@ -210,7 +173,7 @@ fn add(row: &str, place: u64, piece: &mut Piece<'_>) {
 /// Reads the label of an instance: a value, a list that begins with it, or a tensor.
 fn label(object: &Object<'_>, piece: &mut Piece<'_>) -> Result<(), String> {
     let Some(at) = piece.plan.label_among(&object.keys) else { return Ok(()) };
-    let mut value = object.values[at];
+    let mut value = object.values[at].get();
     if value.starts_with('{') {
         value = parsed::<Object<'_>>(value)?.get("values").unwrap_or_default();
     }
@@ -222,7 +185,7 @@ fn label(object: &Object<'_>, piece: &mut Piece<'_>) -> Result<(), String> {
 
 /// Adds a row that is a list, or a tensor, which SageMaker puts under `features`.
 fn vector(mut value: &str, place: u64, piece: &mut Piece<'_>) -> Result<(), String> {
-    let mut tensor = Object::default();
+    let mut tensor = Object { keys: Vec::new(), values: Vec::new() };
     for key in ["features", "values"] {
         if value.starts_with('{') {
             tensor = parsed(value)?;

@@ -68,11 +68,7 @@ fn ground_truth(bytes: Vec<u8>) -> Result<(Vec<u8>, u64), String> {
         }
         // A class stays as it was typed, such as `True`.
         let is_number = matches!(column.kind, Type::Integer | Type::Number);
-        let label = if is_number { clean } else { row.as_typed(1) };
-        let label = match label.contains([',', '"', '\n']) {
-            true => format!("\"{}\"", label.replace('"', "\"\"")),
-            false => label.to_owned(),
-        };
+        let label = sniff::quoted(if is_number { clean } else { row.as_typed(1) });
         let line = json!({
             "groundTruthData": { "data": label, "encoding": "CSV" },
             "eventMetadata": { "eventId": id },

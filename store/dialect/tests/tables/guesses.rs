@@ -1,0 +1,89 @@
+//! What the reader cannot know, it says.
+
+use serde_json::json;
+use sniff::Source;
+
+use crate::{read, read_all, read_with};
+
+/// A workbook with the column `x`, which has these cells. Its style 1 is a duration.
+fn workbook(cells: &[&str]) -> Vec<u8> {
+    let rows = ["<c t='str'><v>x</v></c>"].iter().chain(cells);
+    let sheet = String::from_iter(rows.flat_map(|cell| ["<row>", *cell, "</row>"]));
+    let styles =
+        "<numFmt numFmtId='164' formatCode='[h]:mm'/><cellXfs><xf/><xf numFmtId='164'/></cellXfs>";
+    let (mut zip, mut list) = (Vec::new(), Vec::new());
+    for (name, text) in [
+        ("xl/workbook.xml", "<sheet name='a' id='1'/>"),
+        ("xl/_rels/workbook.xml.rels", "<Relationship Id='1' Target='a.xml'/>"),
+        ("xl/styles.xml", styles),
+        ("xl/a.xml", sheet.as_str()),
+    ] {
+        let mut crc = flate2::Crc::new();
+        crc.update(text.as_bytes());
+        let [crc, size, length, at] =
+            [crc.sum(), text.len() as u32, name.len() as u32, zip.len() as u32]
+                .map(u32::to_le_bytes);
+        let both = [&[0; 10][..], &crc, &size, &size, &length].concat();
+        list.extend([&b"PK\x01\x02\0\0"[..], &both, &[0; 10], &at, name.as_bytes()].concat());
+        zip.extend([&b"PK\x03\x04"[..], &both, name.as_bytes(), text.as_bytes()].concat());
+    }
+    [&zip[..], &list, b"PK\x05\x06", &[0; 12], &(zip.len() as u32).to_le_bytes(), &[0; 2]].concat()
+}
+
+#[test]
+fn a_guess_is_a_note() {
+    let formula = |value| format!("<c><f>B1*2</f><v>{value}</v></c>");
+    let (zero, six, plain) = (formula(0), formula(6), "<c><v>4</v></c>");
+    for (bytes, options, rows, note) in [
+        ("a\tb\nx\t1.250\ny\t2.500\n".into(), json!({}), "x,1.250\ny,2.500\n", "two ways"),
+        ("a,b\nx,1.250\ny,2.500\n".into(), json!({}), "x,1.250\ny,2.500\n", ""),
+        ("born\n15-Mar-55\n".into(), json!({}), "2055-03-15\n", "no century"),
+        ("born\n15-Mar-1955\n2001/03/15\n".into(), json!({}), "1955-03-15\n2001-03-15\n", ""),
+        (
+            "day\n01/02/2024\n".into(),
+            json!({"date_format": "%Y%m"}),
+            "2024-02-01\n",
+            "the day first",
+        ),
+        ("day\n01/02/2024\n".into(), json!({"date_format": "%m/%d/%Y"}), "2024-01-02\n", ""),
+        (
+            r#"{"u": {"a": 1, "b": 2}, "v": {"a": 3, "b": 4}}"#.into(),
+            json!({}),
+            "1,3\n2,4\n",
+            "are not read",
+        ),
+        (r#"{"u": {"0": 1, "1": 2}, "v": {"0": 3, "1": 4}}"#.into(), json!({}), "1,3\n2,4\n", ""),
+        (workbook(&[&zero, &zero, plain]), json!({}), "0\n0\n4\n", "never computed"),
+        (workbook(&[&zero, &six, plain]), json!({}), "0\n6\n4\n", ""),
+    ] {
+        let found = read_with(bytes, options).expect(rows);
+        assert_eq!(found.rows, rows);
+        assert!(found.notes.contains(note), "{rows}: {}", found.notes);
+        assert_eq!(found.notes.is_empty(), note.is_empty(), "{rows}: {}", found.notes);
+    }
+}
+
+#[test]
+fn a_workbook_gives_what_its_cells_show() {
+    let text = "<c t='inlineStr'><is><t><![CDATA[R&D]]></t></is></c>";
+    assert_eq!(read(workbook(&[text, "<c s='1'><v>1.125</v></c>"])).rows, "R&D\n27:00:00\n");
+}
+
+#[test]
+fn objects_with_the_names_of_a_model_are_rows() {
+    let like = json!({"like": {"layout": read("a,b\n1,2\n").layout, "needed": [0, 1]}});
+    let found = read_with(r#"{"u": {"a": 1, "b": 2}, "v": {"a": 3, "b": 4}}"#, like).expect("rows");
+    assert_eq!((&*found.rows, &*found.notes), ("1,2\n3,4\n", ""));
+}
+
+#[test]
+fn files_with_other_names_are_not_joined_without_a_word() {
+    let both = |first: &str, second: &str| {
+        let sources = vec![Source::bytes("a", first.into()), Source::bytes("b", second.into())];
+        read_all(sources, json!({}))
+    };
+    let error = both("x,_count\n1,2\n", "x\n3\n").expect_err("they differ");
+    assert!(error.contains("b lacks the columns `_count`"), "{error}");
+    let found = both("town,kind\nBern,u\n", "Ort,Art\nGenf,v\n").expect("rows");
+    assert!(found.notes.contains("(`Ort Art`) is taken for a row"), "{}", found.notes);
+}
