@@ -86,6 +86,8 @@ fn a_model_is_found_by_any_of_its_names() {
         assert_eq!(id(text), first, "{text}");
     }
     assert!(user.does("models").stdout.contains("mlflow (run fit)"));
+    assert_eq!(user.does("--json models").stdout, "");
+    assert_eq!(user.does("--json models --logged").last_json()["id"], first);
     // What the program prints is no part of the answer.
     assert_eq!(user.predict("fit"), "one");
     user.is_told("approve fit", NOT_FOUND, &format!("`cluster register {first} --group NAME`"));
@@ -102,6 +104,22 @@ fn a_model_is_found_by_any_of_its_names() {
     for (text, version) in [("fit/1", "fit:1"), ("fit@best", "fit:1"), ("fit/latest", "fit:2")] {
         assert_eq!(id(&format!("models:/{text}")), version);
     }
+
+    // The steps of a pipeline take the same addresses.
+    let step = |model: &str| {
+        let table = format!("register = {{ model = '{model}', group = 'piped' }}");
+        user.write("steps.toml", &format!("name = 'steps'\n[steps.keep]\n{table}"));
+    };
+    for (model, version) in
+        [("models:/fit@best", "fit:1"), ("models:/fit/2", "fit:2"), ("runs:/fit/model", "")]
+    {
+        step(model);
+        user.does("pipeline run steps.toml");
+        let version = if version.is_empty() { format!("{first}:1") } else { version.into() };
+        assert_eq!(user.does("--json models piped").last_json()["from"], version, "{model}");
+    }
+    step("models:/fit/Production");
+    assert!(user.ends("pipeline run steps.toml", 2).stderr.contains("cannot follow the stage"));
 
     let several = user.log("search", "all model=a best=b");
     user.is_told("deploy search", CONFLICT, &format!("name one: {} (`best`)", several[1]));
@@ -146,7 +164,15 @@ fn check_table(user: &User) {
         let channels = "[channels]\ntrain = { uri = 'train.csv' }";
         let rest = format!("{channels}\n[hyperparameters]\nlabel = 'y'\n{more}");
         user.write("job.toml", &format!("name = '{name}'\nalgorithm = '{algorithm}'\n{rest}"));
+        assert!(user.does("data check job.toml").stdout.contains("100"), "{name}");
         user.does("submit job.toml --follow");
+    }
+    for line in ["job trees", "models trees:1"] {
+        let shown = user.does(&format!("--json {line}")).last_json();
+        let shares = shown["importances"].as_array().expect("importances");
+        let sum: f64 = shares.iter().filter_map(|it| it["share"].as_f64()).sum();
+        assert!(shares.len() == 2 && (sum - 1.0).abs() < 1e-6, "{shown}");
+        assert!(shown["roc"][0]["curves"][0]["area"].as_f64() > Some(0.9), "{shown}");
     }
     for name in ["script", "logged"] {
         user.does(&format!(
@@ -157,7 +183,9 @@ fn check_table(user: &User) {
     let listed = ["linear-learner", "xgboost", "script", "logged"].map(|it| jobs.contains(it));
     assert_eq!(listed, [true, true, false, false], "{jobs}");
 
-    let all = user.does("--json models").stdout;
+    assert!(!jobs.contains("command"), "{jobs}");
+
+    let all = user.does("--json models --logged").stdout;
     for (name, kind) in [
         ("linear", "linear-learner"),
         ("trees", "xgboost"),
@@ -196,6 +224,8 @@ fn check_table(user: &User) {
         for (model, endpoint) in [(name, name), (&*folder, &folder[2..])] {
             user.does(&format!("deploy {model}"));
             assert_eq!(user.predict(endpoint), expected, "{model}");
+            let told = user.does(&format!("logs {endpoint}")).stderr;
+            assert_eq!(told.contains(&format!("`cluster logs @{name}`")), model == name, "{told}");
             user.does(&format!("stop {endpoint} --endpoint"));
         }
     }

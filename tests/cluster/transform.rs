@@ -104,7 +104,9 @@ fn each_record_is_answered_once_and_a_bad_one_is_named() {
     write("near.toml", &format!("{job}\n[hyperparameters]\nk = 1\nlabel = 3"));
     ask("submit near.toml --follow").expect_code(0);
     write("new.csv", "New rows\n\nY;X\n1;6,5\n");
-    let told = ask("transform near --data new.csv --output near.csv --join").expect_code(0).stderr;
+    let ended = ask("transform near --data new.csv --output near.csv --join --name joined");
+    assert!(!ended.expect_code(0).stderr.contains("closest_cluster"));
+    let told = ask("logs joined").expect_code(0).stdout;
     assert!(told.contains("`prediction_0` is the answer's `closest_cluster`"), "{told}");
     assert_eq!(
         read("near.csv").expect("written"),

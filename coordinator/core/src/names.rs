@@ -208,6 +208,10 @@ fn explain(records: &Records, kind: &str, text: &str) -> Option<String> {
     if kind == Key::NAME {
         return Some(format!("no key {}: `cluster key list` lists them", quoted(text)));
     }
+    if kind == KIND_MODEL && (text.starts_with("models:/") || text.starts_with("runs:/")) {
+        let ways = "name a version as NAME, NAME:VERSION or NAME@ALIAS";
+        return Some(format!("the address {} of MLflow cannot be used here: {ways}", quoted(text)));
+    }
     let aliased = text.split_once('@').filter(|(name, _)| kind == KIND_MODEL && !name.is_empty());
     if let Some((name, alias)) = aliased {
         let group = model_group::read(records, name).ok().flatten();

@@ -253,7 +253,7 @@ pub struct Serve {
 pub struct Predict {
     /// An endpoint or its URL. Or a model to run on this machine, as for `cluster serve`.
     pub model: String,
-    /// File with the request (.json, .jsonl, .csv, .png, .jpg or .txt); `-` for standard input.
+    /// File with the request (.csv, .tsv, .xlsx, .parquet, .json, .jsonl, .png, .jpg or .txt); `-` for standard input.
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["text", "chat"])]
     pub input: Option<PathBuf>,
     /// Text for a language model to continue.

@@ -58,9 +58,11 @@ impl Handover {
             format!("the model needs {}, but the flow gives {}", listed(missing), listed(&outputs));
         let is_unrelated = found.iter().all(Option::is_none) && found.len() >= model.needed.len();
         // Format 4 has used only positions, so its flows may have renamed a column.
-        let is_renamed = flow["is_earlier"] == true
-            && found.len() == model.needed.len()
-            && found.iter().zip(&model.needed).all(|(at, own)| at.is_none_or(|at| at == *own));
+        let is_in_place = |order: Vec<usize>| {
+            found.iter().zip(order).all(|(at, own)| at.is_none_or(|at| at == own))
+        };
+        let is_renamed =
+            flow["is_earlier"] == true && model.order(found.len()).is_some_and(is_in_place);
         if is_unrelated || is_renamed {
             return Ok(Self { accept: ANY, note: Some(format!("{lack}, so positions count")) });
         }
@@ -103,12 +105,14 @@ mod tests {
     fn a_column_that_the_flow_lacks_is_named() {
         let between =
             |names, is_earlier| Handover::between(&flow(names, "number", is_earlier), &model(true));
-        for (names, is_earlier) in [("c,d", false), ("a,d", true)] {
+        for (names, is_earlier) in [("c,d", false), ("a,d", true), ("y,a,d", true)] {
             let found = between(names, is_earlier).expect("by position");
             assert_eq!(found.accept, ANY);
             assert!(found.note.is_some_and(|it| it.ends_with("so positions count")));
         }
-        for (names, is_earlier) in [("a,d", false), ("d,a", true), ("a", true), ("c", false)] {
+        for (names, is_earlier) in
+            [("a,d", false), ("d,a", true), ("a,y,d", true), ("a", true), ("c", false)]
+        {
             let error = between(names, is_earlier).expect_err("no fit");
             assert!(error.contains("`b`, but the flow gives `"), "{error}");
         }

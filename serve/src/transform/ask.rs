@@ -85,9 +85,9 @@ impl Asker {
                         if answers.0 == Syntax::Csv
                             && group.is_first
                             && group.format.names.is_some()
+                            && let Some(legend) = &self.legend
                         {
-                            let notes = self.legend.iter().cloned().collect();
-                            super::remark(&self.remarks, Remarks { notes, ..Remarks::default() });
+                            eprintln!("cluster: {legend}");
                         }
                         return group.lines(batch, &answers, self.has_fields);
                     }

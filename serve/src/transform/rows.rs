@@ -7,8 +7,9 @@ use super::table::{Columns, quoted};
 
 /// The rows that tell the separator and the header.
 const FIRST_ROWS: u64 = 200;
-/// A cell with more words is rather a text than the name of a column.
+/// A cell with more words or letters is rather a text than the name of a column.
 const NAME_WORDS_MAX: usize = 4;
+const NAME_CHARS_MAX: usize = 40;
 
 /// An open table.
 pub(super) struct Rows {
@@ -23,6 +24,31 @@ pub(super) struct Rows {
 
 fn joined<'a>(cells: impl Iterator<Item = &'a str>) -> String {
     cells.map(quoted).collect::<Vec<_>>().join(",")
+}
+
+/// Whether the first cell of a column of texts shows that it is no name. `below`: another cell of the column.
+fn is_like(first: &str, below: &str) -> bool {
+    let words = |text: &str| text.split_whitespace().count();
+    let is_sentence = first.contains(['!', '！', '。']) || words(first) > 1 && first.ends_with('.');
+    let without_digits = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
+    let has_digits = |text: &str| text.contains(|it: char| it.is_ascii_digit());
+    words(first) > NAME_WORDS_MAX
+        || first.chars().count() > NAME_CHARS_MAX
+        || is_sentence
+        || (words(first) > 2 && words(below) > 2)
+        || ["@", "://"].iter().any(|mark| first.contains(mark) && below.contains(mark))
+        // Such as `u1` above `u2`.
+        || (has_digits(first) && has_digits(below) && without_digits(first) == without_digits(below))
+}
+
+/// Whether the header that was guessed for a table of texts is a record like the others.
+fn begins_with_record(table: &Table, first: &[String]) -> Result<bool, String> {
+    let mut is_record = first.iter().any(|cell| is_like(cell, ""));
+    table.for_each_row(|row| {
+        is_record |= first.iter().zip(row.typed_cells()).any(|(own, below)| is_like(own, below));
+        Ok(())
+    })?;
+    Ok(is_record)
 }
 
 impl Rows {
@@ -44,8 +70,8 @@ impl Rows {
             let first = Options { names, limit, rest, ..options.clone() };
             let first = Table::open(vec![source.clone()], &first)?;
             if let Some(part) = first.parts.first() {
-                let is_text = |name: &String| name.split_whitespace().count() > NAME_WORDS_MAX;
-                let is_row = part.is_header_guessed && part.header.iter().flatten().any(is_text);
+                let is_row = part.is_header_guessed
+                    && begins_with_record(&first, part.header.as_deref().unwrap_or_default())?;
                 if is_row {
                     notes.push("the first row is taken for a record; if it is a header, say `--header yes`".into());
                 } else if first.notes.iter().any(|note| note.contains("is taken for the header")) {
@@ -232,6 +258,10 @@ mod tests {
             ("a;b\n007;1.234,5\n", "a,b|007,1234.5"),
             ("a,b\n 007 ,\"1,5\"\nNA,2\n", "a,b| 007 ,\"1,5\"|NA,2"),
             ("this is a very good film\nbad\n", "|this is a very good film|bad"),
+            ("u1,good\nu22,bad\n", "|u1,good|u22,bad"),
+            ("a good film\ndull\nnot for me\n", "|a good film|dull|not for me"),
+            ("Loved it!\nbad\n", "|Loved it!|bad"),
+            ("ann@a.example,new\nbo@b.example,old\n", "|ann@a.example,new|bo@b.example,old"),
         ] {
             assert_eq!(read(saved, json!({}), None), expected);
         }
@@ -239,6 +269,7 @@ mod tests {
             ("1,2\n3,4\n\n3\n", "line 4 has 1 cells, expected 2"),
             ("a;b\n1,234;2\n7;3\n", "can be read in two ways"),
             ("user,review\nu1,good\nu2,bad\n", "say `--header yes` or `--header no`"),
+            ("col1,review text\nu1,a good film\n", "say `--header yes` or `--header no`"),
             ("id,2020\n1,5\n", "say `--header yes` or `--header no`"),
         ] {
             let found = read(saved, json!({}), None);

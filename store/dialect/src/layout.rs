@@ -114,7 +114,7 @@ pub struct Inputs {
 
 impl Inputs {
     /// The columns of a row without a header.
-    pub(crate) fn order(&self, width: usize) -> Option<Vec<usize>> {
+    pub fn order(&self, width: usize) -> Option<Vec<usize>> {
         let all = 0..self.layout.columns.len();
         match &self.orders {
             Some(orders) => orders.iter().find(|order| order.len() == width).cloned(),

@@ -167,9 +167,9 @@ impl Preparation {
 ///
 /// # Errors
 /// The error with which a job would fail.
-pub fn check(channels: &[Channel<'_>]) -> Result<Vec<ChannelReport>, DataError> {
+pub fn check(channels: &[Channel<'_>], options: &Options) -> Result<Vec<ChannelReport>, DataError> {
     let Some((first, others)) = channels.split_first() else { return Ok(Vec::new()) };
-    let train = Table::open(first, &Options::default(), Target::None)?;
+    let train = Table::open(first, options, Target::None)?;
     let others = others.iter().map(|it| Ok(Table::open_like(it, &train.preparation)?.report));
     [Ok(train.report())].into_iter().chain(others).collect()
 }

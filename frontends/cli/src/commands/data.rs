@@ -82,14 +82,19 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
         [job] if job.ends_with(".toml") => {
             let file = JobFile { path: job.into(), overrides: Vec::new() };
             let mut spec = read_job(&global.local(), &file).await?;
-            if library::of(&spec).is_some() {
-                let text = format!("`{}` checks its data itself, when it starts", spec.algorithm);
-                return Err(
-                    CliError::usage(text).with_hint("`cluster data check FILE` reads one file")
-                );
-            }
             spec.allow_skipped |= args.allow_skipped;
-            open(&spec, &localize(&spec)?)?
+            match library::of(&spec).map(|it| &it.schema.hyperparameters) {
+                None => open(&spec, &localize(&spec)?)?,
+                Some(all) if all.iter().any(|it| it.name == "ignored_columns") => {
+                    check_for_trees(&spec, &localize(&spec)?)?
+                }
+                Some(_) => {
+                    let text =
+                        format!("`{}` checks its data itself, when it starts", spec.algorithm);
+                    let hint = "`cluster data check FILE` reads one file";
+                    return Err(CliError::usage(text).with_hint(hint));
+                }
+            }
         }
         channels => {
             let mut found = Vec::new();
@@ -121,10 +126,31 @@ pub async fn check(global: &Global, args: &Check) -> Result<()> {
     Ok(())
 }
 
+/// Reads the columns that a job of boosted trees uses.
+fn check_for_trees(spec: &JobSpec, local: &LocalChannels) -> Result<Vec<ChannelReport>> {
+    let given = serde_json::json!(spec.hyperparameters);
+    let text = |name: &str| given[name].as_str().unwrap_or_default().to_owned();
+    let options = tables::Options {
+        label: Some(text("label")).filter(|it| !it.is_empty()),
+        ignored_columns: text("ignored_columns"),
+        categorical_columns: text("categorical_columns"),
+        feature_dim: None,
+    };
+    let channels = ["train", "validation", "test"].into_iter().filter_map(|name| {
+        Some(Channel { allow_skipped: spec.allow_skipped, ..Channel::new(name, local.get(name)?) })
+    });
+    eprintln!(
+        "note: features are counted as for the built-in learners; `{}` checks the labels when it starts",
+        spec.algorithm
+    );
+    Ok(tables::check(&Vec::from_iter(channels), &options)?)
+}
+
 /// Reads images or text, or else rows of features.
 fn check_files(channels: &[Channel<'_>], are_rows: bool) -> Result<Vec<ChannelReport>> {
+    let as_rows = || Ok(tables::check(channels, &tables::Options::default())?);
     if are_rows || channels.iter().all(tables::holds_records) {
-        return Ok(tables::check(channels)?);
+        return as_rows();
     }
     let lacks_images = |(channel, report): (&Channel<'_>, &ChannelReport)| {
         channel.path.join(Gathered::FILE).is_file() && report.tokens.is_some()
@@ -134,7 +160,7 @@ fn check_files(channels: &[Channel<'_>], are_rows: bool) -> Result<Vec<ChannelRe
             Err(CliError::usage("the manifest names no image that exists")
                 .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"))
         }
-        Err(DataError::Malformed { has_other_rows: true, .. }) => Ok(tables::check(channels)?),
+        Err(DataError::Malformed { has_other_rows: true, .. }) => as_rows(),
         Err(error @ DataError::Malformed { .. }) => {
             Err(CliError::from(error).with_hint("if the data are rows of features, add --rows"))
         }

@@ -16,7 +16,7 @@ use serde_json::json;
 pub use self::list::{Jobs, list};
 use crate::args::Global;
 use crate::commands::listing::Entry;
-use crate::commands::{cost, named, runs};
+use crate::commands::{cost, library, models, named, runs};
 use crate::context::connect;
 use crate::error::{Context, Result};
 use crate::follow::{first_failure, follow, outcome, sentence};
@@ -37,6 +37,19 @@ pub(super) async fn find(
     read(&found).or_internal(format!("cannot read the record of `{name}`"))
 }
 
+/// An endpoint often has the name of the job that has trained its model. Says how `cluster VERB` shows that job.
+pub(super) async fn tell_hidden(client: &ClusterClient, verb: &str, name: &str, shown: &Spec) {
+    if name.starts_with('@') || !matches!(shown, Spec::Replicas(_)) {
+        return;
+    }
+    if let Ok(other) = named::find(client, &[KIND_JOB, KIND_COMMAND], name, |_| true).await {
+        let id = other.envelope.id;
+        eprintln!(
+            "note: `{name}` means the endpoint; for the job with this name, run `cluster {verb} @{id}`"
+        );
+    }
+}
+
 /// `cluster job NAME`.
 pub async fn show(global: &Global, name: &str) -> Result<()> {
     let client = Reader::find(global).await?;
@@ -50,12 +63,13 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         },
         found => found?,
     };
+    tell_hidden(&client, "job", name, &job.spec).await;
     count_waiting(&mut job.status, output::now_ms());
-    let status = &job.status;
+    let (status, algorithm) = (&job.status, library::algorithm(&job.spec));
     // Only the ranks of a job report their steps.
     let has_steps = matches!(job.spec, Spec::Job(_));
     if global.json {
-        output::json(&retired::workload(&json!({
+        let mut document = json!({
             "id": job.id,
             "owner": job.owner,
             "tags": job.tags,
@@ -63,13 +77,20 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
             "status": status,
             "goodput_fraction": status.goodput.fraction().filter(|_| has_steps),
             "cost": cost::document(status),
-        })));
+        });
+        if let Some(model) = status.model.as_ref().filter(|_| algorithm.is_some()) {
+            models::add_results(global, &mut document, (&model.key, None)).await;
+        }
+        output::json(&retired::workload(&document));
         return Ok(());
     }
     let runs = match &job.spec {
         Spec::Job(job) => ("algorithm", job.algorithm.clone()),
         Spec::Replicas(replicas) => ("serves", replicas.model.to_string()),
-        Spec::Command(command) => ("command", workload::program(command)),
+        Spec::Command(command) => match algorithm {
+            Some(algorithm) => ("algorithm", algorithm),
+            None => ("command", workload::program(command)),
+        },
     };
     let mut facts = vec![
         ("name", job.name.to_string()),

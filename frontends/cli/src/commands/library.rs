@@ -11,8 +11,8 @@ use api::{JobSpec, Spec};
 use python::{Library, SEED_VARIABLE};
 use serde_json::json;
 
-use super::cost;
 use super::run::{self, Started};
+use super::{cost, models};
 use crate::args::{Global, Submit};
 use crate::context::{Access, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
@@ -43,6 +43,12 @@ pub fn named(name: &str) -> Result<Vec<AlgorithmSchema>> {
 /// The library that trains a job, if any does.
 pub fn of(job: &JobSpec) -> Option<&'static Library> {
     Library::chosen(&job.algorithm, &job.hyperparameters)
+}
+
+/// The algorithm that a command trains, if a job file has made it.
+pub fn algorithm(spec: &Spec) -> Option<String> {
+    let Spec::Command(command) = spec else { return None };
+    Some(command.module()?.strip_prefix("algorithms.")?.replace('_', "-"))
 }
 
 /// The schema that applies to a job.
@@ -113,11 +119,11 @@ pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Resul
         let options = EmbeddedOptions::local(global, dir.clone(), config, spec.ranks.max());
         let work = async |_, client, signals: &mut Signals| watch(client, signals).await;
         let status = Embedded::run(options, &mut signals, work).await?;
-        return conclude(global, name, &status, Some(&dir));
+        return conclude(global, name, &status, Some(&dir)).await;
     }
     let client = Access::find(global)?.0.connect().await?;
     if args.follow {
-        return conclude(global, name, &watch(client, &mut signals).await?, None);
+        return conclude(global, name, &watch(client, &mut signals).await?, None).await;
     }
     client.submit(spec).await?;
     let text = format!("submitted job `{name}`; `cluster logs {name} -f` shows its progress");
@@ -126,14 +132,19 @@ pub async fn submit(global: &Global, args: &Submit, spec: &CommandSpec) -> Resul
 }
 
 /// Prints the metrics and where the model is. `dir`: the folder of a local run.
-fn conclude(global: &Global, name: &str, status: &JobStatus, dir: Option<&Path>) -> Result<()> {
+async fn conclude(
+    global: &Global,
+    name: &str,
+    status: &JobStatus,
+    dir: Option<&Path>,
+) -> Result<()> {
     let fact = status.model.as_ref();
     let model = fact.map(|fact| match dir {
         Some(dir) => run::model_folder(dir, &fact.key).display().to_string(),
         None => format!("{name}:{}", status.model_version.unwrap_or(1)),
     });
     if global.json {
-        output::json(&json!({
+        let mut document = json!({
             "job": name,
             "state": status.phase,
             "reason": status.reason,
@@ -145,7 +156,12 @@ fn conclude(global: &Global, name: &str, status: &JobStatus, dir: Option<&Path>)
             "sha256": fact.map(|fact| &fact.sha256),
             "metrics": status.metrics,
             "first_cause": status.first_cause,
-        }));
+        });
+        if let Some(fact) = fact {
+            let folder = dir.map(|dir| run::model_folder(dir, &fact.key));
+            models::add_results(global, &mut document, (&fact.key, folder.as_deref())).await;
+        }
+        output::json(&document);
     } else if let Some(model) = model {
         let metrics = output::metrics(&status.metrics);
         output::line(&format!("job `{name}` {}: {metrics}", status.phase));

@@ -80,6 +80,9 @@ pub async fn logs(global: &Global, args: &Logs) -> Result<()> {
     let sources = sources(&client, &args.name).await?;
     let workloads = || sources.iter().map(|(_, workload)| workload);
     check(args, workloads())?;
+    if let Some(first) = workloads().next() {
+        super::jobs::tell_hidden(&client, "logs", &args.name, &first.spec).await;
+    }
     let mut is_empty = true;
     // New lines of all variants are printed as they arrive. Otherwise one variant follows the other.
     for sources in sources.chunks(if request.follow { sources.len() } else { 1 }) {

@@ -6,6 +6,7 @@ mod folder;
 mod local;
 mod parts;
 pub(super) mod queued;
+mod results;
 
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -24,11 +25,12 @@ use serve::{ModelFiles, ServeError, ServerOptions};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::find::{
-    Located, base, deployable, locate, ready, registered, to_register, version_to_delete,
+    Located, base, deployable, for_step, locate, ready, registered, to_register, version_to_delete,
 };
 pub(super) use self::folder::{is_path, stem, store_files};
 use self::local::load;
 pub use self::local::serve;
+pub(super) use self::results::add_results;
 use crate::args::{Global, Predict};
 use crate::context::{Access, load_config};
 use crate::error::{CliError, Context, Result};

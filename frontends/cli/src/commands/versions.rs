@@ -9,7 +9,7 @@ use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::{named, runs, tag};
+use super::{models, named, runs, tag};
 use crate::args::Global;
 use crate::error::Result;
 use crate::output;
@@ -23,6 +23,9 @@ type Group = RecordOf<ModelGroup>;
 pub struct Models {
     /// NAME lists its versions. NAME:VERSION, NAME@ALIAS, a run or a logged model shows one, with its approvals and its endpoints.
     pub model: Option<String>,
+    /// With --json, also list what MLflow's `log_model` has saved, with the version 0. The table always has it.
+    #[arg(long, conflicts_with = "model")]
+    pub logged: bool,
 }
 
 /// `cluster models`.
@@ -30,8 +33,11 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
     let client = Reader::find(global).await?;
     let Some(text) = &args.model else {
         let mut all = client.models(None).await?;
-        let logged = client.logged_besides(&all).await?;
-        all.extend(logged.iter().map(Logged::listed));
+        // Programs take each line for a version that they can name as NAME:VERSION.
+        if args.logged || !global.json {
+            let logged = client.logged_besides(&all).await?;
+            all.extend(logged.iter().map(Logged::listed));
+        }
         print_list(global, &all, &client.groups().await?, "no models");
         return Ok(());
     };
@@ -46,8 +52,10 @@ pub async fn list(global: &Global, args: &Models) -> Result<()> {
         }
     }
     match named::model(&client, text).await? {
-        Named::Version(it) => print_one(global, &it, client.group_of(&it.name).await?.as_ref()),
-        Named::Logged(logged) => print_one(global, &logged.listed(), None),
+        Named::Version(it) => {
+            print_one(global, &it, client.group_of(&it.name).await?.as_ref()).await;
+        }
+        Named::Logged(logged) => print_one(global, &logged.listed(), None).await,
     }
     Ok(())
 }
@@ -148,9 +156,13 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
     output::table(&header, rows, empty);
 }
 
-fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
+async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
     if global.json {
-        return output::json(&document(version, group));
+        let (mut document, fact) = (document(version, group), model::flat(version).fact);
+        if python::Library::named(&kind_of(version)).is_some() && fact.program.is_some() {
+            models::add_results(global, &mut document, (&fact.key, None)).await;
+        }
+        return output::json(&document);
     }
     let (spec, status) = (&version.spec, &version.status);
     let job = spec.job.as_ref().map_or(spec.about.run.clone(), ToString::to_string);

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, Workload};
-use api::retired;
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
+use api::{ExitClass, retired};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::Envelope;
@@ -15,6 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::args::Global;
+use crate::commands::library;
 use crate::commands::listing::{Entry, IDS_MAX, Layout, Listing, title};
 use crate::error::{Context, Result};
 use crate::output;
@@ -46,11 +47,22 @@ pub async fn list(global: &Global, args: &Jobs) -> Result<()> {
         .extend(args.text.as_deref().map(|text| Condition::new("text", Operator::Contains, text)));
     let client = Reader::find(global).await?;
     let with_ended = args.all || !query.filter.is_empty() || !client.is_live();
-    if !with_ended {
-        let listed = Condition::new(LISTED, Operator::Equal, true);
-        query.filter.push(Condition { kind: Some(KIND_COMMAND.into()), ..listed });
+    let table = Table { with_ended };
+    if with_ended {
+        return args.listing.print(global, &client, query, &table).await;
     }
-    args.listing.print(global, &client, query, &Table { with_ended }).await
+    let only = |field: &str, value: Value| {
+        let own = Condition::new(field, Operator::Equal, value);
+        let filter = vec![Condition { kind: Some(KIND_COMMAND.into()), ..own }];
+        Query { filter, ..query.clone() }
+    };
+    match args.listing.print(global, &client, only(LISTED, true.into()), &table).await {
+        // A coordinator of an earlier release does not have this column.
+        Err(error) if error.class() == ExitClass::Usage => {
+            args.listing.print(global, &client, only("ended", Value::Null), &table).await
+        }
+        printed => printed,
+    }
 }
 
 struct Table {
@@ -99,7 +111,11 @@ impl Layout for Table {
             let mark = if hidden.contains(&(kind.clone(), envelope.id.clone())) { "@" } else { "" };
             let mut cells = vec![
                 format!("{mark}{}", envelope.id),
-                kind.clone(),
+                if library::algorithm(&one.spec).is_some() {
+                    KIND_JOB.into()
+                } else {
+                    kind.clone()
+                },
                 output::clip(&output::cell(runs(entry)), RUNS_CHARS_MAX),
                 row.phase.to_string(),
             ];

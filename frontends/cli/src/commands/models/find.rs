@@ -16,6 +16,7 @@ use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::logged_model::LoggedModel;
 use coordinator_core::kinds::model::{self, Model, State};
+use coordinator_core::kinds::model_group::name_for;
 use sagemaker::Buckets;
 use serve::{DESCRIPTOR_FILE, ModelFiles};
 use store::{Store, StoreKey, Tree};
@@ -24,7 +25,7 @@ use super::folder::{self, is_path, refuse_foreign};
 use crate::args::Global;
 use crate::commands::import::published;
 use crate::commands::named;
-use crate::context::Access;
+use crate::context::{Access, connect};
 use crate::error::{CliError, Context, Result};
 use crate::hub::Address;
 use crate::output;
@@ -135,6 +136,41 @@ pub(in crate::commands) async fn deployable(
     text: &str,
 ) -> Result<ModelId> {
     Ok(ready(global, client, text, true).await?.id())
+}
+
+/// What a step of a pipeline names instead of an address of MLflow. An alias or `latest` is looked up when the step begins.
+pub(in crate::commands) async fn for_step(global: &Global, address: &str) -> Result<String> {
+    let is_open = |text: &str| text.contains('{');
+    let path = address.strip_prefix("models:/").unwrap_or_default().trim_end_matches('/');
+    let Some((title, wanted)) = path.split_once('/').or(path.rsplit_once('@')) else {
+        if is_open(address) {
+            return Err(CliError::usage(format!(
+                "`{address}` cannot have a placeholder: pass `registered_model_name` to `log_model`, and name that"
+            )));
+        }
+        return Ok(deployable(global, &connect(global).await?, address).await?.to_string());
+    };
+    // A file can be checked without a cluster, and an earlier step may create the group.
+    let mut name = if is_open(title) { title.to_owned() } else { name_for(title).to_string() };
+    if let (false, Ok((access, _))) = (is_open(title), Access::find(global)) {
+        let client = Reader::open(global, &access).await?;
+        match client.group(title).await? {
+            Some(group) => name = group.name.to_string(),
+            None if name != title && client.group_of(&name_for(title)).await?.is_some() => {
+                let text = format!("no model `{address}`: did you mean `{name}`?");
+                return Err(CliError::new(ExitClass::NotFound, text));
+            }
+            None => {}
+        }
+    }
+    match wanted {
+        _ if wanted.eq_ignore_ascii_case("latest") => Ok(name),
+        _ if !path.contains('/') => Ok(format!("{name}@{wanted}")),
+        _ if is_open(wanted) || wanted.parse::<u32>().is_ok() => Ok(format!("{name}:{wanted}")),
+        _ => Err(CliError::usage(format!(
+            "a step cannot follow the stage in `{address}`: name a version, `latest`, or an alias as in `{name}@champion`"
+        ))),
+    }
 }
 
 /// Waits for the files of a version. For a model of SageMaker's API, NAME means the data that are in S3 now.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use api::{JobSpec, Secret};
+use client::models::is_address;
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::model::{Approval, Edit};
 use coordinator_core::kinds::pipeline::{OWN_OUTPUT, StepAction, get, join};
@@ -13,7 +14,7 @@ use crate::args::{Global, Run};
 use crate::commands::job_file::CHECKED_BYTES_MAX;
 use crate::commands::monitor::{analysis, create};
 use crate::commands::{
-    data, endpoints, flow, job_file, library, registry, run, table, transform, tune,
+    data, endpoints, flow, job_file, library, models, registry, run, table, transform, tune,
 };
 use crate::error::{CliError, Context, Result};
 
@@ -59,6 +60,7 @@ pub(super) async fn action(
     folder: &Path,
     example: impl Fn(&Value) -> Option<Value>,
 ) -> Result<(StepAction, Vec<Unsent>)> {
+    name_models(global, &mut keys).await?;
     let (mut marks, mut numbers) = (Marks::default(), Vec::new());
     for (key, value) in &mut keys {
         mark((kind, folder), &mut vec![key.clone()], value, &mut marks, &mut numbers)
@@ -99,6 +101,27 @@ pub(super) async fn action(
     }
     let is_unowned = matches!(kind, "combine" | "register" | "approve" | "deploy" | "monitor");
     Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, unsent))
+}
+
+/// Replaces the addresses of MLflow with names that the leader knows.
+async fn name_models(global: &Global, keys: &mut toml::Table) -> Result<()> {
+    for (_, value) in keys.iter_mut().filter(|(key, _)| matches!(key.as_str(), "model" | "models"))
+    {
+        let all = match value {
+            toml::Value::Array(all) => all.as_mut_slice(),
+            one => std::slice::from_mut(one),
+        };
+        for one in all {
+            let toml::Value::String(text) = one else { continue };
+            // `combine` also takes CONTAINER=MODEL.
+            let start = text.find('=').filter(|_| !is_address(text)).map_or(0, |at| at + 1);
+            if is_address(&text[start..]) {
+                let name = models::for_step(global, &text[start..]).await?;
+                text.replace_range(start.., &name);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The local data of a step that have no placeholders and do not exist. An earlier step may create them.
