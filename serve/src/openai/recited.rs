@@ -286,17 +286,21 @@ fn under_auto_text_is_what_the_model_says_without_tools() {
 fn under_auto_a_valid_call_arrives_as_it_was_written() {
     for (form, mut model) in models() {
         for _ in 0..40 {
-            let count = if form == LLAMA { 1 } else { 1 + model.draw(3) };
+            let count = 1 + model.draw(3);
             let (objects, calls): (Vec<_>, Vec<_>) = (0..count).map(|_| model.call(form)).unzip();
             let space = model.pick(&["", " ", "\n", "\n\n"]);
-            let between = if form == HERMES { "</tool_call>\n<tool_call>" } else { "," };
+            let between = match form {
+                HERMES => "</tool_call>\n<tool_call>",
+                LLAMA => model.pick(&[";", ""]),
+                _ => ",",
+            };
             let objects = objects.join(&format!("{space}{between}{space}"));
             let thought = model.pick(&["", "<think><tool_call>{\"name\": \"wait\"}</think>"]);
-            let [before, after] = [["", "1 < 2."], ["", " Done."]]
-                .map(|it| if form == LLAMA { "" } else { model.pick(&it) });
+            let before = if form == LLAMA { "" } else { model.pick(&["", "1 < 2."]) };
+            let after = model.pick(&["", " Done."]);
             let (open, close) = (form[0].trim(), form[2].trim());
-            let script =
-                format!("{thought}{before}{space}{open}{space}{objects}{space}{close}{after}");
+            let end = if close.is_empty() { String::new() } else { format!("{space}{close}") };
+            let script = format!("{thought}{before}{space}{open}{space}{objects}{end}{after}");
             let text = format!("{thought}{before}{after}").trim().replace("<tool_call>", "");
             let (found, mut expected) =
                 (model.ask(&script, TOOLS), seen("", "", &[], "tool_calls"));
@@ -413,9 +417,13 @@ fn schemas_and_calls_come_after_the_thought() {
 #[test]
 fn a_special_token_can_be_a_stop() {
     let mut model = Model::new(HERMES, true, "");
-    for (stop, expected) in
-        [("<user>", "a"), ("<user>b", "a"), ("<user>x", "ab</think>c"), ("</think>", "ab")]
-    {
+    for (stop, expected) in [
+        ("<user>", "a"),
+        ("<us", "a"),
+        ("<user>b", "a"),
+        ("<user>x", "ab</think>c"),
+        ("</think>", "ab"),
+    ] {
         let settings = format!(r#""stop": "{stop}""#);
         assert_eq!(model.ask("a<user>b</think>c", &settings), seen("", expected, &[], "stop"));
     }

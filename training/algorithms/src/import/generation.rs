@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::ForeignModel;
 use crate::error::AlgorithmError;
 use crate::shaping::Shaping;
+use crate::transformer::chat::has_call_form;
 use data::{TextTokenizer, is_blank};
 
 /// Keys that become the defaults of requests.
@@ -65,9 +66,20 @@ impl ForeignModel {
     /// What the model has, and the imported one will not have.
     pub fn warnings(&self) -> Vec<String> {
         let filters = FILTERS.into_iter().filter(|_| self.is_sampled());
-        let unused = filters.chain([("max_new_tokens", None)]).filter_map(|key| self.asked(key));
+        let unused = filters.chain([("max_new_tokens", None)]);
+        let unused = unused.filter_map(|key| asked(&self.generation, key));
         let unused = unused.map(|asked| format!("the model recommends {asked}, which is not used"));
-        self.left_out.iter().cloned().chain(unused).chain(self.about_prompts()).collect()
+        let tools = self.tool_template.as_ref().filter(|it| !has_call_form(it)).map(|_| {
+            "the chat template `tool_use` is not used: it writes calls of tools in no form that can be read"
+                .to_owned()
+        });
+        self.left_out
+            .iter()
+            .cloned()
+            .chain(unused)
+            .chain(tools)
+            .chain(self.about_prompts())
+            .collect()
     }
 
     /// Says if the tokenizer's files ask for other tokens around a prompt than it will get.
@@ -89,7 +101,7 @@ impl ForeignModel {
 
     /// The temperature and the `top_k` for requests that have none.
     pub(crate) fn sampling(&self) -> Result<(Option<f32>, Option<u32>), AlgorithmError> {
-        let asked: Vec<String> = REFUSED.into_iter().filter_map(|key| self.asked(key)).collect();
+        let asked = unsupported_generation(&self.generation);
         if !asked.is_empty() {
             let message = format!(
                 "asks for {}, which is not supported: use --ignore-generation-config to import the \
@@ -131,11 +143,16 @@ impl ForeignModel {
     fn is_sampled(&self) -> bool {
         self.generation["do_sample"] == true
     }
+}
 
-    /// The key and its value, if that asks for something.
-    fn asked(&self, (key, neutral): (&str, Option<f64>)) -> Option<String> {
-        let found: &Value = &self.generation[key];
-        let is_neutral = neutral.is_some() && found.as_f64() == neutral;
-        (!is_neutral && !is_blank(found) && *found != false).then(|| format!("`{key}` = {found}"))
-    }
+/// The settings of a `generation_config.json` that change even the most likely answer, and are not supported.
+pub(crate) fn unsupported_generation(generation: &Value) -> Vec<String> {
+    REFUSED.into_iter().filter_map(|key| asked(generation, key)).collect()
+}
+
+/// The key and its value, if that asks for something.
+fn asked(generation: &Value, (key, neutral): (&str, Option<f64>)) -> Option<String> {
+    let found = &generation[key];
+    let is_neutral = neutral.is_some() && found.as_f64() == neutral;
+    (!is_neutral && !is_blank(found) && *found != false).then(|| format!("`{key}` = {found}"))
 }

@@ -20,6 +20,7 @@ pub use crate::transformer::check_config;
 use folder::open_folder;
 pub(crate) use folder::{Documents, FolderTensors};
 pub use folder::{ONLY_PICKLES, PICKLES, TOOL_TEMPLATE};
+pub(crate) use generation::unsupported_generation;
 use gguf::open_gguf;
 
 /// A model of other software.

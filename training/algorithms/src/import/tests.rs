@@ -54,6 +54,8 @@ fn an_exported_model_can_be_imported() {
             assert_eq!(again.parameters[key], parameters[key]);
         }
         assert_eq!(export(folder.path(), &again, &same), files);
+        let warnings = open_folder(folder.path()).expect("opens").warnings();
+        assert!(warnings.iter().any(|it| it.contains("`tool_use` is not used")), "{warnings:?}");
         let windows = "\u{feff}a\r\n{{ messages }}";
         std::fs::write(folder.path().join("chat_template.jinja"), windows).expect("written");
         let template = open_folder(folder.path()).expect("opens").chat_template;

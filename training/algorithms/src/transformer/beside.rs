@@ -6,15 +6,24 @@ use std::path::Path;
 use data::TextTokenizer;
 use serde_json::Value;
 
+use super::import::describes;
 use super::parameters::Parameters;
+use super::special::{content, named_tokens};
 use crate::error::AlgorithmError;
-use crate::import::Documents;
+use crate::import::{Documents, unsupported_generation};
 
 /// Shows how a tokenizer treats case, digits, white space and accents.
 const SAMPLE: &str = " The  hen's 12345 eggs,\r\n\n\tHe said: «Café Cafe\u{301} ﬁn» 中文!";
 /// How the files begin that hold the adapter itself, or the state of its training.
 const KNOWN_TENSORS: [&str; 6] =
     ["adapter_model.", "optimizer", "rng_state", "scaler", "scheduler", "training_args"];
+/// How the other files begin that are read or compared, or that only describe the adapter and its training.
+#[rustfmt::skip]
+const KNOWN_FILES: [&str; 21] = [
+    ".", "LICENSE", "README", "adapter_config.json", "added_tokens.json", "all_results", "chat_template.jinja", "cohort.json",
+    "config.json", "eval_results", "events.out.", "generation_config.json", "merges.txt", "special_tokens_map.json", "tokenizer.json",
+    "tokenizer.model", "tokenizer_config.json", "train_results", "trainer_", "training_", "vocab.json",
+];
 const MERGE: &str = "to use it, merge the adapter with PEFT's `merge_and_unload`, save the result with \
                      these files, and import that";
 
@@ -48,12 +57,14 @@ pub(super) fn in_folder(folder: &Path, model: &Parameters) -> Vec<String> {
         entries.map(|it| it.file_name().to_string_lossy().into()).collect();
     names.sort();
     let has_json = folder.join("tokenizer.json").exists();
+    let mut unknown = Vec::new();
     for name in names {
+        let is_known = KNOWN_TENSORS.iter().chain(&KNOWN_FILES).any(|it| name.starts_with(it));
         let has_tensors =
             [".safetensors", ".bin", ".pt", ".pth"].iter().any(|it| name.ends_with(it));
         let is_tokenizer =
             ["tokenizer.model", "vocab.json", "added_tokens.json"].contains(&name.as_str());
-        if has_tensors && !KNOWN_TENSORS.iter().any(|known| name.starts_with(known)) {
+        if has_tensors && !is_known {
             warnings.push(format!("the weights in {name} are not used"));
         } else if name == "chat_template.json" || (is_tokenizer && !has_json) {
             warnings
@@ -61,7 +72,12 @@ pub(super) fn in_folder(folder: &Path, model: &Parameters) -> Vec<String> {
         } else if !name.starts_with("checkpoint-") && super::is_peft_folder(&folder.join(&name)) {
             warnings
                 .push(format!("the folder {name} has another adapter, which needs its own --add"));
+        } else if !is_known && folder.join(&name).is_file() {
+            unknown.push(name);
         }
+    }
+    if !unknown.is_empty() {
+        warnings.push(format!("these files are not used: {:.400}", unknown.join(", ")));
     }
     warnings
 }
@@ -76,7 +92,8 @@ fn different_documents(
     let own = model.tokenizer.as_deref().map_or_else(|| Ok(TextTokenizer::bytes()), read)?;
     let mut found = Vec::new();
     let [chat, tools] = documents.templates()?;
-    if chat.is_some() && (chat != model.chat_template || tools != model.tool_template) {
+    let is_other = chat.is_some() && chat != model.chat_template;
+    if is_other || ((chat.is_some() || tools.is_some()) && tools != model.tool_template) {
         found.push("its chat template (chat_template.jinja or tokenizer_config.json)".to_owned());
     }
     if let Some(json) = documents.text("tokenizer.json")? {
@@ -91,11 +108,25 @@ fn different_documents(
         found.extend((!is_same).then(|| "its tokenizer.json".to_owned()));
     }
     let (config, names) = (documents.tokenizer_config()?, model.names(&own));
-    for key in ["bos_token", "eos_token"] {
-        let token = config[key].as_str().or(config[key]["content"].as_str());
-        if let Some(token) = token.filter(|token| *token != names[key]) {
+    let template = model.chat_template.as_deref().unwrap_or_default();
+    for (key, token) in named_tokens(&config) {
+        let is_read = ["bos_token", "eos_token"].contains(&key.as_str()) || template.contains(&key);
+        if is_read && names.get(&key) != Some(&token) {
             found.push(format!("`{key}` = `{token}` in its tokenizer_config.json"));
         }
+    }
+    let added = own.added();
+    let listed = ["additional_special_tokens", "extra_special_tokens"];
+    let listed = listed.into_iter().filter_map(|key| config[key].as_array()).flatten();
+    let numbered =
+        config["added_tokens_decoder"].as_object().into_iter().flat_map(|it| it.values());
+    if let Some(token) = listed.chain(numbered).filter_map(content).find(|it| !added.contains(*it))
+    {
+        found.push(format!("the token `{token}` in its tokenizer_config.json"));
+    }
+    let settings = documents.json("config.json")?;
+    if !settings.is_null() && !describes(&settings, model.architecture) {
+        found.push("its config.json".into());
     }
     let generation = documents.json("generation_config.json")?;
     let ends = &generation["eos_token_id"];
@@ -108,12 +139,17 @@ fn different_documents(
         ("temperature", model.temperature.map_or(1.0, f64::from), is_sampled),
         ("top_k", model.top_k.map_or(0.0, f64::from), is_sampled),
         ("top_p", model.shaping.top_p.unwrap_or(1.0), is_sampled),
+        ("min_p", model.shaping.min_p.unwrap_or(0.0), is_sampled),
         ("repetition_penalty", model.shaping.repetition_penalty.unwrap_or(1.0), true),
+        ("presence_penalty", model.shaping.presence_penalty.unwrap_or(0.0), true),
+        ("frequency_penalty", model.shaping.frequency_penalty.unwrap_or(0.0), true),
     ] {
         if is_read && generation[key].as_f64().is_some_and(|it| (it - own).abs() > 1e-6) {
             found.push(format!("`{key}` in its generation_config.json"));
         }
     }
+    let unsupported = unsupported_generation(&generation).into_iter();
+    found.extend(unsupported.map(|asked| format!("{asked} in its generation_config.json")));
     Ok(found)
 }
 
@@ -155,6 +191,12 @@ mod tests {
                 r#"{"repetition_penalty": 1.2}"#,
                 Some("`repetition_penalty`"),
             ),
+            ("README.md", "", None),
+            ("tokenizer_config.json", r#"{"pad_token": "a"}"#, None),
+            ("tokenizer_config.json", r#"{"extra_special_tokens": ["<a>"]}"#, Some("`<a>`")),
+            ("generation_config.json", r#"{"stop_strings": ["."]}"#, Some("`stop_strings`")),
+            ("config.json", r#"{"model_type": "gpt2"}"#, Some("its config.json differs")),
+            ("system_prompt.txt", "", Some("not used: system_prompt.txt")),
             ("embeddings.safetensors", "", Some("the weights in embeddings.safetensors")),
             ("tokenizer.model", "", Some("tokenizer.model is not used")),
         ] {

@@ -205,15 +205,20 @@ impl ChatTemplate {
         let tool =
             Tool { name: name.clone(), parameters: parameters.into(), is_strict: false, function };
         let arguments = format!(r#"{{"a": "{argument}"}}"#);
-        let tool_calls = vec![ToolCall { id: id.clone(), name: name.clone(), arguments }];
-        let messages = [
-            Message::new("user", "a"),
-            Message { tool_calls, ..Message::new("assistant", "") },
-            Message { tool_call_id: Some(id), ..Message::new("tool", result.as_str()) },
-        ];
-        let text = self.run(&messages, &[tool], &BTreeMap::new(), true).ok()?;
-        let is_whole = [description, argument, result].iter().all(|mark| text.contains(mark));
-        CallForm::found_in(&text, &name).filter(|_| is_whole)
+        let call = ToolCall { id: id.clone(), name: name.clone(), arguments };
+        let with_calls = |count: usize| {
+            let messages = [
+                Message::new("user", "a"),
+                Message { tool_calls: vec![call.clone(); count], ..Message::new("assistant", "") },
+                Message { tool_call_id: Some(id.clone()), ..Message::new("tool", result.as_str()) },
+            ];
+            self.run(&messages, std::slice::from_ref(&tool), &BTreeMap::new(), true).ok()
+        };
+        let text = with_calls(1)?;
+        let is_whole = [&description, &argument, &result].iter().all(|mark| text.contains(*mark));
+        let form = CallForm::found_in(&text, &name).filter(|_| is_whole)?;
+        let shows_two = || with_calls(2).is_some_and(|text| text.matches(&argument).count() > 1);
+        Some(CallForm { repeats: form.repeats || shows_two(), ..form })
     }
 
     /// `developer` is OpenAI's newer name of `system`.
@@ -296,6 +301,12 @@ impl ChatTemplate {
         let plain: String = id.chars().filter(char::is_ascii_alphanumeric).collect();
         format!("{:0>9}", &plain[plain.len().saturating_sub(9)..]).into()
     }
+}
+
+/// Whether a template passes on tools and results, and writes calls in a form that can be read.
+pub(crate) fn has_call_form(source: &str) -> bool {
+    let tokens = ["bos_token", "eos_token"].map(|name| (name.to_owned(), String::new()));
+    ChatTemplate::new(source, tokens.into(), Purpose::Prompt).own_form.is_some()
 }
 
 fn probe_mark(at: usize) -> String {
@@ -425,7 +436,9 @@ mod tests {
         let own = render(tools, "[{{ c.function | tojson }}]{{ c.id }}{{ mood }}");
         assert_eq!(own, (CallForm::MISTRAL, format!("{tool}|u:Q|a:[{call}]0000call1calm|t:R")));
         let llama = r#"{"name": "{{ c.function.name }}", "parameters": {{ c.function.arguments | tojson }}}"#;
-        assert_eq!(render(tools, llama).0, CallForm::LLAMA);
+        assert_eq!(render(tools, llama).0, CallForm { repeats: true, ..CallForm::LLAMA });
+        let only = format!("{{% if loop.first %}}{llama}{{% endif %}}");
+        assert_eq!(render(tools, &only).0, CallForm::LLAMA);
 
         let end =
             format!("Q|a:<tool_call>\n{call}\n</tool_call>|u:<tool_response>\nR\n</tool_response>");
@@ -479,7 +492,7 @@ mod tests {
         };
         assert!(is_plain(CALLS, &talk));
         talk.tools = data::read_tools("tools", r#"[{"name": "f"}]"#).expect("tools");
-        assert!(!is_plain(CALLS, &talk) && both(CALLS).call_form() == CallForm::LLAMA);
+        assert!(!is_plain(CALLS, &talk) && both(CALLS).call_form().tag.is_none());
         assert!(is_plain("{{ messages[0].content }}", &talk), "its calls could not be read");
     }
 

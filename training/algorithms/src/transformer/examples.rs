@@ -258,6 +258,13 @@ mod tests {
             (PLAIN, greeting, "answers", "before the first message of the user"),
             (PLAIN, talk(&["1", "2", "3"]), "answers", "after the last answer"),
             (PLAIN, with("reasoning", "x"), "answers", "the key `reasoning` is not used"),
+            (PLAIN, with("rationale", "x"), "answers", "the key `rationale` is not used"),
+            (
+                PLAIN,
+                json!({"prompt": "1", "completion": "2", "label": false}),
+                "answers",
+                "`label`",
+            ),
             (PLAIN, json!({"prompt": "1", "completion": "2", "input": "3"}), "answers", "`input`"),
         ] {
             let sets = [

@@ -36,6 +36,12 @@ pub fn check_config(config: &Value) -> Result<(), AlgorithmError> {
     Config(config).architecture()?.checked().map(drop).map_err(AlgorithmError::config)
 }
 
+/// Whether a `config.json` describes this architecture. Only the weights say whether it is tied.
+pub(super) fn describes(config: &Value, architecture: Architecture) -> bool {
+    let found = Config(config).architecture();
+    found.is_ok_and(|it| Architecture { tied: architecture.tied, ..it } == architecture)
+}
+
 /// Writes the weights to `output`, one tensor after another, and returns the descriptor.
 pub(crate) fn convert(
     model: ForeignModel,

@@ -60,12 +60,12 @@ pub(super) fn with_tokens(
 }
 
 /// A token is a text, or an object with the text under `content`.
-fn content(token: &Value) -> Option<&str> {
+pub(super) fn content(token: &Value) -> Option<&str> {
     token.as_str().or(token["content"].as_str()).filter(|text| !text.is_empty())
 }
 
 /// `bos_token`, `pad_token` and so on.
-fn named_tokens(settings: &Value) -> BTreeMap<String, String> {
+pub(super) fn named_tokens(settings: &Value) -> BTreeMap<String, String> {
     let keys =
         settings.as_object().into_iter().flatten().filter(|(key, _)| key.ends_with("_token"));
     keys.filter_map(|(key, token)| Some((key.clone(), content(token)?.to_owned()))).collect()

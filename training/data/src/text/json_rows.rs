@@ -28,12 +28,11 @@ const EXCHANGES: [[&str; 2]; 7] = [
     ["chosen", "rejected"],
     ["role", "content"],
 ];
-/// Keys that data sets have for parts of a prompt or of an answer. Others, such as `id`, only describe a row.
+/// Keys that only describe a row.
 #[rustfmt::skip]
-const MEANINGFUL: [&str; 28] = [
-    "answer", "chosen", "completion", "context", "conversation", "conversations", "documents", "enable_thinking", "history",
-    "images", "input", "instruction", "messages", "output", "prompt", "question", "reasoning", "reasoning_content", "rejected",
-    "response", "system", "system_prompt", "thinking", "thought", "thoughts", "tools", "weight", VARIABLES,
+const LABELS: [&str; 17] = [
+    "__index_level_0__", "category", "dataset", "date", "id", "idx", "index", "lang", "language", "license", "meta", "metadata",
+    "source", "split", "timestamp", "url", "uuid",
 ];
 /// The key with further variables of the chat template.
 const VARIABLES: &str = "chat_template_kwargs";
@@ -67,6 +66,11 @@ fn text_under(row: &str, key: &str) -> Option<String> {
         Some(Value::String(text)) => Some(text),
         _ => None,
     }
+}
+
+/// Whether a key or a column may be meant for the model.
+pub(crate) fn may_matter(key: &str) -> bool {
+    !LABELS.contains(&key) && !key.ends_with("_id")
 }
 
 /// The rows of a file whose objects are not one on each line, such as those that `jq` indents.
@@ -152,28 +156,32 @@ impl Shape {
         }
     }
 
-    /// The keys of a row that are meant for the model, and are not read.
-    pub(crate) fn unused(self, row: &str, layout: TextLayout<'_>) -> Vec<&'static str> {
+    /// The keys of a row that may be meant for the model, and are not read.
+    pub(crate) fn unused(self, row: &str, layout: TextLayout<'_>) -> Vec<String> {
         // The corpus of a pack is too large to parse twice.
         let keys = (layout.tuning.is_some() || !matches!(self, Self::Text(_)))
             .then(|| serde_json::from_str::<Keys<'_>>(row).ok());
         let Some(keys) = keys.flatten() else { return Vec::new() };
         let is_used = |key: &str, value: &str| match (self, key) {
-            (Self::Text(_), _) => false,
-            (Self::Completion, "prompt" | "completion") | (_, "tools") => true,
+            (Self::Text(own), _) => key == own,
+            // Many sets have their rows also as a `text`.
+            (Self::Completion, "prompt" | "completion") | (_, "tools" | "text") => true,
             (_, "system") => value.starts_with('"'),
             (_, VARIABLES) => layout.tuning.is_some(),
             // Many sets repeat their first question there.
             (Self::Conversation(own), _) => {
-                key == own || keys.get(own).is_some_and(|all| all.get().contains(value))
+                let is_repeated = || keys.get(own).is_some_and(|all| all.get().contains(value));
+                key == own || (value.starts_with('"') && is_repeated())
             }
             (Self::Completion, _) => false,
         };
-        let is_lost = |key: &&str| {
-            let value = keys.get(*key).map_or("null", |value| value.get());
-            !["null", "\"\"", "[]", "{}"].contains(&value) && !is_used(key, value)
+        let is_lost = |key: &str, value: &str| {
+            may_matter(key)
+                && !["null", "\"\"", "[]", "{}"].contains(&value)
+                && !is_used(key, value)
         };
-        MEANINGFUL.into_iter().filter(is_lost).collect()
+        let lost = keys.iter().filter(|(key, value)| is_lost(key, value.get()));
+        lost.map(|(key, _)| key.clone()).collect()
     }
 
     /// The text of a row, or why it has none.

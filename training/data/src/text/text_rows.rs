@@ -1,6 +1,7 @@
 //! Texts that are rows of a file, as in many corpora for language models: a key in JSON lines, or a
 //! column of a Parquet file.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
@@ -11,11 +12,13 @@ use sniff::ParquetFile;
 
 use crate::error::DataError;
 use crate::findings::Findings;
-use crate::text::json_rows::{EXPECTED, NAMES, Shape};
+use crate::text::json_rows::{EXPECTED, NAMES, Shape, may_matter};
 use crate::text::layout::{Text, TextLayout};
 
 /// Rows parsed at once.
 const BATCH_ROWS: usize = 1024;
+/// Most unused keys of a file that get a warning of their own.
+const KEYS_MAX: usize = 16;
 
 /// Opens a Parquet file and finds its column of texts. `Err` holds what is wrong with it.
 fn open_parquet(path: &Path) -> Result<(ParquetFile, usize), String> {
@@ -54,7 +57,7 @@ impl TextRows<'_> {
         unit: &str,
         shape: Shape,
     ) -> Result<(), DataError> {
-        let layout = self.layout;
+        let (layout, mut named) = (self.layout, BTreeSet::<String>::new());
         loop {
             let batch: Vec<(u64, &str)> = rows.by_ref().take(BATCH_ROWS).collect();
             if batch.is_empty() {
@@ -65,7 +68,13 @@ impl TextRows<'_> {
                 .map(|(at, row)| (*at, (shape.read(row, layout), shape.unused(row, layout))));
             for (at, (text, unused)) in texts.collect::<Vec<_>>() {
                 for key in unused {
-                    let what = format!("the key `{key}` is not used, so its text is not learnt");
+                    let what = if named.len() < KEYS_MAX || named.contains(&key) {
+                        let what = format!("the key `{key:.80}` is not used, so it is not learnt");
+                        named.insert(key);
+                        what
+                    } else {
+                        "further keys are not used".to_owned()
+                    };
                     self.findings.warn_at(&what, format!("{} {unit} {at}", self.file));
                 }
                 self.add(text, &format!("{unit} {at}"))?;
@@ -82,6 +91,16 @@ impl TextRows<'_> {
                 return Ok(());
             }
         };
+        if self.layout.tuning.is_some() {
+            let columns = file.metadata.file_metadata().schema_descr().columns();
+            let others = columns.iter().enumerate().filter(|(at, _)| *at != column);
+            let names: BTreeSet<_> =
+                others.filter_map(|(_, it)| it.path().parts().first()).collect();
+            for name in names.into_iter().filter(|name| may_matter(name)).take(KEYS_MAX) {
+                let what = format!("the column `{name:.80}` is not used, so it is not learnt");
+                self.findings.warn_at(&what, self.file.into());
+            }
+        }
         let mut column = file.column(column);
         let mut rows = 1u64..;
         loop {
@@ -125,5 +144,32 @@ impl TextRows<'_> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use parquet::data_type::ByteArrayType;
+
+    use super::*;
+    use crate::rows::parquet_writing::{file, values};
+    use crate::testing::Folder;
+    use crate::{Marks, TextTokenizer, Tuning};
+
+    #[test]
+    fn a_column_that_is_not_learnt_is_named() {
+        let names = ["id", "text", "reply"];
+        let schema = names.map(|name| format!("required binary {name} (UTF8);")).concat();
+        let columns = names.map(|name| values::<ByteArrayType>(vec![name.into()]));
+        let folder = Folder::of(&[("a.parquet", &file(&schema, &columns, ""))]);
+        let (tokenizer, marks) = (&TextTokenizer::bytes(), Marks { start: None, ends: &[0] });
+        let tuning = Tuning { tokenizer, marks, counts_all: false, length_max: 9, if_longer: "" };
+        let layout = TextLayout { tuning: Some(tuning), ..TextLayout::default() };
+        let mut findings = Findings::default();
+        TextRows { file: "a.parquet", layout, findings: &mut findings, each: &mut |_| Ok(()) }
+            .read_parquet(&folder.path("a.parquet"))
+            .expect("reads");
+        let report = format!("{findings:?}");
+        assert!(report.contains("`reply` is not used") && !report.contains("`id`"), "{report}");
     }
 }

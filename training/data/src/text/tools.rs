@@ -57,6 +57,9 @@ struct Function<'a> {
     /// Anthropic's name of `parameters`.
     #[serde(borrow)]
     input_schema: Option<&'a RawValue>,
+    /// LangChain's and Anthropic's names of `arguments`.
+    #[serde(borrow, alias = "input")]
+    args: Option<&'a RawValue>,
 }
 
 /// What serde_json says, without the place in a text that is only a part of what the user sent.
@@ -147,8 +150,19 @@ pub(crate) fn read_calls(json: &str) -> Result<Vec<ToolCall>, String> {
 }
 
 fn call(json: &str) -> Result<ToolCall, String> {
-    let (id, function, _) = function(json)?;
-    let arguments = function.arguments.or(function.parameters).map(|it| unquoted(it.get()));
+    let (id, function, text) = function(json)?;
+    let arguments = function.arguments.or(function.parameters).or(function.args);
+    if arguments.is_none() {
+        // They may stand beside the function, or have yet another name.
+        let keys = [text, json].map(|it| serde_json::from_str::<Map<String, Value>>(it));
+        let has_some = |(key, value): &(String, Value)| {
+            key != "function" && (key == "arguments" || value.is_object()) && !is_blank(value)
+        };
+        if let Some((key, _)) = keys.into_iter().flatten().flatten().find(has_some) {
+            return Err(format!("has `{key:.80}`, expected `arguments` beside the `name`"));
+        }
+    }
+    let arguments = arguments.map(|it| unquoted(it.get()));
     let arguments = arguments.filter(|text| !text.trim().is_empty()).unwrap_or_else(|| "{}".into());
     match serde_json::from_str::<Map<String, Value>>(&arguments) {
         Ok(_) => Ok(ToolCall { id, name: function.name, arguments }),
@@ -174,6 +188,16 @@ mod tests {
         for arguments in [r#"{"b":1,"a":2}"#, r#""{\"b\":1,\"a\":2}""#] {
             let json = format!(r#"[{{"function": {{"name": "f", "arguments": {arguments}}}}}]"#);
             assert_eq!(read_calls(&json).expect(&json)[0].arguments, r#"{"b":1,"a":2}"#);
+        }
+        for key in ["args", "input", "parameters"] {
+            let json = format!(r#"[{{"name": "f", "{key}": {{"a":1}}}}]"#);
+            assert_eq!(read_calls(&json).expect(&json)[0].arguments, r#"{"a":1}"#);
+        }
+        for json in [
+            r#"[{"name": "f", "kwargs": {"a": 1}}]"#,
+            r#"[{"function": {"name": "f"}, "arguments": "{\"a\": 1}"}]"#,
+        ] {
+            assert!(read_calls(json).expect_err(json).contains("expected `arguments`"));
         }
         for (json, expected) in [
             (r#"{"name": "f"}"#, "`tools` must be a list"),

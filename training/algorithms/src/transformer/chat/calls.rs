@@ -11,11 +11,13 @@ pub struct CallForm {
     pub tag: Option<&'static str>,
     /// Before the first call. If it lacks the tag, it also counts alone, at the start of an answer.
     pub open: &'static str,
-    /// Between two calls. None: a message has only one.
+    /// Between two calls. None: a grammar allows only one.
     pub between: Option<&'static str>,
+    /// Whether the template takes a message with several calls.
+    pub(crate) repeats: bool,
     /// After the last call.
     pub close: &'static str,
-    key: &'static str,
+    pub(super) key: &'static str,
 }
 
 impl CallForm {
@@ -24,17 +26,19 @@ impl CallForm {
         tag: Some("<tool_call>"),
         open: "<tool_call>\n",
         between: Some("\n</tool_call>\n<tool_call>\n"),
+        repeats: true,
         close: "\n</tool_call>",
         key: "arguments",
     };
     /// Of Llama 3.
     pub const LLAMA: Self =
-        Self { tag: None, open: "", between: None, close: "", key: "parameters" };
+        Self { tag: None, open: "", between: None, repeats: false, close: "", key: "parameters" };
     /// Of Mistral, after its special token `[TOOL_CALLS]`.
     pub const MISTRAL: Self = Self {
         tag: Some("[TOOL_CALLS]"),
         open: "[",
         between: Some(", "),
+        repeats: true,
         close: "]",
         key: "arguments",
     };

@@ -256,9 +256,12 @@ impl Splitter {
                 self.read_call(calling, (start, is_tagged, sent), flow)
             }
             (Place::AfterCall, Some(Calling { form, .. })) => {
-                let next = begins(&self.held, &[",", "{"]).max(begins(&self.held, &["{"]));
+                let next = [",", ";", ""].map(|between| begins(&self.held, &[between, "{"]));
+                let next = next.into_iter().fold(Begins::No, Begins::max);
                 match (next, begins(&self.held, &[form.close.trim()])) {
-                    (Begins::Yes(length), _) => Some(call_at(length, true)),
+                    (Begins::Yes(length), _) => Some(call_at(length, form.tag.is_some())),
+                    (Begins::Maybe, _) if !is_last => None,
+                    _ if form.close.is_empty() => Some(Place::Text),
                     (_, Begins::Yes(length)) => {
                         self.take(length);
                         Some(Place::Text)
@@ -320,8 +323,12 @@ impl Splitter {
                 self.part.calls.push(call);
                 self.take(start + length);
                 (self.has_call, self.trims) = (true, true);
-                let is_only = !calling.is_parallel || calling.form.between.is_none();
-                return Some(if is_only { Place::Done } else { Place::AfterCall });
+                return Some(match (calling.is_parallel, calling.form.repeats) {
+                    (false, _) => Place::Done,
+                    (true, true) => Place::AfterCall,
+                    // The template would refuse a second call when the client sends it back.
+                    (true, false) => Place::Text,
+                });
             }
             Some(Err(error)) => error.is_eof(),
             None => true,

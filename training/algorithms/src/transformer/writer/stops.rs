@@ -13,9 +13,9 @@ impl Stops {
         Self { stops, held: String::new(), hidden: Vec::new() }
     }
 
-    /// Adds the name of a special token, which is no part of the text, if a stop sequence has it. The next push looks at it.
+    /// Adds the name of a special token, which is no part of the text, if a stop sequence has it or is its start. The next push looks at it.
     pub(super) fn mention(&mut self, name: &str) {
-        if self.stops.iter().any(|stop| stop.contains(name)) {
+        if self.stops.iter().any(|stop| stop.contains(name) || name.starts_with(stop.as_str())) {
             self.held.push_str(name);
             self.hidden.resize(self.held.len(), true);
         }
