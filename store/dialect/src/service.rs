@@ -4,12 +4,13 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufWriter, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::layout::Type;
+use crate::decoded::Decoded;
+use crate::layout::{Layout, Type};
 use crate::options::Options;
 use crate::part::Place;
 use crate::source::{Format, Source};
@@ -30,6 +31,19 @@ struct Question {
     bytes: usize,
     /// Instead of a table: names, and others to find among them.
     find: Option<[Vec<String>; 2]>,
+    /// Instead of a table: a file of text, which is written to `output` in UTF-8.
+    text: Option<PathBuf>,
+}
+
+/// What follows the cells.
+#[derive(Serialize)]
+struct Answer<'a> {
+    /// None for a request with the layout of the one before.
+    layout: Option<&'a Layout>,
+    notes: &'a [String],
+    read: crate::Read,
+    places: Vec<String>,
+    direct: Value,
 }
 
 /// Answers until the input ends.
@@ -37,7 +51,13 @@ struct Question {
 /// # Errors
 /// When the other process is gone, or does not speak this protocol.
 pub fn serve(mut input: impl BufRead, mut output: impl Write) -> io::Result<()> {
-    let (mut line, mut last) = (String::new(), Ok(Options::default()));
+    // Generic code would be compiled with the command line, which is not optimised.
+    converse(&mut input, &mut output)
+}
+
+#[inline(never)]
+fn converse(input: &mut dyn BufRead, output: &mut dyn Write) -> io::Result<()> {
+    let (mut line, mut last, mut layout) = (String::new(), Ok(Options::default()), None);
     while input.read_line(&mut line)? > 0 {
         let question: Question = serde_json::from_str(&std::mem::take(&mut line))?;
         input.read_line(&mut line)?;
@@ -49,7 +69,7 @@ pub fn serve(mut input: impl BufRead, mut output: impl Write) -> io::Result<()> 
         line.clear();
         let mut body = vec![0; question.bytes];
         input.read_exact(&mut body)?;
-        let answer = last.clone().and_then(|options| answer(&question, body, options));
+        let answer = last.clone().and_then(|options| answer(&question, body, options, &mut layout));
         output.write_all(
             (answer.unwrap_or_else(|error| json!({"error": error}).to_string()) + "\n").as_bytes(),
         )?;
@@ -91,7 +111,27 @@ fn direct(table: &Table, options: &Options) -> Option<Value> {
     (!files.is_empty()).then(|| files.into())
 }
 
-fn answer(question: &Question, body: Vec<u8>, mut options: Options) -> Result<String, String> {
+/// Whether a text is JSON, and the encoding from which it was converted.
+fn text(path: &Path, output: Option<&Path>) -> io::Result<Value> {
+    let mut text = Decoded::new(Source::file(path, path).open()?.0);
+    let is_json = crate::is_json(text.fill_buf()?);
+    if let Some(output) = output {
+        io::copy(&mut text, &mut File::create(output)?)?;
+    }
+    Ok(json!({"is_json": is_json, "encoding": text.converted_from()}))
+}
+
+/// `last`: the layout of the last request.
+fn answer(
+    question: &Question,
+    body: Vec<u8>,
+    mut options: Options,
+    last: &mut Option<Layout>,
+) -> Result<String, String> {
+    if let Some(path) = &question.text {
+        let found = text(path, question.output.as_deref());
+        return found.map(|it| it.to_string()).map_err(|error| error.to_string());
+    }
     if let Some([names, others]) = &question.find {
         return Ok(json!({"found": Names::new(names.iter()).find_all(others)}).to_string());
     }
@@ -129,6 +169,12 @@ fn answer(question: &Question, body: Vec<u8>, mut options: Options) -> Result<St
     let places = Vec::from_iter(
         table.parts.iter().map(|part| part.place(0).trim_end_matches('0').to_owned()),
     );
-    let rest = json!({"layout": table.layout, "notes": table.notes, "read": read, "places": places, "direct": direct}).to_string();
+    let is_request = question.content_type.is_some();
+    let layout = Some(&table.layout).filter(|it| !is_request || Some(*it) != last.as_ref());
+    let rest = serde_json::to_string(&Answer { layout, notes: &table.notes, read, places, direct });
+    let rest = rest.map_err(|error| error.to_string())?;
+    if is_request {
+        *last = Some(table.layout);
+    }
     Ok(format!("{{\"cells\":[{}],{}", String::from_utf8_lossy(&cells), &rest[1..]))
 }

@@ -1,5 +1,7 @@
 //! Starts the analyses of a monitor, counts their results, and sets its alarm.
 
+use std::collections::BTreeSet;
+
 use api::ids::Name;
 use api::protocol::command::{Apply, Expected};
 use api::records::{Desired, KIND_ENDPOINT, Phase};
@@ -15,6 +17,7 @@ use crate::kinds::analysis::{
 };
 use crate::kinds::endpoint::EndpointRecord;
 use crate::kinds::kind::{Action, Envelope, Kind, Plan, RecordOf};
+use crate::kinds::model;
 use crate::kinds::schedule::in_utc;
 use crate::kinds::starter::{Overlap, Pass};
 use crate::kinds::trigger::{self, Target, Trigger, TriggerSpec, Watch};
@@ -258,11 +261,13 @@ fn start(
                     ("reference_uri", status.reference.clone()),
                     // For a baseline of an earlier release. It is no channel, because it may be gone.
                     ("baseline_data_uri", data.cloned()),
-                    ("baseline_time", in_utc(status.baseline_ms)),
                 ];
                 let given = variables.into_iter().filter_map(|(name, it)| Some((name.into(), it?)));
                 analysis.command.environment.extend(given);
                 analysis.wants_keys = true;
+            }
+            if analysis.command.module().is_some_and(|it| it.starts_with("monitor.")) {
+                analysis.command.environment.extend(about_models(endpoint, status, view));
             }
             status.running = Some(name.to_string());
             let apply = Apply::new(Analysis::NAME, name, json!(analysis));
@@ -275,6 +280,25 @@ fn start(
         }
     }
     None
+}
+
+/// The settings by which a run tells whether the endpoint still has the models of the baseline.
+fn about_models(
+    endpoint: Option<&EndpointRecord>,
+    status: &MonitorStatus,
+    view: &View<'_>,
+) -> Vec<(String, String)> {
+    let variants = endpoint.iter().flat_map(|it| it.status.routes());
+    let used = variants.filter(|it| it.spec.weight > 0.0).map(|it| it.spec.model.to_string());
+    let models = Vec::from_iter(BTreeSet::from_iter(used));
+    let records = models.iter().filter_map(|it| model::find(view.records(), it).ok());
+    let variables = [
+        ("watched_model", Some(models.join(", ")).filter(|it| !it.is_empty())),
+        // For a baseline that does not name its model.
+        ("watched_model_time", records.map(|it| it.created_ms).max().and_then(in_utc)),
+        ("baseline_time", in_utc(status.baseline_ms)),
+    ];
+    variables.into_iter().filter_map(|(name, it)| Some((name.into(), it?))).collect()
 }
 
 /// The time of the run that is due.
