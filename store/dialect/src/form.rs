@@ -88,7 +88,7 @@ pub(crate) struct Forms<'a> {
 
 impl Forms<'_> {
     /// The form of a trimmed cell. A `native` one is a value of a format with types.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn of(&mut self, text: &str, is_native: bool) -> Form {
         match number::plain(text.as_bytes()) {
             Some((_, 0)) => CLEAN | NUMBER | BOTH | WHOLE[0] | WHOLE[1] | ROUND,
@@ -102,22 +102,22 @@ impl Forms<'_> {
                     | form
                     | if is_native { BOTH } else { when(is_group, STYLES[1] | WHOLE[1] | TWO_WAYS) }
             }
-            None => match Moment::clean(text).filter(|_| self.date_format.is_none()) {
-                Some(moment) => CLEAN | BOTH | of_moment(moment),
-                None => self.of_other(text, is_native),
-            },
+            None => self.of_other(text, is_native),
         }
     }
 
     fn of_other(&mut self, text: &str, is_native: bool) -> Form {
-        if text.is_empty() {
+        if let Some(moment) = Moment::clean(text).filter(|_| self.date_format.is_none()) {
+            return CLEAN | BOTH | of_moment(moment);
+        } else if text.is_empty() {
             return EMPTY;
         } else if is_word(text) {
             return MISSING;
         } else if is_error(text) {
             return when(!self.is_earlier, ERROR);
         } else if text.len() > 64
-            || !text.contains(|it: char| it.is_ascii_digit() || ('０'..='９').contains(&it))
+            || !(text.bytes().any(|it| it.is_ascii_digit())
+                || (!text.is_ascii() && text.contains(|it| ('０'..='９').contains(&it))))
         {
             return when(boolean(text, false).is_some(), BOOLEAN);
         }

@@ -9,8 +9,12 @@ use parquet::record::Field;
 
 use crate::date::Moment;
 use crate::layout::{Column, Type};
-use crate::parquet_file::{Column as Reader, ParquetFile};
+use crate::parquet_file::{Cells, Column as Reader, ParquetFile};
+use crate::part::Block;
 use crate::source::{Converted, Source, quote, unreadable};
+
+/// About the size of a block, with its numbers.
+const BLOCK_BYTES: usize = 1 << 20;
 
 fn damaged(error: impl std::fmt::Display) -> String {
     format!("cannot be read as Parquet: {error}")
@@ -36,7 +40,7 @@ fn declared(file: &ParquetFile, name: &str, reader: Option<&Reader<'_>>) -> Colu
         (.., Physical::BOOLEAN) => Type::Boolean,
         _ => Type::Text,
     };
-    Column { kind, zone: file.zone(name), ..column }
+    Column { kind, zone: (kind == Type::Timestamp).then(|| file.zone(name)).flatten(), ..column }
 }
 
 /// Appends a value as a cell: a text in quotes, and a time with the offset of its `zone`.
@@ -66,58 +70,121 @@ pub fn write(field: &Field, zone: Option<&TimeZone>, to: &mut String) {
     }
 }
 
+/// A value of a column of numbers or booleans; NaN if it is missing.
+#[inline]
+fn number(field: Field) -> f64 {
+    match field {
+        Field::Null => f64::NAN,
+        Field::Bool(value) => value.into(),
+        Field::Byte(value) => value.into(),
+        Field::Short(value) => value.into(),
+        Field::Int(value) => value.into(),
+        Field::Long(value) => value as f64,
+        Field::UByte(value) => value.into(),
+        Field::UShort(value) => value.into(),
+        Field::UInt(value) => value.into(),
+        Field::ULong(value) => value as f64,
+        Field::Float16(value) => value.into(),
+        Field::Float(value) => value.into(),
+        Field::Double(value) => value,
+        decimal => decimal.to_string().parse().unwrap_or(f64::NAN),
+    }
+}
+
+pub(crate) fn open(source: &Source) -> Result<ParquetFile, String> {
+    ParquetFile::new(source.as_file().map_err(unreadable)?).map_err(damaged)
+}
+
+/// Appends the values of a row that begins at `at`, and moves that to the next row.
+fn write_next(
+    cells: &Cells<Field>,
+    at: &mut usize,
+    is_list: bool,
+    zone: Option<&TimeZone>,
+    to: &mut String,
+) {
+    let length = 1 + cells.continued.iter().skip(*at + 1).take_while(|it| **it > 0).count();
+    match cells.values.get(*at..*at + length).unwrap_or_default() {
+        [Field::Null] => {}
+        [field] if !is_list => write(field, zone, to),
+        list => {
+            quote(&format!("[{}]", Vec::from_iter(list.iter().map(Field::to_string)).join(",")), to)
+        }
+    }
+    *at += length;
+}
+
+/// The rows until `limit`. A column is `wanted` in the text, among the numbers, or not at all.
+pub(crate) fn blocks<'a>(
+    file: &'a ParquetFile,
+    wanted: &[Option<Type>],
+    limit: u64,
+) -> Result<impl Iterator<Item = Result<Block, String>> + Send + use<'a>, String> {
+    let (mut texts, mut numbers, width) = (Vec::new(), Vec::new(), wanted.len());
+    let columns = file.columns();
+    let has_values = columns.iter().any(|(_, reader)| reader.is_some());
+    for (at, ((name, reader), wanted)) in columns.into_iter().zip(wanted).enumerate() {
+        let has_zone = declared(file, name, reader.as_ref()).zone.is_some();
+        let zone = has_zone.then(|| file.time_zone(name)).transpose()?.flatten();
+        match (reader, wanted) {
+            (Some(reader), Some(Type::Text)) => texts.push((at, reader, zone)),
+            (Some(reader), Some(_)) => numbers.push(reader),
+            _ => {}
+        }
+    }
+    let groups = file.metadata.row_groups().iter().filter(move |_| has_values);
+    let mut groups =
+        groups.map(|it| usize::try_from(it.num_rows()).unwrap_or(0)).filter(|rows| *rows > 0);
+    let (all, mut done, mut left, mut count) = (rows_in(file).min(limit), 0, 0, 64);
+    let mut next = move || {
+        if done >= all {
+            return Ok(None);
+        } else if left == 0 {
+            left = groups
+                .next()
+                .ok_or_else(|| damaged("it has only structs, or fewer rows than it says"))?;
+        }
+        let rows = (all - done).min(count.min(left) as u64) as usize;
+        let numbers = numbers.iter_mut().map(|it| it.read(rows, number).map(|it| it.values));
+        let numbers = numbers.collect::<Result<Vec<_>, _>>().map_err(damaged)?;
+        let cells =
+            texts.iter_mut().map(|it| it.1.read(rows, |field| field).map(|cells| (cells, 0)));
+        let mut cells = cells.collect::<Result<Vec<_>, _>>().map_err(damaged)?;
+        let (mut text, commas) = (String::new(), ",".repeat(width));
+        for _ in 0..rows {
+            let (start, mut column) = (text.len(), 0);
+            for ((at, reader, zone), (cells, next)) in texts.iter().zip(&mut cells) {
+                text.push_str(&commas[std::mem::replace(&mut column, *at)..*at]);
+                write_next(cells, next, reader.depth() > 0, zone.as_ref(), &mut text);
+            }
+            text.push_str(&commas[column + 1..]);
+            // A blank line would be no row.
+            text.push_str(if text.len() == start { "\"\"\n" } else { "\n" });
+        }
+        count = (BLOCK_BYTES * rows / (text.len() + 8 * rows * numbers.len())).clamp(1, 1 << 14);
+        let block = Block { text: text.into(), line: done + 1, numbers };
+        (done, left) = (done + rows as u64, left - rows);
+        Ok(Some(block))
+    };
+    Ok(std::iter::from_fn(move || next().transpose()))
+}
+
+fn rows_in(file: &ParquetFile) -> u64 {
+    u64::try_from(file.metadata.file_metadata().num_rows()).unwrap_or(0)
+}
+
 /// The columns, the first rows, and whether these are all.
 pub(crate) fn convert(
     source: &Source,
     limit: u64,
 ) -> Result<(Vec<Column>, Converted, bool), String> {
-    let file = ParquetFile::new(source.as_file().map_err(unreadable)?).map_err(damaged)?;
-    let mut readers = file.columns();
+    let (file, mut text) = (open(source)?, Converted::default());
     let columns =
-        Vec::from_iter(readers.iter().map(|(name, it)| declared(&file, name, it.as_ref())));
-    let zones = readers.iter().map(|(name, _)| file.time_zone(name));
-    let zones = zones.collect::<Result<Vec<_>, _>>()?;
-    let all = u64::try_from(file.metadata.file_metadata().num_rows()).unwrap_or(0);
-    let (mut text, mut done) = (Converted::default(), 0);
-    while done < all.min(limit) {
-        let count = ((1 << 17) / readers.len().max(1) as u64).clamp(1, limit - done) as usize;
-        let batch = readers
-            .iter_mut()
-            .map(|it| it.1.as_mut().map(|it| it.read(count, |field| field)).transpose());
-        let batch = batch.collect::<Result<Vec<_>, _>>().map_err(damaged)?;
-        let rows = batch
-            .iter()
-            .flatten()
-            .next()
-            .map_or(0, |it| it.continued.iter().filter(|it| **it == 0).count());
-        if rows == 0 {
-            return Err(damaged("it has only structs, or fewer rows than it says"));
-        }
-        let mut next = vec![0; batch.len()];
-        for _ in 0..rows {
-            for (at, cells) in batch.iter().enumerate() {
-                let to = &mut text.text;
-                to.extend((at > 0).then_some(','));
-                let Some(cells) = cells else { continue };
-                let length =
-                    1 + cells.continued.iter().skip(next[at] + 1).take_while(|it| **it > 0).count();
-                match cells.values.get(next[at]..next[at] + length).unwrap_or_default() {
-                    [Field::Null] if batch.len() == 1 => to.push_str("\"\""),
-                    [field] if columns[at].usual.is_none() => write(field, zones[at].as_ref(), to),
-                    [Field::Null] => {}
-                    list => quote(
-                        &format!(
-                            "[{}]",
-                            Vec::from_iter(list.iter().map(Field::to_string)).join(",")
-                        ),
-                        to,
-                    ),
-                }
-                next[at] += length;
-            }
-            text.end_row()?;
-        }
-        done += rows as u64;
+        Vec::from_iter(file.columns().iter().map(|(name, it)| declared(&file, name, it.as_ref())));
+    for block in blocks(&file, &vec![Some(Type::Text); columns.len()], limit)? {
+        let rows = String::from_utf8(block?.text).map_err(damaged)?;
+        text.text.push_str(&rows[..rows.len() - 1]);
+        text.end_row()?;
     }
-    Ok((columns, text, done >= all))
+    Ok((columns, text, rows_in(&file) <= limit))
 }

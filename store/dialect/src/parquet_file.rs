@@ -209,10 +209,12 @@ fn cells<T: DataType, V>(
     let defined = kind.max_def_level();
     definitions.resize(count, defined);
     continued.resize(count, 0);
-    let mut found = found.into_iter();
-    let values = definitions.into_iter().map(|level| {
-        let value = if level == defined { found.next() } else { None };
-        Ok(convert(value.map_or(Ok(Field::Null), &field)?))
-    });
-    Ok(Cells { values: values.collect::<Result<_>>()?, continued })
+    let (mut found, mut values) = (found.into_iter(), Vec::with_capacity(count));
+    for level in definitions {
+        match if level == defined { found.next() } else { None } {
+            Some(value) => values.push(convert(field(value)?)),
+            None => values.push(convert(Field::Null)),
+        }
+    }
+    Ok(Cells { values, continued })
 }

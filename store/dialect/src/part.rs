@@ -9,7 +9,7 @@ use encoding_rs::{Encoding, UTF_8};
 
 use crate::decoded::Decoded;
 use crate::head::{Head, LINES};
-use crate::layout::Column;
+use crate::layout::{Column, Type};
 use crate::options::Options;
 use crate::rule::Rule;
 use crate::source::{Format, Source, unreadable};
@@ -18,8 +18,8 @@ use crate::{excerpt, json, listed, parquet, tail, xlsx};
 
 const BLOCK_BYTES: usize = 1 << 18;
 const ROW_BYTES_MAX: usize = 64 << 20;
-/// What a glance converts of a format with types.
-const GLANCE_ROWS: u64 = 2000;
+/// What a glance converts of Parquet: at most so many rows and cells.
+const GLANCE: (usize, usize) = (2000, 3 << 17);
 const LOOK_AGAIN: &str = "its first rows do not tell how to read it";
 
 /// Where a part has a column.
@@ -40,6 +40,8 @@ pub struct Block {
     pub text: Vec<u8>,
     /// The number of its first line.
     pub line: u64,
+    /// The columns that [`Part::with_blocks`] has left out of the text. A missing value is NaN.
+    pub numbers: Vec<Vec<f64>>,
 }
 
 /// A cell without its quotes, and the blanks around it.
@@ -153,7 +155,7 @@ impl Part {
             start: (1, 0),
             source,
         };
-        it.convert(if is_glance { GLANCE_ROWS } else { options.limit.unwrap_or(u64::MAX) }, notes)?;
+        it.convert(if is_glance { 0 } else { options.limit.unwrap_or(u64::MAX) }, notes)?;
         if it.header.is_some() {
             return Ok(it);
         }
@@ -264,6 +266,12 @@ impl Part {
         Ok(())
     }
 
+    /// Converts the first rows of Parquet, of which a glance has only read the description so far.
+    pub(crate) fn glance(&mut self) -> Result<(), String> {
+        let rows = GLANCE.0.min(1 + GLANCE.1 / self.width);
+        self.convert(rows as u64, &mut Vec::new()).map_err(|error| format!("{} {error}", self.name))
+    }
+
     fn decoded(&self) -> Result<Decoded<'static>, String> {
         let bytes = self.text.open().map_err(unreadable)?.0;
         Ok(match self.encoding {
@@ -285,6 +293,43 @@ impl Part {
             Ok(reader) => reader.next().transpose(),
             Err(error) => Some(std::mem::take(error)).filter(|it| !it.is_empty()).map(Err),
         })
+    }
+
+    /// Whether the file has stored a column of the table as numbers or booleans, which cleaning would not change.
+    pub fn has_numbers(&self, column: usize) -> bool {
+        let (Place::Cell(at), rule) = (&self.places[column], &self.rules[column]) else {
+            return false;
+        };
+        let is_kept = |stored: &Column| match stored.kind {
+            Type::Integer | Type::Number | Type::Boolean => {
+                [stored.kind, Type::Number].contains(&rule.kind)
+            }
+            _ => false,
+        };
+        self.declared.get(*at).is_some_and(is_kept)
+            && rule.doubt.is_none()
+            && self.options.missing.is_empty()
+    }
+
+    /// Gives its blocks to `take`. `wanted` says for each cell whether it is needed as a text, or as a number where it
+    /// [has such](Self::has_numbers). The others may be empty.
+    ///
+    /// # Errors
+    /// Those of `take`, and when the file cannot be opened.
+    pub fn with_blocks(
+        &self,
+        wanted: &[Option<Type>],
+        take: impl FnOnce(
+            &mut (dyn Iterator<Item = Result<Block, String>> + Send),
+        ) -> Result<(), String>,
+    ) -> Result<(), String> {
+        if self.format != Format::Parquet {
+            return take(&mut self.blocks());
+        }
+        let named = |error: String| format!("{} {error}", self.name);
+        let file = parquet::open(&self.source).map_err(named)?;
+        let blocks = parquet::blocks(&file, wanted, u64::MAX).map_err(named)?;
+        take(&mut blocks.map(|block| block.map_err(named)))
     }
 
     /// `is_scan`: only what is converted, and nothing is a reason to look again.
@@ -489,8 +534,8 @@ impl Blocks<'_> {
                 end = all.take(usize::try_from(lines).unwrap_or(usize::MAX)).map(<[u8]>::len).sum();
             }
             let rest = self.rest.split_off(end);
-            let mut block =
-                Block { text: std::mem::replace(&mut self.rest, rest), line: self.line };
+            let text = std::mem::replace(&mut self.rest, rest);
+            let mut block = Block { text, line: self.line, numbers: Vec::new() };
             self.line += lines_in(&block.text);
             if part.separator == b' ' {
                 let lines = String::from_utf8_lossy(&block.text);

@@ -20,7 +20,9 @@ fn folded(text: &str) -> String {
 
 /// The same for `Unit Price` and `unit_price`.
 pub(crate) fn name(text: &str) -> String {
-    let letters = normal(text).to_lowercase().replace([' ', '_', '-', '.'], "");
+    let mut letters =
+        if text.is_ascii() { text.to_ascii_lowercase() } else { normal(text).to_lowercase() };
+    letters.retain(|it| !(it.is_whitespace() || matches!(it, '_' | '-' | '.')));
     if letters.is_empty() { text.into() } else { letters }
 }
 
@@ -95,6 +97,11 @@ impl Known {
     /// The texts, in the order in which they were given.
     pub fn texts(&self) -> &[String] {
         &self.0.texts
+    }
+
+    /// Whether one of them is written so.
+    pub fn has(&self, text: &str) -> bool {
+        self.0.exact.contains_key(text)
     }
 
     /// The index of this text, or else of the only one that it can be another spelling of.

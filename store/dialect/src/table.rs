@@ -78,6 +78,9 @@ impl Table {
         let (mut tallies, mut limit) = (Vec::new(), options.limit.unwrap_or(u64::MAX));
         for part in &mut parts {
             let mut own = Vec::new();
+            if is_glance && bytes > 0 && part.format == Format::Parquet {
+                part.glance()?;
+            }
             let tally = look(part, &wanted, limit, bytes, &mut own)?;
             notes.add(&part.name, own);
             limit -= if options.limit.is_some() { tally.rows.min(limit) } else { 0 };

@@ -1,6 +1,7 @@
 //! Counts the forms of the cells of a part.
 
 use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 
 use rayon::prelude::*;
 
@@ -26,12 +27,27 @@ pub(crate) struct Group {
     pub(crate) line: u64,
 }
 
+/// A weak hash, which is enough for at most [`TEXTS_MAX`] texts.
+#[derive(Default)]
+pub(crate) struct Quick(u64);
+
+impl Hasher for Quick {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.iter().fold(self.0, |all, byte| all.wrapping_mul(33) ^ u64::from(*byte));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32)
+    }
+}
+
 /// The cells of one column.
 #[derive(Clone, Default)]
 pub(crate) struct Counts {
     pub(crate) groups: Vec<Group>,
     /// The first different cells that are no whole numbers or dates.
-    pub(crate) texts: HashMap<Box<str>, u64>,
+    pub(crate) texts: HashMap<Box<str>, u64, BuildHasherDefault<Quick>>,
     pub(crate) has_more_texts: bool,
 }
 
@@ -55,9 +71,14 @@ impl Counts {
     }
 
     pub(crate) fn add_texts(&mut self, other: &Self) {
-        let mut texts = Vec::from_iter(other.texts.iter().filter(|_| !self.has_more_texts));
-        texts.sort_unstable();
-        texts.into_iter().for_each(|(text, count)| self.add_text(text, *count));
+        if self.has_more_texts {
+        } else if self.texts.is_empty() {
+            self.texts.clone_from(&other.texts);
+        } else {
+            let mut texts = Vec::from_iter(&other.texts);
+            texts.sort_unstable();
+            texts.into_iter().for_each(|(text, count)| self.add_text(text, *count));
+        }
         self.has_more_texts |= other.has_more_texts;
     }
 }
@@ -96,7 +117,9 @@ impl Tally {
             part.reader(true)?,
         );
         while all.rows < limit && all.bytes < bytes && !all.is_whole {
-            let count = if limit < u64::MAX { 1 } else { BATCH.min(1 + (bytes >> 18)) };
+            // The first block tells the others which columns have too many texts to count.
+            let is_alone = limit < u64::MAX || all.bytes == 0;
+            let count = if is_alone { 1 } else { BATCH.min(1 + ((bytes - all.bytes) >> 18)) };
             let batch = std::iter::from_fn(|| blocks.next().transpose())
                 .take(count)
                 .collect::<Result<Vec<_>, _>>()?;
@@ -138,6 +161,7 @@ impl Tally {
         let header =
             part.header.as_ref().filter(|names| names.len() > 1 && !is_typed && !options.is_exact);
         let mut last = VecDeque::new();
+        let may_swallow = !is_typed && part.width > 1 && block.text.contains(&b'"');
         part.each_row(&block.text, block.line, |line, bytes, cells| {
             if header.is_some_and(|names| {
                 names.iter().eq(cells.iter().map(|cell| cell.text.trim_start_matches('\u{feff}')))
@@ -149,8 +173,10 @@ impl Tally {
                 it.empty.get_or_insert((line, line)).1 = line;
             } else {
                 it.empty = None;
+                if last.len() == tail::ROWS {
+                    last.pop_front();
+                }
                 last.push_back((bytes.start, line));
-                last.drain(..last.len().saturating_sub(tail::ROWS));
             }
             let has_rows = |text: &str| {
                 text.contains('\n')
@@ -158,8 +184,7 @@ impl Tally {
                         >= (part.width - 1) * text.matches('\n').count()
             };
             if it.swallowed.is_none()
-                && !is_typed
-                && part.width > 1
+                && may_swallow
                 && cells.iter().any(|cell| cell.is_quoted && has_rows(&cell.text))
             {
                 it.swallowed = Some(line);

@@ -18,8 +18,10 @@ pub(crate) const NOT_FINITE: &str = "is infinite, or too large for a 32-bit numb
 impl Cell {
     #[inline]
     pub(crate) fn of(text: &[u8]) -> Self {
-        let text = text.trim_ascii();
-        decimal(text).map_or_else(|| Self::of_other(text), Self::Number)
+        match text.trim_ascii() {
+            [digit @ b'0'..=b'9'] => Self::Number(f32::from(digit - b'0')),
+            text => decimal(text, text.len()).map_or_else(|| Self::of_other(text), Self::Number),
+        }
     }
 
     fn of_other(text: &[u8]) -> Self {
@@ -35,24 +37,41 @@ impl Cell {
     }
 }
 
-/// A number of at most 15 digits without an exponent. Both parts of the quotient are exact, so it is the nearest `f64`.
-#[inline]
-pub(crate) fn decimal(text: &[u8]) -> Option<f32> {
+/// The number that the first `length` bytes are, if it has at most 15 digits and no exponent. Both parts of the quotient are
+/// exact, so it is the nearest `f64`. No branch depends on the sign or the place of the point.
+#[inline(always)]
+pub(crate) fn decimal(text: &[u8], length: usize) -> Option<f32> {
     const POWERS: [f64; 16] =
         [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
-    let (sign, digits) = text.strip_prefix(b"-").map_or((1.0, text), |digits| (-1.0, digits));
-    if digits.is_empty() || digits.len() > 15 || digits == b"." {
+    const EACH: u128 = u128::MAX / 255;
+    if !(1..=15).contains(&length) {
         return None;
     }
-    let (mut whole, mut decimals) = (0_i64, None);
-    for (at, &byte) in digits.iter().enumerate() {
-        match byte {
-            b'0'..=b'9' => whole = whole * 10 + i64::from(byte - b'0'),
-            b'.' if decimals.is_none() => decimals = Some(digits.len() - 1 - at),
-            _ => return None,
-        }
+    let bytes = match text.first_chunk() {
+        Some(bytes) => u128::from_le_bytes(*bytes),
+        None => text.iter().rfold(0, |all, byte| all << 8 | u128::from(*byte)),
+    };
+    // The digits as numbers, with the last in the highest byte. A sign becomes a 0.
+    let is_negative = text[0] == b'-';
+    let sign = u8::from(is_negative) * (b'-' ^ b'0');
+    let digits = (bytes ^ (EACH * 0x30) ^ u128::from(sign)) << (128 - 8 * length);
+    // The lowest bit of each byte that is no digit.
+    let point = ((digits | ((digits & (EACH * 0x7f)) + EACH * 0x76)) >> 7) & EACH;
+    let (own, before) = ((point << 8).wrapping_sub(point), point.saturating_sub(1));
+    let decimals = point.leading_zeros() as usize / 8 % 16;
+    let is_point = (point == 0) | ((digits & own).to_be_bytes()[decimals] == b'.' ^ b'0');
+    let has_digits = length > usize::from(is_negative) + usize::from(point > 0);
+    if !(is_point & has_digits & (point & before == 0)) {
+        return None;
     }
-    Some((sign * whole as f64 / POWERS[decimals.unwrap_or(0)]) as f32 + 0.0)
+    let digits = (digits & before) << 8 | (digits & !(before | own));
+    let eight = |digits: u64| {
+        let twos = (digits.wrapping_mul(10 << 8 | 1) >> 8) & 0x00ff_00ff_00ff_00ff;
+        let fours = (twos.wrapping_mul(100 << 16 | 1) >> 16) & 0x0000_ffff_0000_ffff;
+        (fours.wrapping_mul(10_000 << 32 | 1) >> 32) as i64
+    };
+    let whole = eight(digits as u64) * 100_000_000 + eight((digits >> 64) as u64);
+    Some((((1 - 2 * i64::from(is_negative)) * whole) as f64 / POWERS[decimals]) as f32)
 }
 
 /// The number that the first `length` of these bytes are, if they are 1 to 4 digits. It has no branch that depends on

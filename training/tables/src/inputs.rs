@@ -126,12 +126,13 @@ impl Plan<'_> {
 
     /// Whether a line of plain numbers between commas is a row of these numbers.
     pub(crate) fn takes_plain_numbers(&self) -> bool {
-        let has_commas = |it: &Layout| it.columns.iter().any(|it| it.decimal == Some(','));
+        let is_doubtful =
+            |it: &sniff::Column| it.decimal == Some(',') || it.unit.as_deref() == Some("%");
         let named = self.columns.iter().filter(|columns| columns.has_names);
         let mut names = named.flat_map(|columns| &columns.list).map(|column| &column.name);
-        self.categories.is_empty()
-            && self.told.header != Some(true)
-            && !(self.had_decimal_commas || self.layout.as_deref().is_some_and(has_commas))
+        self.told.header != Some(true)
+            && !(self.had_decimal_commas
+                || self.layout.iter().flat_map(|it| &it.columns).any(is_doubtful))
             && !names.any(|name| name.starts_with(|it: char| it.is_ascii_digit()))
     }
 }

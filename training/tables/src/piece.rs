@@ -255,6 +255,17 @@ impl<'a> Piece<'a> {
         self.refuse(|| format!("the label `{}` {problem}", shown(text)));
     }
 
+    /// Takes a number that is finite, or NaN for none. It is no category or class.
+    #[inline(always)]
+    pub(crate) fn value(&mut self, role: Role, value: f32) {
+        match role {
+            // All bits of a NaN count in the digest.
+            Role::Number(slot) if value.is_nan() => self.values[slot as usize] = f32::NAN,
+            Role::Number(slot) => self.values[slot as usize] = value + 0.0,
+            _ => self.label = (!value.is_nan()).then(|| (value + 0.0).to_bits()),
+        }
+    }
+
     /// Ends a row of cells, or one that was refused.
     #[inline(always)]
     pub(crate) fn end_row(&mut self, place: u64) {

@@ -150,9 +150,14 @@ impl Reader<'_> {
 
     /// A finite number.
     fn number(&self, at: usize, cell: &str) -> Option<f32> {
-        // Nearly all cells are whole numbers of up to three digits.
-        if (1..=3).contains(&cell.len()) && cell.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Some(cell.bytes().fold(0.0, |sum, digit| sum * 10.0 + f32::from(digit - b'0')));
+        // Nearly all cells are whole numbers of up to three digits. A processor cannot predict how many.
+        if let (bytes, length @ 1..=3) = (cell.as_bytes(), cell.len()) {
+            let digit = |at: usize| u16::from(bytes[at].wrapping_sub(b'0'));
+            let (first, middle, last) = (digit(0), digit(length / 2), digit(length - 1));
+            if first.max(middle).max(last) < 10 {
+                let [high, low] = [[0, 0], [0, 0], [10, 0], [100, 10]][length];
+                return Some(f32::from(first * high + middle * low + last));
+            }
         }
         let (column, has_commas) = self.places[at]?;
         let cleaned = || {

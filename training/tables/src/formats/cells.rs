@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use data::excerpt;
 use sniff::split::{Cells, Ends, short_numbers};
-use sniff::{Format, Part, Place, Source, Table, Type};
+use sniff::{Block, Format, Part, Place, Source, Table, Type};
 
 use super::collect;
-use crate::cell::{decimal, short_number};
+use crate::cell::{Cell, decimal, short_number};
 use crate::collected::Collected;
 use crate::columns::{Kind, Role, label_among};
 use crate::inputs::Form;
@@ -55,40 +55,67 @@ pub(crate) fn read(
         found.findings.not_data("holds no rows", name);
     }
     for part in &table.parts {
-        let (reader, before) = (Reader::of(&table, part, &roles), found.seen);
+        let (mut reader, before) = (Reader::of(&table, part, &roles), found.seen);
         found.begin(&part.name, if part.format == Format::Csv { "line" } else { "row" }, 0);
         found.is_wary = !table.is_sure;
-        let parse = |block: &sniff::Block| reader.parse(&block.text, block.line, plan);
-        collect(part.blocks(), plan, found, parse)?;
+        let wanted = reader.take_numbers(plan);
+        part.with_blocks(&wanted, |blocks| {
+            collect(blocks, plan, found, |it| reader.parse(it, plan))
+        })?;
         found.is_wary = false;
         found.end(before);
     }
     Ok(())
 }
 
-/// Adds the rows of a request that has nothing but plain numbers and commas, and returns whether it has. Nothing about such a
-/// text is left to decide, and callers wait for each microsecond.
+/// Adds the rows of a request that has nothing but plain numbers, known categories and commas, and returns whether it has.
+/// Nothing about such a text is left to decide, and callers wait for each microsecond.
 pub(crate) fn read_plain(
     body: &[u8],
     plan: &Plan<'_>,
     found: &mut Collected,
 ) -> Result<bool, String> {
-    let first = body.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    let is_plain = |byte: &u8| byte.is_ascii_digit() | matches!(byte, b',' | b'.' | b'-' | b'\n');
+    let first = body.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii_end();
     let width = first.iter().filter(|byte| **byte == b',').count() + 1;
     let fits = width > 1
         && first.last() != Some(&b',')
         // Data frames number their columns.
         && !first.starts_with(b"0,1,2")
-        && body.iter().fold(true, |all, byte| all & is_plain(byte))
         && plan.takes_plain_numbers();
     let Some(Ok(roles)) = fits.then(|| plan.by_place(width, plan.label_size)) else {
         return Ok(false);
     };
-    let uses = roles.into_iter().map(|role| Use { role, ..Use::default() }).collect();
-    let reader = Reader { part: None, uses, others: Vec::new(), is_sure: true };
+    let is_plain = |byte: &u8| byte.is_ascii_digit() | matches!(byte, b',' | b'.' | b'-' | b'\n');
+    let has_only_numbers =
+        plan.categories.is_empty() && body.iter().fold(true, |all, byte| all & is_plain(byte));
+    if !(has_only_numbers || str::from_utf8(body).is_ok_and(|text| is_known(text, &roles, plan))) {
+        return Ok(false);
+    }
+    let of = |role| Use { role, is_text: matches!(role, Role::Category(_)), ..Use::default() };
+    let uses = roles.into_iter().map(of).collect();
+    let reader =
+        Reader { part: None, uses, others: Vec::new(), numbers: Vec::new(), is_sure: true };
     found.begin("request", "line", 0);
-    found.add(plan, reader.parse(&[body, b"\n"].concat(), 1, plan)).map(|()| true)
+    let block = Block { text: [body, b"\n"].concat(), line: 1, numbers: Vec::new() };
+    found.add(plan, reader.parse(&block, plan)).map(|()| true)
+}
+
+/// Whether each line has cells as the model has learnt them, and a number, so that it is no header.
+fn is_known(text: &str, roles: &[Role], plan: &Plan<'_>) -> bool {
+    let fits = |(cell, role): (&str, &Role)| match role {
+        _ if cell.is_empty() => true,
+        Role::Number(_) => decimal(cell.as_bytes(), cell.len()).is_some(),
+        Role::Category(slot) => plan.categories.get(*slot as usize).is_some_and(|it| it.has(cell)),
+        _ => cell.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)),
+    };
+    let is_number =
+        |(cell, role): (&str, &Role)| matches!(role, Role::Number(_)) && !cell.is_empty();
+    !text.contains('"')
+        && text.lines().all(|line| {
+            let cells = || line.split(',').zip(roles);
+            let commas = line.bytes().filter(|byte| *byte == b',').count();
+            commas + 1 == roles.len() && cells().any(is_number) && cells().all(fits)
+        })
 }
 
 fn open(sources: Vec<Source>, options: &sniff::Options, is_whole: bool) -> Result<Table, String> {
@@ -156,6 +183,24 @@ fn roles_like(table: &Table, form: &Form, plan: &Plan<'_>) -> Result<Vec<Role>, 
     Ok(roles)
 }
 
+/// Whether a text begins with a 0 and more digits.
+#[inline(always)]
+fn may_be_code(text: &[u8]) -> bool {
+    text.first_chunk().is_some_and(|[first, next]| (*first == b'0') & next.is_ascii_digit())
+}
+
+/// The number that the first `length` bytes are, if it is short and needs no cleaning.
+#[inline(always)]
+fn plain_number(text: &[u8], length: usize, is_formatted: bool) -> Option<f32> {
+    if (length > 2) & may_be_code(text) {
+        return None;
+    }
+    match text.first_chunk().and_then(|bytes| short_number(*bytes, length)) {
+        None if !(is_formatted && text[..length].contains(&b'.')) => decimal(text, length),
+        short => short,
+    }
+}
+
 /// What becomes of one cell of each row.
 #[derive(Clone, Copy, Default)]
 struct Use {
@@ -166,16 +211,20 @@ struct Use {
     is_formatted: bool,
     /// Whether it is text, in which `1.0` is not `1`, and `NA` is not missing.
     is_text: bool,
+    /// Whether its column has nothing but numbers.
+    is_numeric: bool,
 }
 
 /// Parses the blocks of one file.
 struct Reader<'a> {
-    /// Absent for plain numbers.
+    /// Absent for a plain request.
     part: Option<&'a Part>,
     /// One for each cell.
     uses: Vec<Use>,
     /// The columns that no cell has, with their text.
     others: Vec<(Use, &'a str)>,
+    /// One for each column of a block's `numbers`.
+    numbers: Vec<Use>,
     is_sure: bool,
 }
 
@@ -187,14 +236,32 @@ impl<'a> Reader<'a> {
             let is_formatted =
                 part.clean(column, "1.250", true, &mut clean).is_err() || clean != "1.250";
             let is_text = read.usual.unwrap_or(read.kind) == Type::Text;
-            let it = Use { role: *role, column, is_formatted, is_text };
+            let is_numeric = matches!(read.kind, Type::Integer | Type::Number);
+            let it = Use { role: *role, column, is_formatted, is_text, is_numeric };
             match place {
                 Place::Cell(at) => uses[*at] = it,
                 Place::Partition(text) => others.push((it, text.as_str())),
                 Place::Absent => others.push((it, "")),
             }
         }
-        Self { part: Some(part), uses, others, is_sure: table.is_sure }
+        Self { part: Some(part), uses, others, numbers: Vec::new(), is_sure: table.is_sure }
+    }
+
+    /// What is wanted of each cell. Numbers that the file has stored as such are taken without a text.
+    fn take_numbers(&mut self, plan: &Plan<'_>) -> Vec<Option<Type>> {
+        let wanted = |it: &mut Use| match it.role {
+            Role::Skip => None,
+            Role::Label if plan.purpose == Purpose::Request => None,
+            Role::Label if plan.has_classes() => Some(Type::Text),
+            Role::Number(_) | Role::Label
+                if self.part.is_some_and(|part| part.has_numbers(it.column)) =>
+            {
+                self.numbers.push(std::mem::take(it));
+                Some(Type::Number)
+            }
+            _ => Some(Type::Text),
+        };
+        self.uses.iter_mut().map(wanted).collect()
     }
 
     /// The first of many cells that fill consecutive slots of numbers, and these slots. It is never the first of a row.
@@ -212,24 +279,43 @@ impl<'a> Reader<'a> {
 
     #[inline(always)]
     fn cell(&self, it: Use, cell: &[u8], is_quoted: bool, piece: &mut Piece<'_>) {
-        // After a 0, more digits may be a code.
-        let is_plain = !it.is_formatted || !cell.contains(&b'.');
-        let is_plain = is_plain && !matches!(cell, [b'0', b'0'..=b'9', ..]);
         match it.role {
             Role::Skip => {}
             Role::Label if piece.plan.purpose == Purpose::Request => {}
-            Role::Number(slot) if is_plain && let Some(value) = decimal(cell.trim_ascii_end()) => {
-                piece.values[slot as usize] = value;
-            }
             Role::Category(_) | Role::Label if it.is_text && piece.recall(it.role, cell) => {}
+            _ if Self::plain_cell(it, cell.trim_ascii(), piece) => {}
             _ => self.other_cell(it, cell, is_quoted, piece),
         }
     }
 
+    /// Takes a number that cleaning would not change, and returns whether the cell is one.
+    fn plain_cell(it: Use, cell: &[u8], piece: &mut Piece<'_>) -> bool {
+        let is_short = || decimal(cell, cell.len()).is_some();
+        match it.role {
+            _ if may_be_code(cell) || (it.is_formatted && cell.contains(&b'.')) => return false,
+            Role::Number(_) if cell.is_empty() => piece.value(it.role, f32::NAN),
+            Role::Number(slot) => match Cell::of(cell) {
+                Cell::Number(value) if (!it.is_formatted && cell.contains(&b'.')) || is_short() => {
+                    piece.values[slot as usize] = value;
+                }
+                _ => return false,
+            },
+            _ if it.is_numeric && !cell.starts_with(b"-0") && is_short() => {
+                piece.cell(it.role, cell)
+            }
+            _ => return false,
+        }
+        true
+    }
+
     fn other_cell(&self, it: Use, cell: &[u8], is_quoted: bool, piece: &mut Piece<'_>) {
-        let Some(part) = self.part else { return piece.cell(it.role, cell) };
         let Ok(text) = str::from_utf8(cell) else {
             return piece.refuse(|| "is not UTF-8, unlike the rest: save the file as UTF-8".into());
+        };
+        let part = match self.part {
+            Some(part) => part,
+            None if it.is_text => return piece.text(it.role, cell, text),
+            None => return piece.cell(it.role, cell),
         };
         let mut clean = std::mem::take(&mut piece.scratch);
         clean.clear();
@@ -258,13 +344,13 @@ impl<'a> Reader<'a> {
         piece.scratch = clean;
     }
 
-    /// Parses whole rows from a line on. The text ends with a line end.
-    fn parse(&self, text: &[u8], line: u64, plan: &Plan<'_>) -> Parsed {
-        ops::vectorized!(self.rows(text, line, plan))
+    fn parse(&self, block: &Block, plan: &Plan<'_>) -> Parsed {
+        ops::vectorized!(self.rows(block, plan))
     }
 
     #[inline(always)]
-    fn rows(&self, text: &[u8], mut line: u64, plan: &Plan<'_>) -> Parsed {
+    fn rows(&self, block: &Block, plan: &Plan<'_>) -> Parsed {
+        let (text, mut line, mut row) = (&block.text[..], block.line, 0);
         let (mut piece, width) = (Piece::new(plan), self.uses.len());
         piece.begin_cells();
         let (separator, quote, least, format) = match self.part {
@@ -300,10 +386,11 @@ impl<'a> Reader<'a> {
                     ends.seek(start);
                 }
                 let (mut end, it) = (ends.next(), self.uses.get(column));
-                let bytes = text.get(start..).and_then(<[u8]>::first_chunk);
-                match (it, bytes.and_then(|bytes| short_number(*bytes, end - start))) {
-                    (Some(Use { role: Role::Number(slot), .. }), Some(value))
-                        if text[start] != b'0' || end - start < 3 =>
+                let (rest, length) = (&text[start..], end - start);
+                match it {
+                    Some(Use { role: Role::Skip, .. }) if length == 0 => {}
+                    Some(Use { role: Role::Number(slot), is_formatted, .. })
+                        if let Some(value) = plain_number(rest, length, *is_formatted) =>
                     {
                         piece.values[*slot as usize] = value;
                     }
@@ -331,11 +418,20 @@ impl<'a> Reader<'a> {
             for (it, text) in lacking.chain(self.others.iter().map(|(it, text)| (it, *text))) {
                 self.cell(*it, text.as_bytes(), false, &mut piece);
             }
+            for (it, values) in self.numbers.iter().zip(&block.numbers) {
+                match values[row] {
+                    // The rules for texts know what such a number is.
+                    huge if huge.abs() > i64::MAX as f64 => {
+                        self.other_cell(*it, format!("{huge:?}").as_bytes(), false, &mut piece);
+                    }
+                    value => piece.value(it.role, value as f32),
+                }
+            }
             if column < least || has_more {
                 piece.refuse_row(format!("{column} cells, expected {width}"));
             }
             piece.end_row(line);
-            line += 1 + std::mem::take(&mut cells.line_breaks);
+            (line, row) = (line + 1 + std::mem::take(&mut cells.line_breaks), row + 1);
         }
         piece.finish(0)
     }

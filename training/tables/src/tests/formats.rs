@@ -6,7 +6,7 @@ use parquet::data_type::{DoubleType, Int32Type};
 use parquet::file::writer::SerializedFileWriter;
 
 use super::*;
-use crate::cell::{Cell, short_number};
+use crate::cell::{Cell, decimal, short_number};
 use crate::formats::recordio::put_frame;
 
 const WIDTH: usize = 24;
@@ -122,6 +122,47 @@ fn every_format_gives_the_same_rows_and_digest() {
 }
 
 #[test]
+fn stored_numbers_mean_what_their_texts_do_also_after_the_first_rows() {
+    let late = [-0.0, -f32::NAN, 1e30, 16_777_216.0, 0.1];
+    let row = |at: usize| {
+        let value = at.checked_sub(2500).map_or(at as f32 / 4.0, |at| late[at % late.len()]);
+        (at as u64 % 7, vec![value; WIDTH])
+    };
+    let mut rows: Vec<_> = (0..2600).map(row).collect();
+    let line = |(label, values): &(u64, Vec<f32>)| {
+        format!("{label},{}", joined(values.iter().map(|it| format!("{it:?}")), ","))
+    };
+    let text = joined(rows.iter().map(line), "\n");
+    for target in [CLASSES, Target::Number] {
+        let [stored, written] = [parquet(&rows, false), text.clone().into()]
+            .map(|it| open(it, target).expect("a table"));
+        assert_eq!(all(&stored).row(2502), [1e30; WIDTH]);
+        assert_eq!(stored.digest(), written.digest());
+    }
+    rows[2550].1[3] = f32::INFINITY;
+    let found =
+        open(parquet(&rows, false), CLASSES).map_or_else(|it| it, |it| it.report().to_string());
+    assert!(found.contains("row 2551") && found.contains("`x3`"), "{found}");
+}
+
+#[test]
+fn a_plain_request_means_what_it_does_in_quotes() {
+    let text = "code,age,note,label\n007,30,a b,yes\nNA,50,True,no\n7,40,,no\nx,1,a b,no\n";
+    let table = open(text, CLASSES).expect("a table");
+    for body in ["007,30,a b", "NA,-.5,True\r\n7,007,\r\n", "7,1,True,yes\n,2,a b,no", "new,1,a  b"]
+    {
+        let (first, rest) = body.split_once(',').expect("a comma");
+        let [plain, quoted] = [body, &format!("\"{first}\",{rest}")]
+            .map(|it| ask(table.preparation(), "text/csv", it).expect(it));
+        assert_eq!(plain, quoted, "{body}");
+    }
+    assert_eq!(
+        ask(table.preparation(), "", "007,3,True"),
+        Ok(vec![3., 1., 0., 0., 0., 0., 1., 0.])
+    );
+}
+
+#[test]
 fn any_rows_can_be_read_dense_or_sparse() {
     let (rows, mut random) = (rows(), random(2));
     let table = open(recordio(&rows), Target::Number).expect("a table");
@@ -185,6 +226,9 @@ fn fast_numbers_are_those_of_the_standard_library() {
         let expected = expected.map(|value| value as f32).filter(|value| value.is_finite());
         let found = if let Cell::Number(value) = Cell::of(&text) { Some(value) } else { None };
         assert_eq!(found, expected, "{text:?}");
+        let among_others = decimal(&[&text[..], b",9.9,-9,9,9,9,9,9"].concat(), text.len());
+        let is_decimal = text.len() <= 15 && !text.contains(&b'e');
+        assert_eq!(among_others, expected.filter(|_| is_decimal), "{text:?}");
         let four = *[&text[..], b",9,9"].concat().first_chunk().expect("four bytes");
         let is_short = text.len() <= 4 && text.iter().all(u8::is_ascii_digit);
         assert_eq!(short_number(four, text.len()), expected.filter(|_| is_short), "{text:?}");
