@@ -19,6 +19,8 @@
 mod appends;
 mod journal;
 mod merge;
+mod moves;
+mod signals;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::Sender;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::spec::command::Apart;
@@ -87,7 +90,7 @@ struct Found {
     inode: u64,
     bytes: u64,
     modified: Time,
-    /// The run sees a link to it, or its folder as it is, so that all runs use the same one.
+    /// The run sees a link to it, so that all runs use the same one.
     is_shared: bool,
     /// The inode and the time of its copy or link, if there is no overlay.
     copy: Option<(u64, Time)>,
@@ -110,6 +113,7 @@ pub(crate) struct WorkingUse {
     of: Working,
     lock: File,
     _watching: Option<Watching>,
+    _signals: Option<Sender<()>>,
 }
 
 impl Working {
@@ -147,7 +151,9 @@ impl Working {
         fs::create_dir_all(&self.own)?;
         let lock = File::create(self.own.join("lock"))?;
         lock.lock_shared()?;
-        Ok(WorkingUse { _watching: self.watch_appends().ok(), of: self, lock })
+        let (watching, signals) =
+            (self.watch_appends(notes.clone()), self.watch_signals(notes.clone()));
+        Ok(WorkingUse { _watching: watching.ok(), _signals: signals.ok(), of: self, lock })
     }
 
     fn lock(&self) -> io::Result<File> {

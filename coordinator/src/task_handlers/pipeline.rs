@@ -144,6 +144,7 @@ impl Content {
             }
         };
         let mut chosen = Chosen::new(step.cache.code.as_ref(), &lookup.not_code, &action);
+        let started = Chosen::new(Some(&Vec::new()), &[], &action);
         let mut parts = Parts::of(step, action, lookup)?;
         if let Some(source) = parts.inputs.source.clone() {
             let unreadable = |error: StoreError| format!("its code cannot be read: {error}");
@@ -152,6 +153,9 @@ impl Content {
             let files = code.of(&chosen);
             let mut links_out = files.iter().filter(|(_, target)| target.starts_with('/'));
             links_out.try_for_each(|(_, target)| parts.mention(target))?;
+            for (path, text) in code.texts(&self.store, started).await.map_err(unreadable)? {
+                parts.mention_in_code(path, &text);
+            }
             parts.inputs.code = digest(&json!(files));
         }
         let Parts { mut inputs, secrets, uses_shell, has_program, .. } = parts;
@@ -172,11 +176,8 @@ impl Content {
             }
         }
         self.look_at_named(&mut inputs).await?;
-        if has_program
-            && inputs.data.is_empty()
-            && inputs.named.iter().all(|it| it.digest.is_empty())
-        {
-            inputs.leave_out("what it reads by itself (it names no data)".into());
+        if has_program {
+            inputs.leave_out(inputs.beyond());
         }
         Ok((inputs, chosen))
     }

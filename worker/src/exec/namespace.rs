@@ -71,13 +71,21 @@ pub(crate) fn bind(from: &Path, to: &Path) -> Result<(), Errno> {
 /// Shows a folder at `to`, where this process can change it without changing the folder itself. `changes`: for what it
 /// writes; [`crate::exec::container::delete_changes`] deletes it.
 pub(super) fn overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
-    // Only root may use the option with which folders can be renamed. User namespaces need the other one.
-    let own = if is_real_root() { ",redirect_dir=on" } else { ",userxattr" };
-    // Some file systems have neither.
-    mount_overlay(&[lower], changes, to, [own, ""])
+    // Some file systems have neither option.
+    mount_overlay(&[lower], changes, to, [own_option(), ""])
 }
 
-/// The same with several folders, the first in front. Its [`upper`] has only whole files, and what [`is_hidden`] and
+/// The same for `changes` that are never mounted again. Its end does not wait for the disk.
+pub(super) fn passing_overlay(lower: &Path, changes: &Path, to: &Path) -> Result<(), Errno> {
+    mount_overlay(&[lower], changes, to, [&format!("{},volatile", own_option()), ""])
+}
+
+/// Only root may use the option with which folders can be renamed. User namespaces need the other one.
+fn own_option() -> &'static str {
+    if is_real_root() { ",redirect_dir=on" } else { ",userxattr" }
+}
+
+/// An [`overlay`] of several folders, the first in front. Its [`upper`] has only whole files, and what [`is_hidden`] and
 /// [`is_opaque`] find.
 pub(crate) fn plain_overlay(lower: &[&Path], changes: &Path, to: &Path) -> Result<(), Errno> {
     mount_overlay(lower, changes, to, [",userxattr", ",redirect_dir=off,metacopy=off"])
@@ -147,7 +155,7 @@ pub(crate) fn upper(changes: &Path) -> PathBuf {
 }
 
 /// Whether this process, which may mount, is outside of every user namespace.
-fn is_real_root() -> bool {
+pub(super) fn is_real_root() -> bool {
     let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     users.split_whitespace().eq(["0", "0", "4294967295"])
 }
@@ -185,6 +193,6 @@ pub(crate) fn protect(path: &Path) -> Result<(), Errno> {
 }
 
 /// The kernel's reason for an error.
-pub(super) fn errno(error: io::Error) -> Errno {
-    Errno::from_raw(error.raw_os_error().unwrap_or(0))
+pub(crate) fn errno(error: io::Error) -> Errno {
+    Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO))
 }

@@ -27,6 +27,7 @@ use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error, variable};
 
 pub(crate) const OPT_ML: &str = "/opt/ml";
 const CODE: &str = "code";
+const SCRATCH: &str = "scratch";
 const HOSTS: &str = "/etc/hosts";
 const PYTHON_PATH: &str = "PYTHONPATH";
 
@@ -55,6 +56,9 @@ pub(crate) struct OptMl {
     pub(crate) is_code_copied: bool,
     /// For what this process changes in folders that others use, too.
     pub(crate) changes: PathBuf,
+    /// The folders of the cluster, which a job sees as they are.
+    #[serde(default)]
+    pub(crate) passed: Vec<PathBuf>,
     /// The number of this process, from 0.
     pub(crate) rank: u32,
     /// The address of each process.
@@ -81,6 +85,14 @@ pub(super) struct WrittenOptMl<'a> {
 }
 
 impl OptMl {
+    /// Its `changes`, in the folder with all that its process changes.
+    pub(crate) const CHANGES: &str = "mounts";
+
+    /// Some files that a job has written to the host's folders, and that end with it. `changes`: all of its process.
+    pub(crate) fn dropped(changes: &Path) -> Vec<PathBuf> {
+        scratch::dropped(&changes.join(Self::CHANGES).join(SCRATCH))
+    }
+
     /// Fills the folder.
     pub(super) fn write<'a>(
         &'a self,
@@ -171,12 +183,17 @@ impl WrittenOptMl<'_> {
         };
         let private = if is_in_container { Ok(()) } else { namespace::ensure() };
         let python = environment.get(ENVIRONMENT_VARIABLE).map(Path::new).filter(|_| !is_module);
+        let of_host = namespace::mounts_in(Path::new("/"));
         self.mount(python, private.is_ok(), is_in_container)?;
         // An image has all its files for itself.
         let is_job = !of.request.is_null() && !of.is_replica && !is_in_container;
         if is_job {
-            let changes = of.changes.join("scratch");
-            scratch::provide(&changes, private.is_ok(), environment)
+            // What it has just mounted is its own already.
+            let mut kept = namespace::mounts_in(Path::new("/"));
+            kept.retain(|path| !of_host.contains(path));
+            kept.extend(of.passed.iter().cloned());
+            let changes = of.changes.join(SCRATCH);
+            scratch::provide(&changes, private.is_ok(), &kept, of.request.to_string(), environment)
                 .map_err(file_error(&changes))?;
         }
         let shown = private.and_then(|()| mounts::show(&of.folder, is_in_container));

@@ -1,5 +1,5 @@
-//! Lets this process answer some system calls of others: `bind` and `connect` of a server, or those that open a file for
-//! appending.
+//! Lets this process answer some system calls of others: `bind` and `connect` of a server, or those with which a run
+//! appends to a file, renames one or creates a link.
 //!
 //! Source: the manual page `seccomp_unotify(2)`. It needs Linux 5.6.
 
@@ -49,6 +49,34 @@ const OPEN_CALLS: &[(c_long, usize)] = &[
     (libc::SYS_openat, 2),
 ];
 
+/// The calls that rename a file or create a link.
+const NAME_CALLS: &[c_long] = &[
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_symlink,
+    RENAME_AT,
+    libc::SYS_renameat2,
+    libc::SYS_symlinkat,
+];
+/// `libc` lacks its number for some targets.
+const RENAME_AT: c_long = if cfg!(target_arch = "aarch64") { 38 } else { 264 };
+
+/// What a call does to files. The paths are absolute, as its process sees them.
+pub(crate) enum FileCall {
+    Append(PathBuf),
+    /// `target` is the text of the link.
+    Link {
+        target: PathBuf,
+        at: PathBuf,
+    },
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+        may_replace: bool,
+    },
+}
+
 /// Where the calls arrive.
 pub(crate) struct Calls(OwnedFd);
 
@@ -68,13 +96,13 @@ impl Calls {
         Self::install(filter(server_steps()))
     }
 
-    /// Intercepts the calls with which this thread, and what it starts, open files for appending.
-    pub(crate) fn of_appends() -> io::Result<Self> {
-        match Self::install(filter(append_steps())) {
+    /// Intercepts each [`FileCall`] of this thread, and of what it starts.
+    pub(crate) fn of_files() -> io::Result<Self> {
+        match Self::install(filter(file_steps())) {
             // An ordinary user outside of a user namespace must give up programs such as sudo for it.
             Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
                 set_no_new_privs()?;
-                Self::install(filter(append_steps()))
+                Self::install(filter(file_steps()))
             }
             installed => installed,
         }
@@ -174,19 +202,44 @@ impl Calls {
 }
 
 impl Call {
-    /// The absolute path of the file that it opens, as its process sees it.
-    pub(crate) fn opened(&self) -> Option<PathBuf> {
+    pub(crate) fn thread(&self) -> u32 {
+        self.0.pid
+    }
+
+    /// `None`: it cannot be read, or is a rare form.
+    pub(crate) fn of_files(&self) -> Option<FileCall> {
         let libc::seccomp_notif { pid, data, .. } = &self.0;
-        let (_, flags) = OPEN_CALLS.iter().find(|(call, _)| *call == c_long::from(data.nr))?;
-        let mut bytes = [0; libc::PATH_MAX as usize];
         let memory = fs::File::open(format!("/proc/{pid}/mem")).ok()?;
-        let length = memory.read_at(&mut bytes, data.args[flags - 1]).ok()?;
-        let path = OsStr::from_bytes(bytes[..length].split(|byte| *byte == 0).next()?);
-        let folder = match data.args[0] as RawFd {
-            folder if *flags == 2 && folder >= 0 => format!("/proc/{pid}/fd/{folder}"),
-            _ => format!("/proc/{pid}/cwd"),
+        let text = |at: usize| {
+            let mut bytes = [0; libc::PATH_MAX as usize];
+            let length = memory.read_at(&mut bytes, data.args[at]).ok()?;
+            let text = bytes[..length].split(|byte| *byte == 0).next()?;
+            (!text.is_empty()).then(|| PathBuf::from(OsStr::from_bytes(text)))
         };
-        Some(fs::read_link(folder).ok()?.join(path))
+        // `has_folder`: the argument before it is the folder in which a relative path begins.
+        let path = |at: usize, has_folder: bool| {
+            let folder = match has_folder.then(|| data.args[at - 1] as RawFd) {
+                Some(folder) if folder >= 0 => format!("/proc/{pid}/fd/{folder}"),
+                _ => format!("/proc/{pid}/cwd"),
+            };
+            Some(fs::read_link(folder).ok()?.join(text(at)?))
+        };
+        let rename = |from, to, may_replace| Some(FileCall::Rename { from, to, may_replace });
+        match c_long::from(data.nr) {
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_open => path(0, false).map(FileCall::Append),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_symlink => Some(FileCall::Link { target: text(0)?, at: path(1, false)? }),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_rename => rename(path(0, false)?, path(1, false)?, true),
+            libc::SYS_openat => path(1, true).map(FileCall::Append),
+            libc::SYS_symlinkat => Some(FileCall::Link { target: text(0)?, at: path(2, true)? }),
+            RENAME_AT => rename(path(1, true)?, path(3, true)?, true),
+            libc::SYS_renameat2 if data.args[4] as u32 <= libc::RENAME_NOREPLACE => {
+                rename(path(1, true)?, path(3, true)?, data.args[4] as u32 == 0)
+            }
+            _ => None,
+        }
     }
 
     /// Otherwise it is `connect`.
@@ -242,7 +295,7 @@ fn filter(steps: Vec<sock_filter>) -> Vec<sock_filter> {
     first.into_iter().chain(steps).chain([end(libc::SECCOMP_RET_ALLOW)]).collect()
 }
 
-fn append_steps() -> Vec<sock_filter> {
+fn file_steps() -> Vec<sock_filter> {
     let (append, truncate) = (libc::O_APPEND.cast_unsigned(), libc::O_TRUNC.cast_unsigned());
     let steps = OPEN_CALLS.iter().flat_map(|(call, flags)| {
         [
@@ -255,7 +308,10 @@ fn append_steps() -> Vec<sock_filter> {
             end(libc::SECCOMP_RET_ALLOW),
         ]
     });
-    steps.collect()
+    let names = NAME_CALLS
+        .iter()
+        .map(|call| [compare(*call as u32, 0, 1), end(libc::SECCOMP_RET_USER_NOTIF)]);
+    steps.chain(names.flatten()).collect()
 }
 
 fn server_steps() -> Vec<sock_filter> {

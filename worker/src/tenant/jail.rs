@@ -12,7 +12,6 @@
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,6 +34,7 @@ use crate::exec::container::delete_changes;
 use crate::exec::namespace::{bind, protect};
 use crate::exec::subprocess;
 use crate::host::folder::write_durably;
+use crate::paths::descriptor;
 
 /// Users without an account get one of 2^28 numbers from here. Those of containers end below, and those that systemd
 /// reserves begin above.
@@ -318,10 +318,6 @@ impl Shown {
         let real = fs::read_link(descriptor(&opened))?;
         Ok(Self { opened, real, given: path.to_owned(), is_writable })
     }
-}
-
-fn descriptor(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 fn named(step: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {

@@ -1,5 +1,5 @@
 //! Which files a run opens for appending. Two runs that create `results.csv` leave the same traces, whether each means to
-//! add its line or to write the whole file. So the kernel tells the worker about these calls, and about no others.
+//! add its line or to write the whole file. So the kernel tells the worker about these calls, and about those of `moves.rs`.
 //!
 //! `cluster exec` and the worker talk over a socket. The process intercepts its calls only when the worker has shown that it
 //! can take them over, because they would fail without anybody to answer.
@@ -20,8 +20,9 @@ use sha2::{Digest, Sha256};
 
 use super::Working;
 use crate::exec::namespace::upper;
-use crate::exec::seccomp::{Calls, copy_descriptor};
+use crate::exec::seccomp::{Calls, FileCall, copy_descriptor};
 use crate::paths::normal;
+use crate::tasks::run_folder::notes::Notes;
 
 /// For each file `LENGTH/PATH` and a NUL. The length is that of the run's own version before it has appended, or empty.
 const FILE: &str = "appended";
@@ -48,21 +49,23 @@ impl Working {
         let accepted =
             connected.and_then(|mut worker| worker.read_exact(&mut [0]).map(|()| worker));
         let Ok(mut worker) = accepted else { return Ok(()) };
-        let Ok(calls) = Calls::of_appends() else { return Ok(()) };
+        let Ok(calls) = Calls::of_files() else { return Ok(()) };
         worker.write_all(&calls.descriptor().to_ne_bytes())?;
         worker.read_exact(&mut [0])
     }
 
-    pub(super) fn watch_appends(&self) -> io::Result<Watching> {
+    pub(super) fn watch_appends(&self, notes: Notes) -> io::Result<Watching> {
         let (address, own) = (self.address()?, self.clone());
         let listener = UnixListener::bind_addr(&address)?;
         // Without it, the merge goes by the names and the content of the files.
-        thread::Builder::new().name("appends".into()).spawn(move || drop(own.answer(listener)))?;
+        thread::Builder::new()
+            .name("appends".into())
+            .spawn(move || drop(own.answer(listener, &notes)))?;
         Ok(Watching(address))
     }
 
     /// Returns when all processes that it watches have ended.
-    fn answer(&self, listener: UnixListener) -> io::Result<()> {
+    fn answer(&self, listener: UnixListener, notes: &Notes) -> io::Result<()> {
         let (mut process, _) = listener.accept()?;
         drop(listener);
         let peer = getsockopt(&process, PeerCredentials)?;
@@ -78,7 +81,21 @@ impl Working {
         process.write_all(&[1])?;
         let (roots, mut known) = ([self.copy(), self.folder.clone()], BTreeSet::new());
         while let Some(call) = calls.next_of_living() {
-            let path = call.opened().and_then(|path| normal(&path)).unwrap_or_default();
+            let path = match call.of_files() {
+                Some(FileCall::Link { target, at }) => {
+                    calls.answer(&call, self.link(call.thread(), &target, &at));
+                    continue;
+                }
+                Some(FileCall::Rename { from, to, may_replace }) => {
+                    calls.answer(
+                        &call,
+                        self.rename(call.thread(), (&from, &to), may_replace, notes),
+                    );
+                    continue;
+                }
+                Some(FileCall::Append(path)) => normal(&path).unwrap_or_default(),
+                None => PathBuf::new(),
+            };
             if let Some(inside) = roots.iter().find_map(|root| path.strip_prefix(root).ok())
                 && known.insert(inside.to_owned())
             {

@@ -32,6 +32,8 @@ struct Merge<'a> {
     kept: PathBuf,
     /// The masks of the runs that go on.
     masks: Vec<PathBuf>,
+    /// Whether no run goes on, with or without a mask.
+    is_last: bool,
     start: &'a Start,
     journal: Journal,
     notes: &'a Notes,
@@ -52,6 +54,7 @@ pub(super) fn merge(of: &Working, own: &Path, start: &Start, notes: &Notes) -> i
         upper: upper_in(own, &of.folder, start),
         kept: of.ledger.join("kept").join(&start.run.id),
         masks: masks.filter(|mask| mask.exists()).collect(),
+        is_last: of.runs().len() == 1,
         start,
         journal: Journal::read(&of.ledger),
         notes,
@@ -156,7 +159,14 @@ impl Merge<'_> {
             return;
         }
         let is_shared = self.found(path).is_some_and(|found| found.is_shared);
-        let deleted = if self.is_only_linked(path) || real.is_dir() && is_shared {
+        let is_linked = self.is_only_linked(path);
+        // If the run has moved it, `moves.rs` has made a copy.
+        let may_go = self.start.is_overlay && self.appended.is_some() && real.is_file();
+        let deleted = if is_linked && may_go && !self.is_last {
+            Err(io::Error::other(
+                "other runs may be using it; delete it yourself, or use --shared-folder",
+            ))
+        } else if is_linked && !may_go || real.is_dir() && is_shared {
             Err(io::Error::other(
                 "this run had only a link to it, which leads nowhere if it was moved out of the folder; \
                  delete it yourself, or use --shared-folder",
@@ -172,6 +182,8 @@ impl Merge<'_> {
             return;
         } else if changed(&real) >= when && !self.is_as_found(path, &real) {
             Err(io::Error::other("it has changed meanwhile, and this run may not have seen that"))
+        } else if is_linked {
+            self.keep_database(path)
         } else if is_shared {
             // The run has put something else in the place of the link.
             self.keep(&at, path).map(drop)
@@ -189,6 +201,23 @@ impl Merge<'_> {
         let own = self.upper.join(path).symlink_metadata();
         self.found(path).is_some_and(|found| found.is_shared)
             && !own.is_ok_and(|own| own.is_file() || own.is_dir())
+    }
+
+    /// Deletes a database, of which an archive of the run would have only a link.
+    fn keep_database(&self, path: &Path) -> io::Result<()> {
+        let kept = self.keep(&self.folder.join(path), path)?;
+        for journal in JOURNALS.map(|suffix| PathBuf::from(key(path) + suffix)) {
+            let at = self.folder.join(&journal);
+            if at.exists() {
+                self.keep(&at, &journal)?;
+            }
+        }
+        self.notes.add(format!(
+            "this run has deleted or moved the database `{}`; it is kept for a week as `{}`",
+            path.display(),
+            kept.display()
+        ));
+        Ok(())
     }
 
     /// Moves a file to the ledger. Returns where it is.

@@ -3,8 +3,8 @@
 //! With an overlay, it is at the path of the user's folder, and nothing is copied before the run writes to it. Without one, it
 //! is a folder with copies of the small files and links to the large ones.
 //!
-//! Runs that use a database of SQLite must also have the same journal beside it. So an overlay shows a subfolder with a
-//! database as it is. Other databases are links, which SQLite follows before it names its journal.
+//! Runs that use a database of SQLite must also have the same journal beside it. So databases are links, which SQLite
+//! follows before it names its journal.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
@@ -52,23 +52,20 @@ impl Working {
     /// Returns whether there is an overlay. The ledger must be locked.
     pub(super) fn prepare(&self) -> io::Result<bool> {
         let time = time_of(SystemTime::now());
-        let journal = Journal::read(&self.ledger);
-        let hidden = journal.hidden_from(&self.run);
+        let hidden = Journal::read(&self.ledger).hidden_from(&self.run);
         let passed = self.passed.iter().filter_map(|path| {
             Some(path.canonicalize().ok()?.strip_prefix(&self.folder).ok()?.to_owned())
         });
         let passed: BTreeSet<PathBuf> = passed.filter(|it| it.file_name().is_some()).collect();
         let mut entries = self.entries(&hidden, &passed);
-        let mut whole = database_folders(&entries, &journal, &hidden);
         let mounted = match self.obstacle(&entries) {
             Some(why) => Err(why),
-            None => self.mount(&entries, &hidden, &(&passed | &whole)).map_err(|error| {
+            None => self.mount(&entries, &hidden, &passed).map_err(|error| {
                 format!("this host allows no overlay of the working folder ({error})")
             }),
         };
         let mut copies = BTreeMap::new();
         if let Err(why) = &mounted {
-            whole.clear();
             copies = self.fill_copy(&mut entries)?;
             eprintln!(
                 "cluster: {why}, so it runs in the copy `{}`; it shares with other runs what it reaches by absolute paths, \
@@ -76,18 +73,12 @@ impl Working {
                 self.copy().display()
             );
         }
-        if let Some(names) = first_names(&whole) {
-            eprintln!(
-                "cluster: all runs share these folders at once, because they have databases of SQLite: {names}"
-            );
-        }
-        let is_link = |entry: &&Entry| {
-            entry.is_shared && !whole.iter().chain(&passed).any(|it| entry.path.starts_with(it))
-        };
+        let is_link =
+            |it: &&Entry| it.is_shared && !passed.iter().any(|own| it.path.starts_with(own));
         if let Some(names) = first_names(entries.iter().filter(is_link).map(|it| &it.path)) {
             eprintln!(
-                "cluster: this run sees links to what all runs share: {names}; `cp -r`, `mv` and `tar` take only the link, \
-                 so use `cp -L`, `tar -h` or --shared-folder"
+                "cluster: this run sees links to what all runs share: {names}; an archive gets only the link, so use \
+                 `tar -h` or --shared-folder"
             );
         }
         let found = entries.iter().map(|Entry { path, file, is_shared, .. }| {
@@ -166,7 +157,7 @@ impl Working {
         fs::set_permissions(self.own.join("shared"), Permissions::from_mode(0o311))?;
         for Entry { path, file, is_shared, .. } in entries {
             if *is_shared {
-                symlink(real.join(path), mask.join(path))?;
+                symlink(link_to(&self.own, path), mask.join(path))?;
             } else if file.is_dir() {
                 // Now, because the kernel remembers which layers have a folder, and other runs hide their files here.
                 make_like(&mask.join(path), file)?;
@@ -231,7 +222,7 @@ impl Working {
                 room -= file.len();
             } else {
                 let _ = fs::remove_file(&to);
-                symlink(real.join(&*path), &to)?;
+                symlink(link_to(&self.own, path), &to)?;
                 *is_shared = true;
             }
             let made = Found::of(&to.symlink_metadata()?);
@@ -241,18 +232,10 @@ impl Working {
     }
 }
 
-/// The subfolders with a database of the user. Not those with files that runs have made: runs must be able to delete such a
-/// folder and make it again, and must not see the files of other trials.
-fn database_folders(
-    entries: &[Entry],
-    journal: &Journal,
-    hidden: &BTreeSet<PathBuf>,
-) -> BTreeSet<PathBuf> {
-    let databases = entries.iter().filter(|it| it.is_shared && it.file.is_file());
-    let given = databases.filter(|it| journal.writer(&it.path).is_none());
-    let folders = given.filter_map(|it| it.path.parent()).filter(|it| it.file_name().is_some());
-    let folders = folders.filter(|folder| !hidden.iter().any(|it| it.starts_with(folder)));
-    folders.map(Path::to_owned).collect()
+/// The target of a run's link to a path in the user's folder. The dot tells a copy of such a link from one that the program
+/// makes for a path that it has resolved.
+pub(super) fn link_to(own: &Path, path: &Path) -> PathBuf {
+    real_in(own).join(".").join(path)
 }
 
 /// Where the links of a run find the user's folder itself. `own`: its folder in the ledger.

@@ -1,7 +1,9 @@
 //! Which files of its folder are the code of a step, and which packages it finds.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::LazyLock;
 
 use api::spec::command::{ACTIVE_ENVIRONMENT, SourceId};
@@ -11,6 +13,16 @@ use store::{Entry, Store, StoreError, Tree};
 
 use super::FILE_BYTES_MAX;
 
+/// A larger file is not searched for paths and addresses.
+const TEXT_BYTES_MAX: u64 = 1 << 20;
+/// How the names of scripts and settings end. Others are searched only if they have no ending.
+const TEXTS: [&str; 19] = [
+    "R", "bash", "cfg", "conf", "env", "ini", "ipynb", "jl", "js", "json", "pl", "py", "r", "rb",
+    "sh", "sql", "toml", "yaml", "yml",
+];
+/// So many of them are searched for one step.
+const TEXTS_MAX: usize = 500;
+
 /// The files of a source folder, by their paths.
 #[derive(Default)]
 pub(super) struct Code {
@@ -18,6 +30,10 @@ pub(super) struct Code {
     digests: BTreeMap<String, String>,
     /// The keys of Python's files in the store.
     scripts: BTreeMap<String, String>,
+    /// The same for all scripts and settings.
+    texts: BTreeMap<String, String>,
+    /// What has been read, by its key.
+    read: RefCell<BTreeMap<String, Rc<str>>>,
 }
 
 /// The part of a folder that is the code of a step.
@@ -64,6 +80,12 @@ impl Code {
                 Entry::File(file) => {
                     let is_script = path.ends_with(".py") && file.bytes > 0;
                     code.scripts.extend(is_script.then(|| (path.clone(), file.key.clone())));
+                    let ending = Path::new(path).extension();
+                    if (1..=TEXT_BYTES_MAX).contains(&file.bytes)
+                        && ending.is_none_or(|ending| TEXTS.iter().any(|it| ending == *it))
+                    {
+                        code.texts.insert(path.clone(), file.key.clone());
+                    }
                     format!("{} {}", file.hash(), file.mode & 0o100)
                 }
                 Entry::Link { target } => target.clone(),
@@ -104,24 +126,65 @@ impl Code {
         let mut left = Vec::from_iter(&self.scripts);
         while let Some(at) = left.iter().position(|(path, _)| is_among(path, only)) {
             let (path, key) = left.swap_remove(at);
-            let script = store.get_bounded(key, FILE_BYTES_MAX).await?;
-            for module in imports(&String::from_utf8_lossy(&script)) {
-                // Any folder may be in the search path.
-                for other in self.scripts.keys() {
-                    let parts = Vec::from_iter(other.trim_end_matches(".py").split('/'));
-                    let is_meant = match module {
-                        "" => Path::new(path)
-                            .parent()
-                            .is_some_and(|it| Path::new(other).starts_with(it)),
-                        name => parts.contains(&name),
-                    };
-                    if is_meant && !is_among(other, only) {
-                        only.push(other.clone());
+            self.add_modules(path, &self.text(store, key).await?, only);
+        }
+        Ok(())
+    }
+
+    /// The scripts and settings that a step starts, those that they name or import, and so on, with their paths.
+    pub(super) async fn texts(
+        &self,
+        store: &Store,
+        started: Chosen,
+    ) -> Result<Vec<(&str, Rc<str>)>, StoreError> {
+        let (mut reached, mut found) = (started.only.unwrap_or_default(), Vec::new());
+        let mut left = Vec::from_iter(&self.texts);
+        while found.len() < TEXTS_MAX
+            && let Some(at) = left.iter().position(|(path, _)| is_among(path, &reached))
+        {
+            let (path, key) = left.swap_remove(at);
+            let text = self.text(store, key).await?;
+            if text.contains('\0') {
+                continue;
+            }
+            self.add_modules(path, &text, &mut reached);
+            // Its folder may stand anywhere else in the text.
+            let words = text.split(|it: char| !it.is_alphanumeric() && !"._-".contains(it));
+            let words = BTreeSet::from_iter(words.filter(|word| word.contains('.')));
+            let is_named =
+                |other: &&String| other.rsplit('/').next().is_some_and(|it| words.contains(it));
+            reached.extend(left.iter().map(|(other, _)| *other).filter(is_named).cloned());
+            found.push((path.as_str(), text));
+        }
+        Ok(found)
+    }
+
+    async fn text(&self, store: &Store, key: &str) -> Result<Rc<str>, StoreError> {
+        if let Some(text) = self.read.borrow().get(key) {
+            return Ok(Rc::clone(text));
+        }
+        let text: Rc<str> =
+            String::from_utf8_lossy(&store.get_bounded(key, FILE_BYTES_MAX).await?).into();
+        self.read.borrow_mut().insert(key.to_owned(), Rc::clone(&text));
+        Ok(text)
+    }
+
+    /// Adds the modules of the folder that the script at `path` imports.
+    fn add_modules(&self, path: &str, script: &str, only: &mut Vec<String>) {
+        for module in imports(script) {
+            // Any folder may be in the search path.
+            for other in self.scripts.keys() {
+                let is_meant = match module {
+                    "" => {
+                        Path::new(path).parent().is_some_and(|it| Path::new(other).starts_with(it))
                     }
+                    name => other.trim_end_matches(".py").split('/').any(|part| part == name),
+                };
+                if is_meant && !is_among(other, only) {
+                    only.push(other.clone());
                 }
             }
         }
-        Ok(())
     }
 }
 

@@ -1,8 +1,8 @@
-//! The files that a step names in its arguments and variables. Nothing says whether its program reads or writes them.
+//! The files that a step names in its arguments, variables and scripts. Nothing says whether its program reads or writes them.
 //!
 //! So they are no part of the key. A result is used while they are as the step has left them, and it is only kept if those
 //! that were there before have stayed the same. Only a log to which the step has added may go on growing:
-//! any other file may have grown because a producer has added rows.
+//! any other file may have grown because a producer has added rows. In a script, any name counts as that of a log.
 
 use std::fs::File;
 use std::io::Read;
@@ -34,7 +34,15 @@ impl Content {
                 inputs.named.remove(at);
                 continue;
             }
-            named.digest = self.state(&named).await?;
+            named.digest = match self.state(&named).await {
+                // It may be an example in a text of help.
+                Err(_) if named.is_in_code => {
+                    inputs.leave_out(shown(&named.uri).to_owned());
+                    inputs.named.remove(at);
+                    continue;
+                }
+                state => state?,
+            };
             if let Some((uri, is_guess)) = folder_of_marker(&named) {
                 inputs.name(uri, is_guess);
             }
@@ -77,7 +85,7 @@ impl Content {
             if !(is_same || (named.is_written && has_grown(&named))) {
                 return Ok(Some(uri.to_owned()));
             }
-            if !is_same {
+            if !is_same || (named.is_written && named.is_in_code && !is_log(uri)) {
                 inputs.leave_out(format!("what was added to {uri}, which it writes to itself"));
             }
         }
@@ -135,9 +143,11 @@ fn is_log(path: &str) -> bool {
 }
 
 /// Whether it is a log that still begins with all that it had.
-fn has_grown(Data { uri, digest, .. }: &Data) -> bool {
+fn has_grown(Data { uri, digest, is_in_code, .. }: &Data) -> bool {
     let bytes = digest.split_once(' ').and_then(|(bytes, _)| bytes.parse().ok());
-    let path = uri.strip_prefix("file://").filter(|path| is_log(path) && Path::new(path).is_file());
+    let path = uri
+        .strip_prefix("file://")
+        .filter(|path| (*is_in_code || is_log(path)) && Path::new(path).is_file());
     path.zip(bytes)
         .is_some_and(|(path, bytes)| beginning(path, bytes).is_ok_and(|it| it == *digest))
 }

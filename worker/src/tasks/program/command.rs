@@ -286,15 +286,18 @@ impl Site<'_> {
         parent: Option<&str>,
         is_one_process: bool,
     ) -> Option<Working> {
-        let Surroundings { folders, scratch, .. } = self.shared;
-        let runs = folders.root();
-        let (worker, cluster) = (runs.parent()?, runs.ancestors().nth(2)?);
-        let caches = self.cache("environments").0;
-        let passed =
-            [Some(worker), Some(scratch.as_path()), caches.parent(), folders.store().folder()];
-        let passed = passed.into_iter().flatten().map(Path::to_owned).collect();
-        let run = (self.task, parent, apart);
+        let runs = self.shared.folders.root();
+        let cluster = runs.ancestors().nth(2)?;
+        let (run, passed) = ((self.task, parent, apart), self.passed());
         self.jail().is_none().then(|| Working::new(folder, cluster, run, is_one_process, passed))
+    }
+
+    /// The folders of the cluster, which no overlay may cover.
+    fn passed(&self) -> Vec<PathBuf> {
+        let Surroundings { folders, scratch, .. } = self.shared;
+        let (runs, caches) = (folders.root(), self.cache("environments").0);
+        let own = [runs.parent(), Some(runs.as_path()), Some(scratch.as_path()), caches.parent()];
+        own.into_iter().chain([folders.store().folder()]).flatten().map(Path::to_owned).collect()
     }
 
     /// The data that other runs read, too. `outputs`: where its pipeline keeps those of the steps.
@@ -381,7 +384,8 @@ impl Site<'_> {
             sharded: spec.sharded.clone(),
             code,
             is_code_copied: spec.source.is_some(),
-            changes: changes.join("mounts"),
+            changes: changes.join(OptMl::CHANGES),
+            passed: self.passed(),
             instance_type: spec.instance.as_ref().map_or("local", |it| &it.name).to_owned(),
             rank: rank.0,
             addresses: peers.iter().map(SocketAddr::ip).collect(),

@@ -18,7 +18,8 @@ use super::layout::{Layout, Owner, Part};
 use super::listing::Listing;
 use super::{ENVIRONMENT, FolderUse, HostRun, Notes, STORED, View, blocking, instance, unsaved};
 use crate::exec::container::delete_changes;
-use crate::exec::{OPT_ML, StoredData, keep_requirements};
+use crate::exec::{OPT_ML, OptMl, StoredData, keep_requirements};
+use crate::paths::first_names;
 use crate::tasks::saved_files::{Ends, SavedFiles};
 
 /// How often new files are looked for.
@@ -206,6 +207,12 @@ impl FolderUse {
                  CLUSTER_OUTPUT_DIR"
                     .into(),
             );
+        }
+        let dropped = Vec::from_iter(changes.iter().flat_map(|folder| OptMl::dropped(folder)));
+        if let Some(names) = first_names(&dropped) {
+            run.notes.add(format!(
+                "what this job has written to {names} ends with it, as on SageMaker: results belong in {OPT_ML}"
+            ));
         }
         let cleaned = blocking(move || {
             // This ends the mounts of the processes.

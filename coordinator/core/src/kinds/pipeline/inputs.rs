@@ -228,6 +228,10 @@ impl Parts {
         if environments.iter().any(|it| it["is_fresh"] == true) {
             return Err("it asks for the newest packages or the newest image".into());
         }
+        let image = members.get("image").and_then(|it| it["name"].as_str());
+        if let Some(name) = image.filter(|it| !it.contains('@') && !it.starts_with("./")) {
+            self.inputs.leave_out(format!("whether {name} is still the same image"));
+        }
         let is_own = |word: &str| word.starts_with(OWN_PACKAGE);
         let is_known = members.get("argv").is_none_or(|argv| argv[2].as_str().is_some_and(is_own));
         self.uses_shell |= !is_known && environments.is_empty();
@@ -241,6 +245,42 @@ impl Parts {
     /// Why the cache cannot tell what it means.
     pub fn mention(&mut self, text: &str) -> Result<(), String> {
         mentions(text).into_iter().try_for_each(|it| self.note(it, false))
+    }
+
+    /// The same for a file of its code. Nothing says that the step uses what stands there, so nothing is a miss by itself.
+    pub fn mention_in_code(&mut self, path: &str, text: &str) {
+        let (known, was_lenient) =
+            (self.inputs.named.len(), std::mem::replace(&mut self.is_lenient, true));
+        let lines =
+            text.lines().map(str::trim).filter(|it| !it.starts_with('#') && !it.starts_with("//"));
+        for mention in lines.flat_map(mentions) {
+            let mention = match mention {
+                // The program fills in the rest.
+                Mention::Address(uri) => {
+                    match uri.find(['*', '?', '{', '$', '%']).map(|at| &uri[..at]) {
+                        None => mention,
+                        Some(start) => {
+                            let folder = &start[..start.rfind('/').map_or(0, |at| at + 1)];
+                            if folder.ends_with("//") {
+                                Mention::Unseen(uri)
+                            } else {
+                                Mention::Address(folder)
+                            }
+                        }
+                    }
+                }
+                // A script has many variables of its own.
+                Mention::Variable(name) if name != "HOME" => continue,
+                mention => mention,
+            };
+            if self.inputs.named.len() + 2 > NAMED_MAX || self.note(mention, false).is_err() {
+                self.inputs.leave_out(format!("some of what {path} names"));
+            }
+        }
+        self.is_lenient = was_lenient;
+        for named in &mut self.inputs.named[known..] {
+            (named.is_guess, named.is_in_code) = (true, true);
+        }
     }
 
     fn note(&mut self, mention: Mention<'_>, is_service: bool) -> Result<(), String> {
@@ -351,9 +391,21 @@ impl Inputs {
         }
     }
 
+    /// What a hit says about a program, which may open any file: all that was compared besides its code.
+    pub fn beyond(&self) -> String {
+        let found = self.data.iter().chain(&self.named).filter(|it| !it.digest.is_empty());
+        let mut addresses = found.map(|it| it.uri.trim_start_matches("file://"));
+        let first = Vec::from_iter(addresses.by_ref().take(3)).join(", ");
+        match addresses.count() {
+            _ if first.is_empty() => "what it reads by itself (it names no data)".into(),
+            0 => format!("what it reads besides {first}"),
+            more => format!("what it reads besides {first} and {more} more"),
+        }
+    }
+
     /// Adds something that a hit says it has not checked.
     pub fn leave_out(&mut self, what: String) {
-        if !self.unchecked.contains(&what) {
+        if !self.unchecked.contains(&what) && self.unchecked.len() < NAMED_MAX {
             self.unchecked.push(what);
         }
     }

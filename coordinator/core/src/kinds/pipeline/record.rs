@@ -307,6 +307,9 @@ pub struct Data {
     /// The address is a word that may be no path at all.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_guess: bool,
+    /// Only a file of the step's code names it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_in_code: bool,
     /// The step has created it, or added to it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_written: bool,
