@@ -68,7 +68,7 @@ def rows_of(
         records = payloads.records(payloads.parse(body, content_type))
         if keeps_json or not like:
             return records
-        flat = [payloads.flatten(it, lambda value: value) for it in records]
+        flat = [payloads.flatten(it, keeps_types=True) for it in records]
         body, content_type = json.dumps(flat).encode(), "application/json"
     found = reader.parse(body, content_type, is_lenient=True, like=like)
     if (

@@ -25,6 +25,7 @@ MANY = ("instances", "predictions", "dataframe_records", "inputs", "outputs", "d
 ONE = ("features", "values")
 NPY = b"\x93NUMPY"
 CELL_TYPES = {str, type(None)}
+SCALARS = {*CELL_TYPES, int, float, bool}
 # One row of words and numbers, which the reader would only cut at its commas.
 PLAIN = re.compile(rb"[\w.+-]+(?:(?:,| +)[\w.+-]+)*\r?\n?")
 # Each body can have other notes.
@@ -186,16 +187,18 @@ def leaves(
         yield path, convert(value)
 
 
-def flatten(record: Any, convert: Callable[[Any], Cell] = cell) -> Row:
+def flatten(record: Any, keeps_types: bool = False) -> Row:
+    """`keeps_types`: the values of JSON do not become texts."""
     while isinstance(record, dict) and len(record) == 1:
         ((key, inner),) = record.items()
         if key not in (*ONE, "data") or not isinstance(inner, list | dict):
             break
         record = inner
+    kept, convert = (SCALARS, lambda it: it) if keeps_types else (CELL_TYPES, cell)
     if isinstance(record, dict):
-        is_flat = CELL_TYPES.issuperset(map(type, record.values()))
+        is_flat = kept.issuperset(map(type, record.values()))
         return record if is_flat else dict(leaves(record, "", convert))
-    if isinstance(record, list) and CELL_TYPES.issuperset(map(type, record)):
+    if isinstance(record, list) and kept.issuperset(map(type, record)):
         return record
     return [value for _, value in leaves(record, "", convert)]
 
