@@ -154,7 +154,7 @@ fn call(json: &str) -> Result<ToolCall, String> {
     let arguments = function.arguments.or(function.parameters).or(function.args);
     if arguments.is_none() {
         // They may stand beside the function, or have yet another name.
-        let keys = [text, json].map(|it| serde_json::from_str::<Map<String, Value>>(it));
+        let keys = [text, json].map(serde_json::from_str::<Map<String, Value>>);
         let has_some = |(key, value): &(String, Value)| {
             key != "function" && (key == "arguments" || value.is_object()) && !is_blank(value)
         };
