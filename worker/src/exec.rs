@@ -441,7 +441,7 @@ impl ExecPlan {
         }
         offer_view();
         if let Some(working) = &self.working {
-            environment.insert(APART_VARIABLE.into(), "1".into());
+            environment.insert(APART_VARIABLE.into(), working.own().into());
             working.offer_appends().map_err(ExecError::Working)?;
         }
         if let Some(network) = &self.network {

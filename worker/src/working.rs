@@ -13,6 +13,7 @@
 //!    appended                 the files that it has opened for appending (`appends.rs`)
 //!    upper                    what the run has written; without an overlay, `copy` has all that it sees
 //!    mask                     what it does not see of the user's folder, or sees as a link; it links to a temporary folder
+//!    folder, copies           links for the clients that the run starts, to the user's folder and to `kept/RUN`
 //!    shared/real              the user's folder itself, for these links
 //! ```
 
@@ -27,11 +28,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use api::protocol::environment::{APART_COPIES, APART_FOLDER};
 use api::spec::command::Apart;
 use api::{Rank, TaskId};
 use serde::{Deserialize, Serialize};
@@ -138,6 +140,11 @@ impl Working {
         [self.folder.clone(), self.own.clone()]
     }
 
+    /// The folder of the run in the ledger.
+    pub(crate) fn own(&self) -> &Path {
+        &self.own
+    }
+
     /// Where the program runs if there is no overlay.
     pub(crate) fn copy(&self) -> PathBuf {
         copy_in(&self.own, &self.folder)
@@ -151,6 +158,11 @@ impl Working {
         fs::create_dir_all(&self.own)?;
         let lock = File::create(self.own.join("lock"))?;
         lock.lock_shared()?;
+        let kept = self.ledger.join("kept").join(&self.run.id);
+        for (name, target) in [(APART_FOLDER, &self.folder), (APART_COPIES, &kept)] {
+            // Another process of the run may have made it.
+            let _ = symlink(target, self.own.join(name));
+        }
         let (watching, signals) =
             (self.watch_appends(notes.clone()), self.watch_signals(notes.clone()));
         Ok(WorkingUse { _watching: watching.ok(), _signals: signals.ok(), of: self, lock })

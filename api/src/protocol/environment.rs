@@ -11,8 +11,14 @@ use crate::ids::{Rank, TaskId};
 /// The worker's folder for copies of training data.
 pub const SCRATCH_VARIABLE: &str = "COHORT_SCRATCH";
 
-/// Set for a program whose changes to its working folder are its own until it ends.
+/// Set for a program whose changes to its working folder are its own until it ends. It names a folder with the next three.
 pub const APART_VARIABLE: &str = "COHORT_APART";
+/// A link to its working folder.
+pub const APART_FOLDER: &str = "folder";
+/// What it has written there, if that is an overlay.
+pub const APART_WRITTEN: &str = "upper";
+/// A link to the place for copies that outlive it.
+pub const APART_COPIES: &str = "copies";
 
 /// Longest value of `TF_CONFIG`. Linux allows 128 KiB.
 const TF_CONFIG_BYTES_MAX: usize = 100_000;

@@ -254,6 +254,14 @@ impl Access {
         let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
         let client =
             if self.is_here() { client } else { client.following_members(self.book.clone()) };
+        // A cluster that the run has started itself sees its files.
+        let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+        let client = match std::env::var_os(api::protocol::environment::APART_VARIABLE) {
+            Some(own) if mounts(&self.pid.to_string()) != mounts("self") => {
+                client.in_run(Path::new(&own))
+            }
+            _ => client,
+        };
         Ok(if self.project.is_empty() { client } else { client.in_project(&self.project) })
     }
 }

@@ -22,6 +22,7 @@ use coordinator_core::kinds::model::{self, Model};
 use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+use crate::apart::Apart;
 use crate::coordinators::{Coordinators, STATUS_WAIT};
 use crate::error::{ClientError, Result};
 use crate::points::Outbox;
@@ -36,6 +37,7 @@ const REQUEST_ID_BYTES: usize = 16;
 pub struct ClusterClient {
     pub(crate) coordinators: Coordinators,
     pub(crate) outbox: Arc<Mutex<Outbox>>,
+    apart: Option<Arc<Apart>>,
 }
 
 impl std::fmt::Debug for ClusterClient {
@@ -62,7 +64,7 @@ impl ClusterClient {
     /// If the addresses, the certificates or the token cannot be used.
     pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
         let coordinators = Coordinators::new(addresses, tls, token)?;
-        let client = Self { coordinators, outbox: Arc::default() };
+        let client = Self { coordinators, outbox: Arc::default(), apart: None };
         Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
             Some(key) => key.caller(),
             None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
@@ -331,9 +333,17 @@ impl ClusterClient {
         Ok(format!("@{}", found.id))
     }
 
+    /// The same client in a run whose new files the cluster does not see yet. `own`: the value of `COHORT_APART`.
+    #[must_use]
+    pub fn in_run(self, own: &std::path::Path) -> Self {
+        Self { apart: Apart::at(own).map(Arc::new), ..self }
+    }
+
     /// The record that a command has changed.
     pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
-        Ok(self.execute::<Recorded<T>>(command).await?.record)
+        let adapted = self.apart.as_ref().map_or(Ok(None), |apart| apart.adapt(command));
+        let adapted = adapted.map_err(|error| ClientError::Invalid(error.to_string()))?;
+        Ok(self.execute::<Recorded<T>>(adapted.as_ref().unwrap_or(command)).await?.record)
     }
 
     async fn list<T: DeserializeOwned>(

@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+mod apart;
 mod audit;
 mod client;
 mod coordinators;

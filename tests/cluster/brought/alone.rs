@@ -8,7 +8,9 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::common::moto::{self, Moto};
-use crate::common::{Finished, ask, ask_json, command, eventually, repository, run, scratch, up};
+use crate::common::{
+    Finished, ask, ask_json, command, eventually, repository, run, scratch, up, up_with_slots,
+};
 use crate::sagemaker::{client, python};
 
 /// The words in front of `cluster` for each kind of host and user.
@@ -74,6 +76,9 @@ command = ["sh", "-ec", 'cd "$CLUSTER_DATA_ALL"; test "$(echo * $(cat saved own 
 data = { all = "{steps.prepare.output}" }
 "#;
 
+/// Prints the logs of a local run.
+const LOGS: &str = "find user/.cohort -path '*/logs/*' -type f -exec cat {} + | tr -cd ' -~'";
+
 /// Returns the words of its output.
 fn shell(folder: &Path, script: &str) -> String {
     let ran = run(Command::new("sh").args(["-ec", script]).current_dir(folder)).expect_code(0);
@@ -118,8 +123,7 @@ fn search(before: &[&str]) -> String {
                  --minimize loss --metric loss=loss.(.) -- sh trial.sh {x}";
     let ended = cluster(before, folder, &Vec::from_iter(words.split(' '))).expect_code(0);
     let trials = ended.last_json()["trials"].as_array().expect("trials").clone();
-    let logs =
-        shell(folder, "find user/.cohort -path '*/logs/*' -type f -exec cat {} + | tr -cd ' -~'");
+    let logs = shell(folder, LOGS);
     assert_eq!(trials.len(), 3);
     for trial in trials {
         let own: f64 =
@@ -173,8 +177,7 @@ fn trials(folder: &Path, values: &str, script: &str) -> (String, String) {
          --metric loss=loss(.) -- sh -e trial.sh {{x}}"
     );
     let ended = cluster(&[], folder, &Vec::from_iter(words.split(' '))).expect_code(0);
-    let logs = "find user/.cohort -path '*/logs/*' -type f -exec cat {} + | tr -cd ' -~'";
-    (ended.stderr, shell(folder, logs))
+    (ended.stderr, shell(folder, LOGS))
 }
 
 #[test]
@@ -194,28 +197,88 @@ fn a_file_that_arrives_between_two_deletions_stays() {
     assert!(logs.contains("orders.csv` is not deleted"), "{logs}");
 }
 
+/// `python3 ../sql.py FILE STATEMENT` prints the first row.
+const SQL: &str = "import sqlite3, sys
+with sqlite3.connect(sys.argv[1]) as it: print(*it.execute(sys.argv[2]).fetchone() or ())";
+
 #[test]
-fn databases_can_be_copied_and_moved_or_the_log_says_that_they_are_links() {
-    if !has_namespaces(&[]) {
-        return eprintln!("SKIPPED: databases in an overlay: needs namespaces");
-    }
+fn databases_are_shared_but_neither_their_copies_nor_their_folders() {
     let folder = &*scratch();
-    let create = r#"mkdir -p archive user/tpl user/inbox; cd user
-        python3 -c "import sqlite3; sqlite3.connect('top.db').executescript('create table t (x); insert into t values (7)')"
-        cp top.db tpl/t.db; cp top.db inbox/in.db"#;
+    fs::write(folder.join("sql.py"), SQL).expect("written");
+    let create = "mkdir -p archive user/tpl user/inbox user/old; cd user
+        python3 ../sql.py top.db 'create table t as select 7 as x'
+        for it in tpl/t inbox/in old/o; do cp top.db $it.db; done";
     shell(folder, create);
-    let script = r#"rm -rf work; cp -r tpl work
-        python3 -c "import sqlite3; sqlite3.connect('work/t.db').executescript('delete from t')"
-        if [ $1 = 1 ]; then mv inbox/in.db ../archive; rm top.db; fi"#;
+    let script = "test ! -e tpl/best; echo $1 > tpl/best
+        python3 ../sql.py tpl/t.db 'insert into t values (1)'
+        rm -rf work; cp -r tpl work; cp -a top.db work
+        for it in work/*.db; do python3 ../sql.py $it 'delete from t'; done
+        if [ $1 = 2 ]; then mv inbox ../archive; rm -r old; fi";
     let (_, logs) = trials(folder, "1,2", script);
-    shell(
-        folder,
-        "cd user; cmp top.db tpl/t.db; cmp top.db ../archive/in.db; test ! -e inbox/in.db",
-    );
-    assert_eq!(shell(folder, "cmp -s user/top.db user/work/t.db || ls user/work"), "t.db");
-    for said in ["SQLite: `inbox`, `tpl`", "all runs share: `top.db`", "top.db` is not deleted"] {
-        assert!(logs.contains(said), "{said}: {logs}");
+    let sums = "cd user; for it in top tpl/t work/t work/top ../archive/inbox/in; do
+        python3 ../sql.py $it.db 'select sum(x) from t'; done; ls";
+    assert_eq!(shell(folder, sums), "7 9 None None 7 top.db tpl trial.sh work", "{logs}");
+    assert!(logs.contains("the database `old/o.db`; it is kept for a week"), "{logs}");
+}
+
+const RENAMES: &str = r#"
+import errno, os
+with open("data/in/log", "a") as log:
+    os.rename("data", "done")
+    log.write("late
+")
+os.replace("../outside", "done/arrived")
+os.rename("given", "../left")
+with open("../busy", "w"):
+    try:
+        os.rename("../busy", "busy")
+    except OSError as error:
+        assert error.errno == errno.EXDEV
+"#;
+
+#[test]
+fn a_trial_renames_as_in_the_folder_itself_or_is_told_why_not() {
+    for before in [&[][..], ORDINARY_USER].into_iter().filter(|before| has_namespaces(before)) {
+        let folder = &*scratch();
+        let create =
+            "mkdir -p signals user/data/in; cd user; echo early > data/in/log; echo 1 > given";
+        shell(folder, create);
+        fs::write(folder.join("user/renames.py"), RENAMES).expect("written");
+        fs::write(
+            folder.join("user/trial.sh"),
+            "echo 2 > ../outside; python3 renames.py && echo loss1",
+        )
+        .expect("written");
+        let words = "tune --local --param x=1,2 --trials 1 --minimize loss --metric loss=loss(.) -- sh trial.sh {x}";
+        cluster(before, folder, &Vec::from_iter(words.split(' '))).expect_code(0);
+        assert_eq!(
+            shell(
+                folder,
+                "cat user/done/in/log left user/done/arrived; ls . user | grep -x 'data\\|given\\|outside' || :"
+            ),
+            "early late 1 2"
+        );
+        let logs = shell(folder, LOGS);
+        assert!(logs.contains("it is open for writing; use --shared-folder"), "{logs}");
     }
+}
+
+#[test]
+fn a_trial_that_may_wait_for_a_file_is_told_how_to_see_it() {
+    let folder = &*scratch();
+    shell(folder, "mkdir user");
+    let script =
+        "if [ $1 = 1 ]; then touch ../waits; until [ -e ../told ]; do sleep 0.05; done; fi";
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            eventually("the trial", || folder.join("waits").exists().then_some(()));
+            shell(folder, "touch user/go");
+            let said = "created `go` since this run began; if it waits for such a file, it needs --shared-folder";
+            eventually("the note", || shell(folder, LOGS).contains(said).then_some(()));
+            shell(folder, "touch told");
+        });
+        trials(folder, "1,2", script);
+    });
 }
 
 #[test]
@@ -266,15 +329,23 @@ fn steps_are_alone_on_s3_and_with_roles() {
 }
 
 #[test]
-fn a_trial_is_told_that_its_jobs_do_not_see_its_files() {
+fn the_job_of_a_trial_gets_its_new_data_or_is_refused() {
     let folder = &*scratch();
-    shell(
-        folder,
-        "mkdir user; echo '\"$COHORT_PROGRAM\" submit none.toml 2> said; echo loss1' > user/trial.sh",
-    );
-    let words = "tune --local --param x=1,2 --trials 1 --minimize loss --metric loss=loss(.) -- sh trial.sh {x}";
-    cluster(&[], folder, &Vec::from_iter(words.split(' '))).expect_code(0);
-    assert!(shell(folder, "cat user/said").contains("do not see what this run has written"));
+    let dir = &folder.join("c");
+    let _up = up_with_slots(dir, 2, &[]);
+    shell(folder, "mkdir user; echo monday > user/rows");
+    let script = r#"echo tuesday > rows; echo true > new.sh
+        start() { "$COHORT_PROGRAM" --dir ../c run "$@"; }
+        start --data rows=rows -- sh -c 'cp "$CLUSTER_DATA_ROWS" ../read'
+        start -- sh new.sh 2> ../said || echo loss1"#;
+    fs::write(folder.join("user/trial.sh"), script).expect("written");
+    let words =
+        "tune --param x=1,2 --trials 1 --minimize loss --metric loss=loss(.) -- sh trial.sh {x}";
+    run(command(dir, &Vec::from_iter(words.split(' '))).current_dir(folder.join("user")))
+        .expect_code(0);
+    assert_eq!(shell(folder, "cat read"), "tuesday");
+    let said = shell(folder, "cat said");
+    assert!(said.contains("new.sh`, and others find that only when the run ends"), "{said}");
 }
 
 #[test]

@@ -207,6 +207,32 @@ fn what_the_cache_cannot_see_is_a_miss_with_its_reason() {
 }
 
 #[test]
+fn files_that_only_a_script_names_are_compared_and_a_hit_says_so() {
+    let folder = &*scratch();
+    let (dir, file) = (&folder.join("c"), folder.join("flow/p.toml"));
+    let [rows, rates, unused] = ["rows", "rates", "unused"].map(|name| folder.join(name));
+    write(&file, "[steps.a]\nrun = 'python3 -BS main.py'");
+    write(&folder.join("flow/main.py"), "import load\nopen('conf/a.json')\n'https://host/a'");
+    write(&folder.join("flow/load.py"), &format!("open({rows:?})\n# {unused:?}"));
+    write(&folder.join("flow/conf/a.json"), &format!("{{\"rates\": {rates:?}}}"));
+    write(&folder.join("flow/other.py"), &format!("open({unused:?})"));
+    write(&rows, "monday");
+    let _up = up(dir, &[]);
+    state(dir, &file, &[]);
+    write(&unused, "monday");
+    let told = state(dir, &file, &[]);
+    for part in ["\"cached\"", "its https://", &format!("what it reads besides {}", rows.display())]
+    {
+        assert!(told.contains(part), "{told}");
+    }
+    for changed in [rows, rates] {
+        write(&changed, "tuesday");
+        let told = state(dir, &file, &[]);
+        assert!(told.contains(&format!("its data ({})", changed.display())), "{told}");
+    }
+}
+
+#[test]
 fn rows_that_are_added_while_a_step_runs_do_not_make_its_input_a_log() {
     let folder = &*scratch();
     let (dir, file, rows) = (&folder.join("c"), folder.join("flow/p.toml"), folder.join("a.csv"));

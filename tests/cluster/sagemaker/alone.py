@@ -1,19 +1,41 @@
 """A job finds nothing of the one before, and an empty model becomes no version."""
 
+import os
 import pathlib
+import socket
 import tempfile
 import uuid
 
-from support import SKLEARN, cluster, end, pack, put, refused, sagemaker, same, start
+from support import SKLEARN, cluster, end, get, pack, put, refused, sagemaker, same, start
 
 NAME = f"cohort-test-{uuid.uuid4().hex}"
-FOLDERS = '/tmp /var/tmp /dev/shm "$HOME" .'
 
-for job in ("first", "second"):
-    start(job, script=f"for it in {FOLDERS}; do mkdir $it/{NAME} || exit 1; done")
-    end(job)
-hosts = [pathlib.Path(it) for it in ("/tmp", "/var/tmp", "/dev/shm", pathlib.Path.home())]
-same([folder for folder in hosts if (folder / NAME).exists()], [])
+with (
+    tempfile.TemporaryDirectory(dir="/tmp") as given,
+    tempfile.TemporaryDirectory(dir="/dev/shm") as in_memory,
+    tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as in_home,
+    socket.socket(socket.AF_UNIX) as server,
+):
+    existing = [pathlib.Path(it) for it in (given, in_memory, in_home)]
+    for folder in existing:
+        (folder / "rows").write_text("host")
+    server.bind(f"{given}/socket")
+    server.listen()
+    usual = map(pathlib.Path, ("/", "/opt", "/usr/local/lib", "/tmp", "/var/tmp", "/dev/shm"))
+    hosts = [it for it in (*usual, pathlib.Path.home(), *existing) if os.access(it, os.W_OK)]
+    script = f"""set -e
+        for it in {" ".join(map(str, hosts))} .; do mkdir $it/{NAME}; done
+        for it in {given} {in_memory} {in_home}; do test $(cat $it/rows) = host; echo job > $it/rows; done
+        python3 -c "import socket; socket.socket(socket.AF_UNIX).connect('{given}/socket')"
+        echo 1 > /opt/ml/output/data/result"""
+    for job in ("first", "second"):
+        start(job, script=script.replace("\n", ";"))
+        end(job)
+    same([folder for folder in hosts if (folder / NAME).exists()], [])
+    same([(folder / "rows").read_text() for folder in existing], ["host"] * 3)
+    assert get("out/second/output/output.tar.gz")
+    log = str(cluster("logs", "second"))
+    assert f"{in_home}/rows` ends with it" in log, log
 
 # Other programs keep the folder of the host.
 with tempfile.NamedTemporaryFile(dir="/tmp") as file:

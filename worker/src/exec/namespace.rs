@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fs, io};
 
+use api::protocol::environment::APART_WRITTEN;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -151,7 +152,7 @@ pub(crate) fn mounts_in(folder: &Path) -> Vec<PathBuf> {
 
 /// The folder with what an overlay shows in front of its own folder.
 pub(crate) fn upper(changes: &Path) -> PathBuf {
-    changes.join("upper")
+    changes.join(APART_WRITTEN)
 }
 
 /// Whether this process, which may mount, is outside of every user namespace.

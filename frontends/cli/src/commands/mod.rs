@@ -388,8 +388,8 @@ pub async fn run(cli: Cli) -> Result<()> {
     );
     if starts_work && std::env::var_os(api::protocol::environment::APART_VARIABLE).is_some() {
         eprintln!(
-            "warning: jobs on the cluster do not see what this run has written to its working folder until it ends; if they \
-             need that, give its search, schedule or trigger --shared-folder"
+            "warning: except as their data, jobs do not see what this run has written to its working folder until it \
+             ends; if they need that, give its search, schedule or trigger --shared-folder"
         );
     }
     match cli.command {
