@@ -123,6 +123,8 @@ fn a_model_is_found_by_any_of_its_names() {
 
     let several = user.log("search", "all model=a best=b");
     user.is_told("deploy search", CONFLICT, &format!("name one: {} (`best`)", several[1]));
+    let alone = user.log("plain", "unused alone=c").remove(0);
+    assert_eq!(id("plain"), alone);
     user.log("former", "v2 old/model=three");
     assert_eq!(id("former"), "runs:/former/old/model");
     assert_eq!(user.does("--json register former --group g").last_json()["kind"], "mlflow");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use api::Name;
 use api::protocol::command::Expected;
 use api::random::random_hex;
-use api::tracking::{DEFAULT_EXPERIMENT, KIND_LOGGED_MODEL, Measured};
+use api::tracking::{DEFAULT_EXPERIMENT, KIND_LOGGED_MODEL, Log, Measured, ModelLink};
 use axum::extract::Path;
 use axum::response::Response;
 use axum::routing::{delete, get, patch, post};
@@ -23,7 +23,7 @@ use crate::auth::Caller;
 use crate::entities::{Metric, Pairs};
 use crate::error::{Code, Error, Result, shown};
 use crate::request::{Done, Fields, done};
-use crate::{MlflowOptions, artifacts, experiments, validation};
+use crate::{MlflowOptions, artifacts, experiments, job, validation};
 
 type Model = RecordOf<LoggedModel>;
 
@@ -144,7 +144,17 @@ async fn create(caller: Caller, fields: Fields) -> Result<Json<Value>> {
         ..LoggedModelSpec::default()
     };
     let tags = pairs(&fields, "tags")?;
-    Ok(whole(&client.apply::<LoggedModel>(id, &spec, tags, Expected::Absent).await?))
+    let model = client.apply::<LoggedModel>(id, &spec, tags, Expected::Absent).await?;
+    // `log_model` starts no run. Without one, nothing else would say which job has made it.
+    if spec.run.is_none()
+        && let Some(job) = job::of(&caller).await?.filter(|job| !job.tracking.is_discarded)
+    {
+        let models = vec![ModelLink { model: model.id.clone(), step: Some(0) }];
+        if let Err(error) = caller.client.log(Log { run: job.id, models, ..Log::default() }).await {
+            tracing::warn!(model = model.id, %error, "cannot link a logged model to its job");
+        }
+    }
+    Ok(whole(&model))
 }
 
 async fn active(caller: &Caller, id: &str) -> Result<Model> {

@@ -214,6 +214,9 @@ impl<'a> Seen<'a> {
         let (example, model) =
             (excerpt(&first.example), self.wish.like.and_then(|it| it.unit.as_ref()));
         match (numbers().find(is_other), model.filter(|it| *it != own)) {
+            _ if self.wish.like.is_some_and(|it| it.has_no_groups) => Err(format!(
+                "it has `{example}`, but a model of an earlier release reads no amounts: write numbers as in 1234.5, or train it again"
+            )),
             (Some(other), _) => Err(format!(
                 "it has `{example}`, but also `{}`: write all in one unit",
                 excerpt(&other.example)

@@ -37,10 +37,14 @@ for title, answer in (argument.split("=") for argument in sys.argv[2:]):
         call("POST", "mlflow/runs/log-model", {"run_id": run, "model_json": json.dumps(facts)})
     else:
         asked = {"experiment_id": "0", "name": title, "source_run_id": run}
+        # As before `start_run`.
+        if is_alone := title == "alone":
+            del asked["source_run_id"]
         model = call("POST", "mlflow/logged-models", asked)["model"]["info"]["model_id"]
         folder = f"0/models/{model}/artifacts"
         made = [{"model_id": model, "step": 0}]
-        call("POST", "mlflow/runs/outputs", {"run_id": run, "models": made})
+        if not is_alone:
+            call("POST", "mlflow/runs/outputs", {"run_id": run, "models": made})
         call("PATCH", f"mlflow/logged-models/{model}", {"status": "LOGGED_MODEL_READY"})
         print(model)
     files = {"MLmodel": "{}", "requirements.txt": "\n", "inference.py": SERVE.format(answer)}
