@@ -390,5 +390,6 @@ def index_of(path: Path) -> list[Any]:
     from pyarrow import parquet
 
     with suppress(ValueError, OSError):
-        return list((parquet.read_schema(path).pandas_metadata or {}).get("index_columns", []))
+        found = (parquet.read_schema(path).pandas_metadata or {}).get("index_columns", [])
+        return [it["name"] if isinstance(it, dict) else it for it in found]
     return []

@@ -160,7 +160,11 @@ impl Rows {
     /// Writes a row as it was typed, but with commas and decimal points.
     fn with_commas(&self, row: &Row<'_>, clean: &[&str], to: &mut String) -> Result<(), String> {
         let (places, columns) = (&row.part.places, &self.table.layout.columns);
-        if row.part.separator == b',' && row.part.format == sniff::Format::Csv {
+        // Only the reader knows what a backslash before a quote means.
+        if row.part.separator == b','
+            && row.part.format == sniff::Format::Csv
+            && !row.written.contains("\\\"")
+        {
             // Only empty cells can follow the last column.
             let cells = super::table::cells(row.written).chain(std::iter::repeat(""));
             match super::table::width(row.written) == row.part.width {
@@ -256,6 +260,7 @@ mod tests {
         for (saved, expected) in [
             ("1,5;2,125\n3;4\n", "|1.5,2.125|3,4"),
             ("a;b\n007;1.234,5\n", "a,b|007,1234.5"),
+            ("a,b\n\"\\\"x, y\\\"\",2\n", "a,b|\"\"\"x, y\"\"\",2"),
             ("a,b\n 007 ,\"1,5\"\nNA,2\n", "a,b| 007 ,\"1,5\"|NA,2"),
             ("this is a very good film\nbad\n", "|this is a very good film|bad"),
             ("u1,good\nu22,bad\n", "|u1,good|u22,bad"),

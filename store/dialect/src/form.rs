@@ -36,6 +36,8 @@ pub(crate) const CONVERTIBLE: Form = 1 << 17;
 pub(crate) const PADDED: Form = 1 << 18;
 /// It is text in a format with types.
 pub(crate) const STRING: Form = 1 << 19;
+/// Its year has two digits.
+pub(crate) const SHORT_YEAR: Form = 1 << 20;
 /// Programs write it so: it is its own clean cell, with a decimal point.
 pub(crate) const CLEAN: Form = 1 << 23;
 /// The bits from here on number the unit from 1.
@@ -131,9 +133,11 @@ impl Forms<'_> {
             };
             return of_moment(first) | styles;
         }
+        let mut is_clean = false;
         let mut read = |mark| {
             self.scratch.clear();
             let it = number::read(text, mark, &mut self.scratch)?;
+            is_clean |= mark == '.' && self.scratch == text && text.contains(['e', 'E']);
             let is_finite = it.is_round || self.scratch.parse().is_ok_and(f64::is_finite);
             let is_amount = it.unit.is_some() || it.has_brackets;
             let is_huge = it.is_round
@@ -164,6 +168,7 @@ impl Forms<'_> {
             | when(both.iter().flatten().all(|it| it.is_round), ROUND)
             | when(it.whole_digits > 15, LONG)
             | when(it.is_code, CODE)
+            | when(is_clean, CLEAN)
             | it.unit.map_or(0, |unit| (unit as Form + 1) << UNIT_SHIFT)
     }
 }
@@ -171,6 +176,7 @@ impl Forms<'_> {
 fn of_moment(it: Moment) -> Form {
     DATE | when(it.is_slashed, SLASHED)
         | when(it.time.is_none(), WHOLE[0] | WHOLE[1])
+        | when(it.has_short_year, SHORT_YEAR)
         | when(it.offset.is_some(), ZONED)
 }
 

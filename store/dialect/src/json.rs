@@ -188,6 +188,16 @@ impl<'k> Rows<'k> {
         members.iter().find(|(key, value)| is_key(key) && is_nested(value)).map(|it| it.1)
     }
 
+    /// Names the index of a data frame, unless it numbers the rows. Times in milliseconds are larger.
+    fn leave_out<'a>(&mut self, index: impl Iterator<Item = &'a str> + Clone, reason: &str) {
+        if index.clone().any(|it| it.parse::<u32>().is_err()) {
+            self.notes.push(format!(
+                "{reason}, so {} are not read: if they matter, write a list with an object for each row",
+                listed(index)
+            ));
+        }
+    }
+
     fn table(&mut self, value: &RawValue, depth: usize) -> Result<(), String> {
         if let Some(rows) = items(value).filter(|rows| rows.iter().all(|it| is_nested(it))) {
             return rows.into_iter().try_for_each(|row| self.row(row));
@@ -204,6 +214,9 @@ impl<'k> Rows<'k> {
         } else if let Some(rows) = data {
             let names = self.below(&members, &["columns"]).and_then(items).unwrap_or_default();
             let names = Vec::from_iter(names.into_iter().map(text_of));
+            let index = self.below(&members, &["index"]).and_then(items).unwrap_or_default();
+            let index = Vec::from_iter(index.into_iter().map(text_of));
+            self.leave_out(index.iter().map(String::as_str), "only `data` has cells");
             return rows.into_iter().try_for_each(|row| {
                 match items(row).filter(|_| !names.is_empty()) {
                     Some(cells) if cells.len() == names.len() => {
@@ -238,13 +251,7 @@ impl<'k> Rows<'k> {
                     .iter()
                     .all(|it| it.iter().map(|it| &it.0).eq(all[0].iter().map(|it| &it.0))) =>
             {
-                // The numbers of rows are small, unlike times in milliseconds.
-                if all[0].iter().any(|it| it.0.parse::<u32>().is_err()) {
-                    self.notes.push(format!(
-                        "each object is taken for a column, and its keys ({}) are not read: if they are data or names of columns, write a list with an object for each row",
-                        listed(all[0].iter().map(|it| &it.0))
-                    ));
-                }
+                self.leave_out(all[0].iter().map(|it| &*it.0), "each object is taken for a column");
                 all.iter().map(|cells| cells.iter().map(|it| it.1).collect()).collect()
             }
             _ => return self.row(value),

@@ -18,7 +18,7 @@ mod matching;
 mod notes;
 mod number;
 mod options;
-mod parquet;
+pub mod parquet;
 mod parquet_file;
 mod part;
 mod rows;
@@ -32,7 +32,6 @@ mod tail;
 mod tally;
 mod xlsx;
 
-pub use self::parquet::write as write_parquet_cell;
 pub use decoded::Decoded;
 pub use encoding::{Content, decode, is_control};
 pub use form::is_missing;

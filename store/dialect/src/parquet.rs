@@ -9,6 +9,7 @@ use parquet::record::Field;
 
 use crate::date::Moment;
 use crate::layout::{Column, Type};
+use crate::options::Options;
 use crate::parquet_file::{Cells, Column as Reader, ParquetFile};
 use crate::part::Block;
 use crate::source::{Converted, Source, quote, unreadable};
@@ -16,12 +17,14 @@ use crate::source::{Converted, Source, quote, unreadable};
 /// About the size of a block, with its numbers.
 const BLOCK_BYTES: usize = 1 << 20;
 
-fn damaged(error: impl std::fmt::Display) -> String {
+/// The message for a damaged file.
+pub fn damaged(error: impl std::fmt::Display) -> String {
     format!("cannot be read as Parquet: {error}")
 }
 
 fn declared(file: &ParquetFile, name: &str, reader: Option<&Reader<'_>>) -> Column {
-    let column = Column { name: name.trim().into(), ..Column::default() };
+    let is_index = reader.is_some_and(|it| it.range.is_some());
+    let column = Column { name: name.trim().into(), is_index, ..Column::default() };
     let Some(it) = reader.filter(|reader| reader.depth() == 0).map(|reader| &reader.kind) else {
         let doubt = "it holds lists or structs, expected single values".into();
         return Column { usual: Some(Type::Text), doubt, ..column };
@@ -41,6 +44,22 @@ fn declared(file: &ParquetFile, name: &str, reader: Option<&Reader<'_>>) -> Colu
         _ => Type::Text,
     };
     Column { kind, zone: (kind == Type::Timestamp).then(|| file.zone(name)).flatten(), ..column }
+}
+
+/// The header. An index that is not stored gets the name of an unnamed one if the model or the flow has never seen it.
+pub(crate) fn names(columns: &[Column], options: &Options, notes: &mut Vec<String>) -> Vec<String> {
+    let is_lost = |it: &Column| it.name.starts_with("__index_level_") && it.kind != Type::Integer;
+    if options.like.is_none() && columns.iter().any(is_lost) {
+        notes.push("the index of the data frame has no name, so it is not read".into());
+    }
+    let name = |it: &Column| {
+        let is_new = options.like.as_ref().is_some_and(|like| like.layout.find(&it.name).is_none());
+        match it.is_index && (options.is_earlier || is_new) {
+            true => "__index_level_0__".into(),
+            false => it.name.clone(),
+        }
+    };
+    columns.iter().map(name).collect()
 }
 
 /// Appends a value as a cell: a text in quotes, and a time with the offset of its `zone`.
@@ -70,9 +89,9 @@ pub fn write(field: &Field, zone: Option<&TimeZone>, to: &mut String) {
     }
 }
 
-/// A value of a column of numbers or booleans; NaN if it is missing.
+/// A value as a number; NaN if it is none.
 #[inline]
-fn number(field: Field) -> f64 {
+pub fn number(field: Field) -> f64 {
     match field {
         Field::Null => f64::NAN,
         Field::Bool(value) => value.into(),
@@ -87,11 +106,14 @@ fn number(field: Field) -> f64 {
         Field::Float16(value) => value.into(),
         Field::Float(value) => value.into(),
         Field::Double(value) => value,
+        Field::Str(text) => text.parse().unwrap_or(f64::NAN),
+        Field::Bytes(bytes) => String::from_utf8_lossy(bytes.data()).parse().unwrap_or(f64::NAN),
         decimal => decimal.to_string().parse().unwrap_or(f64::NAN),
     }
 }
 
-pub(crate) fn open(source: &Source) -> Result<ParquetFile, String> {
+/// Reads the description of a file.
+pub fn open(source: &Source) -> Result<ParquetFile, String> {
     ParquetFile::new(source.as_file().map_err(unreadable)?).map_err(damaged)
 }
 
@@ -178,7 +200,7 @@ pub(crate) fn convert(
     source: &Source,
     limit: u64,
 ) -> Result<(Vec<Column>, Converted, bool), String> {
-    let (file, mut text) = (open(source)?, Converted::default());
+    let (file, mut text) = (open(source)?.with_index(), Converted::default());
     let columns =
         Vec::from_iter(file.columns().iter().map(|(name, it)| declared(&file, name, it.as_ref())));
     for block in blocks(&file, &vec![Some(Type::Text); columns.len()], limit)? {

@@ -9,27 +9,52 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::tz::TimeZone;
-use parquet::basic::{LogicalType, TimeUnit};
+use parquet::basic::{LogicalType, TimeUnit, Type as Physical};
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
 use parquet::data_type::DataType;
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::record::Field;
-use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
+use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
 
 /// An open file.
 pub struct ParquetFile {
     file: Arc<File>,
     /// Its description.
     pub metadata: ParquetMetaData,
+    /// A last column that is not stored, with its first number and its step.
+    pub(crate) index: Option<(ColumnDescPtr, (i64, i64))>,
 }
 
 impl ParquetFile {
     /// Reads the description at the end of a file.
     pub fn new(file: File) -> Result<Self> {
         let metadata = ParquetMetaDataReader::new().parse_and_finish(&file)?;
-        Ok(Self { file: Arc::new(file), metadata })
+        Ok(Self { file: Arc::new(file), metadata, index: None })
+    }
+
+    /// Of a named index such as 1, 2, 3, pandas stores only a description. It becomes the last column.
+    pub(crate) fn with_index(self) -> Self {
+        let find = || {
+            let pandas: serde_json::Value = serde_json::from_str(self.described("pandas")?).ok()?;
+            let (range, file) = (&pandas["index_columns"][0], self.metadata.file_metadata());
+            let name = range["name"].as_str()?;
+            let [start, stop, step] = ["start", "stop", "step"].map(|key| range[key].as_i64());
+            let rows = stop?.abs_diff(start?).div_ceil(step?.unsigned_abs().max(1));
+            // Programs copy the description to files with other rows.
+            let fits = i64::try_from(rows) == Ok(file.num_rows())
+                && file.schema().get_fields().iter().all(|it| it.name() != name);
+            let kind = Type::primitive_type_builder(name, Physical::INT64).build().ok()?;
+            let kind = Arc::new(ColumnDescriptor::new(Arc::new(kind), 0, 0, name.into()));
+            fits.then_some((kind, (start?, step?)))
+        };
+        Self { index: find(), ..self }
+    }
+
+    fn described(&self, key: &str) -> Option<&str> {
+        let pairs = self.metadata.file_metadata().key_value_metadata()?;
+        pairs.iter().find(|pair| pair.key == key)?.value.as_deref()
     }
 
     /// The names of the table's columns, each with its reader. A struct has none.
@@ -39,13 +64,16 @@ impl ParquetFile {
         let mut places = vec![Vec::new(); fields.len()];
         (0..schema.num_columns()).for_each(|at| places[schema.get_column_root_idx(at)].push(at));
         let only = |places: Vec<usize>| (places.len() == 1).then(|| self.column(places[0]));
-        fields.iter().zip(places).map(|(field, places)| (field.name(), only(places))).collect()
+        let stored = fields.iter().zip(places).map(|(field, places)| (field.name(), only(places)));
+        let index = self.index.iter().map(|(kind, range)| {
+            (kind.name(), Some(Column { range: Some(*range), ..self.reader(0, kind.clone()) }))
+        });
+        stored.chain(index).collect()
     }
 
     /// The time zone of a column of times, if it has one.
     pub fn zone(&self, name: &str) -> Option<String> {
-        let pairs = self.metadata.file_metadata().key_value_metadata()?;
-        let schema = pairs.iter().find(|pair| pair.key == "ARROW:schema")?.value.as_ref()?;
+        let schema = self.described("ARROW:schema")?;
         zone_in(BASE64_STANDARD.decode(schema).ok()?.get(8..)?, name)
     }
 
@@ -59,8 +87,11 @@ impl ParquetFile {
 
     /// A column by its place in the schema, where a struct has one column for each of its fields.
     pub fn column(&self, place: usize) -> Column<'_> {
-        let kind = self.metadata.file_metadata().schema_descr().column(place);
-        Column { file: self, place, kind, row_group: 0, rows_read: 0, reader: None }
+        self.reader(place, self.metadata.file_metadata().schema_descr().column(place))
+    }
+
+    fn reader(&self, place: usize, kind: ColumnDescPtr) -> Column<'_> {
+        Column { file: self, place, kind, row_group: 0, rows_read: 0, reader: None, range: None }
     }
 }
 
@@ -97,6 +128,8 @@ pub struct Column<'a> {
     rows_read: usize,
     /// None before the first row of a row group.
     reader: Option<ColumnReader>,
+    /// The next number and the step of an index that is not stored.
+    pub(crate) range: Option<(i64, i64)>,
 }
 
 /// What a column holds in some rows.
@@ -125,6 +158,11 @@ impl Column<'_> {
                 continue;
             }
             self.rows_read += rows;
+            if let Some((next, step)) = &mut self.range {
+                let number = |_| Field::Long(std::mem::replace(next, next.wrapping_add(*step)));
+                let values = (0..rows).map(number).map(convert).collect();
+                return Ok(Cells { values, continued: vec![0; rows] });
+            }
             // The decoders panic on some damaged pages.
             let cells = catch_unwind(AssertUnwindSafe(|| {
                 let reader = match &mut self.reader {

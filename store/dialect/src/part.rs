@@ -208,7 +208,7 @@ impl Part {
             [b'P', b'A', b'R', b'1', 0x15, ..] => {
                 let text;
                 (self.declared, text, self.is_converted) = parquet::convert(&self.source, limit)?;
-                self.header = Some(self.declared.iter().map(|it| it.name.clone()).collect());
+                self.header = Some(parquet::names(&self.declared, &self.options, notes));
                 self.format = Format::Parquet;
                 text
             }
@@ -256,6 +256,7 @@ impl Part {
                         listed(rare)
                     ));
                 }
+                notes.append(&mut rows.notes);
                 (self.format, self.header) =
                     (Format::Json, Some(rows.names).filter(|it| !it.is_empty()));
                 rows.cells
@@ -327,7 +328,7 @@ impl Part {
             return take(&mut self.blocks());
         }
         let named = |error: String| format!("{} {error}", self.name);
-        let file = parquet::open(&self.source).map_err(named)?;
+        let file = parquet::open(&self.source).map_err(named)?.with_index();
         let blocks = parquet::blocks(&file, wanted, u64::MAX).map_err(named)?;
         take(&mut blocks.map(|block| block.map_err(named)))
     }

@@ -89,7 +89,8 @@ fn direct(table: &Table, options: &Options) -> Option<Value> {
             match place {
                 Place::Cell(cell) => {
                     let own = &part.declared[*cell];
-                    let is_same = own.kind == column.kind && own.name == column.name;
+                    let is_same =
+                        own.kind == column.kind && own.name == column.name && !own.is_index;
                     (is_same
                         && (column.kind != Type::Text || column.usual == own.usual)
                         && part.rules[at].spellings.is_empty())

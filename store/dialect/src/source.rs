@@ -69,12 +69,17 @@ impl Source {
 
     /// The bytes without gzip or zstd, their beginning, and whether they were compressed.
     pub fn open(&self) -> io::Result<(Bytes, Vec<u8>, bool)> {
+        Self::unpack((self.open)()?)
+    }
+
+    /// The same for any bytes.
+    pub fn unpack(bytes: Bytes) -> io::Result<(Bytes, Vec<u8>, bool)> {
         let peek = |mut bytes: Bytes| -> io::Result<(Bytes, Vec<u8>)> {
             let mut begin = Vec::new();
             bytes.by_ref().take(8).read_to_end(&mut begin)?;
             Ok((Box::new(Cursor::new(begin.clone()).chain(bytes)), begin))
         };
-        let (bytes, begin) = peek((self.open)()?)?;
+        let (bytes, begin) = peek(bytes)?;
         let (bytes, begin) = match begin[..] {
             [0x1f, 0x8b, ..] => peek(Box::new(flate2::read::MultiGzDecoder::new(bytes)))?,
             [0x28, 0xb5, 0x2f, 0xfd, ..] => peek(Box::new(zstd::Decoder::new(bytes)?))?,

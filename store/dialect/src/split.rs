@@ -145,6 +145,10 @@ impl<'a> Cells<'a> {
         let (after, breaks) =
             (&self.text[at..at + after], self.unquoted.iter().filter(|b| **b == b'\n').count());
         if !after.trim_ascii().is_empty() {
+            if let Some((cell, end)) = self.escaped(start + blanks + 1) {
+                self.unquoted = cell;
+                return Some((&self.unquoted, end));
+            }
             // The quote that seems to close it opens a cell of a later row.
             if breaks > 0 {
                 return None;
@@ -153,6 +157,25 @@ impl<'a> Cells<'a> {
         }
         self.line_breaks += breaks as u64;
         Some((&self.unquoted, at + after.len()))
+    }
+
+    /// The rest of a cell in one line whose quotes follow a backslash, as Spark writes them, and its end.
+    #[cold]
+    fn escaped(&self, at: usize) -> Option<(Vec<u8>, usize)> {
+        let (mut cell, mut rest) = (Vec::new(), &self.text[at..]);
+        loop {
+            match rest {
+                [b'"', b'\r', after @ ..] | [b'"', after @ ..] => {
+                    let is_end = [self.separator, b'\n'].contains(after.first()?);
+                    return is_end.then_some((cell, self.text.len() - after.len()));
+                }
+                [] | [b'\n', ..] => return None,
+                [b'\\', byte @ (b'"' | b'\\'), after @ ..] | [byte, after @ ..] => {
+                    cell.push(*byte);
+                    rest = after;
+                }
+            }
+        }
     }
 
     /// The cells of the row at `start`, and where the next row begins.

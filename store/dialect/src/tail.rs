@@ -24,6 +24,12 @@ fn is_named(row: &Last) -> bool {
     row.1.iter().any(|cell| has_word(cell, TOTALS))
 }
 
+/// Whether a cell is nothing but a word such as `Mean`. `Max` and `Count` are names, too.
+fn is_mean(row: &Last) -> bool {
+    let words = || SUMMARIES.split(' ').take(4);
+    row.1.iter().any(|cell| words().any(|it| it.eq_ignore_ascii_case(cell.trim_end_matches(':'))))
+}
+
 /// A remark, a fence, or a count of the rows. A row that was cut off is an error instead.
 fn is_footer(part: &Part, (_, cells): &Last, above: &[Last]) -> bool {
     let is_alone =
@@ -80,6 +86,7 @@ pub(crate) fn is_doubtful(part: &Part, block: &Block) -> bool {
             || rows.iter().any(is_named)
             || is_footer(part, last, above)
             || is_large(last, above)
+            || (is_mean(last) && !above.iter().any(is_mean))
             || last.1.iter().all(String::is_empty)
     };
     has_tail(part) && rows.split_last().is_none_or(is_odd)
@@ -129,6 +136,12 @@ pub(crate) fn end_of(
     };
     let (row, above) = (&rows[at], &rows[..at]);
     if above.len() < 2 || !(is_named(row) || is_large(row, above)) {
+        let mean = rows[at + 1..].iter().find(|it| is_mean(it) && !above.iter().any(is_mean));
+        notes.extend(mean.map(|(line, _)| {
+            format!(
+                "line {line} is kept, although it looks like a row of means: remove it if it is one"
+            )
+        }));
         return Ok(end);
     }
     let is_sum = |(cell, sums): (&String, [f64; 2])| {

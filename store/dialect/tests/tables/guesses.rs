@@ -1,5 +1,11 @@
 //! What the reader cannot know, it says.
 
+use std::sync::Arc;
+
+use parquet::data_type::Int64Type;
+use parquet::file::metadata::KeyValue;
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::parser::parse_message_type;
 use serde_json::json;
 use sniff::Source;
 
@@ -53,6 +59,25 @@ fn a_guess_is_a_note() {
             "are not read",
         ),
         (r#"{"u": {"0": 1, "1": 2}, "v": {"0": 3, "1": 4}}"#.into(), json!({}), "1,3\n2,4\n", ""),
+        (
+            r#"{"columns": ["a"], "index": ["u"], "data": [[1]]}"#.into(),
+            json!({}),
+            "1\n",
+            "are not read",
+        ),
+        (
+            "born\n15-Mar-1955\n16-Mar-55\n".into(),
+            json!({}),
+            "1955-03-15\n2055-03-16\n",
+            "no century",
+        ),
+        (
+            "a,b\nx,1\ny,2\nz,6\nMean,3\n".into(),
+            json!({}),
+            "x,1\ny,2\nz,6\nMean,3\n",
+            "row of means",
+        ),
+        ("a,b\nx,1\ny,2\nz,6\nMax,3\n".into(), json!({}), "x,1\ny,2\nz,6\nMax,3\n", ""),
         (workbook(&[&zero, &zero, plain]), json!({}), "0\n0\n4\n", "never computed"),
         (workbook(&[&zero, &six, plain]), json!({}), "0\n6\n4\n", ""),
     ] {
@@ -86,4 +111,52 @@ fn files_with_other_names_are_not_joined_without_a_word() {
     assert!(error.contains("b lacks the columns `_count`"), "{error}");
     let found = both("town,kind\nBern,u\n", "Ort,Art\nGenf,v\n").expect("rows");
     assert!(found.notes.contains("(`Ort Art`) is taken for a row"), "{}", found.notes);
+}
+
+#[test]
+fn a_backslash_escapes_a_quote_only_where_nothing_else_fits() {
+    for (cell, clean) in [
+        (r#""say \"a, b\" \\""#, r#""say ""a, b"" \""#),
+        (r#""C:\dir\""#, r"C:\dir\"),
+        (r#""a \""b"" c""#, r#""a \""b"" c""#),
+    ] {
+        assert_eq!(
+            read(format!("n,text\r\n1,{cell}\r\n2,x\r\n")).rows,
+            format!("1,{clean}\n2,x\n")
+        );
+    }
+}
+
+#[test]
+fn a_named_index_that_pandas_has_only_described_is_a_column() {
+    let frame = |name: Option<&str>, stop: i64| {
+        let schema =
+            Arc::new(parse_message_type("message m { required int64 x; }").expect("valid"));
+        let mut file =
+            SerializedFileWriter::new(Vec::new(), schema, Arc::default()).expect("begun");
+        for values in [&[7, 8][..], &[9]] {
+            let mut group = file.next_row_group().expect("a group");
+            let mut column = group.next_column().expect("written").expect("a column");
+            column.typed::<Int64Type>().write_batch(values, None, None).expect("written");
+            column.close().and_then(|()| group.close()).expect("closed");
+        }
+        let index = json!({"kind": "range", "name": name, "start": 10, "stop": stop, "step": 2});
+        let pandas = json!({"index_columns": [index]}).to_string();
+        file.append_key_value_metadata(KeyValue::new("pandas".into(), pandas));
+        file.into_inner().expect("ended")
+    };
+    let found = read(frame(Some("id"), 15));
+    assert_eq!(
+        (&*found.table.join(" "), &*found.rows),
+        ("x:Integer id:Integer", "7,10\n8,12\n9,14\n")
+    );
+    let like = json!({"like": {"layout": read("1\n").layout, "needed": [0]}});
+    for (bytes, options) in [
+        (frame(None, 16), json!({})),
+        (frame(Some("id"), 90), json!({})),
+        (frame(Some("id"), 16), json!({"is_earlier": true})),
+        (frame(Some("id"), 16), like),
+    ] {
+        assert_eq!(read_with(bytes, options).expect("rows").rows, "7\n8\n9\n");
+    }
 }

@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use flate2::read::MultiGzDecoder;
 use sniff::Decoded;
 
 use crate::error::{DataError, Flaw};
@@ -70,17 +69,18 @@ impl<'a> Source<'a> {
         DataError::Mismatch(format!("cannot write `{}`: {source}", self.path.display()))
     }
 
-    fn open(&self) -> Result<(BufReader<File>, Packing), DataError> {
+    /// The file, and its kind if it is an archive.
+    fn open(&self) -> Result<(BufReader<File>, Option<&'static str>), DataError> {
         let file = File::open(self.path).map_err(|e| self.unreadable(e))?;
         let mut file = BufReader::with_capacity(1 << 16, file);
         let begin = file.fill_buf().map_err(|e| self.unreadable(e))?;
-        let packing = Packing::of(begin).map_err(|m| self.malformed(m))?;
-        Ok((file, packing))
+        let archive = archive(begin).map_err(|m| self.malformed(m))?;
+        Ok((file, archive))
     }
 
     /// Whether the file holds other files, which must be unpacked first.
     pub(crate) fn is_archive(&self) -> bool {
-        matches!(self.open(), Ok((_, Packing::Archive(_))))
+        matches!(self.open(), Ok((_, Some(_))))
     }
 
     /// Refuses a file that no reader of tables can open. A workbook is a zip archive.
@@ -92,17 +92,12 @@ impl<'a> Source<'a> {
 
     /// The file, decompressed where its content, whatever its name, is gzip or zstd.
     pub fn reader(&self) -> Result<Box<dyn Read + Send>, DataError> {
-        let (file, packing) = self.open()?;
-        Ok(match packing {
-            Packing::Archive(what) => {
-                return Err(self.malformed(format!("is {what}: unpack it first")));
+        match self.open()? {
+            (_, Some(what)) => Err(self.malformed(format!("is {what}: unpack it first"))),
+            (file, None) => {
+                Ok(sniff::Source::unpack(Box::new(file)).map_err(|e| self.unreadable(e))?.0)
             }
-            Packing::None => Box::new(file),
-            Packing::Gzip => Box::new(MultiGzDecoder::new(file)),
-            Packing::Zstd => {
-                Box::new(zstd::Decoder::with_buffer(file).map_err(|e| self.unreadable(e))?)
-            }
-        })
+        }
     }
 
     /// The file as UTF-8, whatever its compression and encoding.
@@ -162,30 +157,17 @@ pub(crate) fn message_of(error: DataError) -> String {
     }
 }
 
-/// How a file is compressed, found from its first bytes.
-enum Packing {
-    None,
-    Gzip,
-    Zstd,
-    /// A format that is not read, and its name.
-    Archive(&'static str),
-}
-
-impl Packing {
-    /// An error for a Git LFS pointer.
-    fn of(begin: &[u8]) -> Result<Self, String> {
-        match begin {
-            [0x1f, 0x8b, ..] => Ok(Self::Gzip),
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Ok(Self::Zstd),
-            [b'P', b'K', 3, 4, ..] => Ok(Self::Archive("a zip archive")),
-            [b'B', b'Z', b'h', _, 0x31, 0x41, 0x59, ..] => Ok(Self::Archive("packed with bzip2")),
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Self::Archive("packed with xz")),
-            [b'7', b'z', 0xbc, 0xaf, ..] => Ok(Self::Archive("a 7z archive")),
-            _ if begin.starts_with(b"version https://git-lfs.github.com/spec/") => {
-                Err("is a Git LFS pointer, not the file itself: run `git lfs pull`".into())
-            }
-            _ => Ok(Self::None),
+/// The kind of an archive that is not read, from its first bytes. An error for a Git LFS pointer.
+fn archive(begin: &[u8]) -> Result<Option<&'static str>, String> {
+    match begin {
+        [b'P', b'K', 3, 4, ..] => Ok(Some("a zip archive")),
+        [b'B', b'Z', b'h', _, 0x31, 0x41, 0x59, ..] => Ok(Some("packed with bzip2")),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Some("packed with xz")),
+        [b'7', b'z', 0xbc, 0xaf, ..] => Ok(Some("a 7z archive")),
+        _ if begin.starts_with(b"version https://git-lfs.github.com/spec/") => {
+            Err("is a Git LFS pointer, not the file itself: run `git lfs pull`".into())
         }
+        _ => Ok(None),
     }
 }
 

@@ -77,7 +77,7 @@ pub(crate) fn read(
 }
 
 pub(super) fn unreadable(source: &Source<'_>, error: &ParquetError) -> DataError {
-    source.malformed(format!("cannot be read as Parquet: {error}"))
+    source.malformed(sniff::parquet::damaged(error))
 }
 
 /// The names of the classes, which Hugging Face's `datasets` writes into the metadata of a file.
@@ -301,20 +301,5 @@ pub fn text(field: Field) -> String {
 /// A number; NaN for any other value. Converted to f64 first, as numbers in text are, so that the
 /// same table gives the same data.
 pub fn number(field: Field) -> f32 {
-    let wide = match field {
-        Field::Bool(value) => value.into(),
-        Field::Byte(value) => value.into(),
-        Field::Short(value) => value.into(),
-        Field::Int(value) => value.into(),
-        Field::Long(value) => value as f64,
-        Field::UByte(value) => value.into(),
-        Field::UShort(value) => value.into(),
-        Field::UInt(value) => value.into(),
-        Field::ULong(value) => value as f64,
-        Field::Float16(value) => value.into(),
-        Field::Float(value) => value.into(),
-        Field::Double(value) => value,
-        other => text(other).parse().unwrap_or(f64::NAN),
-    };
-    wide as f32
+    sniff::parquet::number(field) as f32
 }

@@ -35,7 +35,7 @@ pub fn parquet_records(
             let convert = |field| match field {
                 Field::TimestampMillis(_) | Field::TimestampMicros(_) => {
                     let mut text = String::new();
-                    sniff::write_parquet_cell(&field, zone.as_ref(), &mut text);
+                    sniff::parquet::write(&field, zone.as_ref(), &mut text);
                     text.into()
                 }
                 field => value(field),

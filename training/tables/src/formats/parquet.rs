@@ -2,23 +2,15 @@
 
 use data::{is_index, parquet_number};
 use parquet::record::Field;
+use sniff::parquet::{damaged, open};
 use sniff::{ParquetFile, Source};
 
-use super::unreadable;
 use crate::collected::Collected;
 use crate::piece::Piece;
 use crate::plan::Plan;
 
 /// Values that are decoded at once.
 const BATCH_VALUES: usize = 1 << 17;
-
-fn damaged(error: impl std::fmt::Display) -> String {
-    format!("cannot be read as Parquet: {error}")
-}
-
-fn open(source: &Source) -> Result<ParquetFile, String> {
-    ParquetFile::new(source.as_file().map_err(unreadable)?).map_err(damaged)
-}
 
 /// The columns with the vectors and with their labels, if the file has vectors.
 fn places(file: &ParquetFile, plan: &Plan<'_>) -> Option<(usize, Option<usize>)> {
