@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::date::{DAY_FIRST, MONTH_FIRST, Moment};
+use crate::date::{DAY_FIRST, MONTH_FIRST};
 use crate::form::*;
 use crate::layout::{Column, Type};
 use crate::number::{UNITS, number};
@@ -425,13 +425,9 @@ impl<'a> Seen<'a> {
             });
         }
         let model = wish.like.cloned().unwrap_or_default();
-        let has_short_year = |it: &&(usize, Group)| {
-            Moment::read(&it.1.example, rule.date_format.as_deref())
-                .is_some_and(|it| it.has_short_year)
-        };
         let tells_order = |format: &String| format.starts_with("%d") || format.starts_with("%m");
         let remarks = [
-            self.values().find(has_short_year).map(|it| format!("{} has no century, so its years are read as 1969 to 2068", at(it))),
+            self.find(SHORT_YEAR).map(|it| format!("{} has no century, so its years are read as 1969 to 2068", at(it))),
             self.find(SLASHED).zip(rule.date_format.as_ref().filter(|it| !tells_order(it))).map(|(it, format)| format!("{} is not written as {format}, and is read with the day first", at(it))),
             (column.decimal == Some(',') && self.styles.contains(&Some(1)) && model.decimal != Some(',')).then(|| "its numbers have a decimal comma".into()),
             column.unit.as_ref().filter(|_| model.unit.is_none()).map(|unit| format!("its amounts in {unit} are read as numbers")),
