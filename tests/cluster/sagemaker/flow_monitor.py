@@ -76,3 +76,9 @@ assert {"day", "price", "answers", "total"} <= names and "items" not in names, r
 # The monitor's own requests were not captured.
 files = s3.list_objects_v2(Bucket="mine", Prefix="seen/")["Contents"]
 same(sum(get(it["Key"]).count(b"\n") for it in files), 2)
+
+# Another model is named, and raises no alarm.
+cluster("combine", "orders", "trees", "--name", "second")
+cluster("deploy", "second", "--name", "shop", "--capture", "100", "--capture-to", "s3://mine/seen")
+reason, names = findings(orders(2))
+assert "changed without an alarm: (model)" in reason and not names, reason
