@@ -1,6 +1,5 @@
 """Lists and opens users' files, and has words for what is wrong with them. `table.py` reads tables."""
 
-import codecs
 import csv
 import gzip
 import io
@@ -9,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-HEAD_BYTES = 1 << 20
 MOST_COLUMNS = 2000
 
 csv.field_size_limit(1 << 30)
@@ -61,18 +59,3 @@ def opened(path: Path) -> Iterator[io.BufferedReader | gzip.GzipFile]:
             yield gzip.GzipFile(fileobj=stream) if stream.peek(2)[:2] == b"\x1f\x8b" else stream
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
             raise Refusal(f"{shown(path.name)} is damaged: {error}") from None
-
-
-def head(path: Path) -> tuple[str, str]:
-    """The beginning of a text that is no table, and its encoding."""
-    with opened(path) as stream:
-        start = stream.read(HEAD_BYTES)
-    encoding = "utf-16" if start[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-    try:
-        return codecs.getincrementaldecoder(encoding)().decode(start), encoding
-    except UnicodeError:
-        text = start.decode("utf-8-sig", "replace")
-        # A few bad bytes among letters of UTF-8 are damage, not another encoding.
-        if any(letter > "\x7f" and letter != "\ufffd" for letter in set(text)):
-            return text, "utf-8-sig"
-        return start.decode("cp1252", "replace"), "cp1252"

@@ -7,18 +7,20 @@ The options are those of store/dialect/src/options.rs. Cells are clean: plain nu
 from __future__ import annotations
 
 import bisect
+import codecs
 import contextlib
 import functools
 import json
 import os
 import subprocess
+import tempfile
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 from . import clean_row
-from .files import Refusal
+from .files import Refusal, opened, shown
 
 INPUTS_FILE = "layout.json"
 FORMS_MAX, CLEAN_BYTES_MAX = 256, 1 << 14
@@ -175,6 +177,38 @@ def parse(body: bytes, content_type: str, **options: Any) -> Table:
 def _parse(body: bytes, content_type: str, options: Mapping[str, Any]) -> Table:
     question = {"content_type": content_type or "", "bytes": len(body)}
     return Table(_READER.ask(question, {"is_request": True, **_given(options)}, body))
+
+
+def _is_utf8(path: Path) -> bool:
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    with opened(path) as stream, contextlib.suppress(UnicodeError):
+        blocks = iter(lambda: stream.read(1 << 20), b"")
+        return all("\0" not in decoder.decode(it) for it in blocks) and not decoder.decode(
+            b"", True
+        )
+    return False
+
+
+@contextlib.contextmanager
+def in_utf8(path: Path, say: Callable[[str], None]) -> Iterator[BinaryIO]:
+    """A file of text, converted if the reader finds another encoding. Damage stays as it is."""
+    with contextlib.ExitStack() as stack:
+        if not _is_utf8(path):
+            copy = stack.enter_context(tempfile.NamedTemporaryFile()).name
+            with contextlib.suppress(Refusal):
+                found = _READER.ask({"text": os.path.abspath(path), "output": copy}, {}, b"")
+                if encoding := found["encoding"]:
+                    say(f"{shown(path.name)} is not UTF-8, and is converted from {encoding}")
+                    path = Path(copy)
+        yield cast(BinaryIO, stack.enter_context(opened(path)))
+
+
+def is_json(path: Path) -> bool:
+    """Whether a file begins as JSON does."""
+    try:
+        return bool(_READER.ask({"text": os.path.abspath(path)}, {}, b"")["is_json"])
+    except Refusal:
+        return False
 
 
 def find(names: Sequence[str], name: str) -> int | None:

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, head, listed, opened, shown
+from .. import table
+from ..files import Refusal, listed, shown
 from ..gathered import Gathered
 from .task import Item
 
@@ -43,13 +44,12 @@ def read(kind: str, path: Path, uri: str) -> list[Item]:
 
 
 def text_of(path: Path, bytes_max: int) -> str:
-    with opened(path) as stream:
+    with table.in_utf8(path, print) as stream:
         data = stream.read(bytes_max + 1)
     if len(data) > bytes_max:
         raise Refusal(f"{shown(path.name)} has more than {bytes_max:,} bytes: divide it")
-    encoding = head(path)[1]
     try:
-        text = data.decode(encoding)
+        text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise Refusal(f"line {line:,} of {shown(path.name)} is not UTF-8") from None

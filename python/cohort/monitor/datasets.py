@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from .. import table as reader
-from ..files import Refusal, check_width, counted, files_in, head, opened, shown
+from ..files import Refusal, check_width, counted, files_in, opened, shown
 from . import payloads
 from .api import Api
 from .job import Job, Json
@@ -108,7 +108,7 @@ def read(job: Job, source: Path, form: Format, **options: Any) -> Table:
     try:
         found = reader.read(files, clean, root=source, direct=True, **options)
     except Refusal:
-        if not is_json(files[0]):
+        if not reader.is_json(files[0]):
             raise
         # Some lines may be readable.
         return read_nested(job, files, options)
@@ -116,7 +116,7 @@ def read(job: Job, source: Path, form: Format, **options: Any) -> Table:
     table = (
         of_parquet(job, found.direct, found.names) if found.direct else db.load(clean, found.names)
     )
-    if is_json(files[0]) and any(
+    if reader.is_json(files[0]) and any(
         payloads.is_nested(it) for row in db.rows(db.first(table, GLANCE_ROWS)) for it in row
     ):
         return read_nested(job, files, options)
@@ -161,17 +161,6 @@ def of_parquet(
     source = f"({' UNION ALL '.join(parts)})"
     (rows,) = job.database.one(f"SELECT count(*) FROM {source}")
     return Table(source, {name: f"c{at}" for at, name in enumerate(names)}, rows)
-
-
-def is_json(file: Path) -> bool:
-    with opened(file) as stream:
-        start = stream.read(1000)
-    return (
-        re.match(
-            r'\ufeff?\s*(\{|\[\s*[\[{"0-9-])', start.decode(json.detect_encoding(start), "ignore")
-        )
-        is not None
-    )
 
 
 def read_nested(job: Job, files: Sequence[Path], options: Json) -> Table:
@@ -316,10 +305,10 @@ def with_clean(job: Job, table: Table, columns: Mapping[str, Json]) -> Table:
 def documents(job: Job, files: Iterable[Path]) -> Iterator[tuple[Any, str]]:
     """Each line of JSON Lines, or the whole of a JSON file, with where it is."""
     for file in files:
-        text, encoding = head(file)
-        with opened(file) as stream:
-            lines = io.TextIOWrapper(stream, encoding, "replace")
-            first = re.split("[\r\n]", text.lstrip(), maxsplit=1)[0].rstrip()
+        with reader.in_utf8(file, job.note) as stream:
+            lines = io.TextIOWrapper(stream, "utf-8-sig", "replace")
+            first = next(filter(None, map(str.strip, lines)), "")
+            lines.seek(0)
             if first.endswith(("{", "[", ",")):
                 try:
                     document = json.load(lines)

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..files import Refusal, files_in, head, listed, opened, shown
+from .. import table as reader
+from ..files import Refusal, files_in, listed, shown
 from . import capture, datasets, payloads
 from .answers import Meaning
 from .job import Job, Json
@@ -199,11 +200,10 @@ def handled_rows(
                 yield capture.inference_record(request), request.where
             return
         for file in files:
-            if head(file)[0].startswith("PAR1"):
-                raise Refusal("a preprocessor cannot read Parquet: use CSV or JSON Lines")
-            with opened(file) as stream:
-                lines = io.TextIOWrapper(stream, head(file)[1], "replace")
-                for number, line in enumerate(lines, 1):
+            with reader.in_utf8(file, job.note) as stream:
+                for number, line in enumerate(io.TextIOWrapper(stream, "utf-8-sig", "replace"), 1):
+                    if number == 1 and line.startswith("PAR1"):
+                        raise Refusal("a preprocessor cannot read Parquet: use CSV or JSON Lines")
                     if line.strip():
                         yield line.rstrip("\n"), f"{file.name}, line {number}"
 

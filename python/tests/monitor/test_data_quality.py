@@ -352,3 +352,15 @@ def test_another_model_than_that_of_the_baseline_is_a_warning(work, former, mode
     assert [it["check"] for it in warnings] == ["model_change_check"] * bool(expected)
     assert all(expected in it["description"] for it in warnings) and not result.violations()
     assert ("The endpoint has" in (result.folder / "report.html").read_text()) == bool(expected)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1251"])
+def test_a_capture_in_another_encoding_is_converted_with_a_note(work, encoding):
+    towns = ["Москва", "Тверь"] * 20
+    baseline = work.run(analyzer, work.csv({"town": towns, "size": range(40)}))
+    requests = (work.request(f"{town},{at}") for at, town in enumerate(towns))
+    text = "\n".join(json.dumps(it, ensure_ascii=False) for it in requests)
+    form = {"sagemakerCaptureJson": {}}
+    result = work.run(analyzer, work.file(text.encode(encoding)), baseline, dataset_format=form)
+    assert result["summary"]["rows"] == 40 and not result.violations()
+    assert any("is not UTF-8" in it for it in result["summary"]["notes"])

@@ -118,7 +118,7 @@ fn not_utf8(bytes: &[u8], place: usize, has_mark: bool) -> Content {
     };
     // Two letters in an older encoding may be valid UTF-8 by chance: rarely if a letter is one
     // byte, often if it is two.
-    if has_mark || valid > broken * if encoding.is_single_byte() { 1 } else { 8 } {
+    if has_mark || valid >= broken * if encoding.is_single_byte() { 1 } else { 8 } {
         return damaged();
     }
     match encoding.decode_without_bom_handling_and_without_replacement(bytes) {
