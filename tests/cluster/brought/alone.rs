@@ -225,8 +225,7 @@ const RENAMES: &str = r#"
 import errno, os
 with open("data/in/log", "a") as log:
     os.rename("data", "done")
-    log.write("late
-")
+    print("late", file=log)
 os.replace("../outside", "done/arrived")
 os.rename("given", "../left")
 with open("../busy", "w"):

@@ -28,14 +28,15 @@ with (
         for it in {given} {in_memory} {in_home}; do test $(cat $it/rows) = host; echo job > $it/rows; done
         python3 -c "import socket; socket.socket(socket.AF_UNIX).connect('{given}/socket')"
         echo 1 > /opt/ml/output/data/result"""
+    pathlib.Path(given, "job.sh").write_text(script)
     for job in ("first", "second"):
-        start(job, script=script.replace("\n", ";"))
+        start(job, script=f"sh {given}/job.sh")
         end(job)
     same([folder for folder in hosts if (folder / NAME).exists()], [])
     same([(folder / "rows").read_text() for folder in existing], ["host"] * 3)
     assert get("out/second/output/output.tar.gz")
     log = str(cluster("logs", "second"))
-    assert f"{in_home}/rows` ends with it" in log, log
+    assert f"`{in_home}/rows`" in log and "ends with it" in log, log
 
 # Other programs keep the folder of the host.
 with tempfile.NamedTemporaryFile(dir="/tmp") as file:
