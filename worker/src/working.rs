@@ -48,6 +48,8 @@ use crate::tasks::run_folder::notes::Notes;
 /// How long replaced versions of files are kept.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 const START: &str = "start.json";
+/// Created before the first copy that stands for a rename. What has arrived since may not be in that copy.
+const MOVED: &str = "moved";
 
 /// The working folder of one run.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -14,6 +14,8 @@ use serde_json::Value;
 const COPIED_BYTES_MAX: u64 = 1 << 30;
 /// Members that name nothing that the work reads.
 const NO_INPUTS: [&str; 4] = ["folder", "origin", "output", "outputs"];
+/// Members with addresses to which the program may as well write. What it wrote to a copy would be lost.
+const UNKNOWN_USE: [&str; 4] = ["argv", "environment", "hyperparameters", "shell"];
 
 /// The working folder of the run to which this process belongs.
 #[derive(Clone, Debug)]
@@ -76,7 +78,9 @@ impl Apart {
                 }
                 let mut inputs =
                     members.iter_mut().filter(|(name, _)| !NO_INPUTS.contains(&name.as_str()));
-                inputs.try_for_each(|(_, it)| self.adapt_value(it, may_copy))
+                inputs.try_for_each(|(name, it)| {
+                    self.adapt_value(it, may_copy && !UNKNOWN_USE.contains(&name.as_str()))
+                })
             }
             _ => Ok(()),
         }

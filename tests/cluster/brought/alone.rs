@@ -197,6 +197,29 @@ fn a_file_that_arrives_between_two_deletions_stays() {
     assert!(logs.contains("orders.csv` is not deleted"), "{logs}");
 }
 
+#[test]
+fn files_that_arrive_while_their_folder_is_renamed_are_not_lost() {
+    let folder = &*scratch();
+    shell(folder, "mkdir -p user/inbox; cd user/inbox; seq 500 | xargs touch");
+    let script = "touch ../begun; mv inbox done; touch ../moved";
+    let mut count = 0;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            eventually("the trial", || folder.join("begun").exists().then_some(()));
+            while count < 2_000 && !folder.join("moved").exists() {
+                // The folder is gone once the trial has ended.
+                count += usize::from(
+                    fs::write(folder.join(format!("user/inbox/new{count}")), "").is_ok(),
+                );
+                shell(folder, "true");
+            }
+        });
+        trials(folder, "1,2", &format!("if [ $1 = 1 ]; then {script}; fi"));
+    });
+    let found = shell(folder, "find user -name 'new*' -printf '%f\\n' | sort -u | wc -l");
+    assert_eq!(found, count.to_string());
+}
+
 /// `python3 ../sql.py FILE STATEMENT` prints the first row.
 const SQL: &str = "import sqlite3, sys
 with sqlite3.connect(sys.argv[1]) as it: print(*it.execute(sys.argv[2]).fetchone() or ())";
@@ -233,14 +256,18 @@ with open("../busy", "w"):
         os.rename("../busy", "busy")
     except OSError as error:
         assert error.errno == errno.EXDEV
+os.chdir("here")
+try:
+    os.rename("../here", "../there")
+except OSError:
+    open("result", "w").close()
 "#;
 
 #[test]
 fn a_trial_renames_as_in_the_folder_itself_or_is_told_why_not() {
     for before in [&[][..], ORDINARY_USER].into_iter().filter(|before| has_namespaces(before)) {
         let folder = &*scratch();
-        let create =
-            "mkdir -p signals user/data/in; cd user; echo early > data/in/log; echo 1 > given";
+        let create = "mkdir -p signals user/data/in user/here; cd user; echo early > data/in/log; echo 1 > given";
         shell(folder, create);
         fs::write(folder.join("user/renames.py"), RENAMES).expect("written");
         fs::write(
@@ -258,7 +285,9 @@ fn a_trial_renames_as_in_the_folder_itself_or_is_told_why_not() {
             "early late 1 2"
         );
         let logs = shell(folder, LOGS);
-        assert!(logs.contains("it is open for writing; use --shared-folder"), "{logs}");
+        for why in ["it is open for writing", "it is the current folder of a process"] {
+            assert!(logs.contains(&format!("{why}; use --shared-folder")), "{logs}");
+        }
     }
 }
 
@@ -336,13 +365,14 @@ fn the_job_of_a_trial_gets_its_new_data_or_is_refused() {
     let script = r#"echo tuesday > rows; echo true > new.sh
         start() { "$COHORT_PROGRAM" --dir ../c run "$@"; }
         start --data rows=rows -- sh -c 'cp "$CLUSTER_DATA_ROWS" ../read'
+        start -e OUT=file://$PWD/rows -- true || touch ../refused
         start -- sh new.sh 2> ../said || echo loss1"#;
     fs::write(folder.join("user/trial.sh"), script).expect("written");
     let words =
         "tune --param x=1,2 --trials 1 --minimize loss --metric loss=loss(.) -- sh trial.sh {x}";
     run(command(dir, &Vec::from_iter(words.split(' '))).current_dir(folder.join("user")))
         .expect_code(0);
-    assert_eq!(shell(folder, "cat read"), "tuesday");
+    assert_eq!(shell(folder, "cat read refused"), "tuesday");
     let said = shell(folder, "cat said");
     assert!(said.contains("new.sh`, and others find that only when the run ends"), "{said}");
 }

@@ -15,7 +15,7 @@ use nix::sys::statvfs::statvfs;
 use super::appends::appended;
 use super::journal::{Journal, Written};
 use super::tree::{copy_file, make_like, real_in};
-use super::{Found, Start, Time, Working, is_database, key, time, time_of, upper_in};
+use super::{Found, MOVED, Start, Time, Working, is_database, key, time, time_of, upper_in};
 use crate::exec::namespace::{hide, is_hidden, is_opaque};
 use crate::exec::start::copy_over;
 use crate::tasks::run_folder::notes::Notes;
@@ -131,10 +131,12 @@ impl Merge<'_> {
 
     fn delete_all(&mut self, entries: &[(PathBuf, Metadata)]) {
         let start = self.start;
+        let moved = self.own.join(MOVED).metadata().and_then(|it| it.modified()).map(time_of).ok();
         for (path, file) in entries.iter().filter(|_| start.is_overlay) {
             if is_hidden(file) {
                 // All marks are one inode, which each deletion changes. It was created at the first one.
-                self.delete(path, file.created().map_or(start.time, time_of));
+                let first = file.created().map_or(start.time, time_of);
+                self.delete(path, moved.map_or(first, |moved| moved.min(first)));
             } else if file.is_dir() && is_opaque(&self.upper.join(path)) {
                 // The kernel marks every new folder so, not only one that replaces another.
                 self.delete(path, start.time);

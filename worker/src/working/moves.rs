@@ -15,8 +15,8 @@ use nix::errno::Errno;
 use nix::unistd::geteuid;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
-use super::Working;
 use super::tree::{copy_file, link_to};
+use super::{MOVED, Working};
 use crate::exec::container::delete_changes;
 use crate::exec::namespace::errno;
 use crate::paths::descriptor;
@@ -99,9 +99,10 @@ impl Working {
             Some(Err(error)) if error.kind() != ErrorKind::CrossesDevices => return None,
             _ => {}
         }
-        let moved = match crosses && is_being_written(process, &seen[0]) {
-            true => Err(io::Error::new(ErrorKind::CrossesDevices, "it is open for writing")),
-            false => to.put(|draft| self.duplicate(&path, draft, from.disk())),
+        let _ = File::create_new(self.own.join(MOVED));
+        let moved = match hindrance(process, &seen[0], crosses) {
+            Some(why) => Err(io::Error::new(ErrorKind::CrossesDevices, why)),
+            None => to.put(|draft| self.duplicate(&path, draft, from.disk())),
         };
         Some(moved.and_then(|()| remove(&path)).map_err(|error| {
             if error.kind() != ErrorKind::CrossesDevices {
@@ -156,15 +157,21 @@ fn remove(path: &Path) -> io::Result<()> {
     if path.symlink_metadata()?.is_dir() { delete_changes(path) } else { fs::remove_file(path) }
 }
 
-/// Whether a process with the same mounts as this one has opened a file at or below a path for writing.
-fn is_being_written(process: u32, path: &Path) -> bool {
+/// Why a process with the same mounts as this one would notice that a path is copied and deleted.
+fn hindrance(process: u32, path: &Path, crosses: bool) -> Option<&'static str> {
     let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
     let mounts = |process: &Path| fs::read_link(process.join("ns/mnt")).ok();
     let own = mounts(Path::new(&format!("/proc/{process}")));
-    let processes = inside("/proc".into()).map(|it| it.path()).filter(|it| mounts(it) == own);
-    processes.flat_map(|it| inside(it.join("fd"))).any(|file| {
-        // The mode of such a link says how the file was opened.
-        file.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)
-            && fs::read_link(file.path()).is_ok_and(|it| it.starts_with(path))
+    let leads_there = |link: PathBuf| fs::read_link(link).is_ok_and(|it| it.starts_with(path));
+    // The mode of such a link says how the file was opened.
+    let is_written = |file: fs::DirEntry| {
+        file.metadata().is_ok_and(|link| link.mode() & 0o200 != 0) && leads_there(file.path())
+    };
+    let mut processes = inside("/proc".into()).map(|it| it.path()).filter(|it| mounts(it) == own);
+    processes.find_map(|it| {
+        if leads_there(it.join("cwd")) {
+            return Some("it is the current folder of a process");
+        }
+        (crosses && inside(it.join("fd")).any(is_written)).then_some("it is open for writing")
     })
 }
