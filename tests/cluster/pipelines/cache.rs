@@ -236,14 +236,18 @@ fn files_that_only_a_script_names_are_compared_and_a_hit_says_so() {
 fn rows_that_are_added_while_a_step_runs_do_not_make_its_input_a_log() {
     let folder = &*scratch();
     let (dir, file, rows) = (&folder.join("c"), folder.join("flow/p.toml"), folder.join("a.csv"));
-    write(&rows, "1\n");
     // The cache cannot tell who has added the row.
-    write(&file, &format!("[steps.a]\nrun = ['sh', '-c', 'echo 2 >> {}']", rows.display()));
+    let adds = format!("echo 2 >> {}", rows.display());
+    write(&folder.join("flow/add.sh"), &adds);
     let _up = up(dir, &[]);
-    state(dir, &file, &[]);
-    write(&rows, "1\n2\n3\n");
-    let told = state(dir, &file, &[]);
-    assert!(told.starts_with("\"succeeded\""), "{told}");
+    for command in [&*adds, "sh add.sh"] {
+        write(&rows, "1\n");
+        write(&file, &format!("[steps.a]\nrun = ['sh', '-c', '{command}']"));
+        state(dir, &file, &[]);
+        write(&rows, "1\n2\n3\n");
+        let told = state(dir, &file, &[]);
+        assert!(told.starts_with("\"succeeded\""), "{told}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! So they are no part of the key. A result is used while they are as the step has left them, and it is only kept if those
 //! that were there before have stayed the same. Only a log to which the step has added may go on growing:
-//! any other file may have grown because a producer has added rows. In a script, any name counts as that of a log.
+//! any other file may have grown because a producer has added rows.
 
 use std::fs::File;
 use std::io::Read;
@@ -85,7 +85,7 @@ impl Content {
             if !(is_same || (named.is_written && has_grown(&named))) {
                 return Ok(Some(uri.to_owned()));
             }
-            if !is_same || (named.is_written && named.is_in_code && !is_log(uri)) {
+            if !is_same {
                 inputs.leave_out(format!("what was added to {uri}, which it writes to itself"));
             }
         }
@@ -143,11 +143,9 @@ fn is_log(path: &str) -> bool {
 }
 
 /// Whether it is a log that still begins with all that it had.
-fn has_grown(Data { uri, digest, is_in_code, .. }: &Data) -> bool {
+fn has_grown(Data { uri, digest, .. }: &Data) -> bool {
     let bytes = digest.split_once(' ').and_then(|(bytes, _)| bytes.parse().ok());
-    let path = uri
-        .strip_prefix("file://")
-        .filter(|path| (*is_in_code || is_log(path)) && Path::new(path).is_file());
+    let path = uri.strip_prefix("file://").filter(|path| is_log(path) && Path::new(path).is_file());
     path.zip(bytes)
         .is_some_and(|(path, bytes)| beginning(path, bytes).is_ok_and(|it| it == *digest))
 }
