@@ -98,6 +98,11 @@ pub struct Part {
 }
 
 impl Part {
+    /// Whether a column is an index of evenly spaced numbers, which Parquet only describes.
+    pub fn counts_rows(&self, name: &str) -> bool {
+        self.declared.iter().any(|it| it.is_index && it.name == name)
+    }
+
     /// Reads the first lines. `known`: the header of an earlier file, or an empty one.
     pub(crate) fn open(
         source: Source,

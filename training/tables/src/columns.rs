@@ -54,8 +54,9 @@ impl Columns {
         let list = table.layout.columns.iter().enumerate().map(|(at, column)| {
             let name = &column.name;
             let is_unnamed = name.starts_with("_c") && header.is_some_and(|it| !it.contains(name));
+            let counts_rows = table.parts.iter().any(|part| part.counts_rows(name));
             let kind = match column.usual.unwrap_or(column.kind) {
-                _ if is_unnamed || is_index(name) => Kind::LeftOut,
+                _ if is_unnamed || counts_rows || is_index(name) => Kind::LeftOut,
                 // Nothing tells what an empty column holds.
                 _ if column.is_blank => Kind::Number,
                 Type::Integer | Type::Number | Type::Boolean => Kind::Number,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parquet::data_type::{DoubleType, Int32Type};
+use parquet::file::metadata::KeyValue;
 use parquet::file::writer::SerializedFileWriter;
 
 use super::*;
@@ -43,6 +44,11 @@ pub(super) fn recordio(rows: &[(u64, Vec<f32>)]) -> Vec<u8> {
 }
 
 fn parquet(rows: &[(u64, Vec<f32>)], is_list: bool) -> Vec<u8> {
+    parquet_of_pandas(rows, is_list, None)
+}
+
+/// `index`: the name of an index that counts the rows.
+fn parquet_of_pandas(rows: &[(u64, Vec<f32>)], is_list: bool, index: Option<&str>) -> Vec<u8> {
     let columns = match is_list {
         true => "repeated double features;".into(),
         false => joined((0..WIDTH).map(|at| format!("required double x{at};")), ""),
@@ -77,6 +83,11 @@ fn parquet(rows: &[(u64, Vec<f32>)], is_list: bool) -> Vec<u8> {
             }
             group.close()?;
         }
+        if let Some(name) = index {
+            let index = serde_json::json!({"kind": "range", "name": name, "start": 0, "stop": rows.len(), "step": 1});
+            let pandas = serde_json::json!({"index_columns": [index]}).to_string();
+            file.append_key_value_metadata(KeyValue::new("pandas".into(), pandas));
+        }
         file.into_inner()
     };
     write().expect("written")
@@ -108,6 +119,7 @@ fn every_format_gives_the_same_rows_and_digest() {
         recordio(&rows),
         parquet(&rows, false),
         parquet(&rows, true),
+        parquet_of_pandas(&rows, false, Some("sample")),
     ];
     let values: Vec<f32> = rows.iter().flat_map(|(_, values)| values.clone()).collect();
     let labels: Vec<f32> = rows.iter().map(|(label, _)| *label as f32).collect();
