@@ -36,7 +36,8 @@ with (
     same([(folder / "rows").read_text() for folder in existing], ["host"] * 3)
     assert get("out/second/output/output.tar.gz")
     log = str(cluster("logs", "second"))
-    assert f"`{in_home}/rows`" in log and "ends with it" in log, log
+    for said in (f"`{in_home}/rows`", f"`{given}/rows`", "ends with it"):
+        assert said in log, log
 
 # Other programs keep the folder of the host.
 with tempfile.NamedTemporaryFile(dir="/tmp") as file:

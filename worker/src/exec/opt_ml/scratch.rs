@@ -7,7 +7,7 @@
 //! NUMBER/upper   what it has written to an overlay
 //! NUMBER/own     without one, the folder that it sees, with each of the host's entries mounted in it
 //! NUMBER/root    where the cover of `/` is put together
-//! NUMBER/path    a link to the covered folder, unless that is a temporary one
+//! NUMBER/path    a link to the covered folder; `temporary` if it is one
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -144,11 +144,10 @@ impl Covers<'_> {
         self.count += 1;
         let changes = self.changes.join(self.count.to_string());
         let to = folder.parent().map_or_else(|| changes.join("root"), |_| folder.to_owned());
+        // It is only for the log.
+        let link = changes.join(if self.temporary.contains(folder) { "temporary" } else { "path" });
+        let _ = fs::create_dir_all(&changes).and_then(|()| symlink(folder, link));
         if folder != Path::new(IN_MEMORY) && self.overlay(folder, &changes, &to).is_ok() {
-            if !self.temporary.contains(folder) {
-                // It is only for the log.
-                let _ = symlink(folder, changes.join("path"));
-            }
             return;
         }
         // A user namespace gets no overlay of a folder in which the host has mounted something.
@@ -283,12 +282,28 @@ fn sockets(temporary: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
 
 /// Some files that a job has written to the host's folders, but not to temporary ones or to caches.
 pub(super) fn dropped(changes: &Path) -> Vec<PathBuf> {
-    let covers = entries(changes).map(|it| it.path());
-    let covers = covers.filter_map(|it| Some((fs::read_link(it.join("path")).ok()?, it)));
-    let files = covers.flat_map(|(folder, changes)| {
-        first_files(&namespace::upper(&changes)).into_iter().map(move |(path, _)| folder.join(path))
-    });
-    files.collect()
+    let mut found = Vec::new();
+    for cover in entries(changes).map(|it| it.path()) {
+        let written = first_files(&namespace::upper(&cover)).into_iter().map(|(path, _)| path);
+        if let Ok(folder) = fs::read_link(cover.join("temporary")) {
+            // A folder that the host has there may be a user's project.
+            let is_hosts =
+                |path: &PathBuf| path.iter().next().is_some_and(|it| folder.join(it).is_dir());
+            found.extend(written.filter(is_hosts).map(|path| folder.join(path)));
+        } else if let Ok(folder) = fs::read_link(cover.join("path")) {
+            // `own` also has copies of the host's files, and empty files on which others were mounted.
+            let own = cover.join("own");
+            let differs = |(path, file): &(PathBuf, fs::Metadata)| {
+                let hosts = folder.join(path);
+                file.len() > 0
+                    && !(hosts.metadata().is_ok_and(|it| it.len() == file.len())
+                        && fs::read(hosts).ok() == fs::read(own.join(path)).ok())
+            };
+            let rebuilt = first_files(&own).into_iter().filter(differs).map(|(path, _)| path);
+            found.extend(written.chain(rebuilt).map(|path| folder.join(path)));
+        }
+    }
+    found
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
