@@ -16,7 +16,7 @@ use serde_json::json;
 pub use self::list::{Jobs, list};
 use crate::args::Global;
 use crate::commands::listing::Entry;
-use crate::commands::{cost, library, models, named, runs};
+use crate::commands::{cost, library, named, results, runs};
 use crate::context::connect;
 use crate::error::{Context, Result};
 use crate::follow::{first_failure, follow, outcome, sentence};
@@ -79,7 +79,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
             "cost": cost::document(status),
         });
         if let Some(model) = status.model.as_ref().filter(|_| algorithm.is_some()) {
-            models::add_results(global, &mut document, (&model.key, None)).await;
+            results::add_results(global, &mut document, (&model.key, None)).await;
         }
         output::json(&retired::workload(&document));
         return Ok(());

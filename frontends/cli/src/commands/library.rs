@@ -12,7 +12,7 @@ use python::{Library, SEED_VARIABLE};
 use serde_json::json;
 
 use super::run::{self, Started};
-use super::{cost, models};
+use super::{cost, results};
 use crate::args::{Global, Submit};
 use crate::context::{Access, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
@@ -159,7 +159,7 @@ async fn conclude(
         });
         if let Some(fact) = fact {
             let folder = dir.map(|dir| run::model_folder(dir, &fact.key));
-            models::add_results(global, &mut document, (&fact.key, folder.as_deref())).await;
+            results::add_results(global, &mut document, (&fact.key, folder.as_deref())).await;
         }
         output::json(&document);
     } else if let Some(model) = model {

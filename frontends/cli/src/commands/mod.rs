@@ -50,6 +50,7 @@ mod plan;
 mod queue;
 mod registry;
 mod rerun;
+mod results;
 mod roles;
 mod run;
 mod runs;

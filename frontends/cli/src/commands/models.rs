@@ -6,7 +6,6 @@ mod folder;
 mod local;
 mod parts;
 pub(super) mod queued;
-mod results;
 
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -30,7 +29,6 @@ pub(super) use self::find::{
 pub(super) use self::folder::{is_path, stem, store_files};
 use self::local::load;
 pub use self::local::serve;
-pub(super) use self::results::add_results;
 use crate::args::{Global, Predict};
 use crate::context::{Access, load_config};
 use crate::error::{CliError, Context, Result};

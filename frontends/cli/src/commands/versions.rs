@@ -9,7 +9,7 @@ use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::{models, named, runs, tag};
+use super::{named, results, runs, tag};
 use crate::args::Global;
 use crate::error::Result;
 use crate::output;
@@ -160,7 +160,7 @@ async fn print_one(global: &Global, version: &Version, group: Option<&Group>) {
     if global.json {
         let (mut document, fact) = (document(version, group), model::flat(version).fact);
         if python::Library::named(&kind_of(version)).is_some() && fact.program.is_some() {
-            models::add_results(global, &mut document, (&fact.key, None)).await;
+            results::add_results(global, &mut document, (&fact.key, None)).await;
         }
         return output::json(&document);
     }

@@ -39,7 +39,7 @@ async fn stored(global: &Global, key: &str) -> Result<Map<String, Value>> {
 }
 
 /// Adds those of the model at a key of the store. `folder`: where a local run has left its files.
-pub(in crate::commands) async fn add_results(
+pub(super) async fn add_results(
     global: &Global,
     document: &mut Value,
     (key, folder): (&str, Option<&Path>),
