@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ..files import Refusal, counted, files_in, listed, shown
+from ..table import is_json
 from . import capture, datasets, payloads
 from .answers import Meaning
 from .datasets import Format
@@ -106,7 +107,7 @@ def read(job: Job, config: Json, baseline: Json, model: Json | None, meaning: Me
     headers, label = config.get("headers"), config.get("label", baseline.get("label"))
     predicted, used = config.get("predicted_label"), list[str]()
     path = job.get("features_attribute") or config.get("features")
-    if path and (form.kind == "json" or (files and datasets.is_json(files[0]))):
+    if path and (form.kind == "json" or (files and is_json(files[0]))):
         extra = [it for it in (label, predicted) if it is not None]
         table = selected(job, files, path, extra)
         places = iter(range(len(table.columns) - len(extra), len(table.columns)))

@@ -140,15 +140,15 @@ def test_bias_knows_which_class_a_score_belongs_to(work, server):
     assert refused.code == 1 and "far worse than a constant" in refused.message
 
 
-def test_json_with_templates_and_partial_dependence(work, server):
+@pytest.mark.parametrize("described", [{"dataset_type": "application/json"}, {}])
+def test_json_with_templates_and_partial_dependence(work, server, described):
     def model(body):
         scores = [{"p": it["a"] * 2 + (it["b"] == "x")} for it in json.loads(body)["rows"]]
         return json.dumps({"out": scores})
 
     server.model = model
     records = [{"f": [a, b], "y": 1} for a in range(3) for b in "xz"]
-    config = {
-        "dataset_type": "application/json",
+    config = described | {
         "headers": ["a", "b", "target"],
         "features": "all[*].f",
         "label": "all[*].y",
