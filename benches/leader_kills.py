@@ -142,8 +142,7 @@ class Cluster:
 def train(cluster: Cluster, number: int) -> None:
     """Even jobs complete, and odd ones run into their time limit."""
     name, is_limited = f"job-{number}", number % 2 == 1
-    starts = cluster.folder / "store" / name  # What it writes to other folders ends with it.
-    script = f"echo >> {starts}; echo {name} > /opt/ml/model/name; exec sleep "
+    script = f"echo >> {cluster.folder}/{name}; echo {name} > /opt/ml/model/name; exec sleep "
     cluster.call(
         "sagemaker",
         "create_training_job",
@@ -166,6 +165,7 @@ def train(cluster: Cluster, number: int) -> None:
     job = until(f"the end of {name}", ended)
     assert job["SecondaryStatus"] == ("MaxRuntimeExceeded" if is_limited else "Completed"), job
     packed = cluster.call("s3", "get_object", Bucket="mine", Key=f"out/{name}/output/model.tar.gz")
+    starts = cluster.folder / name
     # On a busy machine, the limit can be over before the program has begun.
     if starts.exists() or not is_limited:
         assert starts.read_text() == "\n", f"{name} started more than once"

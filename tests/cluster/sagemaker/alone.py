@@ -14,10 +14,12 @@ with (
     tempfile.TemporaryDirectory(dir="/tmp") as given,
     tempfile.TemporaryDirectory(dir="/dev/shm") as in_memory,
     tempfile.TemporaryDirectory(dir=pathlib.Path.home()) as in_home,
+    tempfile.TemporaryDirectory(dir="/tmp") as private,
     socket.socket(socket.AF_UNIX) as server,
 ):
     existing = [pathlib.Path(it) for it in (given, in_memory, in_home)]
     for folder in existing:
+        folder.chmod(0o755)
         (folder / "rows").write_text("host")
     server.bind(f"{given}/socket")
     server.listen()
@@ -27,6 +29,7 @@ with (
         for it in {" ".join(map(str, hosts))} .; do mkdir $it/{NAME}; done
         for it in {given} {in_memory} {in_home}; do test $(cat $it/rows) = host; echo job > $it/rows; done
         python3 -c "import socket; socket.socket(socket.AF_UNIX).connect('{given}/socket')"
+        echo job >> {private}/signals
         echo 1 > /opt/ml/output/data/result"""
     pathlib.Path(given, "job.sh").write_text(script)
     for job in ("first", "second"):
@@ -34,6 +37,7 @@ with (
         end(job)
     same([folder for folder in hosts if (folder / NAME).exists()], [])
     same([(folder / "rows").read_text() for folder in existing], ["host"] * 3)
+    same(pathlib.Path(private, "signals").read_text().split(), ["job"] * 2)
     assert get("out/second/output/output.tar.gz")
     log = str(cluster("logs", "second"))
     for said in (f"`{in_home}/rows`", f"`{given}/rows`", "ends with it"):

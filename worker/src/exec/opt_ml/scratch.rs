@@ -92,6 +92,7 @@ pub(super) fn provide(
     let usual = TEMPORARY.iter().filter_map(|path| Path::new(path).canonicalize().ok());
     let temporary: BTreeSet<PathBuf> = usual.chain(folder(TEMPORARY_VARIABLE)).collect();
     let kept = kept.iter().cloned().chain(SYSTEM.map(PathBuf::from)).chain(sockets(&temporary));
+    let kept = kept.chain(private_folders(&temporary));
     let variables = std::env::vars_os().map(|(_, value)| value.to_string_lossy().into_owned());
     let mut covers = Covers {
         changes,
@@ -268,6 +269,14 @@ fn adopt(folder: &Path, upper: &Path, depth: u32) {
             adopt(&inner, &own, depth - 1);
         }
     }
+}
+
+/// The folders in these that `mkdtemp` has made for a program of the host. A job knows such a name only if it is meant to
+/// exchange files there.
+fn private_folders(temporary: &BTreeSet<PathBuf>) -> Vec<PathBuf> {
+    let is_private = |it: fs::Metadata| it.is_dir() && it.mode() & 0o777 == 0o700;
+    let all = temporary.iter().flat_map(|it| entries(it));
+    all.filter(|it| it.metadata().is_ok_and(is_private)).map(|it| it.path()).collect()
 }
 
 /// The sockets at which programs of this host listen, and the sockets and pipes in these folders.
