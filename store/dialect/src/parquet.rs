@@ -89,7 +89,7 @@ pub fn write(field: &Field, zone: Option<&TimeZone>, to: &mut String) {
     }
 }
 
-/// A value as a number; NaN if it is none.
+/// A value as a number, or NaN if it is not a number.
 #[inline]
 pub fn number(field: Field) -> f64 {
     match field {
