@@ -13,6 +13,7 @@ lose their index. The list of jobs is compared with what was done, and again aft
 import argparse
 import contextlib
 import json
+import os
 import random
 import re
 import tempfile
@@ -183,4 +184,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -159,4 +159,5 @@ def measure(cluster: Cluster, kills: int) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(measure)

@@ -7,6 +7,7 @@ The two take turns. Needs wrk.
 
 import contextlib
 import json
+import os
 import re
 import statistics
 import subprocess
@@ -79,4 +80,5 @@ def main(program: str, other: str, rounds: int) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(sys.argv[1], sys.argv[2], int(sys.argv[3]) if len(sys.argv) > 3 else 5)

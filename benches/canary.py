@@ -7,6 +7,7 @@ Usage: benches/canary.py CLUSTER [ROUNDS]
 CLUSTER is the path of the program `cluster`. 3 bad canaries by default. Needs boto3.
 """
 
+import os
 import statistics
 import sys
 import threading
@@ -106,4 +107,5 @@ def measure(cluster: Cluster, _: int) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(measure)

@@ -15,6 +15,8 @@ import sys
 import tempfile
 import time
 
+os.environ.setdefault("COHORT_OFFLINE", "1")
+
 FOLDER = """
 import sys, time, resource, torch, torchvision
 from torchvision.transforms import v2

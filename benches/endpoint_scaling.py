@@ -7,6 +7,7 @@ a second until it has 4 replicas, and then one every two seconds. This takes abo
 """
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -82,4 +83,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -5,6 +5,7 @@
 # The time limits assume a machine with little other load.
 # Usage: benches/faults.sh [CASES] [SEED]
 set -euo pipefail
+export COHORT_OFFLINE=1
 cd "$(dirname "$0")/.."
 export COHORT_FAULTS=${1:-100}
 [ $# -lt 2 ] || export COHORT_FAULTS_SEED=$2

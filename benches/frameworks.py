@@ -129,4 +129,5 @@ def main(program: str, *names: str) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(*sys.argv[1:]) if sys.argv[1:] else sys.exit(__doc__)

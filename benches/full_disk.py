@@ -7,6 +7,7 @@ CLUSTER is the path of the binary `cluster`. Ten rounds of 15 seconds by default
 """
 
 import json
+import os
 import pathlib
 import signal
 import statistics
@@ -17,6 +18,8 @@ import threading
 import time
 
 from tiny_jobs import JOB
+
+os.environ.setdefault("COHORT_OFFLINE", "1")
 
 
 def main():

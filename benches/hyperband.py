@@ -9,6 +9,7 @@ CLUSTER is the path of the program `cluster`.
 
 import argparse
 import json
+import os
 import statistics
 import subprocess
 import tempfile
@@ -79,4 +80,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -2,5 +2,6 @@
 # Measures how long the leader's decisions take with 1,000 running and 10,000 queued jobs, without network
 # and disk.
 set -euo pipefail
+export COHORT_OFFLINE=1
 cd "$(dirname "$0")/.."
 exec cargo test --release -p cohort-coordinator-core --test decisions load -- --ignored --nocapture

@@ -14,6 +14,7 @@ import datetime
 import io
 import itertools
 import json
+import os
 import random
 import socket
 import statistics
@@ -305,4 +306,7 @@ def main(measure: Callable[[Cluster, int], None]) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
+    # Its jobs install scikit-learn.
+    os.environ.setdefault("UV_DEFAULT_INDEX", "https://pypi.org/simple")
     main(measure)

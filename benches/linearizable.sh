@@ -4,5 +4,6 @@
 # faults and operations, but not their timing. Prints: seed, calls, writes, writes without an answer, faults.
 # Usage: benches/linearizable.sh [RUNS] [FIRST_SEED]
 set -euo pipefail
+export COHORT_OFFLINE=1
 cd "$(dirname "$0")/.."
 COHORT_HISTORIES=${1:-100} COHORT_HISTORIES_SEED=${2:-1} cargo test --test cluster linearizable:: -- --nocapture --test-threads=1

@@ -396,5 +396,6 @@ def options() -> argparse.Namespace:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     given = options()
     given.work(given)

@@ -8,6 +8,7 @@ CLUSTER is the path of the binary `cluster`. 1,000 MB by default, in lines of 10
 
 import datetime
 import json
+import os
 import pathlib
 import re
 import signal
@@ -107,4 +108,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -6,10 +6,13 @@ As a control, CLUSTER also runs with 4 lanes instead of 8. That changes only the
 """
 
 import json
+import os
 import pathlib
 import subprocess
 import sys
 import tempfile
+
+os.environ.setdefault("COHORT_OFFLINE", "1")
 
 STEPS = [1, 10, 30, 100]
 

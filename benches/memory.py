@@ -9,6 +9,7 @@ A PLAN is the number of ranks and settings of [parallel], such as 4,zero=3,copie
 
 import argparse
 import json
+import os
 import re
 import subprocess
 import sys
@@ -85,4 +86,5 @@ def main():
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

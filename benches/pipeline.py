@@ -8,6 +8,7 @@ CLUSTER is the path of the program `cluster`. By default 500 steps.
 """
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -63,4 +64,5 @@ def main(program: str, count: str = "500") -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(*sys.argv[1:])

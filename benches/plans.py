@@ -5,6 +5,7 @@ Trains the GPT of benches/train.py. Prints a Markdown table of medians; the prog
 """
 
 import argparse
+import os
 import statistics
 import tempfile
 
@@ -53,4 +54,5 @@ def main():
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -8,6 +8,7 @@ Needs wrk.
 import argparse
 import contextlib
 import json
+import os
 import pathlib
 import re
 import statistics
@@ -111,4 +112,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -9,6 +9,7 @@ CLUSTER is the path of the program `cluster`. 20 kills by default. Needs boto3.
 
 import collections
 import json
+import os
 import random
 import subprocess
 import sys
@@ -91,4 +92,5 @@ def measure(cluster: Cluster, kills: int) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(measure)

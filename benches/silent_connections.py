@@ -19,6 +19,8 @@ import tempfile
 import threading
 import time
 
+os.environ.setdefault("COHORT_OFFLINE", "1")
+
 PORT = 7851
 
 

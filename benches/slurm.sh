@@ -3,6 +3,7 @@
 # Slurm's limits are whole minutes. Needs root, and COHORT_TEST_SLURM from tests/tools/install.
 # Usage: benches/slurm.sh CLUSTER
 set -euo pipefail
+export COHORT_OFFLINE=1
 if [ "${2:-}" != inside ]; then
     exec bash "$(dirname "$0")/../tests/tools/with-slurm" bash "$0" "$(realpath "${1:?usage: $0 CLUSTER}")" inside
 fi

@@ -7,6 +7,7 @@ CLUSTER is the path of the binary `cluster`. 300 jobs by default.
 """
 
 import json
+import os
 import pathlib
 import signal
 import subprocess
@@ -86,4 +87,5 @@ def main():
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

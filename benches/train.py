@@ -159,4 +159,5 @@ def compare(args, folder):
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -9,6 +9,7 @@ CLUSTER is the path of the program `cluster`. By default 1,000 trials of the str
 
 import itertools
 import json
+import os
 import statistics
 import subprocess
 import sys
@@ -39,4 +40,5 @@ def main(program: str, trials: str = "1000", strategy: str = "random") -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main(*sys.argv[1:])

@@ -13,6 +13,7 @@ import collections
 import http.server
 import itertools
 import json
+import os
 import random
 import sys
 import tempfile
@@ -127,4 +128,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

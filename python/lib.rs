@@ -78,6 +78,13 @@ pub fn below(folder: &str) -> impl Iterator<Item = (&'static str, &'static str)>
     })
 }
 
+/// All lists of packages: their names, such as `monitor` and `monitor/clarify`, and their paths.
+pub fn lists() -> impl Iterator<Item = (&'static str, &'static str)> {
+    below("").filter_map(|(path, _)| {
+        Some((path.strip_suffix(".txt")?.trim_end_matches("/requirements"), path))
+    })
+}
+
 /// The path of the file with the packages that a module such as `a.b` needs: `a/b.txt`, or else the nearest
 /// `requirements.txt`.
 pub fn requirements(module: &str) -> Option<String> {

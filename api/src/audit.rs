@@ -150,7 +150,7 @@ fn harmless(text: &str, chars_max: usize) -> String {
         }
         let (mut word, end) = word.split_at(word.trim_end_matches([' ', '"', '`']).len());
         // The keys of objects can have any character.
-        if !word.starts_with("s3://") && word.contains('/') {
+        if !crate::spec::buckets::is_object(word) && word.contains('/') {
             if let Some((scheme, rest)) = word.split_once("://") {
                 clean.extend([scheme, "://"]);
                 word = rest.rsplit('@').next().unwrap_or(rest);

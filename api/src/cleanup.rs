@@ -70,6 +70,9 @@ impl Rules {
         }
         match store_uri.starts_with("s3://") {
             true => Ok(()),
+            false if crate::spec::buckets::is_object(store_uri) => {
+                Err("only a store in S3 can be moved: use a lifecycle rule of the bucket".into())
+            }
             false => Err("the store is a folder, which has no storage classes: only S3 has".into()),
         }
     }

@@ -21,7 +21,9 @@ pub use self::coordinator::{CoordinatorSection, Member};
 pub use self::http::HttpSection;
 pub use self::notices::{NoticeSource, NoticesSection};
 pub use self::openid::OpenIdSection;
-pub use self::store::{EncryptionSection, S3Section, StoreSection};
+pub use self::store::{
+    AddressingStyle, AzureSection, EncryptionSection, GcsSection, S3Section, StoreSection,
+};
 pub use self::worker::WorkerSection;
 use crate::address::Address;
 use crate::document::{self, DocumentError};
@@ -67,11 +69,20 @@ pub struct ClusterSection {
     pub dir: PathBuf,
     /// File with the token that workers and clients must show. `cluster certs` creates one.
     pub token_file: PathBuf,
+    /// Contact only hosts that you have named: no package index, hub, registry or cloud by default; see
+    /// docs/reference/outside-hosts.md. Set it on every host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub offline: bool,
 }
 
 impl Default for ClusterSection {
     fn default() -> Self {
-        Self { id: "cohort".into(), dir: ".cohort".into(), token_file: ".cohort/token".into() }
+        Self {
+            id: "cohort".into(),
+            dir: ".cohort".into(),
+            token_file: ".cohort/token".into(),
+            offline: false,
+        }
     }
 }
 
@@ -132,6 +143,16 @@ impl ClusterConfig {
                  set: remove one of them",
                 key_file.display(),
                 key_command[0]
+            ));
+        }
+        let is_bucket = |uri: &str| {
+            let name = uri.strip_prefix("s3://").or_else(|| uri.strip_prefix("gs://"));
+            let name = name.unwrap_or_default().trim_end_matches('/');
+            !name.is_empty() && !name.contains(['/', '*', ' '])
+        };
+        if let Some(uri) = self.store.cloud_buckets.iter().find(|uri| !is_bucket(uri)) {
+            return fail(format!(
+                "store.cloud_buckets has `{uri}`: expected a whole bucket, such as s3://NAME or gs://NAME"
             ));
         }
         if let Some((given, missing)) = self.tls.half() {
@@ -288,6 +309,18 @@ mod tests {
         config.tls =
             TlsSection { ca: "ca".into(), certificate: "host".into(), key: "host.key".into() };
         config.validate().expect("encrypted");
+    }
+
+    #[test]
+    fn only_whole_buckets_can_be_named() {
+        let mut config = ClusterConfig::default();
+        config.store.cloud_buckets = vec!["s3://a".into(), "gs://b/".into()];
+        config.validate().expect("buckets");
+        for wrong in ["a", "s3://", "s3://a/folder", "s3://*", "https://a"] {
+            config.store.cloud_buckets = vec![wrong.into()];
+            let text = config.validate().expect_err(wrong).to_string();
+            assert!(text.starts_with(&format!("store.cloud_buckets has `{wrong}`")), "{text}");
+        }
     }
 
     #[test]

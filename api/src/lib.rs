@@ -20,6 +20,7 @@ pub mod json;
 pub mod json_path;
 mod lock;
 pub mod metrics;
+pub mod outside;
 pub mod price;
 pub mod protocol;
 pub mod provenance;

@@ -123,7 +123,9 @@ impl Dataset {
         Self {
             name: name.to_owned(),
             digest: found.map(|found| found.digest).unwrap_or_default(),
-            source_type: if uri.starts_with("s3://") { "s3" } else { "local" }.to_owned(),
+            source_type: crate::spec::buckets::Service::of(uri)
+                .map_or("local", |service| service.scheme().trim_end_matches("://"))
+                .to_owned(),
             source: json!({ "uri": uri }).to_string(),
             schema: None,
             profile: Some(profile.to_string()),

@@ -7,6 +7,7 @@ which are SageMaker's.
 """
 
 import ctypes
+import os
 from functools import partial
 from pathlib import Path
 
@@ -77,6 +78,7 @@ def vectors(name: str, mode: str, subwords: bool) -> pair.Case:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
         classifier("debian-sections", 5, 1.0),
         classifier("reviews", 5, 1.0),

@@ -7,6 +7,7 @@ Data: `examples/algorithms/fetch.py debian-sections`. Packages: `fasttext-numpy2
 
 import argparse
 import json
+import os
 import subprocess
 import tempfile
 from pathlib import Path
@@ -85,4 +86,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

@@ -7,6 +7,7 @@ held out in turn, and the first is that of blazingtext.py. Settings, data and pe
 """
 
 import argparse
+import os
 import statistics
 import sys
 import tempfile
@@ -48,4 +49,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     main()

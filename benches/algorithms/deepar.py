@@ -6,6 +6,7 @@ forecasts compare only the quality.
 
 import functools
 import json
+import os
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -86,6 +87,7 @@ def naive(season: int, data: Path, clock: pair.Clock) -> float:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     METRIC = "test:mean_wQuantileLoss"
     seasons = {"the day before": 24, "the week before": 168}
     naives = {name: functools.partial(naive, season) for name, season in seasons.items()}

@@ -4,6 +4,7 @@
 Needs pandas, scikit-learn, myfm and setuptools<80, and the data set `movielens`.
 """
 
+import os
 from pathlib import Path
 
 import pair
@@ -36,5 +37,6 @@ def gibbs(data: Path, clock: pair.Clock) -> float:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     peers = {"myFM": gibbs}
     pair.main(pair.Case("movielens", JOB, peers, "test:rmse", higher_is_better=False, target=1.2))

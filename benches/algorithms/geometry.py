@@ -4,6 +4,7 @@ Needs scikit-learn and faiss-cpu. Every run reads the training and the test rows
 and scores the test rows.
 """
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -97,6 +98,7 @@ def job(algorithm: str, settings: str) -> str:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
         pair.Case(
             name="kmeans",

@@ -4,6 +4,7 @@
 Needs pandas, pyarrow and scikit-learn, and the data sets `adult` and `fashion-mnist`.
 """
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -45,6 +46,7 @@ def case(name: str, label: str, predictor: str, metric: str) -> pair.Case:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
         case("adult", "income", "binary_classifier", "binary_classification_accuracy"),
         case("fashion-mnist", "label", "multiclass_classifier", "multiclass_accuracy"),

@@ -3,6 +3,7 @@
 Needs scikit-learn and pandas, and the data of `examples/algorithms/fetch.py shuttle`.
 """
 
+import os
 from pathlib import Path
 
 import pair
@@ -30,6 +31,7 @@ def isolation_forest(data: Path, clock: pair.Clock) -> float:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("COHORT_OFFLINE", "1")
     pair.main(
         pair.Case("shuttle", JOB, {"IsolationForest": isolation_forest}, "test:auc", True, 1.0)
     )

@@ -184,10 +184,7 @@ pub async fn find_orphans(
 /// Deletes objects that [`find_orphans`] has found. It is no error if some are gone.
 ///
 /// # Errors
-/// Those of the store. Objects after the one that failed are not deleted.
+/// Those of the store. Some of the objects may be deleted nevertheless.
 pub async fn delete_orphans(store: &Store, orphans: &[ObjectInfo]) -> Result<(), StoreError> {
-    for orphan in orphans {
-        store.delete(&orphan.key).await?;
-    }
-    Ok(())
+    store.delete_all(orphans.iter().map(|orphan| orphan.key.clone()).collect()).await
 }

@@ -304,12 +304,15 @@ impl Coordinator {
         let audit_recorder = AuditRecorder::new(audit.clone(), forwarder.clone());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(audit_recorder.clone().run()));
         http.features.follow(forwarder.clone());
+        let reporting = crate::queues::reports::send(forwarder.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(reporting));
         http.report_demands(forwarder, shutdown.clone());
         let services = Services {
             audit,
             audit_log,
             audit_recorder: audit_recorder.clone(),
             http: Arc::clone(&http.address),
+            for_keys: (http.gate.clone(), Arc::clone(&http.routes)),
             fronts: routed.layer(axum::Extension(http.gate.clone())),
             cluster_id: config.cluster.id.clone(),
             token: TokenCheck::new(token),

@@ -371,9 +371,9 @@ async fn list(
 pub(crate) async fn drop_old_flights(store: &Store, job: &Name) -> Result<(), StoreError> {
     for parse in [keys::parse_flight as ParseKey, keys::parse_stacks] {
         let kept = list(store, job, parse).await?;
-        for key in kept.into_values().rev().skip(GENERATIONS_KEPT).flat_map(Kept::into_values) {
-            store.delete(&key).await?;
-        }
+        let old: Vec<String> =
+            kept.into_values().rev().skip(GENERATIONS_KEPT).flat_map(Kept::into_values).collect();
+        store.delete_all(old).await?;
     }
     Ok(())
 }

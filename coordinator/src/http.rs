@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::Extension;
+use axum::{Extension, Router};
 use gate::Gate;
 use gateway::{Gateway, GatewayOptions};
 use tokio::sync::watch;
@@ -28,6 +28,9 @@ const RETRY: Duration = Duration::from_secs(5);
 
 /// The address of the HTTP port, as soon as it is open.
 pub(crate) type HttpAddress = Arc<OnceLock<SocketAddr>>;
+
+/// What answers there, from the same moment.
+pub(crate) type HttpRoutes = Arc<OnceLock<Router>>;
 
 /// How other hosts reach that port.
 #[derive(Clone, Default)]
@@ -49,6 +52,7 @@ impl HttpUrl {
 /// then uses the last known records. It closes when this is dropped.
 pub(crate) struct HttpFront {
     pub(crate) address: HttpAddress,
+    pub(crate) routes: HttpRoutes,
     pub(crate) metrics: gateway::Collector,
     pub(crate) features: Access,
     pub(crate) gate: Gate,
@@ -75,8 +79,11 @@ impl HttpFront {
         }
         let endpoints = Arc::new(Endpoints::new(newest, features.clone(), gate.clone()));
         let (metrics, demands) = (options.metrics.clone(), endpoints.demands.clone());
-        tokio::spawn(serve_http(options, endpoints, Arc::clone(&address), shutdown.clone()));
-        Self { address, metrics, features, gate, raft, demands, _shutdown: shutdown.drop_guard() }
+        let routes = HttpRoutes::default();
+        let opened = (Arc::clone(&address), Arc::clone(&routes));
+        tokio::spawn(serve_http(options, endpoints, opened, shutdown.clone()));
+        let _shutdown = shutdown.drop_guard();
+        Self { address, routes, metrics, features, gate, raft, demands, _shutdown }
     }
 
     /// Tells the leader of the requests for variants that scale, until `shutdown`.
@@ -94,13 +101,14 @@ impl HttpFront {
 async fn serve_http(
     options: GatewayOptions,
     endpoints: Arc<Endpoints>,
-    address: HttpAddress,
+    (address, routes): (HttpAddress, HttpRoutes),
     shutdown: CancellationToken,
 ) {
     while !shutdown.is_cancelled() {
         match Gateway::bind(options.clone(), endpoints.clone()).await {
             Ok(gateway) => {
                 info!(address = %gateway.address(), "listening for HTTP");
+                let _ = routes.set(gateway.router());
                 let _ = address.set(gateway.address());
                 return gateway.run(shutdown).await;
             }

@@ -1,5 +1,8 @@
 //! Tells the queues of asynchronous endpoints what the records say, and passes on what they report.
 
+pub(crate) mod reporters;
+pub(crate) mod reports;
+
 use std::sync::Arc;
 
 use api::config::{ClusterConfig, StoreSection};
@@ -21,6 +24,9 @@ use crate::journal;
 use crate::leader::leadership::{LeaderInput, Leadership};
 use crate::raft_node::RaftHandle;
 use crate::task_handlers::TaskHandlers;
+
+/// A word in the record of every endpoint that has a queue.
+const ASYNCHRONOUS: &str = "\"asynchronous\"";
 
 /// What the queues need on this coordinator.
 #[derive(Clone)]
@@ -158,9 +164,13 @@ impl Leader for Term {
 
     fn asynchronous(&self) -> Vec<Endpoint> {
         let records = self.view.records();
-        let all = with_word(&records, KIND_ENDPOINT, "\"asynchronous\"").into_iter();
+        let all = with_word(&records, KIND_ENDPOINT, ASYNCHRONOUS).into_iter();
         let all = all.filter_map(|record| self.view.endpoint_of(&records, record));
         all.filter(|endpoint| endpoint.settings.is_some()).collect()
+    }
+
+    fn hears_all(&self) -> bool {
+        self.leadership.reporters.hears_all(&self.view.raft.borrow())
     }
 
     fn demand<'a>(&'a self, endpoint: &'a Endpoint, backlog: u64) -> BoxFuture<'a, ()> {
@@ -198,8 +208,12 @@ impl Leader for Term {
                 time_ms,
                 value_bits: value.to_bits(),
             };
-            let runs =
-                vec![pb::RunPoints { run: workload.to_string(), points: values.map(point).into() }];
+            let run = pb::RunPoints { run: workload.to_string(), points: values.map(point).into() };
+            // The zeros of an idle queue are not worth a write of their own.
+            if figures == Figures::default() {
+                return self.leadership.journal.hold(run);
+            }
+            let runs = vec![run];
             if let Err(status) = self.leadership.journal.append(pb::LogPointsRequest { runs }).await
             {
                 warn!(endpoint = %endpoint.name, "cannot store the metrics of a backlog: {}", status.message());

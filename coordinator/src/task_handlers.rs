@@ -1,5 +1,6 @@
 //! The handlers of the leader's tasks. Those that need a front or the client are added by the program.
 
+mod leftovers;
 mod objects;
 mod pipeline;
 pub mod webhook;
@@ -13,6 +14,7 @@ use api::config::{ClusterConfig, StoreSection};
 use api::protocol::offload::{Offload, Outcome, TaskError};
 use api::units::ByteSize;
 use coordinator_core::kinds::task::TaskType;
+use coordinator_core::kinds::team::SET_ASIDE;
 use coordinator_core::kinds::transform::CAPTURE;
 use coordinator_core::kinds::trigger::{DELIVER, LOOK};
 use coordinator_core::kinds::tuning::{PROPOSE, Question};
@@ -64,6 +66,9 @@ impl TaskHandlers {
         // A trigger repeats these itself, and shows their errors meanwhile.
         handlers.add(&LOOK, &store, async |store: StoreSection, look| {
             objects::look(&store, look).await.map_err(TaskError::lasting)
+        });
+        handlers.add(&SET_ASIDE, &store, async |store: StoreSection, left| {
+            leftovers::set_aside(&store, left).await.map_err(TaskError::lasting)
         });
         handlers.add(&DELIVER, token, async |token: Secret, delivery| {
             webhook::deliver(&token, delivery).await.map_err(TaskError::lasting)

@@ -3,10 +3,13 @@
 #
 #   examples/launch/ssh.sh s3://bucket/cohort gpu1 gpu2 admin@gpu3
 #
-# The store is S3, or a folder that all hosts share, such as file:///shared/cohort. With three hosts or more, the first
+# The store is a bucket, or a folder that all hosts share, such as file:///shared/cohort. With three hosts or more, the first
 # three run coordinators. systemd starts the cluster again when a host restarts. Run the script again to update
 # `cluster`, or with more hosts to add workers: the coordinators stay the same.
-# The hosts get the keys, the region and the endpoint of S3 from the AWS_* variables of this shell.
+# The hosts get the keys, the region, the endpoint and the certificate authority of S3 from the AWS_* variables of this
+# shell, and COHORT_OFFLINE.
+# COHORT_NAMES has more names of the coordinators, separated by commas, such as that of a load balancer.
+# COHORT_HTTP=open opens the HTTP port of a cluster that an earlier release has installed.
 set -euo pipefail
 umask 077
 
@@ -38,12 +41,14 @@ s3() {
     sed -i "/^$1 = /d" "$dir/s3.toml"
     echo "$1 = $(toml "$2")" >>"$dir/s3.toml"
 }
-touch "$dir/s3.toml"
+account=
+touch "$dir/s3.toml" "$dir/s3-ca.pem"
 if [[ $store == s3://* && ${AWS_ACCESS_KEY_ID:-} == COHORT* ]]; then
     echo "the AWS_* variables are those of \`cluster env\` for another cluster: they are not copied" >&2
 elif [[ $store == s3://* ]]; then
     s3 endpoint "${AWS_ENDPOINT_URL_S3:-${AWS_ENDPOINT_URL:-${AWS_ENDPOINT:-}}}"
     s3 region "${AWS_REGION:-${AWS_DEFAULT_REGION:-}}"
+    if [ "${AWS_CA_BUNDLE:-}" ]; then cp "$AWS_CA_BUNDLE" "$dir/s3-ca.pem"; fi
     # Temporary keys would expire, and hide the role of a host.
     if [ -z "${AWS_SESSION_TOKEN:-}" ]; then
         s3 access_key_id "${AWS_ACCESS_KEY_ID:-}"
@@ -54,6 +59,11 @@ elif [[ $store == s3://* ]]; then
     else
         echo "no permanent keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: each host needs a role or ~/.aws" >&2
     fi
+elif [[ $store == az://* ]]; then
+    account=${AZURE_STORAGE_ACCOUNT:?must name the storage account of the store}
+    echo "no keys of Azure are copied: each host needs a managed identity" >&2
+elif [[ $store == gs://* ]]; then
+    echo "no keys of Google are copied: each host needs a service account" >&2
 fi
 allow_http=false
 if grep -q '^endpoint = "http:' "$dir/s3.toml"; then allow_http=true; fi
@@ -69,10 +79,34 @@ if [ -e "$dir/members" ]; then
     members=$(<"$dir/members")
 else
     members=
+    COHORT_HTTP=open
     for ((node = 1; node <= ($# < 3 ? 1 : 3); node++)); do
         members+="{ node = $node, address = $(address "${!node}") }, "
     done
 fi
+
+case ${COHORT_OFFLINE:-} in
+'') ;;
+0 | false | no | off) rm -f "$dir/offline" ;;
+*) touch "$dir/offline" ;;
+esac
+if [ "${COHORT_HTTP:-}" = open ]; then touch "$dir/http-open"; fi
+if [[ ! ${COHORT_NAMES:-} =~ ^[A-Za-z0-9:_.,-]*$ ]]; then
+    echo "$0: COHORT_NAMES: expected DNS names or IP addresses, separated by commas" >&2
+    exit 2
+fi
+touch "$dir/names"
+if [ "${COHORT_NAMES:-}" ]; then echo "$COHORT_NAMES" >"$dir/names"; fi
+aliases=$(<"$dir/names")
+
+# Prints the section [http] of the host $1.
+http() {
+    local host=${1##*@} listen=0.0.0.0
+    if [[ $host =~ ^[0-9.]+$ ]]; then listen=$host; elif [[ $host == *:* ]]; then listen="[$host]"; fi
+    echo "[http]"
+    if [ -e "$dir/http-open" ]; then echo "listen = \"$listen:7080\""; fi
+    if [ "$aliases" ]; then echo "hosts = [$(toml "$aliases" | sed 's/,/", "/g')]"; fi
+}
 
 # Prints a cluster.toml for the folder $1, coordinator $2 and worker $3.
 config() {
@@ -81,6 +115,7 @@ config() {
 id = "ssh"
 dir = $(toml "$1/state")
 token_file = $(toml "$1/token")
+$(if [ -e "$dir/offline" ]; then echo "offline = true"; fi)
 [coordinator]
 node = $2
 members = [$members]
@@ -88,9 +123,11 @@ members = [$members]
 name = "$3"
 [store]
 uri = $(toml "$store")
+${account:+azure.account = $(toml "$account")}
 [store.s3]
 allow_http = $allow_http
 $(<"$dir/s3.toml")
+$(if [ -s "$dir/s3-ca.pem" ]; then echo "ca_bundle = $(toml "$1/s3-ca.pem")"; fi)
 [tls]
 ca = $(toml "$1/ca.pem")
 certificate = $(toml "$1/host.pem")
@@ -99,9 +136,10 @@ TOML
 }
 
 names=$(grep -o '"[^"]*"' <<<"$members" | sed 's/:[0-9]*"$//; s/[]["]//g' | paste -sd,)
-cluster certs --output "$dir" --names "$names" >/dev/null
+cluster certs --output "$dir" --names "$names${aliases:+,$aliases}" >/dev/null
 config "$dir" 1 "" >"$dir/cluster.toml"
-cp "$(command -v cluster)" "$dir"
+# With roles on, the users of the projects run it, too.
+install -m 755 "$(command -v cluster)" "$dir"
 cat >"$dir/cohort@.service" <<'UNIT'
 [Unit]
 Description=Cohort %i
@@ -137,6 +175,15 @@ cp cohort@.service "$units"
 systemctl "$user" daemon-reload
 systemctl "$user" enable --quiet "$@"
 systemctl "$user" restart "$@"
+if [ "${WAIT:-}" ]; then
+    until ./cluster --config host.toml workers >/dev/null 2>&1; do
+        if ((SECONDS > 180)); then
+            echo "the cluster does not answer: see \`journalctl $user -u cohort@coordinator\` on the first hosts" >&2
+            exit 5
+        fi
+        sleep 1
+    done
+fi
 INSTALL
 
 for host; do
@@ -146,10 +193,13 @@ for host; do
         node=${before##*node = } node=${node%%,*} services="cohort@coordinator $services"
     fi
     name=$(sed 's/[^a-z0-9]/-/g; s/^-*//' <<<"${name,,}" | cut -c-63 | sed 's/-*$//')
-    config . "$node" "$name" >"$dir/host.toml"
+    { config . "$node" "$name" && http "$host"; } >"$dir/host.toml"
+    # The last host waits until the cluster answers.
+    wait=
+    if [ "$host" = "${*: -1}" ]; then wait=1; fi
     # shellcheck disable=SC2029
-    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml token ca.pem host.pem host.key |
-        ssh -- "$host" "mkdir -p cohort && cd cohort && tar -xz && bash install.sh $services"
+    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml token ca.pem s3-ca.pem host.pem host.key |
+        ssh -- "$host" "mkdir -p cohort && cd cohort && tar -xzp --no-same-owner && WAIT=$wait bash install.sh $services"
     echo "$host: $services"
 done
 echo "$members" >"$dir/members"

@@ -4,6 +4,8 @@ Scripts for torchrun read the variable. But Lightning, accelerate and Hugging Fa
 has started a process for each device: Lightning would wait for processes that nobody starts, and Trainer would use one GPU.
 So when these packages ask whether it is set, the answer is no, until somebody has started further processes.
 
+It also loads `cohort_sdk`, which keeps SageMaker's SDK from calling AWS.
+
 It runs in any Python 3 of the user, so it needs no newer syntax and imports little.
 """
 
@@ -54,5 +56,8 @@ def _load_next() -> None:
 
 
 if __name__ == "sitecustomize":
-    os.environ.__class__ = Environment
+    if "COHORT_UNLAUNCHED" in os.environ:
+        os.environ.__class__ = Environment
+    if os.path.exists(os.path.join(os.path.dirname(__file__), "cohort_sdk.py")):
+        __import__("cohort_sdk")
     _load_next()

@@ -15,6 +15,7 @@ SINGLE = {"LOCAL_RANK": "0", "WORLD_SIZE": "1", "COHORT_UNLAUNCHED": "1"}
 def printed(folder, code, **variables):
     (folder / "hook").mkdir()
     shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "hook/sitecustomize.py")
+    shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", folder / "hook/cohort_sdk.py")
     for name in ("lightning", "mine"):
         (folder / f"{name}.py").write_text(ASKS)
     variables = SINGLE | variables | {"PYTHONPATH": f"{folder}/hook:{folder}"}

@@ -178,6 +178,8 @@ pub(crate) fn run(
             let own = own.filter_map(|(name, value)| Some((name, value.as_str()?)));
             let mut command = Command::new(std::env::current_exe()?);
             command.arg("exec").envs(own).envs(variables).stdin(Stdio::piped());
+            // `cluster exec` adds the switches of telemetry.
+            command.envs(api::outside::variables(|_| true));
             let (copying, copied) = std::sync::mpsc::channel::<()>();
             let mut out: Box<dyn Write + Send> = Box::new(io::stdout());
             if exec["is_standalone"] == true {

@@ -1,17 +1,19 @@
 //! The buckets of users. If the store of the cluster is a folder, each bucket is a folder in it and each object a file. If the
-//! store is S3, the buckets are those of that server.
+//! store is S3, the buckets are those of that server. A store at Google or Azure has the one bucket `cohort`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use api::config::{S3Section, StoreSection};
-use api::spec::buckets::Selection;
+use api::config::StoreSection;
+use api::spec::buckets::{Selection, bucket_and_key, is_outside_s3, object_path};
 
 use crate::channels::bucket::{Bucket, Object};
 use crate::encryption::bucket_files::{self, Reader};
 use crate::error::StoreError;
+use crate::own_bucket::OWN;
+pub use crate::own_bucket::default_uri;
 
 /// The error for a key that is the folder of another key.
 pub const CONFLICT: &str = "objects are files here, so the keys `a` and `a/b` cannot both exist";
@@ -20,8 +22,6 @@ pub(crate) fn conflict(uri: &str) -> StoreError {
     StoreError::Address(format!("{uri}: {CONFLICT}"))
 }
 
-/// The bucket that a store in a folder creates when it is needed.
-const OWN: &str = "cohort";
 /// So much of an object is read at once.
 const PART_BYTES: u64 = 16 << 20;
 
@@ -30,8 +30,8 @@ const PART_BYTES: u64 = 16 << 20;
 pub enum Buckets {
     /// The folder with one folder for each bucket. All hosts share it.
     Folder(PathBuf),
-    /// The server of the cluster's store.
-    Server(S3Section),
+    /// The servers that these settings name.
+    Server(Box<StoreSection>),
 }
 
 impl Buckets {
@@ -43,8 +43,13 @@ impl Buckets {
                 bucket_files::note(&all, &store.encryption);
                 Self::Folder(all)
             }
-            None => Self::Server(store.s3.clone()),
+            None => Self::Server(Box::new(store.clone())),
         }
+    }
+
+    /// Those among which an address is. The buckets of Google and Azure are never folders.
+    pub fn at(store: &StoreSection, uri: &str) -> Self {
+        if is_outside_s3(uri) { Self::Server(Box::new(store.clone())) } else { Self::of(store) }
     }
 
     /// Whether objects can be written at an address.
@@ -150,19 +155,10 @@ async fn fetch(bucket: &Bucket, object: &Object, to: &Path) -> Result<(), StoreE
     Ok(())
 }
 
-/// Where a `folder` of users' files is if they name no place. In S3, the bucket `cohort` may be a stranger's.
-pub fn default_uri(store_uri: &str, folder: &str) -> String {
-    match store_uri.starts_with("s3://") {
-        true => format!("{}/files/{folder}", store_uri.trim_end_matches('/')),
-        false => format!("s3://{OWN}/{folder}"),
-    }
-}
-
 /// The bucket and the key in an address.
 pub fn split(uri: &str) -> Option<(&str, &str)> {
-    let path = uri.strip_prefix("s3://")?.trim_end_matches('/');
-    let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-    is_path(path).then_some((bucket, key))
+    let uri = uri.trim_end_matches('/');
+    bucket_and_key(uri).filter(|_| object_path(uri).is_some_and(is_path))
 }
 
 /// The path of an object in a folder of its bucket. An empty `folder` is the bucket itself.
@@ -187,7 +183,7 @@ pub fn has_files(folder: &Path) -> bool {
 
 /// The path of an object or of a folder of objects. `None` if the address is not for S3, or the bucket is not here.
 pub fn path_of(buckets: &Path, uri: &str) -> Option<PathBuf> {
-    let (bucket, key) = split(uri).filter(|(bucket, _)| !bucket.starts_with('.'))?;
+    let (bucket, key) = split(uri).filter(|(bucket, _)| !bucket.starts_with('.') && !is_outside_s3(uri))?;
     buckets.join(bucket).is_dir().then(|| buckets.join(bucket).join(key))
 }
 
@@ -203,7 +199,7 @@ pub fn folder_of(uri: &str, store: &StoreSection) -> Option<PathBuf> {
     path_of(&all, &format!("s3://{name}")).map(|_| all)
 }
 
-/// The file or folder that the address of a channel names. `None`: it is on an S3 server.
+/// The file or folder that the address of a channel names. `None`: it is on a server.
 ///
 /// # Errors
 /// If its bucket is a folder, and no file there can have its key.
@@ -224,7 +220,8 @@ pub(crate) fn located(selection: &Selection, uri: &str, store: &StoreSection) ->
     // This notes whether the folder is encrypted.
     Buckets::of(store);
     // A member of a project could name any folder there.
-    let given = selection.buckets.clone().filter(|_| !crate::reach::is_limited());
+    let given =
+        selection.buckets.clone().filter(|_| !crate::reach::is_limited() && !is_outside_s3(uri));
     let buckets = given.or_else(|| folder_of(uri, store));
     Selection { rule: selection.rule, buckets }
 }
@@ -280,6 +277,8 @@ mod tests {
         assert_eq!(path("s3://cohort/new"), Some(all.join("cohort/new")));
         assert_eq!(path("file:///data"), Some("/data".into()));
         assert_eq!(path("s3://far/a//b"), None);
+        assert_eq!(path("gs://mine/a"), None);
+        assert!(Buckets::at(&store, "az://mine/a").accepts("az://mine/a"));
         assert!(local_path("s3://mine/../../x", &store).is_err());
     }
 

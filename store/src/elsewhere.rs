@@ -1,15 +1,17 @@
 //! A store whose operations run on the threads of another runtime. The threads of its caller need no right to use it.
 
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, mem};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
-    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
+    CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload,
+    ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+    UploadPart,
 };
 use tokio::runtime::Handle;
 
@@ -79,10 +81,23 @@ impl ObjectStore for Elsewhere {
         Ok(Box::new(Upload { inner, runtime: self.runtime.clone() }))
     }
 
-    /// The answer has an open file or connection, which every thread may read.
+    /// Every thread may read an open file. A stream may have to load a renewed key.
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         let (inner, location) = (self.inner.clone(), location.clone());
-        on(self.runtime.clone(), async move { inner.get_opts(&location, options).await }).await
+        let get = async move { inner.get_opts(&location, options).await };
+        let mut found = on(self.runtime.clone(), get).await?;
+        if let GetResultPayload::Stream(content) = &mut found.payload {
+            let all = mem::replace(content, stream::empty().boxed());
+            let runtime = self.runtime.clone();
+            let next = move |mut rest: BoxStream<'static, Result<Bytes>>| {
+                on(runtime.clone(), async move {
+                    let bytes = rest.try_next().await?;
+                    Ok(bytes.map(|bytes| (bytes, rest)))
+                })
+            };
+            *content = stream::try_unfold(all, next).boxed();
+        }
+        Ok(found)
     }
 
     fn delete_stream(

@@ -8,6 +8,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
+use api::spec::buckets::Service;
 use bytes::Bytes;
 use object_store::client::{HttpError, HttpErrorKind};
 use tokio::task::JoinHandle;
@@ -19,7 +20,7 @@ use crate::encryption::sealing::SealError;
 pub enum Place {
     /// A folder of this host.
     Folder(PathBuf),
-    /// A bucket of an S3 server.
+    /// A bucket of a server.
     Bucket {
         /// Its name.
         bucket: String,
@@ -47,6 +48,16 @@ impl Place {
     /// What gives access to the store, and where to correct it.
     fn access(&self) -> (&'static str, &'static str) {
         match self {
+            Self::Bucket { bucket, .. } if Service::of(bucket) == Some(Service::Google) => (
+                "credentials",
+                "check credentials_file under [store.gcs] in cluster.toml or GOOGLE_APPLICATION_CREDENTIALS, \
+                 or run `gcloud auth application-default login`; the account must be allowed to read and write there",
+            ),
+            Self::Bucket { bucket, .. } if Service::of(bucket) == Some(Service::Azure) => (
+                "credentials",
+                "check access_key or sas_token under [store.azure] in cluster.toml, AZURE_STORAGE_KEY or \
+                 AZURE_STORAGE_CONNECTION_STRING; an identity needs the role Storage Blob Data Contributor",
+            ),
             Self::Bucket { .. } => (
                 "credentials",
                 "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN) in the \
@@ -248,9 +259,17 @@ pub struct Attempt<'a> {
     pub key: &'a str,
 }
 
-/// Error codes of S3 servers for wrong credentials.
-const CREDENTIAL_CODES: [&str; 9] = [
+/// Error codes for a bucket that does not exist.
+const NO_BUCKET_CODES: [&str; 2] = ["ContainerNotFound", "NoSuchBucket"];
+/// Error codes of S3 servers that want the bucket in the host name.
+const PATH_STYLE_CODES: [&str; 2] = ["PathStyleRequestNotAllowed", "SecondLevelDomainForbidden"];
+/// Error codes for wrong credentials.
+const CREDENTIAL_CODES: [&str; 13] = [
     "AccessDenied",
+    "AuthenticationFailed",
+    "AuthenticationRequired",
+    "AuthorizationFailure",
+    "AuthorizationPermissionMismatch",
     "ExpiredToken",
     "InvalidAccessKeyId",
     "InvalidSecurity",
@@ -273,10 +292,14 @@ impl Attempt<'_> {
     pub(crate) fn failed(self, error: object_store::Error) -> StoreError {
         use object_store::Error as E;
         let text = error.to_string();
+        let is_one_of = |codes: &[&str]| element(&text, "Code").is_some_and(|it| codes.contains(&it));
         match &error {
-            E::NotFound { .. } if text.contains("NoSuchBucket") => {
-                StoreError::NoBucket(self.place.clone())
-            }
+            _ if is_one_of(&NO_BUCKET_CODES) => StoreError::NoBucket(self.place.clone()),
+            _ if is_one_of(&PATH_STYLE_CODES) => StoreError::Settings(format!(
+                "{} must be named in the host: set `addressing_style = \"virtual\"` under \
+                 [store.s3] in cluster.toml",
+                self.place
+            )),
             E::NotFound { .. } => {
                 StoreError::NotFound { key: self.key.to_owned(), place: self.place.clone() }
             }
@@ -347,6 +370,11 @@ impl Attempt<'_> {
             }
             // 5xx, 429, 408, or an error inside a successful answer.
             Some(status) => self.unavailable(answer(status, code), true),
+            None if root_cause(error).contains("UnknownIssuer") => StoreError::Settings(format!(
+                "the certificate of {} is from an unknown authority: name the authority's PEM file with \
+                 `ca_bundle` under [store.s3] or AWS_CA_BUNDLE, or for any service with SSL_CERT_FILE",
+                self.place
+            )),
             None => {
                 let kind = find::<HttpError>(error).map(HttpError::kind);
                 self.unavailable(root_cause(error), kind != Some(HttpErrorKind::Connect))

@@ -1,4 +1,4 @@
-//! The object store, a folder or an S3 bucket: its keys, its encryption, the folders of users in it,
+//! The object store, a folder or a bucket: its keys, its encryption, the folders of users in it,
 //! and the copies of data channels. It knows nothing of tensors.
 
 #![forbid(unsafe_code)]
@@ -8,6 +8,7 @@ pub mod archive;
 mod blocking;
 pub mod buckets;
 mod channels;
+mod cloud;
 mod command;
 mod direct;
 mod elsewhere;
@@ -17,6 +18,7 @@ pub mod keys;
 pub mod local;
 mod nonce;
 pub mod objects;
+mod own_bucket;
 mod packages;
 mod probe;
 mod publish;
@@ -25,7 +27,9 @@ mod s3;
 mod storage_class;
 mod store;
 mod streams;
+mod transport;
 mod trees;
+pub mod unnamed;
 pub mod upload;
 
 pub use api::spec::buckets::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};

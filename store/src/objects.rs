@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use api::spec::buckets::is_outside_s3;
 use api::config::StoreSection;
 use api::lock;
 use bytes::Bytes;
@@ -37,6 +38,7 @@ pub type Content = BoxStream<'static, Result<Bytes, StoreError>>;
 #[derive(Clone, Debug)]
 pub struct Objects {
     buckets: Buckets,
+    section: Arc<StoreSection>,
     /// By the names of buckets.
     servers: Arc<Mutex<HashMap<String, Store>>>,
 }
@@ -57,24 +59,20 @@ pub fn version(buckets: &Path, path: &Path, found: &Metadata) -> String {
 impl Objects {
     /// Those that belong to a store.
     pub fn of(store: &StoreSection) -> Self {
-        Self { buckets: Buckets::of(store), servers: Arc::default() }
+        Self { buckets: Buckets::of(store), section: Arc::new(store.clone()), servers: Arc::default() }
     }
 
     fn find(&self, uri: &str) -> Result<Found, StoreError> {
         let wrong = || StoreError::Address(format!("cannot use `{uri}`: expected s3://BUCKET/KEY"));
         let (name, key) =
             split(uri).filter(|(name, _)| !name.starts_with('.')).ok_or_else(wrong)?;
-        let s3 = match &self.buckets {
-            Buckets::Folder(all) => return Ok(Found::File(all.join(name).join(key), all.clone())),
-            Buckets::Server(s3) => s3,
-        };
+        if let (Buckets::Folder(all), false) = (&self.buckets, is_outside_s3(uri)) {
+            return Ok(Found::File(all.join(name).join(key), all.clone()));
+        }
         let mut servers = lock(&self.servers);
         let bucket = match servers.get(name) {
             Some(bucket) => bucket.clone(),
-            None => {
-                let section = StoreSection { s3: s3.clone(), ..StoreSection::default() };
-                Store::open(&section, &format!("s3://{name}"))?
-            }
+            None => Store::bucket(&self.section, name)?,
         };
         servers.insert(name.to_owned(), bucket.clone());
         Ok(Found::Server(bucket, key.to_owned()))

@@ -1,6 +1,8 @@
 //! Tests whether a store can hold checkpoints: when several writers create the same key at once,
 //! exactly one must succeed. Also checks that the store is encrypted under the configured key.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::future::join_all;
 
@@ -11,10 +13,12 @@ use crate::local;
 use crate::nonce::nonce;
 use crate::store::{Store, retry, with_retries};
 
-/// Races per test. More races find more of the stores where two writers succeed only now and then.
-const ROUNDS: usize = 3;
-/// Writers per race.
-const CONTENDERS: usize = 12;
+/// Races per test, which run at once. More races find more of the stores where two writers succeed only now and then.
+const RACES: usize = 12;
+/// Writers per race. Few, because SeaweedFS lets in only one of them per second.
+const CONTENDERS: usize = 3;
+/// A test that takes longer says what it waits for.
+const QUIET: Duration = Duration::from_secs(5);
 
 /// Largest size of [`MARK`].
 const MARK_BYTES_MAX: u64 = 4096 + 64 * FORMER_MAX as u64;
@@ -106,15 +110,25 @@ impl Store {
                 tracing::warn!(%error, "cleaning the store was interrupted");
             }
         }
-        for round in 0..ROUNDS {
-            let key = format!("probe/{}-{round}", nonce());
+        let races = join_all((0..RACES).map(|race| async move {
+            let key = format!("probe/{}-{race}", nonce());
             let raced = self.race(&key).await;
             let cleaned = match &raced {
                 Err(error) if error.has_no_side_effects() => Ok(()),
                 _ => self.delete(&key).await,
             };
-            raced.and(cleaned)?;
-        }
+            raced.and(cleaned)
+        }));
+        let mut races = Box::pin(races);
+        let outcomes = match tokio::time::timeout(QUIET, &mut races).await {
+            Ok(outcomes) => outcomes,
+            Err(_) => {
+                let place = self.place();
+                tracing::warn!("{place} is slow or does not answer; still testing whether it can hold checkpoints");
+                races.await
+            }
+        };
+        outcomes.into_iter().collect::<Result<(), StoreError>>()?;
         self.check_key().await
     }
 

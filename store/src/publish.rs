@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use api::Name;
 use api::config::StoreSection;
-use api::spec::buckets::{Form, Output, Publication, When};
+use api::spec::buckets::{Form, Output, Publication, When, is_object};
 use futures::{StreamExt, TryStreamExt, stream};
 use tempfile::TempDir;
 
@@ -56,6 +56,7 @@ pub async fn publish(
 /// The only task that may publish a command's files, until another one begins.
 struct Publisher {
     store: Store,
+    section: StoreSection,
     buckets: Buckets,
     own: TempDir,
     /// The key that names the task, and its name.
@@ -79,7 +80,7 @@ impl Publisher {
             with_retries(|| store.put(&token.0, token.1.clone().into())).await?;
         }
         let saved = Tree::of_saved(&store, command).await?;
-        Ok(Self { store, buckets, own, token, saved, is_shared: false })
+        Ok(Self { store, section: section.clone(), buckets, own, token, saved, is_shared: false })
     }
 
     /// Fails if another task has begun. If that one is a former leader's, this one is tried again.
@@ -202,7 +203,7 @@ impl Publisher {
             return Ok(());
         }
         // Objects have no owner, and the programs of a project close their files to others.
-        let (mut readable, is_shared) = (tree.clone(), self.is_shared || uri.starts_with("s3://"));
+        let (mut readable, is_shared) = (tree.clone(), self.is_shared || is_object(uri));
         for entry in readable.entries.values_mut().filter(|_| is_shared) {
             if let Entry::File(file) = entry {
                 file.mode |= 0o444;
@@ -243,27 +244,39 @@ impl Publisher {
     async fn delete(&self, before: &Tree, now: &Tree, uri: &str) -> Result<(), StoreError> {
         let is_file = |entry: &Entry| matches!(entry, Entry::File(_));
         let target = self.open(uri)?;
+        let mut gone = Vec::new();
         // What is in a folder goes before it.
         for (path, entry) in before.entries.iter().rev() {
-            if now.entries.get(path).map(is_file) == Some(is_file(entry)) {
-                continue;
+            if now.entries.get(path).map(is_file) != Some(is_file(entry)) {
+                gone.push((path.clone(), is_file(entry)));
             }
-            self.delete_one(&target, path, is_file(entry)).await?;
         }
-        Ok(())
+        self.delete_paths(&target, gone).await
     }
 
-    async fn delete_one(&self, at: &Target, path: &str, is_file: bool) -> Result<(), StoreError> {
-        self.check().await?;
-        match (at, is_file) {
-            (Target::Server(bucket, key), true) => bucket.delete(&below(key, path)).await?,
-            (Target::Folder(root), true) if root.join(path).is_file() => {
-                let (path, deleted) = (root.join(path), self.own.path().join("deleted"));
-                remove(&path, &deleted).map_err(|error| StoreError::host(&path, &error))?;
+    /// `paths`: each with whether it is a file.
+    async fn delete_paths(&self, at: &Target, paths: Vec<(String, bool)>) -> Result<(), StoreError> {
+        match at {
+            Target::Server(bucket, key) => {
+                let files = paths.iter().filter(|(_, is_file)| *is_file);
+                let keys: Vec<String> = files.map(|(path, _)| below(key, path)).collect();
+                for batch in keys.chunks(crate::store::DELETED_AT_ONCE) {
+                    self.check().await?;
+                    bucket.delete_all(batch.to_vec()).await?;
+                }
             }
-            // It stays if others have written to it.
-            (Target::Folder(root), false) => drop(fs::remove_dir(root.join(path))),
-            _ => {}
+            Target::Folder(root) => {
+                for (path, is_file) in paths {
+                    self.check().await?;
+                    let (path, deleted) = (root.join(path), self.own.path().join("deleted"));
+                    if !is_file {
+                        // It stays if others have written to it.
+                        let _ = fs::remove_dir(path);
+                    } else if path.is_file() {
+                        remove(&path, &deleted).map_err(|error| StoreError::host(&path, &error))?;
+                    }
+                }
+            }
         }
         Ok(())
     }
@@ -286,15 +299,14 @@ impl Publisher {
             return Ok(Target::Folder(folder.into()));
         }
         let gone = || StoreError::Address(format!("{uri}: the bucket is gone"));
-        match &self.buckets {
-            Buckets::Folder(all) => match path_of(all, uri).ok_or_else(gone)? {
+        match Buckets::at(&self.section, uri) {
+            Buckets::Folder(all) => match path_of(&all, uri).ok_or_else(gone)? {
                 to if to.ancestors().skip(1).any(Path::is_file) => Err(conflict(uri)),
                 to => Ok(Target::Folder(to)),
             },
-            Buckets::Server(s3) => {
+            Buckets::Server(section) => {
                 let (name, key) = split(uri).ok_or_else(gone)?;
-                let section = StoreSection { s3: s3.clone(), ..StoreSection::default() };
-                Ok(Target::Server(Store::open(&section, &format!("s3://{name}"))?, key.to_owned()))
+                Ok(Target::Server(Store::bucket(&section, name)?, key.to_owned()))
             }
         }
     }

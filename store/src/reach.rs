@@ -5,11 +5,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use api::spec::buckets::{bucket_uri, is_object};
 use api::protocol::tenant::{Reach, Tenant};
 use api::records::DEFAULT_PROJECT;
 
-use crate::buckets::default_uri;
 use crate::error::StoreError;
+use crate::own_bucket::default_uri;
 
 /// A rank, a replica and `cluster exec` each work for one project.
 static OF_PROCESS: OnceLock<Reach> = OnceLock::new();
@@ -21,16 +22,23 @@ pub fn address(path: &Path) -> String {
 
 /// That of a project. `store`: the address of the cluster's store. `secrets`: the files and folders of the cluster on this host.
 pub fn of(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
-    let bucket = |name: &String| format!("s3://{name}/");
+    let bucket = |name: &String| format!("{}/", bucket_uri(name));
     let mut allowed: Vec<String> = tenant.folders.iter().map(|path| address(path)).collect();
     allowed.extend(tenant.buckets.iter().map(bucket));
     allowed.push(default_uri(store, &format!("projects/{}/", tenant.project)));
     let mut denied: Vec<String> = secrets.iter().map(|path| address(path)).collect();
     denied.extend([format!("{}/", store.trim_end_matches('/')), default_uri(store, "projects/")]);
     if tenant.project == DEFAULT_PROJECT {
-        // It has all that nobody has claimed.
-        allowed.extend(["s3://".to_owned(), default_uri(store, "")]);
+        allowed.push(default_uri(store, ""));
+        allowed.extend((!tenant.is_strict).then(|| "s3://".to_owned()));
         denied.extend(tenant.other_buckets.iter().map(bucket));
+    }
+    denied.extend(tenant.closed.iter().map(|place| match place.strip_prefix("file://") {
+        Some(path) => address(Path::new(path)),
+        None => format!("{place}/"),
+    }));
+    if !default_uri(store, "").starts_with("s3://cohort/") {
+        denied.push("s3://cohort/".to_owned());
     }
     Reach { project: tenant.project.clone(), allowed, denied }
 }
@@ -57,7 +65,7 @@ pub(crate) fn check_named(uri: &str) -> Result<(), StoreError> {
 pub fn check(reach: &Reach, uri: &str) -> Result<(), StoreError> {
     let project = &reach.project;
     let text = match uri.strip_prefix("file://").map(Path::new) {
-        None if reach.contains(uri) || !uri.starts_with("s3://") => return Ok(()),
+        None if reach.contains(uri) || !is_object(uri) => return Ok(()),
         None => format!("{uri} is not in a bucket of project `{project}`"),
         Some(path) => {
             let real = without_links(path);

@@ -3,6 +3,7 @@
 //!
 //! Nothing here sends a request.
 
+mod batches;
 pub(crate) mod coordinator;
 mod credentials;
 mod link;
@@ -10,17 +11,19 @@ mod profile;
 pub(crate) mod relay;
 
 use std::fmt;
-use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use api::config::S3Section;
+use api::config::{AddressingStyle, S3Section, StoreSection};
 use api::ids::Secret;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, S3ConditionalPut};
-use object_store::client::HttpClient;
+use object_store::client::{HttpClient, HttpConnector};
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
 use crate::error::{Place, StoreError};
+use crate::transport::{self, Authorities, Transport};
+use batches::Batches;
 use credentials::{KEY_ID, Keys, Source};
 use link::{Connected, Link};
 use profile::{Files, Profile};
@@ -43,6 +46,10 @@ const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 6] = [
     ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", AmazonS3ConfigKey::ContainerAuthorizationTokenFile),
 ];
 
+/// Variables that name the hosts from which roles get their keys.
+const METADATA_VARIABLE: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
+const STS_VARIABLE: &str = "AWS_ENDPOINT_URL_STS";
+
 /// Settings of a profile whose keys only AWS's command line can provide.
 const EXPORTED: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "login_session"];
 
@@ -52,6 +59,8 @@ struct Settings {
     endpoint: Option<String>,
     region: String,
     credentials: Credentials,
+    is_virtual: bool,
+    ca_bundle: Option<PathBuf>,
 }
 
 /// How requests are signed.
@@ -80,19 +89,18 @@ impl fmt::Debug for Credentials {
 
 /// Opens a bucket.
 pub(crate) fn open(
-    section: &S3Section,
+    section: &StoreSection,
     bucket: &str,
 ) -> Result<(Arc<dyn ObjectStore>, Place), StoreError> {
-    let Access { client, server, place, .. } = access(section, bucket)?;
+    let Access { client, server, place, .. } = signed(section, bucket)?;
     let store = builder(bucket)
         .with_endpoint(server)
         .with_http_connector(Connected(client))
         // The link signs, so the library uses no keys.
         .with_skip_signature(true)
-        .with_conditional_put(S3ConditionalPut::ETagMatch)
-        // Every S3 server supports one request per object, and few are deleted.
-        .with_disable_bulk_delete(true)
-        .build();
+        .with_conditional_put(S3ConditionalPut::ETagMatch);
+    // A coordinator checks the right to each object by its address.
+    let store = Batches::build(store, section.s3.coordinator.is_none());
     let store = store.map_err(|error| unusable(&place, &error))?;
     Ok((Arc::new(store), place))
 }
@@ -101,39 +109,101 @@ pub(crate) fn open(
 pub(crate) struct Access {
     /// Signs what it sends.
     pub client: HttpClient,
-    server: String,
+    pub server: String,
     /// The bucket's address, without a slash at the end.
     pub url: String,
     pub place: Place,
 }
 
-/// Opens a bucket for such requests.
-pub(crate) fn access(section: &S3Section, bucket: &str) -> Result<Access, StoreError> {
-    let variable = |name: &str| match name {
+/// A variable of this process, unless it is empty.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    match name {
         // A service may have a home without the variable.
         "HOME" => std::env::home_dir()?.into_os_string().into_string().ok(),
         _ => std::env::var(name).ok().filter(|value| !value.is_empty()),
-    };
+    }
+}
+
+/// Whether the server is AWS, where anybody can own a name.
+pub(crate) fn is_at_aws(section: &S3Section) -> bool {
+    let endpoint = || endpoint(section, &profile(section, &variable), &variable);
+    section.coordinator.is_none() && is_aws(endpoint().as_deref())
+}
+
+fn is_aws(endpoint: Option<&str>) -> bool {
+    let is_host = |host: &str| host.strip_suffix(".cn").unwrap_or(host).ends_with(".amazonaws.com");
+    endpoint.is_none_or(|it| reqwest::Url::parse(it).is_ok_and(|url| url.host_str().is_some_and(is_host)))
+}
+
+/// Opens a bucket of S3 for such requests.
+pub(crate) fn signed(store: &StoreSection, bucket: &str) -> Result<Access, StoreError> {
+    let section = &store.s3;
+    if is_at_aws(section) {
+        crate::unnamed::check(store, bucket)?;
+    }
     let settings = resolve(section, bucket, &variable)?;
+    check_offline(&settings.credentials)?;
     let (server, place) = (server(&settings), place(&settings, bucket));
+    let unusable = |error| unusable(&place, &error);
     install_crypto();
-    let (own, server) = match &section.coordinator {
-        Some(tls) => coordinator::client(tls, &server).map(|(own, server)| (Some(own), server))?,
-        None => (None, server),
+    let authorities = authorities(section, &settings)?;
+    let (client, server) = match &section.coordinator {
+        Some(tls) => coordinator::client(tls, &server).map(|(own, at)| (Transport::through(own), at))?,
+        None => (authorities.connect(&transport::options(&server)).map_err(unusable)?, server),
     };
-    let client = keys(&settings, bucket)
-        .and_then(|keys| Link::client(keys, &server, bucket, &settings.region, own))
-        .map_err(|error| unusable(&place, &error))?;
+    let keys = keys(&settings, bucket, authorities).map_err(unusable)?;
+    let is_to_coordinator = section.coordinator.is_some();
+    let client = Link::client(keys, &server, bucket, &settings, client, is_to_coordinator);
     Ok(Access { client, url: format!("{server}/{bucket}"), server, place })
 }
 
+/// Offline, keys may only come from a host that the user has named.
+fn check_offline(credentials: &Credentials) -> Result<(), StoreError> {
+    let (host, naming) = match credentials {
+        Credentials::Instance => ("the metadata service of EC2", METADATA_VARIABLE),
+        Credentials::Role(role)
+            if role.iter().any(|(key, _)| *key == AmazonS3ConfigKey::WebIdentityTokenFile) =>
+        {
+            ("AWS's STS", STS_VARIABLE)
+        }
+        _ => return Ok(()),
+    };
+    if variable(naming).is_some() {
+        return Ok(());
+    }
+    api::outside::check(host, &format!("set keys under [store.s3], or name it with {naming}"))
+        .map_err(|error| StoreError::Settings(error.to_string()))
+}
+
+/// Those of `ca_bundle`.
+fn authorities(section: &S3Section, settings: &Settings) -> Result<Authorities, StoreError> {
+    let is_used = section.coordinator.is_none() && server(settings).starts_with("https:");
+    let Some(file) = settings.ca_bundle.as_ref().filter(|_| is_used) else {
+        return Ok(Authorities::default());
+    };
+    let problem = match std::fs::read(file) {
+        Ok(pem) if reqwest::Certificate::from_pem_bundle(&pem).is_ok_and(|it| !it.is_empty()) => {
+            return Ok(Authorities(pem.into()));
+        }
+        Ok(_) => "expected certificates in PEM".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let text = format!("cannot use the certificate authorities in `{}`: {problem}", file.display());
+    if *file == section.ca_bundle {
+        return Err(StoreError::Settings(format!("{text}; correct `ca_bundle` under [store.s3]")));
+    }
+    // It was set for other programs, and the system's authorities may suffice.
+    tracing::warn!("{text}; check AWS_CA_BUNDLE, and `ca_bundle` in the AWS profile");
+    Ok(Authorities::default())
+}
+
 /// The library's message contains the names of settings, not their values.
-fn unusable(place: &Place, error: &object_store::Error) -> StoreError {
+pub(crate) fn unusable(place: &Place, error: &object_store::Error) -> StoreError {
     StoreError::Settings(format!("{place}: {error}"))
 }
 
 /// TLS needs one provider per process. It does not matter which crate installs it.
-fn install_crypto() {
+pub(crate) fn install_crypto() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -153,26 +223,45 @@ fn aws_server(region: &str) -> String {
     format!("https://s3.{region}.amazonaws.com{country}")
 }
 
+/// A setting, unless it is empty.
+pub(crate) fn given(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+pub(crate) fn is_true(value: Option<String>) -> bool {
+    value.is_some_and(|it| it.eq_ignore_ascii_case("true"))
+}
+
+fn profile(section: &S3Section, variable: &dyn Fn(&str) -> Option<String>) -> Profile {
+    // Keys of cluster.toml must not go to the server of somebody's profile. A worker gives the key
+    // of its environment to its ranks in the same setting.
+    let has_own_key =
+        given(&section.access_key_id).is_some_and(|key| Some(key) != variable("AWS_ACCESS_KEY_ID"));
+    if has_own_key { Profile::default() } else { Files::new(variable).read() }
+}
+
+fn endpoint(
+    section: &S3Section,
+    profile: &Profile,
+    variable: &dyn Fn(&str) -> Option<String>,
+) -> Option<String> {
+    let is_ignored = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+        .or_else(|| profile.get("ignore_configured_endpoint_urls"));
+    let names = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+    given(&section.endpoint)
+        .or_else(|| names.into_iter().find_map(variable))
+        .or_else(|| profile.endpoint().filter(|_| !is_true(is_ignored)))
+        .map(|endpoint| endpoint.trim_end_matches('/').to_owned())
+}
+
 fn resolve(
     section: &S3Section,
     bucket: &str,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Settings, StoreError> {
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let first = |names: &[&str]| names.iter().find_map(|name| variable(name));
-    let is_true = |value: Option<String>| value.is_some_and(|it| it.eq_ignore_ascii_case("true"));
-    let files = Files::new(variable);
-    // Keys of cluster.toml must not go to the server of somebody's profile. A worker gives the key
-    // of its environment to its ranks in the same setting.
-    let has_own_key =
-        given(&section.access_key_id).is_some_and(|key| Some(key) != variable("AWS_ACCESS_KEY_ID"));
-    let profile = if has_own_key { Profile::default() } else { files.read() };
-    let is_ignored = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
-        .or_else(|| profile.get("ignore_configured_endpoint_urls"));
-    let endpoint = given(&section.endpoint)
-        .or_else(|| first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]))
-        .or_else(|| profile.endpoint().filter(|_| !is_true(is_ignored)))
-        .map(|endpoint| endpoint.trim_end_matches('/').to_owned());
+    let (files, profile) = (Files::new(variable), profile(section, variable));
+    let endpoint = endpoint(section, &profile, variable);
     let region = given(&section.region)
         .or_else(|| first(&["AWS_REGION", "AWS_DEFAULT_REGION"]))
         .or_else(|| profile.get("region"))
@@ -182,16 +271,25 @@ fn resolve(
         return Err(StoreError::Settings(text));
     }
     if let Some(endpoint) = &endpoint {
-        check_endpoint(endpoint, section.allow_http || is_true(variable("AWS_ALLOW_HTTP")))?;
+        let allow_http = section.allow_http || is_true(variable("AWS_ALLOW_HTTP"));
+        check_endpoint(("S3", "s3"), endpoint, allow_http)?;
     }
     let credentials = match given_keys(section, variable)? {
         Some(keys) => keys,
         None => found_keys(files, &profile, variable)?,
     };
-    let settings = Settings { endpoint, region, credentials };
+    let is_virtual = match section.addressing_style {
+        _ if section.coordinator.is_some() => false,
+        AddressingStyle::Auto => profile.get("s3.addressing_style").is_some_and(|it| it == "virtual"),
+        style => style == AddressingStyle::Virtual,
+    };
+    let ca_bundle = Some(section.ca_bundle.clone())
+        .filter(|file| !file.as_os_str().is_empty())
+        .or_else(|| variable("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle")).map(PathBuf::from));
+    let settings = Settings { endpoint, region, credentials, is_virtual, ca_bundle };
     // Other servers have no metadata service, and asking for it would take long.
-    let has_service =
-        settings.endpoint.is_none() && !is_true(variable("AWS_EC2_METADATA_DISABLED"));
+    let has_service = (is_aws(settings.endpoint.as_deref()) || variable(METADATA_VARIABLE).is_some())
+        && !is_true(variable("AWS_EC2_METADATA_DISABLED"));
     if settings.credentials == Credentials::Instance && !has_service {
         let place = place(&settings, bucket);
         return Err(StoreError::Denied { place, code: "none given".into() });
@@ -199,17 +297,24 @@ fn resolve(
     Ok(settings)
 }
 
-fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<(), StoreError> {
+/// `table`: where the settings of this service are, below `[store]`.
+pub(crate) fn check_endpoint(
+    (service, table): (&str, &str),
+    endpoint: &str,
+    allow_http: bool,
+) -> Result<(), StoreError> {
     let bad = |problem: &str| {
-        Err(StoreError::Settings(format!("S3 endpoint `{endpoint}` cannot be used: {problem}")))
+        // A query can be a signature.
+        let shown = endpoint.split('?').next().unwrap_or_default();
+        Err(StoreError::Settings(format!("{service} endpoint `{shown}` cannot be used: {problem}")))
     };
     let rest = match (endpoint.strip_prefix("https://"), endpoint.strip_prefix("http://")) {
         (Some(rest), _) => rest,
         (None, Some(_)) if !allow_http && !is_this_host(endpoint) => {
-            return bad(
-                "it is not encrypted: use https://, or set `allow_http = true` under [store.s3] \
-                 on a network you trust",
-            );
+            return bad(&format!(
+                "it is not encrypted: use https://, or set `allow_http = true` under \
+                 [store.{table}] on a network you trust"
+            ));
         }
         (None, Some(rest)) => rest,
         (None, None) => return bad("expected https://host or http://host"),
@@ -223,9 +328,7 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<(), StoreError> {
 
 fn is_this_host(endpoint: &str) -> bool {
     let url = reqwest::Url::parse(endpoint).ok();
-    let host = url.as_ref().and_then(|url| url.host_str()).unwrap_or_default();
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    url.as_ref().and_then(|url| url.host_str()).is_some_and(api::outside::is_loopback)
 }
 
 /// The keys of cluster.toml or of the environment.
@@ -309,7 +412,7 @@ fn found_keys(
     })
 }
 
-fn keys(settings: &Settings, bucket: &str) -> object_store::Result<Keys> {
+fn keys(settings: &Settings, bucket: &str, authorities: Authorities) -> object_store::Result<Keys> {
     let role = match settings.credentials.clone() {
         Credentials::Static { key_id, secret, token } => {
             let secret_key = secret.reveal().to_owned();
@@ -320,18 +423,29 @@ fn keys(settings: &Settings, bucket: &str) -> object_store::Result<Keys> {
         Credentials::Role(role) => role,
         Credentials::Instance => Vec::new(),
     };
-    let start = builder(bucket).with_region(&settings.region);
-    let store = role.into_iter().fold(start, |all, (key, value)| all.with_config(key, value));
+    let hosts = [
+        (AmazonS3ConfigKey::MetadataEndpoint, METADATA_VARIABLE),
+        (AmazonS3ConfigKey::StsEndpoint, STS_VARIABLE),
+    ];
+    let hosts = hosts.into_iter().filter_map(|(key, name)| {
+        Some((key, variable(name)?.trim_end_matches('/').to_owned()))
+    });
+    let start = builder(bucket).with_region(&settings.region).with_http_connector(authorities);
+    let store = role.into_iter().chain(hosts).fold(start, |all, (key, value)| all.with_config(key, value));
     Ok(Keys::Role(store.build()?.credentials().clone()))
 }
 
-fn builder(bucket: &str) -> AmazonS3Builder {
-    let retry = RetryConfig {
+/// How the library repeats requests.
+pub(crate) fn retries() -> RetryConfig {
+    RetryConfig {
         backoff: BackoffConfig { init_backoff: BACKOFF_FIRST, max_backoff: BACKOFF_MAX, base: 2.0 },
         max_retries: RETRIES_MAX,
         retry_timeout: RETRY_TIMEOUT,
-    };
-    AmazonS3Builder::new().with_bucket_name(bucket).with_retry(retry)
+    }
+}
+
+fn builder(bucket: &str) -> AmazonS3Builder {
+    AmazonS3Builder::new().with_bucket_name(bucket).with_retry(retries())
 }
 
 #[cfg(test)]
@@ -435,6 +549,29 @@ mod tests {
             assert!(matches!(found.credentials, Credentials::Static { .. }));
             assert_eq!(found.endpoint.as_deref(), endpoint);
         }
+    }
+
+    #[test]
+    fn addressing_and_authorities_come_from_the_file_the_environment_or_the_profile() {
+        let home = tempfile::tempdir().expect("a folder");
+        let config = home.path().join("config");
+        let text = "[default]\nca_bundle = /profile.pem\ns3 =\n  addressing_style = virtual\n";
+        std::fs::write(&config, text).expect("written");
+        let config = ("AWS_CONFIG_FILE", config.to_str().expect("UTF-8"));
+        let found = |section: &S3Section, env: &[(&str, &str)]| {
+            let settings = resolved(section, env).expect("resolves");
+            (settings.is_virtual, settings.ca_bundle)
+        };
+        let (plain, both) = (S3Section::default(), [config, ("AWS_CA_BUNDLE", "/env.pem")]);
+        assert_eq!(found(&plain, &[]), (false, None));
+        assert_eq!(found(&plain, &[config]), (true, Some("/profile.pem".into())));
+        assert_eq!(found(&plain, &both), (true, Some("/env.pem".into())));
+        let (addressing_style, ca_bundle) = (AddressingStyle::Path, "/own.pem".into());
+        let own = S3Section { addressing_style, ca_bundle, ..S3Section::default() };
+        assert_eq!(found(&own, &both), (false, Some("/own.pem".into())));
+
+        let refused = authorities(&own, &resolved(&own, &[]).expect("resolves"));
+        assert!(refused.expect_err("no file").to_string().contains("`/own.pem`"));
     }
 
     #[test]

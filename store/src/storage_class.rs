@@ -26,8 +26,8 @@ pub async fn move_to_class(
     };
     let (bucket, root) = rest.split_once('/').unwrap_or((rest, ""));
     let prefix = format!("{}/{folder}/", root.trim_matches('/'));
-    let objects = Bucket::open(&section.s3, bucket)?.list(prefix.trim_start_matches('/')).await?;
-    let access = s3::access(&section.s3, bucket)?;
+    let objects = Bucket::open(section, bucket)?.list(prefix.trim_start_matches('/')).await?;
+    let access = s3::signed(section, bucket)?;
     for object in objects.iter().filter(|it| (BYTES_MIN..=BYTES_MAX).contains(&it.bytes)) {
         let key = object.key.as_str();
         let failed = |source| {

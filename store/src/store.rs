@@ -1,4 +1,4 @@
-//! The object store: a folder or an S3 bucket, with the few operations that Cohort needs.
+//! The object store: a folder or a bucket, with the few operations that Cohort needs.
 //!
 //! [`Store`] wraps the `object_store` library. Keys are relative to the store's root, reads into memory
 //! have a size limit, and a repeated put-if-absent recognises the caller's own earlier write. Clones
@@ -10,10 +10,12 @@ use std::path::Path as FsPath;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::spec::buckets::{bucket_and_key, bucket_uri};
 use api::config::StoreSection;
 use bytes::Bytes;
-use futures::TryStreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
@@ -22,6 +24,7 @@ use object_store::{
 };
 use tokio::sync::OnceCell;
 
+use crate::cloud::Cloud;
 use crate::encryption::keyring::Keyring;
 use crate::encryption::sealed_store::SealedStore;
 use crate::encryption::sealing::is_encrypted;
@@ -31,7 +34,10 @@ use crate::{local, s3};
 
 /// Largest object that [`Store::get`] reads into memory. Larger ones are read by ranges.
 const GET_BYTES_MAX: u64 = 16 << 30;
-/// Most objects in one listing: a year of a job's log segments and then some.
+/// Objects in one batch of deletions, which is the limit of S3, and batches at the same time.
+pub(crate) const DELETED_AT_ONCE: usize = 1_000;
+const BATCHES_AT_ONCE: usize = 8;
+/// Most objects in one listing.
 pub(crate) const LIST_MAX: usize = 1_000_000;
 /// Attempts at a put-if-absent whose outcome is unknown. The library retries within each.
 const CREATE_ATTEMPTS_MAX: u32 = 4;
@@ -77,7 +83,7 @@ pub struct ObjectInfo {
 }
 
 impl Store {
-    /// Opens `file:///absolute/folder` (created if absent) or `s3://bucket/prefix`, with the encryption
+    /// Opens `file:///absolute/folder` (created if absent) or an address in a bucket, with the encryption
     /// key if one is configured. Sends no request; [`probe`](Self::probe) does.
     pub fn open(section: &StoreSection, uri: &str) -> Result<Self, StoreError> {
         let store = Self::open_plain(section, uri)?;
@@ -87,6 +93,11 @@ impl Store {
         })
     }
 
+    /// Opens a bucket of users, which the cluster does not encrypt.
+    pub(crate) fn bucket(section: &StoreSection, name: &str) -> Result<Self, StoreError> {
+        Self::open_plain(section, &bucket_uri(name))
+    }
+
     fn open_plain(section: &StoreSection, uri: &str) -> Result<Self, StoreError> {
         let bad = |problem: &str| StoreError::Uri { uri: uri.to_owned(), problem: problem.into() };
         if let Some(path) = uri.strip_prefix("file://") {
@@ -94,15 +105,22 @@ impl Store {
             let place = Arc::new(Place::Folder(folder));
             return Ok(Self::plain(inner, Path::default(), place, section.patience.0));
         }
-        let Some(rest) = uri.strip_prefix("s3://") else {
-            return Err(bad("expected `file:///folder` or `s3://bucket/prefix`"));
+        let Some((bucket, prefix)) = bucket_and_key(uri) else {
+            return Err(bad(
+                "expected `file:///folder` or `s3://bucket/prefix` (also `gs://`, `az://`)",
+            ));
         };
-        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() {
             return Err(bad("it names no bucket, expected `s3://bucket/prefix`"));
         }
         let prefix = Path::parse(prefix).map_err(|error| bad(&error.to_string()))?;
-        let (inner, place) = s3::open(&section.s3, bucket)?;
+        let (inner, place, prefix) = match Cloud::open(section, bucket)? {
+            Some(Cloud { store, place, root, .. }) => {
+                let prefix: Path = root.parts().chain(prefix.parts()).collect();
+                (store as Arc<dyn ObjectStore>, place, prefix)
+            }
+            None => s3::open(section, bucket).map(|(inner, place)| (inner, place, prefix))?,
+        };
         Ok(Self::plain(inner, prefix, Arc::new(place), section.patience.0))
     }
 
@@ -359,22 +377,62 @@ impl Store {
         }
     }
 
+    /// Deletes objects in batches, in any order. It is no error if some are gone.
+    pub async fn delete_all(&self, keys: Vec<String>) -> Result<(), StoreError> {
+        let paths: Vec<_> = keys.iter().map(|key| self.path(key)).collect();
+        self.delete_paths(stream::iter(paths).boxed()).await
+    }
+
     /// Deletes the objects below a folder except those that `stays` selects, and then the folder if it
     /// is empty. Returns whether anything was deleted or the folder was empty before.
-    pub async fn delete_below(
-        &self,
-        prefix: &str,
-        stays: impl Fn(&str) -> bool,
-    ) -> Result<bool, StoreError> {
-        let found = self.list(prefix).await?;
-        let (kept, deleted): (Vec<_>, Vec<_>) = found.iter().partition(|object| stays(&object.key));
-        for object in &deleted {
-            self.delete(&object.key).await?;
+    ///
+    /// It deletes while it lists, so there is no limit to their number, and a call that was cut off leaves less for the next.
+    pub fn delete_below<'a>(
+        &'a self,
+        prefix: &'a str,
+        stays: impl Fn(&str) -> bool + Send + 'a,
+    ) -> BoxFuture<'a, Result<bool, StoreError>> {
+        Box::pin(async move {
+            let (mut has_kept, mut has_deleted) = (false, false);
+            let (kept, deleted) = (&mut has_kept, &mut has_deleted);
+            let choose = move |meta: object_store::ObjectMeta| {
+                let goes = self.key(&meta.location).is_some_and(|key| !stays(&key));
+                (*kept, *deleted) = (*kept || !goes, *deleted || goes);
+                ready(Ok(goes.then_some(meta.location)))
+            };
+            let listed = self.inner.list(Some(&self.path(prefix)?));
+            let listed = listed.map_err(move |error| self.attempt("list", prefix).failed(error));
+            let paths = listed.try_filter_map(choose).boxed();
+            self.delete_paths(paths).await?;
+            if let Some(folder) = self.folder() {
+                local::remove_leftovers(&folder.join(prefix));
+            }
+            Ok(has_deleted || !has_kept)
+        })
+    }
+
+    fn delete_paths<'a>(
+        &'a self,
+        paths: BoxStream<'a, Result<Path, StoreError>>,
+    ) -> BoxFuture<'a, Result<(), StoreError>> {
+        let batches = paths.try_chunks(DELETED_AT_ONCE).map_err(|error| error.1);
+        let delete = move |paths: Vec<Path>| self.delete_batch(paths);
+        Box::pin(batches.try_for_each_concurrent(BATCHES_AT_ONCE, delete))
+    }
+
+    async fn delete_batch(&self, paths: Vec<Path>) -> Result<(), StoreError> {
+        let mut results = self.inner.delete_stream(stream::iter(paths.clone()).map(Ok).boxed());
+        let mut position = 0;
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) | Err(Error::NotFound { .. }) => position += 1,
+                Err(error) => {
+                    let key = paths.get(position).and_then(|path| self.key(path));
+                    return Err(self.attempt("delete", &key.unwrap_or_default()).failed(error));
+                }
+            }
         }
-        if let Some(folder) = self.folder() {
-            local::remove_leftovers(&folder.join(prefix));
-        }
-        Ok(!deleted.is_empty() || kept.is_empty())
+        Ok(())
     }
 
     /// If the store is a folder, removes the folders that deleted objects have left at `prefix`.

@@ -6,6 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
@@ -29,6 +30,8 @@ struct State {
     asked: Vec<String>,
     /// The next download of a large file ends halfway.
     breaks: bool,
+    /// Until then, every request is refused as one too many.
+    limited_until: Option<Instant>,
 }
 
 struct Hub {
@@ -89,6 +92,9 @@ fn answer(state: &mut State, elsewhere: &str, mut stream: TcpStream) {
         let sent = if head.starts_with("HEAD") { 0 } else { sent.min(length) };
         stream.write_all(&[top.as_bytes(), &body[..sent]].concat()).ok();
     };
+    if let Some(left) = state.limited_until.and_then(|it| it.checked_duration_since(Instant::now())) {
+        return send(429, &format!("ratelimit: \"api\";r=0;t={}\r\n", left.as_secs()), b"", 0);
+    }
     let path = head.split(' ').nth(1).unwrap_or_default();
     let is_large = path.starts_with("/large");
     let parts = Vec::from_iter(
@@ -169,6 +175,22 @@ fn trained(folder: &Path) -> (String, Files) {
 #[test]
 fn a_model_of_the_hub_is_imported_served_and_trained_further() {
     import_from_the_hub(false);
+}
+
+#[test]
+fn an_import_waits_as_long_as_the_hub_asks_or_says_how_long_that_is() {
+    let folder = &*scratch();
+    let hub = Hub::start(folder, BTreeMap::new());
+    let import = |limit: Duration| {
+        hub.state.lock().expect("no panic").limited_until = Some(Instant::now() + limit);
+        run(&mut hub.around(command(folder, &["import", "hf://org/none"]))).stderr
+    };
+    // Longer than the usual pauses together.
+    let waited = import(Duration::from_millis(2900));
+    assert!(waited.contains("was not found"), "{waited}");
+    assert!(hub.asked().lines().count() <= 2, "it has asked again too early");
+    let refused = import(Duration::from_secs(3999));
+    assert!(refused.contains("asks to wait 3") && refused.contains("HF_TOKEN"), "{refused}");
 }
 
 #[test]

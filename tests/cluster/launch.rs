@@ -228,7 +228,9 @@ fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
     };
     let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "a\"\\/&$(b)")];
     let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:9");
-    launch(&["me@::1"], &[keys[0], keys[1], endpoint]).expect_code(0);
+    let names = ("COHORT_NAMES", "ml.example.org,10.0.0.9");
+    launch(&["me@::1"], &[keys[0], keys[1], endpoint, names, ("COHORT_OFFLINE", "1")])
+        .expect_code(0);
     // Temporary keys replace nothing.
     launch(&["me@::1"], &[("AWS_ACCESS_KEY_ID", "other"), ("AWS_SESSION_TOKEN", "t")])
         .expect_code(0);
@@ -241,6 +243,12 @@ fn hosts_get_the_settings_of_s3_and_mistakes_are_refused() {
         let secret = store.s3.secret_access_key.expect("copied");
         assert_eq!((&*store.s3.access_key_id, secret.reveal()), (keys[0].1, keys[1].1));
         assert!(store.s3.allow_http);
+    }
+    for (host, listen) in [("me@::1", "[::1]:7080"), ("gpu1", "0.0.0.0:7080")] {
+        launch(&[host], &[]).expect_code(0);
+        let config = api::config::ClusterConfig::load(&folder.join("host.toml")).expect("valid");
+        assert_eq!(config.http.listen.to_string(), listen);
+        assert_eq!((config.http.hosts.join(",").as_str(), config.cluster.offline), (names.1, true));
     }
     for (hosts, text) in [(["gpu1", "me@gpu1"], "named twice"), (["a", "b\"c"], "expected HOST")] {
         assert!(launch(&hosts, &[]).expect_code(2).stderr.contains(text));

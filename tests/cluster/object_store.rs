@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::common::moto::{config, put};
 use crate::common::{
-    Running, ask_json, cluster, run, scratch, small_job, submit_local, up, weights_digest,
+    Running, ask_json, cluster, repository, run, scratch, small_job, submit_local, up,
+    weights_digest,
 };
 use nix::sys::signal::{Signal, kill};
 
@@ -17,6 +18,29 @@ fn moto() -> Option<String> {
         eprintln!("SKIPPED: COHORT_MOTO_ADDRESS is not set: `bash tests/run` starts an S3 server");
     }
     address
+}
+
+/// Runs `benches/stores.py`, which checks the results itself.
+fn check_store(arguments: &[&str]) {
+    let Some(python) = crate::sagemaker::python("COHORT_MOTO_SERVER") else { return };
+    let mut check = std::process::Command::new(python);
+    check.arg("-B").arg(repository("benches/stores.py")).arg(cluster().get_program());
+    run(check.args(arguments)).expect_code(0);
+}
+
+#[test]
+fn boto3_uses_a_store_at_google_as_the_bucket_of_the_cluster() {
+    check_store(&["google", "--only", "objects"]);
+}
+
+#[test]
+fn a_store_at_google_serves_from_training_to_a_restored_backup() {
+    check_store(&["google"]);
+}
+
+#[test]
+fn the_api_of_sagemaker_works_if_the_keys_of_the_store_come_from_a_profile() {
+    check_store(&["profile", "--only", "objects"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::{ask_json, eventually, free_ports, http, roles, scratch, wait_for_workers};
 
 /// Leaves a model that doubles numbers. With any other body, it waits while that file exists.
-const DOUBLES: &str = r#"cat > $CLUSTER_MODEL_DIR/inference.py <<END
+pub const DOUBLES: &str = r#"cat > $CLUSTER_MODEL_DIR/inference.py <<END
 import os, time
 def model_fn(folder): return 2
 def transform_fn(model, body, content_type, accept):

@@ -54,8 +54,11 @@ pub use mpi::start_on_host;
 pub(crate) use network::Network;
 pub(crate) use notebook::Notebook;
 pub(crate) use opt_ml::{OPT_ML, OptMl};
-pub use python::requirements;
-pub(crate) use python::{Added, PythonEnvironment, keep_requirements};
+pub(crate) use python::{
+    Added, COMPILE_VARIABLE, FOLDER_VARIABLE, PythonEnvironment, keep_requirements, package_folder,
+    use_package_folder,
+};
+pub use python::{Filled, PythonSupport, fill_folder, python_support, requirements};
 use replica::Replica;
 pub(crate) use start::Start;
 pub(crate) use stored::StoredData;
@@ -118,7 +121,7 @@ pub struct ExecPlan {
     /// The file in which it tells the worker what it has [`Prepared`].
     #[serde(default)]
     pub(crate) prepared: Option<PathBuf>,
-    /// The folder for its `sitecustomize.py`, if it needs one.
+    /// The folder for its `sitecustomize.py`.
     #[serde(default)]
     pub(crate) site: Option<PathBuf>,
     /// How it gives up the rights of the worker, if roles are on.
@@ -333,7 +336,7 @@ impl ExecPlan {
         channels: &BTreeMap<String, PathBuf>,
         former: Option<Packages>,
     ) -> Result<(String, Command), ExecError> {
-        let mut environment = BTreeMap::new();
+        let mut environment = BTreeMap::<String, OsString>::new();
         let mut argv = match self.expands_arguments {
             true => arguments::with_folders(&self.argv, channels),
             false => self.argv.clone(),
@@ -369,10 +372,14 @@ impl ExecPlan {
         let prepared = self.prepared.as_deref().and_then(|path| {
             std::fs::create_dir_all(path.parent()?).and_then(|()| File::create(path)).ok()
         });
+        let installers = python::installer_variables();
         if let Some(container) = &self.container {
             let entered = container.enter(&argv, channels.values().chain(&self.models))?;
             (argv, environment, own_folder) = (entered.argv, entered.environment, entered.folder);
             image = Some(entered.image);
+        }
+        for (name, value) in installers {
+            environment.entry(name.to_owned()).or_insert(value);
         }
         if let Some(python) = python.as_ref().filter(|_| self.container.is_none()) {
             environment.extend(python.prepare(&git, former.as_ref())?);
@@ -411,7 +418,11 @@ impl ExecPlan {
         }
         environment.extend(secrets.into_iter().map(|(name, value)| (name, value.into())));
         let own = |name: &str| std::env::var_os(name).filter(|_| self.container.is_none());
-        if !has_server && self.mlflow.contains_key(Identity::URI_VARIABLE) {
+        let has = |name: &str| environment.contains_key(name) || own(name).is_some();
+        let switches = api::outside::variables_of_program(has);
+        environment.extend(switches.into_iter().map(|(name, it)| (name.to_owned(), it.into())));
+        if self.client.is_some() || !has_server && self.mlflow.contains_key(Identity::URI_VARIABLE)
+        {
             let hosts = no_proxy(|name| environment.get(name).cloned().or_else(|| own(name)));
             environment.extend(hosts.map(|hosts| ("no_proxy".to_owned(), hosts)));
         }

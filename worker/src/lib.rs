@@ -28,7 +28,10 @@ mod working;
 
 pub use api::terminal::plain;
 pub use error::WorkerError;
-pub use exec::{ExecError, ExecPlan, is_mpi, requirements, start_on_host};
+pub use exec::{
+    ExecError, ExecPlan, Filled, PythonSupport, fill_folder, is_mpi, python_support, requirements,
+    start_on_host,
+};
 pub use host::health::test_first_gpu;
 pub use host::network::nccl_environment;
 pub use host::procfs;

@@ -98,6 +98,7 @@ impl Order {
         let mut child = tokio::process::Command::new(&self.host.program)
             .arg("leader-task")
             .envs(&self.task.environment)
+            .envs(api::outside::variables(|_| true))
             .env("RUST_BACKTRACE", "0")
             // Otherwise what the allocator only reserves would count against the limit.
             .env("MIMALLOC_ARENA_EAGER_COMMIT", "0")

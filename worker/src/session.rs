@@ -26,6 +26,7 @@ use tonic::{Code, Request, Status, Streaming};
 use tracing::{debug, error, info, warn};
 
 use crate::error::WorkerError;
+use crate::host::examine::Examiner;
 use crate::offload::Host;
 use crate::tasks::ledger::{Ledger, frame};
 use crate::tasks::run_folder::{RunFolders, free_deleted};
@@ -81,6 +82,7 @@ enum Ended {
 
 pub(crate) struct Session {
     options: SessionOptions,
+    examiner: Examiner,
     ledger: Arc<Ledger>,
     folders: Arc<RunFolders>,
     relay: Relay,
@@ -94,12 +96,13 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn new(
         options: SessionOptions,
+        examiner: Examiner,
         ledger: Arc<Ledger>,
         folders: Arc<RunFolders>,
         relay: Relay,
         orders: mpsc::Sender<CoordinatorMessage>,
     ) -> Self {
-        Self { options, ledger, folders, relay, orders, was_welcome: false, away: None }
+        Self { options, examiner, ledger, folders, relay, orders, was_welcome: false, away: None }
     }
 
     /// Keeps the worker connected until `stop`. Fails only if the cluster refuses the worker.
@@ -271,6 +274,10 @@ impl Session {
                     acknowledged = Instant::now();
                     self.ledger.acknowledge(frame.acknowledged);
                     self.note_members(&frame);
+                    if !frame.examine.is_empty() {
+                        let (key, ledger) = (frame.examine.clone(), Arc::clone(&self.ledger));
+                        tokio::spawn(self.examiner.clone().answer(key, ledger));
+                    }
                     if frame.json.is_empty() {
                         continue;
                     }

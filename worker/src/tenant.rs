@@ -27,12 +27,12 @@ use store::{Credential, Identity, open_secret};
 
 use self::acting::Acting;
 use self::jail::Jail;
-use crate::exec::{Client, Confinement, HostCache};
+use crate::exec::{COMPILE_VARIABLE, Client, Confinement, HostCache};
 use crate::tasks::surroundings::Surroundings;
 
 /// The variables of the worker that a program inherits, besides those of its Python environment. Any other could be a
 /// secret.
-const INHERITED: [&str; 25] = [
+const INHERITED: [&str; 30] = [
     "LANG",
     "LANGUAGE",
     "TZ",
@@ -52,6 +52,11 @@ const INHERITED: [&str; 25] = [
     "UV_INDEX_URL",
     "UV_DEFAULT_INDEX",
     "UV_EXTRA_INDEX_URL",
+    "UV_COMPILE_BYTECODE",
+    "UV_PYTHON_DOWNLOADS",
+    "UV_PYTHON_INSTALL_MIRROR",
+    "UV_TORCH_BACKEND",
+    COMPILE_VARIABLE,
     "HF_ENDPOINT",
     "DO_NOT_TRACK",
     "AWS_EC2_METADATA_DISABLED",
@@ -99,12 +104,14 @@ impl Tenancy {
         let jail = (has_program && geteuid().is_root()).then(|| {
             Jail::new(&tenant, shared.folders.folder(&task.workload), store, secrets.clone())
         });
+        // The leader's own address would be lost with the leader.
+        let tunnel = shared.access.tunnel.as_ref().filter(|_| !tenant.url.is_empty());
         Self {
             reach: store::reach::of(&tenant, &shared.store.uri, &secrets),
             jail,
             paths: paths::of_assignment(assignment, store),
             credential: Credential::of_task(&shared.token, task),
-            url: tenant.url,
+            url: tunnel.map(|tunnel| tunnel.url.clone()).unwrap_or_default(),
         }
     }
 
@@ -182,8 +189,6 @@ impl Tenancy {
         }
         let has_region = REGIONS.iter().any(is_set);
         let region = (!has_region).then(|| ("AWS_DEFAULT_REGION", "us-east-1".to_owned()));
-        let ca = client.ca_file().filter(|_| self.url.starts_with("https:"));
-        let ca = ca.map(|file| ("AWS_CA_BUNDLE", file.to_string_lossy().into_owned()));
         let has_settings = is_set(&SDK_ADMIN_VARIABLE) || Path::new(SDK_ADMIN_FILE).exists();
         let settings = client.sdk_file().to_string_lossy().into_owned();
         let settings = (!has_settings).then_some((SDK_ADMIN_VARIABLE, settings));
@@ -192,7 +197,7 @@ impl Tenancy {
             (SECRET_KEY, self.credential.secret.reveal().to_owned()),
             (ENDPOINT, self.url.clone()),
         ];
-        let all = own.into_iter().chain(region).chain(ca).chain(settings);
+        let all = own.into_iter().chain(region).chain(settings);
         secrets.extend(all.map(|(name, value)| (name.to_owned(), value)));
     }
 }
@@ -225,6 +230,7 @@ fn is_inherited(name: &str) -> bool {
     names.any(|known| known.eq_ignore_ascii_case(name))
         || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with("_DISABLE_TELEMETRY")
+        || name == api::outside::OFFLINE_VARIABLE
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use tracing::{error, info, warn};
 
 use crate::error::WorkerError;
 use crate::host::cgroup::ControlGroups;
+use crate::host::examine::Examiner;
 use crate::host::folder::Folder;
 use crate::host::health::{Checks, FirstUse, GpuTest, HostCheck};
 use crate::host::leave::{Leave, Leaves, task_limit};
@@ -101,6 +102,8 @@ impl Worker {
         if options.slots == 0 {
             return Err(WorkerError::Options("a worker needs at least 1 slot, found 0".into()));
         }
+        let notices = options.config.worker.notices.check_offline();
+        notices.map_err(|error| WorkerError::Options(error.to_string()))?;
         // Checks the certificates: later an error in them would look as if the cluster could not be
         // reached.
         for address in &options.coordinators {
@@ -110,12 +113,16 @@ impl Worker {
         options.dir = std::path::absolute(&options.dir)
             .map_err(|source| WorkerError::io("find", &options.dir, source))?;
         let config = &options.config;
+        if let Some(packages) = &config.worker.packages {
+            crate::exec::use_package_folder(packages);
+        }
         let folder = open_folder(options.dir.clone()).await?;
         let uri = config.store_uri();
         let store = Store::open(&config.store, &uri)?;
         let thread = |source| WorkerError::io("start a thread for", &options.dir, source);
         let spooler = Spooler::start(folder.logs(), config.worker.log_bytes.0).map_err(thread)?;
         let flights = FlightKeeper::new(store.clone());
+        let examiner = Examiner::new(&options, store.clone());
         let archive = Archive::start(store.clone(), folder.logs(), spooler.grown.clone());
         let folders =
             Arc::new(RunFolders::new(options.dir.join("runs"), store, options.name.clone()));
@@ -136,6 +143,10 @@ impl Worker {
         let relay = Relay::open(options.token.clone()).await.map_err(|error| {
             WorkerError::Options(format!("cannot open a port on 127.0.0.1 for MLflow: {error}"))
         })?;
+        let access = Access::new(&options).with_tunnel(relay.leader.subscribe()).await;
+        let access = access.map_err(|error| {
+            WorkerError::Options(format!("cannot open a port on 127.0.0.1 for programs: {error}"))
+        })?;
         let shared = Arc::new(Surroundings {
             version: options.version.clone(),
             resources,
@@ -149,7 +160,7 @@ impl Worker {
             store: store_for_ranks(config.store.clone(), uri),
             serve: config.serve.clone(),
             token: options.token.clone(),
-            access: Access::new(&options),
+            access,
             tracking_url: relay.url.clone(),
             tracking_secret: relay.secret.clone(),
             watched: relay.watched.clone(),
@@ -163,7 +174,7 @@ impl Worker {
         });
         let agent = Agent::new(folder, options.slots, shared);
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
-        let session = Session::new(hello, ledger.clone(), folders, relay, orders);
+        let session = Session::new(hello, examiner, ledger.clone(), folders, relay, orders);
         let stop_timeout = config.worker.stop_timeout.0;
         let notices = Notices::start(&config.worker.notices);
         info!(worker = %options.name, slots = options.slots, "worker starts");
@@ -222,6 +233,7 @@ fn session_options(
         price: options.config.worker.host_price(),
         unhealthy: None,
         takes_offloads: true,
+        holds_points: true,
         incarnation,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tasks: Vec::new(),

@@ -1,4 +1,4 @@
-//! Which objects a command reads from buckets, and which of its results are published there.
+//! The addresses of objects, which objects a command reads from buckets, and which of its results are published there.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,6 +13,62 @@ pub const SAVED_CHECKPOINTS: &str = "checkpoints";
 pub const SAVED_OUTPUT: &str = "output";
 /// The folder with the model of a job of SageMaker, which may be stopped before it ends.
 pub const SAVED_MODEL: &str = "model";
+
+/// A service that keeps objects in buckets. A bucket of S3 is named `data`, and any other with its scheme: `gs://data`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    /// AWS, a server with its API, or the cluster itself.
+    S3,
+    /// Google Cloud Storage.
+    Google,
+    /// Azure Blob Storage, whose buckets are called containers.
+    Azure,
+}
+
+impl Service {
+    /// How its addresses begin.
+    pub fn scheme(self) -> &'static str {
+        match self {
+            Self::S3 => "s3://",
+            Self::Google => "gs://",
+            Self::Azure => "az://",
+        }
+    }
+
+    /// That of an address.
+    pub fn of(uri: &str) -> Option<Self> {
+        [Self::S3, Self::Google, Self::Azure].into_iter().find(|it| uri.starts_with(it.scheme()))
+    }
+}
+
+/// Whether an address is in a bucket of any service.
+pub fn is_object(uri: &str) -> bool {
+    Service::of(uri).is_some()
+}
+
+/// Whether an address, or the name of a bucket, belongs to Google or Azure.
+pub fn is_outside_s3(uri: &str) -> bool {
+    Service::of(uri).is_some_and(|service| service != Service::S3)
+}
+
+/// An address in a bucket without its scheme: `bucket/key`.
+pub fn object_path(uri: &str) -> Option<&str> {
+    uri.strip_prefix(Service::of(uri)?.scheme())
+}
+
+/// The name of the bucket in an address, and the key as it is written. Neither is checked.
+pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
+    let path = object_path(uri)?;
+    let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+    let with_scheme = &uri[..uri.len() - path.len() + bucket.len()];
+    Some((if is_outside_s3(uri) { with_scheme } else { bucket }, key))
+}
+
+/// The address of a bucket, without a slash at the end.
+pub fn bucket_uri(bucket: &str) -> String {
+    let scheme = if is_outside_s3(bucket) { "" } else { Service::S3.scheme() };
+    format!("{scheme}{bucket}")
+}
 
 /// Which objects the address of a channel means. Without one, it means the object or folder with exactly that name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,4 +204,24 @@ pub struct Published {
     /// Why results are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_its_bucket_and_its_key() {
+        assert_eq!(bucket_and_key("s3://data/a//b/"), Some(("data", "a//b/")));
+        assert_eq!(bucket_and_key("az://data"), Some(("az://data", "")));
+        assert_eq!(bucket_and_key("file:///data/a"), None);
+        let parts = ["", "/", "a", "ü", "gs:", "gs://", "s3://", "az://"];
+        for scheme in ["s3://", "gs://", "az://"] {
+            for (first, second) in parts.iter().flat_map(|a| parts.iter().map(move |b| (a, b))) {
+                let uri = format!("{scheme}{first}{second}/key");
+                let (bucket, key) = bucket_and_key(&uri).expect("an address");
+                assert_eq!(format!("{}/{key}", bucket_uri(bucket)), uri);
+            }
+        }
+    }
 }

@@ -1,11 +1,13 @@
 //! A channel of data, and how its address is read with a job file.
 //!
-//! The result is `file://` with an absolute path, or `s3://bucket/key`. Nothing in it is escaped.
+//! The result is `file://` with an absolute path, or the address of an object. Nothing in it is escaped.
 
 use std::path::{Component, Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
+
+use crate::buckets::{is_object, object_path};
 
 /// One data channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,13 +21,13 @@ pub struct Channel {
     pub content_type: Option<String>,
 }
 
+const AZURE: &str = "write `az://container/key`, and set `account` under [store.azure]";
 /// Advice for addresses that are not supported, by their beginning.
-const ELSEWHERE: [(&str, &str); 6] = [
-    (
-        "gs://",
-        "Google Cloud Storage can be used like S3: write `s3://bucket/key`, and set `endpoint = \
-         \"https://storage.googleapis.com\"` and an HMAC key in [store.s3] of cluster.toml",
-    ),
+const ELSEWHERE: [(&str, &str); 9] = [
+    ("gcs://", "write `gs://bucket/key`"),
+    ("abfs://", AZURE),
+    ("abfss://", AZURE),
+    ("wasbs://", AZURE),
     ("s3a://", "write `s3://bucket/key`"),
     ("s3n://", "write `s3://bucket/key`"),
     ("http://", "download it first, and write the path of the file"),
@@ -35,7 +37,7 @@ const ELSEWHERE: [(&str, &str); 6] = [
 
 /// Returns the absolute address. Relative paths start at `folder`.
 pub(crate) fn resolve(uri: &str, folder: &Path) -> Result<String, String> {
-    if uri.starts_with("s3://") {
+    if is_object(uri) {
         return Ok(uri.to_owned());
     }
     let path = match uri.strip_prefix("file://") {
@@ -75,7 +77,7 @@ fn without_parents(path: &Path) -> PathBuf {
 pub(crate) fn check(uri: &str) -> Result<(), String> {
     match uri.strip_prefix("file://") {
         Some(path) if path.starts_with('/') => Ok(()),
-        None if uri.starts_with("s3://") => match uri["s3://".len()..].split('/').next() {
+        None if is_object(uri) => match object_path(uri).and_then(|it| it.split('/').next()) {
             Some("") | None => Err("the bucket is missing: expected `s3://bucket/key`".into()),
             Some(_) => Ok(()),
         },
@@ -124,7 +126,7 @@ fn check_path(path: &str) -> Result<(), String> {
         );
     }
     if path.contains("://") {
-        return Err("expected a path, `file:///path` or `s3://bucket/key`".into());
+        return Err("expected a path, `file:///path` or `s3://bucket/key` (also `gs://`, `az://`)".into());
     }
     Ok(())
 }
@@ -177,7 +179,7 @@ mod tests {
     #[test]
     fn the_message_about_an_unsupported_address_says_what_to_do() {
         for (uri, advice) in [
-            ("gs://bucket/x", "storage.googleapis.com"),
+            ("abfss://box@account.dfs.core.windows.net/x", "`az://container/key`"),
             ("https://example.org/x.csv", "download it first"),
             ("hf://datasets/x", "hf download"),
             ("s3a://bucket/x", "`s3://bucket/key`"),
@@ -193,6 +195,7 @@ mod tests {
             assert!(problem.contains(advice), "{uri}: {problem}");
         }
         assert!(check("s3:///key").is_err() && check("x.csv").is_err());
+        assert!(check("gs://bucket/a").is_ok() && check("az:///a").is_err());
         assert!(check("s3://bucket").is_ok() && check("file:///x").is_ok());
     }
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::outside::{self, Forbidden};
 use crate::units::Span;
 
 /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
@@ -52,6 +53,18 @@ impl Default for NoticesSection {
 }
 
 impl NoticesSection {
+    /// Refuses the metadata server of a cloud if this process is offline, unless `endpoint` names it.
+    pub fn check_offline(&self) -> Result<(), Forbidden> {
+        let asks_cloud = self.sources.iter().any(|source| *source != NoticeSource::File);
+        if !asks_cloud || !self.endpoint.is_empty() {
+            return Ok(());
+        }
+        outside::check(
+            "the metadata server for worker.notices.sources",
+            "name it with worker.notices.endpoint = \"http://169.254.169.254\", or remove the source",
+        )
+    }
+
     /// A mistake in this section.
     pub(super) fn mistake(&self) -> Option<String> {
         let asks_file = self.sources.contains(&NoticeSource::File);

@@ -11,13 +11,21 @@ use crate::units::Span;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreSection {
-    /// `file://` folder or `s3://bucket/prefix`; empty: the folder `store` in cluster.dir.
+    /// `file://` folder or `s3://bucket/prefix` (also `gs://`, `az://`); empty: the folder `store` in cluster.dir.
     pub uri: String,
     /// How long a rank tries to write a checkpoint while the store is full or does not answer. Then
     /// the rank fails.
     pub patience: Span,
+    /// Further buckets of a cloud that you use, such as ["s3://datasets"]. Commands print a notice before
+    /// they use any other, and refuse it with cluster.offline.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cloud_buckets: Vec<String>,
     /// Access to S3, also for training data.
     pub s3: S3Section,
+    /// Access to Google Cloud Storage (`gs://`), also for training data.
+    pub gcs: GcsSection,
+    /// Access to Azure Blob Storage (`az://`), also for training data.
+    pub azure: AzureSection,
     /// Encryption of what the cluster stores. Set one of the two keys to turn it on. It must be the
     /// same on every host, and set before the store is used for the first time.
     pub encryption: EncryptionSection,
@@ -28,7 +36,10 @@ impl Default for StoreSection {
         Self {
             uri: String::new(),
             patience: Span::seconds(180),
+            cloud_buckets: Vec::new(),
             s3: S3Section::default(),
+            gcs: GcsSection::default(),
+            azure: AzureSection::default(),
             encryption: EncryptionSection::default(),
         }
     }
@@ -64,7 +75,57 @@ pub struct S3Section {
     pub session_token: Option<Secret>,
     /// Allow a server on another host without TLS.
     pub allow_http: bool,
-    /// No setting: the server is a coordinator, which a login reaches with these certificates.
+    /// Where a request names its bucket: "path" (SERVER/BUCKET), "virtual" (BUCKET.SERVER), or "auto": as the
+    /// AWS profile says, and otherwise in the path.
+    pub addressing_style: AddressingStyle,
+    /// PEM file with further certificate authorities for the server; empty: AWS_CA_BUNDLE, or the AWS profile.
+    pub ca_bundle: PathBuf,
+    /// No setting: the server is any of these coordinators, which a login reaches with these certificates.
     #[serde(skip)]
-    pub coordinator: Option<api_tls::TlsSection>,
+    pub coordinator: Option<(Vec<crate::Address>, api_tls::TlsSection)>,
+}
+
+/// Where a request to S3 names its bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AddressingStyle {
+    /// As the AWS profile says, and otherwise in the path.
+    #[default]
+    Auto,
+    /// `SERVER/BUCKET/KEY`.
+    Path,
+    /// `BUCKET.SERVER/KEY`.
+    Virtual,
+}
+
+/// Access to Google Cloud Storage (`gs://`), also for training data.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct GcsSection {
+    /// JSON key of a service account; empty: GOOGLE_APPLICATION_CREDENTIALS, the login of gcloud, or the
+    /// service account of the instance.
+    pub credentials_file: PathBuf,
+    /// Address of the service; empty: STORAGE_EMULATOR_HOST, or Google.
+    pub endpoint: String,
+    /// Allow a server on another host without TLS.
+    pub allow_http: bool,
+}
+
+/// Access to Azure Blob Storage (`az://`), also for training data.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct AzureSection {
+    /// Storage account; empty: AZURE_STORAGE_CONNECTION_STRING or AZURE_STORAGE_ACCOUNT.
+    pub account: String,
+    /// Key of the account; without this line: AZURE_STORAGE_KEY, a service principal or the managed
+    /// identity; see docs/guides/storage.md.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access_key: Option<Secret>,
+    /// Shared access signature, in place of the key; without this line: AZURE_STORAGE_SAS_TOKEN.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sas_token: Option<Secret>,
+    /// Address of the account; empty: https://ACCOUNT.blob.core.windows.net.
+    pub endpoint: String,
+    /// Allow a server on another host without TLS.
+    pub allow_http: bool,
 }

@@ -1,6 +1,7 @@
 //! The section `[worker]` of cluster.toml.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +61,10 @@ pub struct WorkerSection {
     /// next free one. Other hosts need `[tls]` and the token, as for http.listen. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics_listen: Option<SocketAddr>,
+    /// Folder that `cluster packages` has filled. Python packages then come from it alone. Default: the
+    /// package index.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub packages: Option<PathBuf>,
     /// How the worker learns that its host will be taken back; see docs/guides/spot.md.
     pub notices: NoticesSection,
     /// No effect; see [`crate::retired`].
@@ -85,6 +90,7 @@ impl Default for WorkerSection {
             price_per_hour: 0.0,
             on_demand_price_per_hour: 0.0,
             metrics_listen: None,
+            packages: None,
             notices: NoticesSection::default(),
             algorithms: Retired,
         }

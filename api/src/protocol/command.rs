@@ -3,12 +3,12 @@
 //! A coordinator refuses fields that it does not know. They come from a newer client, and ignoring them
 //! would do something else than what the user asked for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::ids::{Generation, Name};
+use crate::ids::{Generation, Name, NodeId};
 use crate::protocol::events::ModelFact;
 use crate::protocol::query::Query;
 use crate::spec::Spec;
@@ -114,6 +114,13 @@ pub enum Command {
         /// By the names of the workloads.
         demands: BTreeMap<Name, Demand>,
     },
+    /// Says in which queues a coordinator has stored asynchronous requests since it last said so. The answer is `null`.
+    Queued {
+        /// The coordinator.
+        node: NodeId,
+        /// The folders of the queues in the store; an empty one stands for all.
+        folders: BTreeSet<String>,
+    },
     /// Reads one record. The answer is a [`Listed`](crate::protocol::query::Listed).
     Get {
         /// One of `api::records::KIND_…`.
@@ -196,6 +203,7 @@ impl Command {
             Self::Drain { .. } => "drain",
             Self::Undrain { .. } => "undrain",
             Self::Demand { .. } => "demand",
+            Self::Queued { .. } => "queued",
             Self::Get { .. } => "get",
             Self::List { .. } => "list",
             Self::Whoami => "whoami",

@@ -28,6 +28,9 @@ pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
 /// The header with the id of a request, in every answer over HTTP or gRPC.
 pub const REQUEST_ID_KEY: &str = "x-cohort-request-id";
 
+/// A coordinator's own port answers 204 here if it also takes the HTTP requests of keys and jobs.
+pub const HTTP_PROBE_PATH: &str = "/cohort/http";
+
 /// Longest time to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two checks of an idle connection, which find out that a host is gone.
@@ -69,6 +72,12 @@ impl Link {
     /// The connection that all its users share.
     pub fn channel(&self) -> Channel {
         self.0.get().1
+    }
+
+    /// Where it leads.
+    pub fn address(&self) -> Option<Address> {
+        let (endpoint, _) = self.0.get();
+        endpoint.uri().authority().and_then(|it| it.as_str().parse().ok())
     }
 
     /// Another connection to the same address.

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{ServeSection, StoreSection};
 use crate::data_report::ChannelReport;
 use crate::diagnosis::flight::FlightLog;
+use crate::diagnosis::host::HostFacts;
 use crate::diagnosis::stacks::{StackDump, StackFrame};
 use crate::ids::{Generation, Name, NodeId, Rank, Secret, Step, TaskId};
 use crate::job::JobSpec;
@@ -88,6 +89,20 @@ pub enum WorkerMessage {
         /// How the attempt has ended.
         outcome: Outcome,
     },
+    /// The answer to a frame with `examine`. It is sent only once.
+    Examined {
+        /// The key in that frame.
+        key: String,
+        /// The worker's clock.
+        time_ms: u64,
+        /// What it has found.
+        facts: Box<HostFacts>,
+    },
+    /// The answer to [`CoordinatorMessage::Upload`]. It is sent only once.
+    Uploaded {
+        /// The number of the request.
+        request: u64,
+    },
     /// The answer to [`RankOrder::Flight`]. It is sent only once.
     Flight {
         /// The number of the request.
@@ -158,6 +173,9 @@ pub struct WorkerHello {
     /// Whether it knows [`CoordinatorMessage::Offload`]. Workers of earlier releases do not.
     #[serde(default)]
     pub takes_offloads: bool,
+    /// Whether it needs [`CoordinatorMessage::Upload`]. Workers of earlier releases upload all points at once.
+    #[serde(default)]
+    pub holds_points: bool,
     /// The tasks that it runs now.
     pub tasks: Vec<TaskView>,
 }
@@ -308,6 +326,13 @@ pub enum CoordinatorMessage {
         request: u64,
         /// The task; absent: cancel that of this request.
         task: Option<Box<Offload>>,
+    },
+    /// Upload the points that idle replicas have on the worker's disk, because somebody is about to read them.
+    Upload {
+        /// The number of the request, which the answer repeats.
+        request: u64,
+        /// The id of their workload.
+        workload: Name,
     },
     /// Kill the process group of a task. Its exit event is the answer. Unknown tasks are ignored.
     Kill {

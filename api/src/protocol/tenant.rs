@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::Address;
+use crate::spec::buckets::{Service, object_path};
 
 /// What the leader tells a worker about the project of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +22,12 @@ pub struct Tenant {
     pub other_folders: Vec<PathBuf>,
     /// Their buckets.
     pub other_buckets: Vec<String>,
+    /// The addresses of backups and former stores, without a slash at the end.
+    pub closed: Vec<String>,
+    /// Whether the default project has only the buckets that it has claimed.
+    pub is_strict: bool,
+    /// When an earlier project of this name was removed; 0: there was none.
+    pub removed_ms: u64,
     /// The leader's HTTP port, such as `https://host1:7080`. Empty: it has none.
     pub url: String,
 }
@@ -50,16 +57,17 @@ impl Reach {
             longest(&self.allowed) > longest(&self.denied)
         };
         // Some servers read `a//b` as `a/b`.
-        let is_clear = |path: &str| {
+        let is_clear = |service: Service| {
+            let (scheme, path) = (service.scheme(), object_path(address).unwrap_or_default());
             let parts = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
             let bucket = parts.first().unwrap_or(&"");
-            let is_named = |start: &String| start.starts_with(&format!("s3://{bucket}/"));
+            let is_named = |start: &String| start.starts_with(&format!("{scheme}{bucket}/"));
             (is_plain_bucket(bucket) || self.allowed.iter().any(is_named))
-                && fits(&format!("s3://{}/", parts.join("/")))
+                && fits(&format!("{scheme}{}/", parts.join("/")))
         };
         address.split('/').all(|part| !matches!(part, "." | ".."))
             && fits(&format!("{address}/"))
-            && address.strip_prefix("s3://").is_none_or(is_clear)
+            && Service::of(address).is_none_or(is_clear)
     }
 }
 

@@ -11,6 +11,7 @@ mod section;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
@@ -155,10 +156,16 @@ impl Certificates {
 
     /// Checks that the authority has signed this host's certificate, and that it has not expired.
     pub fn check(&self) -> Result<(), TlsError> {
+        self.check_after(Duration::ZERO)
+    }
+
+    /// The same for a time in the future.
+    pub fn check_after(&self, time: Duration) -> Result<(), TlsError> {
+        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + time);
         let loaded = self.loaded.get();
         let chain = loaded.own.as_ref().and_then(|own| own.cert.split_first());
         let (own, rest) = chain.ok_or_else(|| unfit("tls.certificate is not set"))?;
-        loaded.clients.verify_client_cert(own, rest, UnixTime::now()).map(drop).map_err(unfit)
+        loaded.clients.verify_client_cert(own, rest, then).map(drop).map_err(unfit)
     }
 
     fn own(&self) -> Result<Arc<Self>, TlsError> {

@@ -38,7 +38,7 @@ fn files(folder: &Path) -> BTreeMap<String, String> {
 
 fn server(runtime: &Runtime) -> (Server, Bucket) {
     let server = Server::start(runtime, &[], Behaviour::Work);
-    let bucket = Bucket::open(&section(&server.endpoint).s3, "bucket").expect("opens");
+    let bucket = Bucket::open(&section(&server.endpoint), "bucket").expect("opens");
     (server, bucket)
 }
 
@@ -85,7 +85,7 @@ fn objects_with_any_key_are_downloaded() {
     for folder in ["data/", "data/train/", "data/empty/"] {
         put(folder, "");
     }
-    let bucket = Bucket::open(&section.s3, &name).expect("opens");
+    let bucket = Bucket::open(&section, &name).expect("opens");
     let folder = tempfile::tempdir().expect("a folder");
     let copied = download(&runtime, &bucket, "data", folder.path()).expect("copies");
     assert_eq!(copied.file_name().expect("a name"), "data");
@@ -116,7 +116,7 @@ fn objects_with_any_key_are_downloaded() {
     for none in ["data/trian", "data/empty", "data/empty/"] {
         assert!(error(none).contains(&format!("`{none}` is not in bucket")), "{none}");
     }
-    let none = Bucket::open(&section.s3, "not-there").expect("opens");
+    let none = Bucket::open(&section, "not-there").expect("opens");
     let none = download(&runtime, &none, "data", folder.path()).expect_err("no bucket");
     assert!(matches!(none, StoreError::NoBucket(_)), "{none:?}");
 }

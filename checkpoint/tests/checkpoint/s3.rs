@@ -1,11 +1,12 @@
 //! Checkpoints on S3: with a real server (moto) if there is one, and with a test server that refuses,
 //! throttles and interrupts requests.
 //!
-//! `COHORT_MOTO_ADDRESS=host:port` names a running `moto_server`.
+//! `COHORT_MOTO_ADDRESS=host:port` names a running `moto_server`. `benches/stores.py` runs the tests for a real server
+//! on other services.
 
 use std::time::{Duration, Instant};
 
-use crate::support::server::{Behaviour, Server, moto, section, unique};
+use crate::support::server::{Behaviour, Server, moto, real, section, unique};
 use crate::support::{State, job, options, restore, runtime, save};
 use api::job::Compression;
 use bytes::Bytes;
@@ -16,10 +17,9 @@ use store::{Bucket, Store, StoreError, keys};
 #[test]
 fn checkpoints_round_trip_through_a_real_server() {
     let runtime = runtime();
-    let bucket = unique("round-trip");
-    let Some(section) = moto(&runtime, &bucket) else { return };
-    let store = Store::open(&section, &format!("s3://{bucket}/some/prefix")).expect("opens");
-    runtime.block_on(store.probe()).expect("moto can hold checkpoints");
+    let Some((section, uri)) = real(&runtime, "round-trip") else { return };
+    let store = Store::open(&section, &format!("{uri}/some/prefix")).expect("opens");
+    runtime.block_on(store.probe()).expect("it can hold checkpoints");
     assert_eq!(runtime.block_on(store.list("")), Ok(vec![]), "the probe left something");
 
     let state = State::new(11, 200_000);
@@ -55,7 +55,7 @@ fn checkpoints_round_trip_through_a_real_server() {
         assert_eq!(rest, Ok(vec![]), "shards are left");
     });
     // Keys do not contain the store's prefix.
-    let whole = Store::open(&section, &format!("s3://{bucket}")).expect("opens");
+    let whole = Store::open(&section, &uri).expect("opens");
     let all = runtime.block_on(whole.list("some/prefix/jobs")).expect("lists");
     assert!(all.iter().any(|o| o.key == format!("some/prefix/{}", facts[1].manifest_key)));
 
@@ -72,9 +72,10 @@ fn checkpoints_round_trip_through_a_real_server() {
 #[test]
 fn a_large_model_is_uploaded_in_parts_and_downloaded() {
     let runtime = runtime();
-    let bucket = unique("parts");
-    let Some(section) = moto(&runtime, &bucket) else { return };
-    let store = Store::open(&section, &format!("s3://{bucket}/p")).expect("opens");
+    let Some((section, uri)) = real(&runtime, "parts") else { return };
+    let uri = format!("{uri}/p");
+    let store = Store::open(&section, &uri).expect("opens");
+    let (bucket, root) = store::buckets::split(&uri).expect("an address");
     let data: Vec<f32> = (0..12_000_000).map(|i| i as f32).collect();
     let tensors = [("w", &[12_000_000][..]), ("x", &[3]), ("a", &[5])];
     let read = |index: usize| Some(data[..tensors[index].1[0]].to_vec());
@@ -84,17 +85,17 @@ fn a_large_model_is_uploaded_in_parts_and_downloaded() {
     let (key, _, bytes) = saver.put_model(&tensors, read, b"{\"a\":1}").expect("writes");
     assert!(bytes > 32 << 20, "{bytes} bytes go in one request");
     let folder = tempfile::tempdir().expect("a folder");
-    let bucket = Bucket::open(&section.s3, &bucket).expect("opens");
+    let bucket = Bucket::open(&section, bucket).expect("opens");
     let copy = |key: &str| {
         runtime.block_on(bucket.download(key, folder.path(), &mut |_| ())).expect("copies")
     };
-    let copied = copy(&format!("p/{key}"));
+    let copied = copy(&format!("{root}/{key}"));
     let weights = std::fs::read(copied.join("model.safetensors")).expect("there");
     let weights = safetensors::SafeTensors::deserialize(&weights).expect("a safetensors file");
     assert!(weights.tensor("w").expect("there").data() == bytemuck::cast_slice::<_, u8>(&data));
     // A slash at the end makes no difference.
-    assert_eq!(copied, copy(&format!("p/{key}/")));
-    let model = copy(&format!("p/{key}/model.json"));
+    assert_eq!(copied, copy(&format!("{root}/{key}/")));
+    let model = copy(&format!("{root}/{key}/model.json"));
     assert_eq!(model.file_name().expect("a name"), "model.json");
     assert_eq!(std::fs::read_to_string(model).expect("there"), "{\"a\":1}");
 }
@@ -102,9 +103,8 @@ fn a_large_model_is_uploaded_in_parts_and_downloaded() {
 #[test]
 fn only_one_of_sixteen_writers_creates_an_object_on_a_real_server() {
     let runtime = runtime();
-    let bucket = unique("race");
-    let Some(section) = moto(&runtime, &bucket) else { return };
-    let store = Store::open(&section, &format!("s3://{bucket}")).expect("opens");
+    let Some((section, uri)) = real(&runtime, "race") else { return };
+    let store = Store::open(&section, &uri).expect("opens");
     for round in 0..5 {
         let key = format!("race/{round}");
         let bodies: Vec<Bytes> = (0..16).map(|i| Bytes::from(format!("writer {i}"))).collect();
@@ -217,6 +217,8 @@ fn other_errors_of_the_server_are_explained() {
     assert!(error.to_string().contains("`region`"), "{error}");
     let error = ask(301, "PermanentRedirect");
     assert!(error.to_string().contains("`region`"), "{error}");
+    let error = ask(400, "PathStyleRequestNotAllowed");
+    assert!(error.to_string().contains("`addressing_style = \"virtual\"`"), "{error}");
     let error = ask(404, "NoSuchBucket");
     assert!(matches!(error, StoreError::NoBucket(_)), "{error:?}");
 }

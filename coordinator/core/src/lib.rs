@@ -27,6 +27,7 @@ pub mod kinds;
 pub mod leader;
 pub mod members;
 pub mod migrate;
+pub mod moved;
 mod names;
 pub mod records;
 pub mod restored;

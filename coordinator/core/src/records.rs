@@ -18,7 +18,7 @@ use api::records::project_name;
 use bincode::{Decode, Encode};
 use serde::Deserialize;
 
-pub use self::head::{Archive, Archiving, HEAD, Head, KIND_ARCHIVE, Segment};
+pub use self::head::{Archive, Archiving, HEAD, Head, KIND_ARCHIVE, Move, Segment};
 use self::reader::Reader;
 pub use self::reader::Unavailable;
 pub(crate) use self::tiers::SOME;

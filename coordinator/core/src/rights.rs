@@ -19,14 +19,14 @@ use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, KIND_RUN};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-pub use self::address::project_of_address;
+pub use self::address::{project_of_address, project_of_outputs};
 pub(crate) use self::commands::{check_name, check_step};
 pub use self::references::REFUSE;
 pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;
 pub use crate::kinds::team::are_on;
-use crate::kinds::team::{self, Key, Project, Roles, User, UserSpec};
+use crate::kinds::team::{self, Key, Project, Roles, User, UserSpec, places};
 use crate::kinds::{self, Kind};
 use crate::records::{Belongs, Records};
 use crate::text::quoted;
@@ -71,6 +71,8 @@ pub struct Rights {
     pub expires_ms: Option<u64>,
     /// See [`are_on`].
     pub are_roles_on: bool,
+    /// See [`team::is_strict`].
+    pub are_roles_strict: bool,
     /// Only in the answer to `Whoami`: the address of the store.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub store_uri: String,
@@ -106,8 +108,9 @@ impl Rights {
     /// # Errors
     /// If its credentials no longer hold, or it has chosen a project in which it has no role.
     pub fn of(records: &Records, caller: &Caller, now: Millis) -> Result<Self, Denied> {
+        let (are_roles_on, are_roles_strict) = (are_on(records), team::is_strict(records));
         let mut rights =
-            Self { caller: caller.clone(), are_roles_on: are_on(records), ..Self::default() };
+            Self { caller: caller.clone(), are_roles_on, are_roles_strict, ..Self::default() };
         match &caller.proof {
             Proof::Token => rights.is_administrator = true,
             Proof::Named | Proof::Leader if !rights.are_roles_on => rights.is_administrator = true,
@@ -159,7 +162,13 @@ impl Rights {
         (self.caller.user, self.rate, self.expires_ms) = (key.user, key.rate, key.expires_ms);
         if let Some(endpoint) = key.endpoint {
             // While there is no such endpoint, there is nothing to call.
-            if records.get_live(KIND_ENDPOINT, endpoint.as_str()).is_some() {
+            if let Some(found) = records.get_live(KIND_ENDPOINT, endpoint.as_str()) {
+                let is_of = |own: &str| Belongs::of(&found.json).is_some_and(|it| it.project() == own);
+                if key.project.is_some_and(|own| !is_of(&own)) {
+                    return Err(Denied::because(format!(
+                        "this key is for an endpoint `{endpoint}` of another project than the one that has this name now"
+                    )));
+                }
                 self.allow(records, Action::Invoke(endpoint.as_str()))?;
             }
             self.take_roles(UserSpec::default());
@@ -232,7 +241,9 @@ impl Rights {
                     records.get_live(KIND_ENDPOINT, name).and_then(|it| Belongs::of(&it.json));
                 self.need(Role::Member, found.ok_or_else(|| missing("endpoint", name))?.project())
             }
-            Action::Address(role, uri) => self.need(role, &project_of_address(records, uri)),
+            Action::Address(role, uri) => self
+                .need(role, &project_of_address(records, uri))
+                .map_err(|denied| places::refusal(records, uri).map_or(denied, Denied::because)),
             Action::Workload(role, id) => self
                 .need(role, &project_of_workload(records, id).ok_or_else(|| missing("run", id))?),
             Action::Record(role, kind, id) => {

@@ -143,7 +143,12 @@ pub fn report(
     let days = (from.0..=to.0).map(Day);
     for month in days.filter(|day| *day == from || *day == day.first_of_month()) {
         for (key, found) in records.list(KIND_USAGE, &month.month()) {
-            count(&serde_json::from_slice(&found.json).map_err(|it| unreadable(&key.id, it))?);
+            let mut entry: Entry =
+                serde_json::from_slice(&found.json).map_err(|it| unreadable(&key.id, it))?;
+            if team::is_of_earlier(records, &entry.account.project, found.version) {
+                entry.account.project.push_str(" (removed)");
+            }
+            count(&entry);
         }
     }
     records.sound()?;

@@ -3,7 +3,7 @@
 use api::Name;
 use api::protocol::tenant::Tenant;
 
-use crate::kinds::team::are_on;
+use crate::kinds::team::{are_on, places, removed};
 use crate::kinds::{Kind, team};
 use crate::records::Records;
 use crate::rights::{project_of, project_of_workload};
@@ -22,7 +22,14 @@ pub fn of(records: &Records, workload: &Name, url: impl FnOnce() -> String) -> O
 
 /// The same without a URL.
 pub(crate) fn of_project(records: &Records, project: &str) -> Tenant {
-    let mut tenant = Tenant { project: project.to_owned(), ..Tenant::default() };
+    let mut tenant = Tenant {
+        project: project.to_owned(),
+        other_buckets: removed::names(records, team::Bucket::NAME),
+        closed: places::all(records),
+        is_strict: team::is_strict(records),
+        removed_ms: removed::read(records, team::Project::NAME, project).map_or(0, |it| it.ms),
+        ..Tenant::default()
+    };
     for project in team::projects(records) {
         match project.id == tenant.project {
             true => tenant.folders = project.spec.folders,

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::lock;
-use futures::{StreamExt, TryStreamExt, stream};
 use store::objects::Objects;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -31,7 +30,6 @@ const PART_BYTES: usize = if cfg!(test) { 2 << 10 } else { 4 << 20 };
 const SLACK_BYTES: u64 = 4 * PART_BYTES as u64;
 /// Records that are read from the online store at once.
 const PAGE: usize = 256;
-const DELETIONS_AT_ONCE: usize = 8;
 
 pub(crate) struct Flusher {
     pub(crate) session: Arc<Session>,
@@ -167,12 +165,7 @@ impl Flusher {
                 }
             }
         }
-        let store = self.journal.store.clone();
-        let delete = move |key: String| {
-            let store = store.clone();
-            async move { store.delete(&key).await.map_err(Error::from) }
-        };
-        stream::iter(old).map(delete).buffer_unordered(DELETIONS_AT_ONCE).try_collect().await
+        Ok(self.journal.store.delete_all(old).await?)
     }
 }
 

@@ -13,7 +13,7 @@ use api::lock;
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
 use coordinator_core::kinds::team::{self, Key};
-use coordinator_core::rights::Rights;
+use coordinator_core::rights::{Rights, project_of, project_of_address, project_of_workload};
 use coordinator_core::{Millis, Records};
 use store::Credential;
 use tokio::time::sleep;
@@ -72,6 +72,17 @@ pub struct Gate(Arc<Shared>);
 /// Where a request comes from.
 pub fn address(extensions: &Extensions) -> Option<IpAddr> {
     extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.0.ip().to_canonical())
+}
+
+/// The project of what the audit log calls `target`: an address, or `KIND/ID` and perhaps a path.
+pub(crate) fn project_of_target(records: &Records, target: &str) -> Option<String> {
+    let found = match Vec::from_iter(target.splitn(3, '/'))[..] {
+        [scheme, "", _] if scheme.ends_with(':') => Some(project_of_address(records, target)),
+        ["run", id, ..] => project_of_workload(records, id),
+        [kind, id, ..] => project_of(records, kind, id),
+        _ => None,
+    };
+    found.filter(|project| !project.is_empty())
 }
 
 impl Gate {
@@ -211,6 +222,10 @@ impl Gate {
                 && let Some(key) = team::read::<Key>(&self.records(), id)
             {
                 who.user = key.spec.user;
+            }
+            // Anybody can cause a refusal, so it must not read the archive.
+            if let Some(project) = project_of_target(&self.records().live_only(), target) {
+                who.project = project;
             }
             self.0.audit.refused(who, what, target, &refused.message);
         }

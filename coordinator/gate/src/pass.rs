@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use api::audit::Who;
 use api::caller::{Caller, Role};
 use api::lock;
 use api::records::{KIND_ENDPOINT, KIND_REPLICAS};
 use coordinator_core::rights::{Action, Rights};
 use coordinator_core::{Records, Refusal, find};
 
-use crate::gate::{Gate, Granted};
+use crate::gate::{Gate, Granted, project_of_target};
 use crate::refused::Refused;
 
 /// An admitted request.
@@ -125,11 +126,24 @@ impl Pass {
 
     /// Writes to the audit log that the request has changed something.
     pub fn changed(&self, target: &str) {
-        self.gate.audit().changed(self.caller(), &self.what, target);
+        self.gate.audit().changed(self.changer(target), &self.what, target);
     }
 
     /// The same for changes that are too frequent for an entry each.
     pub fn counted(&self, target: &str) {
-        self.gate.audit().counted(self.caller(), &self.what, target);
+        self.gate.audit().counted(self.changer(target), &self.what, target);
+    }
+
+    /// The caller, with the project of what it has changed, or else its own.
+    fn changer(&self, target: &str) -> Who {
+        let rights = self.rights();
+        // This coordinator may not know the owner of a new bucket yet.
+        let found = project_of_target(&self.records(), target);
+        let found = found.filter(|project| rights.has(Role::Member, project));
+        let project = found.unwrap_or_else(|| match rights.roles.len() {
+            1 => rights.project().to_owned(),
+            _ => rights.caller.project.clone(),
+        });
+        Who { project, ..Who::from(self.caller()) }
     }
 }

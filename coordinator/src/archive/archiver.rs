@@ -31,6 +31,8 @@ const MANY: u64 = 5_000;
 const FOLLOWERS_WAIT: Duration = Duration::from_secs(2);
 /// Deleted records stay in the store for so many times `archive_after`, because removing them reads all segments.
 const PURGE_AFTER: u32 = 288;
+/// While nothing is archived, the segments are listed after so many times `archive_after`.
+const MAINTAIN_AFTER: u32 = 12;
 
 /// What the leader needs to archive records.
 #[derive(Clone)]
@@ -51,6 +53,7 @@ impl Archiver {
         let applied = || self.raft.records().applied();
         let (mut since, mut marked) = (Instant::now(), applied());
         let (mut left, mut is_due, mut reported) = (0, false, String::new());
+        let mut maintained = None::<Instant>;
         loop {
             let (recent, count) = (applied(), self.raft.records().count_all());
             tokio::time::sleep(TICK.min(self.after).max(POLL)).await;
@@ -64,7 +67,12 @@ impl Archiver {
             // Only this is repeated soon. While segments cannot be merged, they should stay few.
             is_due = moved.is_err();
             left = self.raft.records().count_all();
+            let pause = self.after.saturating_mul(MAINTAIN_AFTER);
+            if matches!(moved, Ok(false)) && maintained.is_some_and(|at| at.elapsed() < pause) {
+                continue;
+            }
             let done = async { self.maintain(leadership, moved?).await }.await;
+            maintained = done.is_ok().then(Instant::now);
             let failure = done.err().map(|error| error.to_string()).unwrap_or_default();
             if !failure.is_empty() {
                 if failure != reported {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::NodeId;
+use coordinator_core::moved::Move;
 use coordinator_core::records::{Head, Segment};
 use history::records::{self as format, Entry, SEGMENT_BYTES_MAX, SegmentError};
 use store::{Store, StoreError};
@@ -58,6 +59,19 @@ pub(super) fn next_batch(entries: &mut impl Iterator<Item = Entry>) -> Vec<Entry
     batch
 }
 
+/// The entries with the addresses of the present store.
+fn moved(mut entries: Vec<Entry>, moves: &[Move]) -> Vec<Entry> {
+    for mover in moves.iter().map(Move::mover) {
+        for Entry { kind, record, .. } in &mut entries {
+            let json = record.as_ref().and_then(|it| mover.record(kind, it.get().as_bytes()));
+            if let Some(new) = json.and_then(|json| serde_json::from_slice(&json).ok()) {
+                *record = Some(new);
+            }
+        }
+    }
+    entries
+}
+
 /// The segments in a store.
 #[derive(Clone, Debug)]
 pub(crate) struct Segments(pub(crate) Store);
@@ -76,7 +90,7 @@ impl Segments {
         head.kinds.extend(batch.iter().map(|entry| entry.kind.clone()));
         let deleted_ms = Some(api::now_ms());
         let (last, nonce, mark) = (head.last() + 1, String::new(), store::nonce());
-        let like = Segment { last, nonce, mark, bytes: 0, deleted_ms };
+        let like = Segment { last, nonce, mark, bytes: 0, deleted_ms, moves: Vec::new() };
         let written = self.write(&head, &like, batch).await?;
         head.segments.push(written);
         Ok(head)
@@ -95,6 +109,8 @@ impl Segments {
             nonce: store::nonce(),
             bytes: entries.iter().map(Entry::bytes).sum(),
             deleted_ms: like.deleted_ms.filter(|_| has_tombstones),
+            // They were carried out when the entries were read.
+            moves: Vec::new(),
             ..like.clone()
         };
         let (key, own) = (key(head, &segment), key(head, &segment));
@@ -115,8 +131,10 @@ impl Segments {
         segment: &Segment,
     ) -> Result<Vec<Entry>, ArchiveError> {
         let (key, own) = (key(head, segment), key(head, segment));
+        let moves = segment.moves.clone();
+        let decode = move |bytes: &[u8]| format::decode(&own, bytes).map(|all| moved(all, &moves));
         let cause = match in_time(STORE_WAIT, self.0.get_bounded(&key, SEGMENT_BYTES_MAX)).await {
-            Ok(bytes) => match blocking(move || format::decode(&own, &bytes)).await? {
+            Ok(bytes) => match blocking(move || decode(&bytes)).await? {
                 Ok(entries) => return Ok(entries),
                 Err(error @ SegmentError::Format(_)) => {
                     return Err(ArchiveError::Other(format!("cannot read `{key}`: {error}")));
@@ -175,11 +193,8 @@ impl Segments {
             listed.remove(&key(head, segment));
         }
         // Later ones may be the only copy, if the coordinators were restored from an older backup than the store.
-        let is_replaced = |key: &&String| format::last_of(key).is_some_and(|it| it <= head.last());
-        for key in listed.iter().filter(is_replaced) {
-            in_time(STORE_WAIT, self.0.delete(key)).await?;
-        }
-        Ok(())
+        listed.retain(|key| format::last_of(key).is_some_and(|it| it <= head.last()));
+        Ok(in_time(STORE_WAIT, self.0.delete_all(Vec::from_iter(listed))).await?)
     }
 
     /// Shows the other coordinators that this one has their store.

@@ -50,6 +50,11 @@ impl Journal {
         answer.await.map_err(|_| leadership_lost())?
     }
 
+    /// Takes points that may be lost with this leader. Readers see them at once, and the store gets them later.
+    pub(crate) fn hold(&self, points: pb::RunPoints) {
+        lock(&self.pending).hold(points, api::now_ms());
+    }
+
     fn admit(
         &self,
         known: &mut HashMap<String, Admission>,
@@ -78,12 +83,12 @@ impl Journal {
         let written = in_time(WRITE_WAIT, self.store.put(&key, object.into())).await;
         written
             .map_err(|error| Status::unavailable(format!("cannot store the points: {error}")))?;
-        let mut pending = lock(&self.pending);
-        pending.add(key, bytes, points.runs);
-        if pending.bytes() >= FLUSH_BYTES {
+        lock(&self.pending).add(key, bytes, points.runs);
+        if lock(&self.pending).bytes() >= FLUSH_BYTES {
             self.is_large.notify_one();
         }
         // The next leader may have read the journal already. The client then repeats the request there.
+        self.raft.confirm().await.map_err(|_| leadership_lost())?;
         let status = self.raft.status();
         (status.is_leader && status.term == self.term).then_some(()).ok_or_else(leadership_lost)
     }

@@ -8,7 +8,7 @@ use api::lock;
 use futures::{StreamExt, TryStreamExt, stream};
 use history::metrics::logged;
 use store::{ObjectInfo, keys};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
 
 use super::{Journal, objects, runs};
@@ -17,6 +17,8 @@ use crate::leader::leadership::Leadership;
 
 /// Time between two flushes. Each costs a few requests to the store for every run that has new points.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// Time between two looks for objects that a former leader has written too late, and has not acknowledged.
+const REPLAY_INTERVAL: Duration = Duration::from_secs(3600);
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(1);
 /// Longest request to the store.
@@ -43,6 +45,7 @@ pub(super) async fn run(leadership: Leadership, flushes: bool, has_peers: bool) 
     if !flushes {
         return;
     }
+    let mut replay_at = Instant::now();
     loop {
         let mut done = journal.flush(&leadership).await;
         if done.is_ok() {
@@ -50,7 +53,9 @@ pub(super) async fn run(leadership: Leadership, flushes: bool, has_peers: bool) 
             let _ = timeout(INTERVAL, journal.large()).await;
         }
         // A former leader that was paused can write after this term has begun, and a user can mend a damaged object.
-        if done.is_ok() && (has_peers || journal.warning().is_some()) {
+        let is_due = has_peers && Instant::now() >= replay_at;
+        if done.is_ok() && (is_due || journal.warning().is_some()) {
+            replay_at = Instant::now() + REPLAY_INTERVAL;
             done = journal.replay().await.map_err(|error| error.to_string());
         }
         if done.is_err() {
@@ -95,6 +100,7 @@ impl Journal {
     }
 
     async fn flush(&self, leadership: &Leadership) -> Result<(), String> {
+        lock(&self.pending).release(api::now_ms());
         let (objects, runs) = lock(&self.pending).due();
         // A run that fails does not stop the others.
         let writes = stream::iter(runs).map(|run| self.write_segment(run));
@@ -105,13 +111,10 @@ impl Journal {
         if !is_whole {
             return Err("the archive of what has ended cannot be read".into());
         }
-        let delete = async |key: String| {
-            in_time(STORE_WAIT, self.store.delete(&key)).await?;
-            lock(&self.pending).deleted(&key);
-            Ok::<(), AttemptError>(())
-        };
-        let deletions = stream::iter(objects).map(delete).buffer_unordered(AT_ONCE);
-        deletions.try_collect().await.map_err(|error| error.to_string())
+        let deleted = in_time(STORE_WAIT, self.store.delete_all(objects.clone())).await;
+        deleted.map_err(|error| error.to_string())?;
+        objects.iter().for_each(|key| lock(&self.pending).deleted(key));
+        Ok(())
     }
 
     async fn write_segment(&self, run: Name) -> Result<(), AttemptError> {

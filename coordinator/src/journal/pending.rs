@@ -10,12 +10,16 @@ use super::Latest;
 
 /// What an object costs besides its content.
 const OBJECT_BYTES: usize = 256;
+/// How long points are held that are in no object.
+pub(super) const HELD_MS: u64 = 3_600_000;
 
 /// An object may be deleted when everything that was here after its [`Pending::add`] is written and committed.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     /// New points are appended, so those that were written are at the beginning.
     points: BTreeMap<Name, Points>,
+    /// The runs whose points are in no object and may wait, and since when.
+    held: BTreeMap<Name, u64>,
     latest: BTreeMap<Name, Latest>,
     /// The keys of the objects, and their sizes.
     objects: BTreeMap<String, usize>,
@@ -30,6 +34,7 @@ impl Pending {
         for pb::RunPoints { run, points: new } in runs {
             // Only points of runs that exist are written.
             let Ok(run) = run.parse::<Name>() else { continue };
+            self.held.remove(&run);
             let points = self.points.entry(run.clone()).or_default();
             let latest = self.latest.entry(run).or_default();
             for pb::LoggedPoint { metric, step, time_ms, value_bits } in new {
@@ -40,6 +45,24 @@ impl Pending {
                 points.entry(metric).or_default().push(point);
             }
         }
+    }
+
+    /// Adds points that are in no object. They are written with the next other points of their run, or after [`HELD_MS`].
+    pub(super) fn hold(&mut self, pb::RunPoints { run, points: new }: pb::RunPoints, now_ms: u64) {
+        let Ok(run) = run.parse::<Name>() else { return };
+        if !self.points.contains_key(&run) {
+            self.held.insert(run.clone(), now_ms);
+        }
+        let points = self.points.entry(run).or_default();
+        for pb::LoggedPoint { metric, step, time_ms, value_bits } in new {
+            let value = Number(f64::from_bits(value_bits));
+            points.entry(metric).or_default().push(Measured { step, time_ms, value });
+        }
+    }
+
+    /// Makes the points due that were held for long enough.
+    pub(super) fn release(&mut self, now_ms: u64) {
+        self.held.retain(|_, since_ms| now_ms.abs_diff(*since_ms) < HELD_MS);
     }
 
     /// The size of the objects. The memory for their points is proportional to it.
@@ -53,7 +76,8 @@ impl Pending {
 
     /// The objects, and the runs that have points to write.
     pub(super) fn due(&self) -> (Vec<String>, Vec<Name>) {
-        (self.objects.keys().cloned().collect(), self.points.keys().cloned().collect())
+        let runs = self.points.keys().filter(|run| !self.held.contains_key(*run));
+        (self.objects.keys().cloned().collect(), runs.cloned().collect())
     }
 
     pub(super) fn points_of(&self, run: &str) -> Points {

@@ -4,7 +4,7 @@ use api::tracking::METRICS_MAX;
 use api::{Name, pb};
 use serde_json::{Value, json};
 
-use super::pending::{Pending, raise};
+use super::pending::{HELD_MS, Pending, raise};
 use super::runs::{Admission, with_latest};
 use super::*;
 
@@ -173,4 +173,27 @@ fn points_past_a_limit_are_refused_and_known_metrics_go_on() {
     assert_eq!(refusal(names(METRICS_MAX - 1, 1), 0), "");
     assert!(refusal(vec!["more".into()], 0).contains(&too_many));
     assert_eq!(refusal(vec!["known".into()], 0), "");
+}
+
+#[test]
+fn held_points_are_read_at_once_and_written_late_or_with_others() {
+    let points = |step| {
+        let point = pb::LoggedPoint { metric: "size".into(), step, ..Default::default() };
+        pb::RunPoints { run: "web".into(), points: vec![point] }
+    };
+    let (mut pending, run) = (Pending::default(), "web".parse::<Name>().expect("a name"));
+    pending.hold(points(1), 0);
+    pending.hold(points(2), HELD_MS - 1);
+    pending.release(HELD_MS - 1);
+    assert_eq!((pending.points_of("web")["size"].len(), pending.due().1.len()), (2, 0));
+    pending.release(HELD_MS);
+    assert_eq!(pending.due().1.first(), Some(&run));
+    pending.written(&run, &[("size".to_owned(), 2)].into());
+
+    pending.hold(points(3), HELD_MS);
+    assert!(pending.due().1.is_empty());
+    // The object is deleted after the next flush, so its points must be in that.
+    pending.add("object".into(), 1, vec![points(4)]);
+    pending.hold(points(5), HELD_MS);
+    assert_eq!(pending.due(), (vec!["object".to_owned()], vec![run]));
 }

@@ -96,6 +96,10 @@ impl Commands {
             Command::Demand { source, demands } => {
                 return reply(to_json(&leadership.demand(source.clone(), demands.clone()).await?));
             }
+            Command::Queued { node, folders } => {
+                leadership.reporters.hear(*node, folders);
+                return reply(to_json(&()));
+            }
             Command::Whoami => {
                 return reply(to_json(&Rights { store_uri: entrance.store_uri.clone(), ..rights }));
             }

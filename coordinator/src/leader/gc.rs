@@ -31,8 +31,10 @@ use crate::leader::attempts::{AttemptError, in_time, retry};
 const COLLECTIONS_AT_ONCE: usize = 4;
 /// A listing that takes longer counts as failed.
 const LIST_WAIT: Duration = Duration::from_secs(30);
-/// The same for the deletion of one checkpoint, which is one request per shard.
+/// The same for the deletion of one checkpoint.
 const DELETE_WAIT: Duration = Duration::from_secs(120);
+/// The same for a folder of a workload. The next attempt continues with what is left.
+const FOLDER_WAIT: Duration = Duration::from_secs(600);
 /// A new leader repeats the last collections of this many jobs, those that ended last: the former leader may not
 /// have done them. The garbage of jobs that go on is collected after one of their next checkpoints.
 const REPEATED_MAX: usize = 16;
@@ -66,6 +68,8 @@ struct Shared {
     /// Jobs with a collection that runs or waits. Each has one task.
     jobs: Mutex<BTreeMap<Name, Asked>>,
     slots: Semaphore,
+    /// For deleted workloads. A large one must not delay the deletion of old checkpoints.
+    deletion_slots: Semaphore,
     /// Whether old source folders are looked for.
     collects_sources: AtomicBool,
     tasks: TaskTracker,
@@ -86,6 +90,7 @@ impl GarbageCollector {
             references: Mutex::default(),
             jobs: Mutex::default(),
             slots: Semaphore::new(COLLECTIONS_AT_ONCE),
+            deletion_slots: Semaphore::new(COLLECTIONS_AT_ONCE),
             collects_sources: AtomicBool::new(false),
             tasks: TaskTracker::new(),
             closing: CancellationToken::new(),
@@ -126,7 +131,7 @@ impl GarbageCollector {
                 None => keys::owned(&workload).to_vec(),
             };
             // Never closed.
-            let Ok(_slot) = shared.slots.acquire().await else { return };
+            let Ok(_slot) = shared.deletion_slots.acquire().await else { return };
             for folder in folders {
                 let what = format!("delete `{folder}` of a deleted workload");
                 let delete = || async {
@@ -291,15 +296,16 @@ impl Shared {
 
     /// Deletes models of generations that were lost before their model was recorded.
     async fn drop_left_models(&self, job: &Name, retention: &Retention) -> Result<(), StoreError> {
+        let mut left = Vec::new();
         for object in self.store.list(&keys::models(job)).await? {
             let generation = keys::parse_model(job, &object.key);
             let is_left =
                 |generation| retention.model_may_go(&keys::model(job, generation), generation);
             if generation.is_some_and(is_left) {
-                self.store.delete(&object.key).await?;
+                left.push(object.key);
             }
         }
-        Ok(())
+        self.store.delete_all(left).await
     }
 
     /// Deletes checkpoints except the shards that others refer to; returns why one of them could not be deleted.
@@ -359,9 +365,7 @@ impl Shared {
 }
 
 async fn delete_folder(store: &Store, folder: &str) -> Result<(), AttemptError> {
-    for object in in_time(LIST_WAIT, store.list(folder)).await? {
-        in_time(DELETE_WAIT, store.delete(&object.key)).await?;
-    }
+    in_time(FOLDER_WAIT, store.delete_below(folder, |_| false)).await?;
     // Their names are the user's, too.
     if folder.ends_with("/artifacts") || folder.starts_with("pipelines/") {
         store.remove_empty_folders(folder);

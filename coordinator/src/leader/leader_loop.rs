@@ -75,8 +75,9 @@ impl LeaderLoop {
         let features = Arc::new(features::Options { has_peers, ..(*self.features).clone() });
         let features = Arc::new(features::Groups::new(features, records, over.clone()));
         options.handlers.add(&ERASE, &features, crate::features::erase);
+        let (feeds, reporters) = Default::default();
         let leadership =
-            Leadership { inputs, feeds: Arc::default(), journal, features, over: over.clone() };
+            Leadership { inputs, feeds, journal, features, reporters, over: over.clone() };
         let begun = tokio::select! {
             biased;
             () = shutdown.cancelled() => return None,

@@ -24,6 +24,7 @@ use tonic::Status;
 
 use crate::journal::Journal;
 use crate::leader::watch::Feeds;
+use crate::queues::reporters::Reporters;
 use crate::rpc::session_handle::SessionHandle;
 use crate::rpc::status::leadership_lost;
 
@@ -31,6 +32,9 @@ use crate::rpc::status::leadership_lost;
 pub(crate) const INPUTS_MAX: usize = 1024;
 /// Longest time until a request is committed.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// Longest wait for workers to upload points. A reader then gets what the store has, and is told if that is old.
+const UPLOAD_WAIT: Duration = Duration::from_secs(3);
 
 /// An input of the leader.
 pub(crate) enum LeaderInput {
@@ -54,6 +58,8 @@ pub(crate) enum LeaderInput {
     Members { next: Members, reply: oneshot::Sender<bool> },
     /// Asks for the workers.
     Workers { reply: oneshot::Sender<Vec<WorkerView>> },
+    /// Asks for the sessions of the workers that run a workload.
+    Sessions { workload: Name, generation: Generation, reply: oneshot::Sender<Vec<SessionHandle>> },
     /// Asks for the leader's time, and for what is idle.
     Idle { request: Request, reply: oneshot::Sender<(Millis, Vec<Idle>)> },
     /// Asks what waits and why.
@@ -95,6 +101,7 @@ pub(crate) struct Leadership {
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) features: Arc<features::Groups>,
+    pub(crate) reporters: Arc<Reporters>,
     /// Cancelled when the term ends.
     pub(crate) over: CancellationToken,
 }
@@ -147,6 +154,18 @@ impl Leadership {
     /// The workers.
     pub(crate) async fn workers(&self) -> Result<Vec<WorkerView>, Status> {
         self.ask(|reply| LeaderInput::Workers { reply }).await
+    }
+
+    /// Has the workers upload the points that they hold back for the idle replicas of a workload.
+    pub(crate) async fn upload_points(&self, id: Name, generation: Generation) {
+        let uploaded = async {
+            let workload = id.clone();
+            let sessions = self.ask(|reply| LeaderInput::Sessions { workload, generation, reply });
+            let sessions = sessions.await.unwrap_or_default().into_iter();
+            let uploads: Vec<_> = sessions.map(|session| session.upload(id.clone())).collect();
+            futures::future::join_all(uploads).await;
+        };
+        let _ = tokio::time::timeout(UPLOAD_WAIT, uploaded).await;
     }
 
     /// The leader's time, and the endpoints and notebooks that are idle.

@@ -170,13 +170,16 @@ impl Run {
         // The S3 server of the coordinators must be able to replace and delete what is in its buckets.
         let has_files = self.task.work == PUBLISH.work
             && (heavy.store.starts_with("file://") || *workers != Eligible::All);
+        // If the leader is offline, so is its task on any worker.
+        let offline = api::outside::variables(|_| true).into_iter();
+        let offline = offline.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let task = Offload {
             work: self.task.work.to_owned(),
             input: self.task.input.clone(),
             memory: heavy.memory,
             store: heavy.store.clone(),
             user: has_files.then(|| nix::unistd::geteuid().as_raw()),
-            environment: HUB_VARIABLES.map(variable).into(),
+            environment: HUB_VARIABLES.map(variable).into_iter().chain(offline).collect(),
         };
         loop {
             let (ticket, eligible, now) = (self.ticket, workers.clone(), attempt.clone());

@@ -190,6 +190,15 @@ impl Term {
                 prepare(&options.raft, &mut records, transaction).await?;
             }
         }
+        let left = coordinator_core::moved::left_behind(&records, &options.leader.store_uri);
+        if let Some((former, write)) = left.filter(|_| options.is_active) {
+            warn!(
+                "the store was `{former}`, which is now closed to all projects; records may still name it: make a backup, \
+                 and restore it with `--former-store {former}`"
+            );
+            let transaction = Transaction { writes: vec![write], ..Transaction::default() };
+            prepare(&options.raft, &mut records, transaction).await?;
+        }
         let clock = Clock::start();
         let now = clock.now();
         let leader = Leader::new(options.leader.clone(), options.node, &records, now);
@@ -315,6 +324,14 @@ impl Term {
                 let asked = places.clone();
                 self.then(move |term| term.ask_ranks(&asked, request, question))?;
                 return self.reply(reply, places);
+            }
+            LeaderInput::Sessions { workload, generation, reply } => {
+                let places = self.leader.places(&workload, generation);
+                let sessions = self.sessions.iter().filter(|(session, _)| {
+                    places.iter().any(|place| place.session == Some(**session))
+                });
+                let _ = reply.send(sessions.map(|(_, handle)| handle.clone()).collect());
+                return Ok(());
             }
             LeaderInput::Archive { step, reply } => {
                 self.decide(Input::Archive(step), None)?;

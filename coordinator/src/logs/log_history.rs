@@ -1,6 +1,6 @@
 //! Reads the selected lines that the tasks of a job have printed so far, by generation and then by time.
 //!
-//! The tail is found by reading backward, file by file, and then read forward like any other range. So it needs no
+//! The tail is found by reading backward, frame by frame, and then read forward like any other range. So it needs no
 //! more memory if it is long.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -181,11 +181,11 @@ impl<'a> Backward<'a> {
         Self { task, end: numbers.end, numbers, marks: VecDeque::new() }
     }
 
-    /// The next selected line, or the last line of a file: its time ends the search in a task without such lines. At
+    /// The next selected line, or the last line of a frame: its time ends the search in a task without such lines. At
     /// most `count` more selected lines will be taken.
     async fn next(&mut self, selection: &Selection, count: u64) -> Option<Mark> {
         while self.marks.is_empty() && self.end > self.numbers.start {
-            let start = self.task.file_before(self.end).max(self.numbers.start);
+            let start = self.task.frame_before(self.end).await.max(self.numbers.start);
             self.task.seek(start..self.end);
             while let Some(line) = self.task.read().await {
                 consume_budget().await;

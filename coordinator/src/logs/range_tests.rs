@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use crate::logs::WindowLine;
 use crate::logs::log_history::History;
 use crate::logs::selection::Selection;
+use crate::logs::task_lines::TaskLines;
 
 /// A generation and a rank.
 type Task = (u64, u32);
@@ -49,6 +50,11 @@ impl Log {
     fn remember(&mut self, (generation, rank): Task, lines: &[LogLine]) {
         let (generation, rank) = (Generation(generation), Rank(rank));
         self.window.extend(lines.iter().cloned().map(|line| WindowLine { generation, rank, line }));
+    }
+
+    async fn merge(&self, (generation, rank): Task, has_ended: bool) {
+        let folder = keys::logs(&self.job, Generation(generation), Rank(rank));
+        history::logs::merge(&self.store, &folder, has_ended).await.expect("merged");
     }
 
     async fn read(&self, request: &pb::LogsRequest) -> Vec<pb::LogLine> {
@@ -103,6 +109,58 @@ async fn a_range_reads_only_its_files() {
         let lines = lines.iter().filter(|line| line.starts.is_empty());
         let expected = (first..first + 3).map(|number| format!("line {number}"));
         assert!(lines.map(|line| line.text.clone()).eq(expected), "{request:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_reader_gets_every_line_once_while_the_files_are_merged() {
+    for seed in 0..10 {
+        let (log, mut random) = (Log::new(), Random::new(seed));
+        let upload = |first: u64| {
+            log.store((1, 0), &Vec::from_iter((first..first + 3).map(|n| line(n, n))), false);
+            first + 3
+        };
+        let mut end = (0..14).fold(0, |first, _| upload(first));
+        // For half of the readers, the listing has missed some files.
+        let folder = log.folder.path().join("jobs/a/logs/g1/r0");
+        let (missed, aside) = (folder.join("000000000030.jsonl.zst"), folder.join("aside"));
+        let moves = [(&missed, &aside), (&aside, &missed)].map(|(from, to)| {
+            move || (seed % 2 == 0).then(|| std::fs::rename(from, to).expect("moved"))
+        });
+        moves[0]();
+        let mut task =
+            TaskLines::open(&log.store, &log.job, (Generation(1), Rank(0)), Vec::new()).await;
+        moves[1]();
+        let wanted = 0..end;
+        task.seek(wanted.clone());
+        for number in wanted {
+            if random.below(8) == 0 {
+                end = upload(end);
+                log.merge((1, 0), random.below(2) == 0).await;
+            }
+            assert_eq!(task.read().await, Some(line(number, number)), "seed {seed}");
+        }
+        assert_eq!(task.read().await, None);
+    }
+}
+
+#[tokio::test]
+async fn ranges_are_found_within_a_merged_file() {
+    let log = Log::new();
+    let long = |number| LogLine { text: "x".repeat(8 << 10), ..line(number, 100 + number) };
+    for first in (0..100).step_by(10) {
+        log.store((1, 0), &Vec::from_iter((first..first + 10).map(long)), false);
+    }
+    log.merge((1, 0), true).await;
+    let all = pb::LogsRequest::default;
+    for (request, expected) in [
+        (pb::LogsRequest { tail: Some(45), ..all() }, 55..100),
+        (pb::LogsRequest { first_line: 32, last_line: Some(64), ..all() }, 32..65),
+        (pb::LogsRequest { since_ms: 131, until_ms: Some(133), ..all() }, 31..33),
+    ] {
+        let mut lines = log.read(&request).await;
+        lines.retain(|line| line.starts.is_empty());
+        assert_eq!(Vec::from_iter(lines.iter().map(|it| it.sequence)), Vec::from_iter(expected));
     }
 }
 
@@ -184,7 +242,12 @@ async fn every_selection_agrees_with_the_whole_log() {
         let (log, printed) = random_log(&mut random);
         let mut whole = log.read(&pb::LogsRequest::default()).await;
         whole.retain(|line| !is_gap(line));
-        for _ in 0..20 {
+        for round in 0..20 {
+            if round == 10 {
+                for task in [(1, 0), (1, 1), (2, 0), (2, 1)] {
+                    log.merge(task, true).await;
+                }
+            }
             let request = random_request(&mut random);
             let age = |task: Task, sequence: u64, time_ms: u64| {
                 (request.rank.map(|_| task.0), time_ms, task, sequence)

@@ -4,27 +4,22 @@
 //! The lines are in order and without repetitions. Where lines are missing, there is a line of the stream "gap"
 //! that says how many, and has the number of the last one. Files are named by the number of their first line, and times
 //! do not decrease within a task. So a number is found by the names alone, and a time by bisection.
-//! One file is decompressed at a time.
+//! One frame of a file is decompressed at a time. The worker merges files meanwhile, so they are listed again when one is missing.
 
 use std::collections::VecDeque;
-use std::io::{BufRead as _, BufReader, Read as _};
 use std::ops::Range;
 use std::time::Duration;
 
 use api::protocol::session::{LogLine, LogStream};
 use api::{Generation, Name, Rank};
+use history::logs::{FILE_BYTES_MAX, File, Frame, Listing};
 use store::{Store, keys};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep};
-use tokio_util::bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::logs::selection::Selection;
 
-/// Largest file after decompression. The files of workers are much smaller.
-const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// End of a file's key.
-const SEGMENT_SUFFIX: &str = ".jsonl.zst";
 /// Most files that are fetched before their turn, so that a long read does not wait for each.
 const AHEAD_MAX: usize = 8;
 
@@ -36,14 +31,31 @@ const STORE_POLL: Duration = Duration::from_millis(250);
 /// Why lines are missing if nothing else is known.
 const NOT_KEPT: &str = "they were not saved";
 
+/// The frames of a file, on their way from the store.
+type Fetched = AbortOnDropHandle<Result<Vec<Frame>, Unread>>;
+
+/// Why a file was not read.
+struct Unread {
+    why: String,
+    is_gone: bool,
+}
+
+impl Unread {
+    fn because(why: impl ToString) -> Self {
+        Self { why: why.to_string(), is_gone: false }
+    }
+}
+
 /// The lines of one task, and a position in them.
 pub(crate) struct TaskLines {
     pub(crate) generation: Generation,
     pub(crate) rank: Rank,
     store: Store,
     folder: String,
-    /// The names of the files, in ascending order.
-    files: Vec<u64>,
+    /// In ascending order.
+    files: Vec<File>,
+    /// The merged file that is being read backward.
+    kept: Option<(File, Vec<Frame>)>,
     /// Why the files could not be listed.
     unlisted: Option<String>,
     window: Vec<LogLine>,
@@ -60,7 +72,9 @@ struct Cursor {
     file: usize,
     files_read: usize,
     /// That file and those after it, on their way from the store.
-    ahead: VecDeque<AbortOnDropHandle<Result<Bytes, String>>>,
+    ahead: VecDeque<Fetched>,
+    /// What is left of the file before it, and of the frame before those.
+    frames: VecDeque<Frame>,
     stored: VecDeque<LogLine>,
     /// The index of the next line in the window.
     recent: usize,
@@ -77,31 +91,33 @@ impl TaskLines {
         window: Vec<LogLine>,
     ) -> Self {
         let (store, folder) = (store.clone(), keys::logs(job, generation, rank));
-        let (files, unlisted, cursor) = Default::default();
-        let mut lines = Self { generation, rank, store, folder, files, unlisted, window, cursor };
-        lines.find_files().await;
+        let (files, kept, unlisted, cursor) = Default::default();
+        let mut lines =
+            Self { generation, rank, store, folder, files, kept, unlisted, window, cursor };
+        lines.finds_files(u64::MAX).await;
         lines
     }
 
-    /// Adds the files that are new in the store.
-    async fn find_files(&mut self) {
-        let listed = self.store.list(&self.folder).await;
+    /// Lists the files again. If a new one can have lines that are still to be read, and begins before the line `end`, it
+    /// continues with the new list, and returns true.
+    async fn finds_files(&mut self, end: u64) -> bool {
+        let listed = Listing::read(&self.store, &self.folder).await;
         self.unlisted = listed.as_ref().err().map(ToString::to_string);
-        let first_of = |key: &str| {
-            // The list for rank 1 can also contain files of rank 10.
-            let name = key.strip_prefix(&self.folder)?.strip_prefix('/')?;
-            name.strip_suffix(SEGMENT_SUFFIX)?.parse::<u64>().ok()
-        };
-        let newest = self.files.last().copied();
-        let found = listed.iter().flatten().filter_map(|object| first_of(&object.key));
-        self.files.extend(found.filter(|first| Some(*first) > newest));
+        let Ok(Listing { files, .. }) = listed else { return false };
+        let start = file_with(&files, self.cursor.left.start);
+        let is_new = |file: &File| self.files.get(file_with(&self.files, file.first)) != Some(file);
+        if !files[start..].iter().take_while(|file| file.first < end).any(is_new) {
+            return false;
+        }
+        (self.files, self.cursor.file) = (files, start);
+        self.cursor.ahead.clear();
+        true
     }
 
     /// Continues with the lines that have these numbers.
     pub(crate) fn seek(&mut self, numbers: Range<u64>) {
-        let later = self.files.partition_point(|first| *first <= numbers.start);
         self.cursor = Cursor {
-            file: later.saturating_sub(1),
+            file: file_with(&self.files, numbers.start),
             recent: self.window.partition_point(|line| line.sequence < numbers.start),
             left: numbers,
             ..Cursor::default()
@@ -113,9 +129,18 @@ impl TaskLines {
         self.cursor.left.clone()
     }
 
-    /// The number of the first line of the file in which the lines before `end` end.
-    pub(crate) fn file_before(&self, end: u64) -> u64 {
-        self.files[..self.files.partition_point(|first| *first < end)].last().map_or(0, |at| *at)
+    /// The number of the first line of the frame in which the lines before `end` end.
+    pub(crate) async fn frame_before(&mut self, end: u64) -> u64 {
+        let file = self.files.get(file_with(&self.files, end.saturating_sub(1))).copied();
+        let Some(file) = file.filter(|file| file.first < end) else { return 0 };
+        if file.merged.is_none() {
+            return file.first;
+        }
+        // The reading that follows tells what is wrong with it.
+        let Ok(Ok(frames)) = self.fetch(file).await else { return file.first };
+        let first = frames.iter().map(|frame| frame.first).rfind(|first| *first < end);
+        self.kept = Some((file, frames));
+        first.unwrap_or(file.first)
     }
 
     /// Leaves out the files that are entirely before or after these times.
@@ -136,7 +161,11 @@ impl TaskLines {
         let (mut files, mut found) = (0..self.files.len(), 0..u64::MAX);
         while !files.is_empty() {
             let middle = files.start.midpoint(files.end);
-            let lines = self.decode(middle, self.fetch(middle), 2).await.unwrap_or_default();
+            let frames = self.fetch(self.files[middle]).await.ok().and_then(Result::ok);
+            let lines = match frames.and_then(|frames| frames.into_iter().next()) {
+                Some(frame) => decode(frame, 2).await.unwrap_or_default(),
+                None => Vec::new(),
+            };
             let first = lines.iter().find(|line| line.stream != LogStream::Gap);
             match first {
                 Some(line) if line.time_ms < time_ms => found.start = line.sequence,
@@ -167,6 +196,15 @@ impl TaskLines {
     /// The next line or gap.
     pub(crate) async fn read(&mut self) -> Option<LogLine> {
         while !self.cursor.left.is_empty() {
+            if self.cursor.stored.is_empty()
+                && let Some(frame) = self.cursor.frames.pop_front()
+            {
+                match decode(frame, usize::MAX).await {
+                    Ok(lines) => self.cursor.stored = lines.into(),
+                    Err(why) => self.note_unreadable(&why),
+                }
+                continue;
+            }
             if self.cursor.stored.is_empty() && self.cursor.file < self.files.len() {
                 self.read_file().await;
                 continue;
@@ -215,8 +253,7 @@ impl TaskLines {
         let age = Duration::from_millis(api::now_ms().saturating_sub(time_ms));
         let deadline = Instant::now() + STORE_WAIT.saturating_sub(age);
         loop {
-            self.find_files().await;
-            let has_more = self.cursor.file < self.files.len();
+            let has_more = self.finds_files(u64::MAX).await;
             if has_more || Instant::now() >= deadline {
                 return has_more;
             }
@@ -225,65 +262,69 @@ impl TaskLines {
     }
 
     async fn read_file(&mut self) {
-        let (index, fetched) = (self.cursor.file, self.cursor.ahead.pop_front());
-        let fetched = fetched.unwrap_or_else(|| self.fetch(index));
-        // Only a read that has been long so far looks far ahead.
-        let wanted = self.files.partition_point(|first| *first < self.cursor.left.end);
-        let end = wanted.min(index + 1 + self.cursor.files_read.min(AHEAD_MAX));
-        for later in index + 1 + self.cursor.ahead.len()..end {
-            self.cursor.ahead.push_back(self.fetch(later));
+        let (index, next) = (self.cursor.file, self.cursor.left.start);
+        let file = self.files[index];
+        // The listing may have missed a merged file and its parts.
+        if file.first > next && self.finds_files(file.first).await {
+            return;
         }
-        match self.decode(index, fetched, usize::MAX).await {
-            Ok(lines) => self.cursor.stored = lines.into(),
-            Err(error) => self.cursor.unreadable = Some(error),
+        let fetched = self.cursor.ahead.pop_front().unwrap_or_else(|| self.fetch(file));
+        // Only a read that has been long so far looks far ahead. Merged files are large.
+        let wanted = self.files.partition_point(|file| file.first < self.cursor.left.end);
+        let most = if file.merged.is_some() { 1 } else { AHEAD_MAX };
+        let end = wanted.min(index + 1 + self.cursor.files_read.min(most));
+        for later in index + 1 + self.cursor.ahead.len()..end {
+            self.cursor.ahead.push_back(self.fetch(self.files[later]));
         }
         self.cursor.file += 1;
         self.cursor.files_read += 1;
+        match fetched.await.unwrap_or_else(|panic| Err(Unread::because(panic))) {
+            Ok(mut frames) => {
+                let later = frames.partition_point(|frame| frame.first <= next);
+                self.cursor.frames = frames.split_off(later.saturating_sub(1)).into();
+            }
+            Err(Unread { why, is_gone }) => {
+                let is_merged = is_gone && self.finds_files(u64::MAX).await;
+                if !is_merged {
+                    self.note_unreadable(&why);
+                }
+            }
+        }
     }
 
-    fn key(&self, index: usize) -> String {
-        format!("{}/{:012}{SEGMENT_SUFFIX}", self.folder, self.files[index])
+    /// Notes what is wrong with the file that is being read.
+    fn note_unreadable(&mut self, why: &str) {
+        let key = self.files[self.cursor.file - 1].key(&self.folder);
+        self.cursor.unreadable = Some(format!("`{key}`: {why}"));
     }
 
-    fn fetch(&self, index: usize) -> AbortOnDropHandle<Result<Bytes, String>> {
-        let (store, key) = (self.store.clone(), self.key(index));
-        let get = async move { store.get_bounded(&key, SEGMENT_BYTES_MAX).await };
-        AbortOnDropHandle::new(tokio::spawn(async { get.await.map_err(|error| error.to_string()) }))
+    fn fetch(&self, file: File) -> Fetched {
+        let (store, key) = (self.store.clone(), file.key(&self.folder));
+        let kept = self.kept.as_ref().filter(|kept| kept.0 == file).map(|kept| kept.1.clone());
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            if let Some(frames) = kept {
+                return Ok(frames);
+            }
+            let bytes = store.get_bounded(&key, FILE_BYTES_MAX).await;
+            let bytes = bytes
+                .map_err(|error| Unread { is_gone: error.is_not_found(), why: error.to_string() })?;
+            let frames = tokio::task::spawn_blocking(move || Frame::split(file, bytes)).await;
+            frames.map_err(Unread::because)?.map_err(Unread::because)
+        }))
     }
+}
 
-    /// The first `most` lines of a file.
-    async fn decode(
-        &self,
-        index: usize,
-        fetched: AbortOnDropHandle<Result<Bytes, String>>,
-        most: usize,
-    ) -> Result<Vec<LogLine>, String> {
-        let decoded = async {
-            let bytes = fetched.await.map_err(|error| error.to_string())??;
-            let parsed = tokio::task::spawn_blocking(move || parse_segment(&bytes, most)).await;
-            parsed.map_err(|error| error.to_string())?
-        };
-        decoded.await.map_err(|error| format!("`{}`: {error}", self.key(index)))
-    }
+/// The index of the file in which a line would be.
+fn file_with(files: &[File], number: u64) -> usize {
+    files.partition_point(|file| file.first <= number).saturating_sub(1)
+}
+
+/// The first `most` lines of a frame.
+async fn decode(frame: Frame, most: usize) -> Result<Vec<LogLine>, String> {
+    let lines = tokio::task::spawn_blocking(move || frame.lines(most)).await;
+    lines.map_err(|error| error.to_string())?
 }
 
 fn gap(sequence: u64, time_ms: u64, text: String) -> LogLine {
     LogLine { sequence, time_ms, stream: LogStream::Gap, text }
-}
-
-fn parse_segment(bytes: &[u8], most: usize) -> Result<Vec<LogLine>, String> {
-    let decoder = zstd::stream::read::Decoder::new(bytes).map_err(|error| error.to_string())?;
-    let mut reader = BufReader::new(decoder.take(SEGMENT_BYTES_MAX + 1));
-    let (mut lines, mut text) = (Vec::<LogLine>::new(), String::new());
-    while lines.len() < most && reader.read_line(&mut text).map_err(|e| e.to_string())? > 0 {
-        if reader.get_ref().limit() == 0 {
-            return Err(format!("it has more than {SEGMENT_BYTES_MAX} bytes after decompression"));
-        }
-        if text != "\n" {
-            lines.push(serde_json::from_str(&text).map_err(|e| format!("not a log line: {e}"))?);
-        }
-        text.clear();
-    }
-    lines.sort_by_key(|line| line.sequence);
-    Ok(lines)
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use api::audit::Who;
 use api::caller::{Caller, Proof, Role};
 use api::pb::cluster_client::ClusterClient;
 use api::pb::cluster_server::Cluster;
@@ -32,6 +33,7 @@ pub(crate) struct ClusterService {
     pub(crate) forwarder: Forwarder,
     pub(crate) commands: Commands,
     pub(crate) logs: LogSources,
+    pub(crate) hosts: Arc<super::hosts::Hosts>,
     pub(crate) http: HttpAddress,
 }
 
@@ -74,7 +76,11 @@ impl ClusterService {
             };
             match checked {
                 Ok(()) if caller.proof == Proof::Token => {}
-                Ok(()) => self.entrance.audit.counted(&rights.caller, WHAT, &format!("run/{run}")),
+                Ok(()) => {
+                    let project = project_of_workload(&records, run).unwrap_or_default();
+                    let who = Who { project, ..Who::from(&rights.caller) };
+                    self.entrance.audit.counted(who, WHAT, &format!("run/{run}"));
+                }
                 Err(status) => {
                     points.clear();
                     let (code, message) = (status.code().into(), status.message().to_owned());
@@ -197,7 +203,12 @@ impl Cluster for ClusterService {
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusReply> {
         // Clients connect with this, also to a coordinator that does not know the projects yet.
-        self.entrance.rights(&Caller { project: String::new(), ..caller(&request)? }, "status")?;
+        let caller = Caller { project: String::new(), ..caller(&request)? };
+        let rights = self.entrance.rights(&caller, "status")?;
+        let hosts_json = match request.get_ref().ask_hosts && rights.is_administrator {
+            true => self.hosts.examine().await,
+            false => Vec::new(),
+        };
         let peers: &Arc<_> = &self.forwarder.peers;
         let answering = match request.get_ref().ask_members {
             true => peers.answering().await,
@@ -223,6 +234,8 @@ impl Cluster for ClusterService {
             changes: group.changes,
             origin: group.origin.clone(),
             has_archive: self.commands.index.position() >= needed,
+            time_ms: api::now_ms(),
+            hosts_json,
         }))
     }
 

@@ -83,6 +83,14 @@ pub(crate) async fn answer(
         runs.push(reader.find(selection.kind.as_deref(), name).await?);
     }
     leadership.journal.replayed().await?;
+    let mut uploads = Vec::new();
+    for (_, sources) in runs.iter().filter(|(run, _)| run.kind == KIND_ENDPOINT) {
+        for Source { id, status, .. } in sources {
+            let running = status.as_ref().filter(|status| !status.gang.is_empty());
+            uploads.extend(running.map(|it| leadership.upload_points(id.clone(), it.generation)));
+        }
+    }
+    futures::future::join_all(uploads).await;
     let selection = Arc::new(selection);
     let read = move |mut run: (Run, Vec<Source>)| {
         if let Some(warning) = leadership.journal.warning().filter(|_| run.0.kind != KIND_ENDPOINT)

@@ -7,6 +7,7 @@ pub(crate) mod entrance;
 pub(crate) mod event_stream;
 mod former;
 pub(crate) mod forward;
+mod hosts;
 mod members;
 mod metrics;
 pub(crate) mod peers;

@@ -10,13 +10,15 @@ use api::pb::cluster_server::ClusterServer;
 use api::pb::enrolment_server::EnrolmentServer;
 use api::pb::worker_session_server::WorkerSessionServer;
 use api::protocol::command::REPLY_BYTES_MAX;
-use api::protocol::connect::ConnectError;
+use api::protocol::connect::{ConnectError, HTTP_PROBE_PATH};
 use api::protocol::session::MESSAGE_BYTES_MAX;
 use axum::Router;
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use gateway::{Certified, ConnectionLimits, coordinator_tls};
+use gate::Gate;
+use gateway::{Certified, ConnectionLimits, bearer, coordinator_tls, is_for_aws};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -28,7 +30,7 @@ use tonic::service::interceptor::InterceptedService;
 use crate::audit::{AuditLog, AuditRecorder};
 use crate::coordinator_error::CoordinatorError;
 use crate::flight::FlightLogCollector;
-use crate::http::HttpAddress;
+use crate::http::{HttpAddress, HttpRoutes};
 use crate::index::Index;
 use crate::leader::commands::{Commands, Validate};
 use crate::leader::leadership::Leaderships;
@@ -69,6 +71,8 @@ pub(crate) struct Services {
     pub(crate) http: HttpAddress,
     /// The routes of the HTTP port. Workers pass on to them what their programs send to MLflow's API.
     pub(crate) fronts: Router,
+    /// See [`answer_keys`].
+    pub(crate) for_keys: (Gate, HttpRoutes),
 }
 
 impl Services {
@@ -80,7 +84,9 @@ impl Services {
         shutdown: CancellationToken,
     ) -> Result<JoinHandle<()>, CoordinatorError> {
         let questions = Arc::clone(&self.flight_logs.questions);
+        let hosts = Arc::new(super::hosts::Hosts::new(config, self.logs.store.clone()));
         let sessions = SessionService {
+            hosts: Arc::clone(&hosts),
             cluster_id: self.cluster_id,
             token: self.token.clone(),
             leaderships: self.leaderships.clone(),
@@ -116,6 +122,7 @@ impl Services {
                 audit_recorder: self.audit_recorder,
             },
             logs: self.logs,
+            hosts,
             http: self.http,
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -139,7 +146,30 @@ impl Services {
             router = router.layer(middleware::from_fn(ask_for_certificate));
         }
         let router = router.layer(middleware::from_fn_with_state(self.audit, note_refusal));
+        let router = router.layer(middleware::from_fn_with_state(self.for_keys, answer_keys));
         serve(config, listener, router, shutdown)
+    }
+}
+
+/// Answers as the HTTP port does, but only requests that are for AWS or have a key: that port also trusts callers on
+/// loopback. So logins and jobs need no other addresses than those of the coordinators, whatever `http.listen` is.
+async fn answer_keys(
+    axum::extract::State((gate, routes)): axum::extract::State<(Gate, HttpRoutes)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_probe = request.uri().path() == HTTP_PROBE_PATH && !is_for_aws(&request);
+    let has_key = bearer(request.headers()).is_some_and(|text| gate.identify(text).is_some());
+    if !(is_probe || has_key || is_for_aws(&request)) {
+        return next.run(request).await;
+    }
+    match routes.get().cloned() {
+        Some(_) if is_probe => StatusCode::NO_CONTENT.into_response(),
+        Some(mut routes) => routes.call(request).await.into_response(),
+        None => {
+            let text = "this coordinator cannot serve HTTP: see http.listen in its cluster.toml";
+            (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+        }
     }
 }
 

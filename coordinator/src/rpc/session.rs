@@ -16,7 +16,7 @@ use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
 use coordinator_core::SessionId;
 use coordinator_core::members::Members;
 use futures::stream::{self, Stream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info, warn};
@@ -24,6 +24,7 @@ use tracing::{debug, info, warn};
 use crate::flight::{Answer, Questions};
 use crate::leader::leadership::{LeaderInput, Leadership, Leaderships};
 use crate::logs::LogWindow;
+use crate::rpc::hosts::Hosts;
 use crate::rpc::peers::Peers;
 use crate::rpc::session_handle::{Acknowledgements, Closing, OUTBOX_MAX, SessionHandle};
 use crate::rpc::status::{leadership_lost, not_leading};
@@ -45,6 +46,7 @@ pub(crate) struct SessionService {
     pub(crate) peers: Arc<Peers>,
     pub(crate) window: Arc<LogWindow>,
     pub(crate) questions: Arc<Questions>,
+    pub(crate) hosts: Arc<Hosts>,
     pub(crate) next_session: Arc<AtomicU64>,
 }
 
@@ -67,7 +69,8 @@ impl WorkerSession for SessionService {
         let Some(leadership) = leadership else {
             return Err(not_leading(self.peers.leader_address().as_ref()));
         };
-        let (handle, writer) = open_session(&leadership.over, self.peers.raft.watch_members());
+        let (members, examine) = (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
+        let (handle, writer) = open_session(&leadership.over, members, examine);
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
         tokio::spawn(reader.run(request.into_inner()));
@@ -79,6 +82,7 @@ impl WorkerSession for SessionService {
 fn open_session(
     over: &CancellationToken,
     mut members: watch::Receiver<Members>,
+    examine: broadcast::Receiver<String>,
 ) -> (SessionHandle, Writer) {
     // The first members are those in the worker's cluster.toml.
     if members.borrow().changes > 0 {
@@ -93,8 +97,9 @@ fn open_session(
         acknowledgements,
         closing: closing.clone(),
         offloads: Arc::default(),
+        uploads: Some(Arc::default()),
     };
-    (handle, Writer { messages, acknowledged, members, ended: false, _guard, closing })
+    (handle, Writer { messages, acknowledged, members, examine, ended: false, _guard, closing })
 }
 
 /// Sends orders and acknowledgements to the worker.
@@ -102,6 +107,8 @@ struct Writer {
     messages: mpsc::Receiver<CoordinatorMessage>,
     acknowledged: watch::Receiver<u64>,
     members: watch::Receiver<Members>,
+    /// See [`Hosts`].
+    examine: broadcast::Receiver<String>,
     closing: Closing,
     ended: bool,
     /// Ends the reader when the connection is closed.
@@ -113,7 +120,7 @@ impl Writer {
         if self.ended {
             return None;
         }
-        let mut are_news = false;
+        let (mut are_news, mut examine) = (false, String::new());
         let json = tokio::select! {
             biased;
             Ok(()) = self.members.changed() => {
@@ -123,6 +130,10 @@ impl Writer {
             // Orders from before the end of the session are still sent.
             Some(message) = self.messages.recv() => Some(serde_json::to_vec(&message)),
             () = self.closing.token.cancelled() => None,
+            Ok(key) = self.examine.recv() => {
+                examine = key;
+                Some(Ok(Vec::new()))
+            }
             Ok(()) = self.acknowledged.changed() => Some(Ok(Vec::new())),
             else => None,
         };
@@ -130,7 +141,7 @@ impl Writer {
             Some(Ok(json)) => {
                 let acknowledged = *self.acknowledged.borrow_and_update();
                 let mut frame =
-                    CoordinatorFrame { acknowledged, json, ..CoordinatorFrame::default() };
+                    CoordinatorFrame { acknowledged, json, examine, ..CoordinatorFrame::default() };
                 if are_news {
                     let members = self.members.borrow();
                     frame.coordinators =
@@ -196,7 +207,8 @@ impl Reader {
         let (worker, tasks) = (hello.name.to_string(), hello.tasks.len());
         info!(session = self.session.0, %worker, tasks, "a worker has connected");
         self.handle.acknowledgements.forwarded(sequence);
-        let (session, handle) = (self.session, self.handle.clone());
+        let (session, mut handle) = (self.session, self.handle.clone());
+        handle.uploads.take_if(|_| !hello.holds_points);
         self.hand_over(LeaderInput::Attach { session, hello, sequence, handle }).await?;
         Ok((worker, sequence))
     }
@@ -264,6 +276,14 @@ impl Reader {
                 self.handle.offloaded(request, outcome);
                 Ok(())
             }
+            WorkerMessage::Examined { key, time_ms, facts } => {
+                self.service.hosts.answer(&key, time_ms, *facts);
+                Ok(())
+            }
+            WorkerMessage::Uploaded { request } => {
+                self.handle.uploaded(request);
+                Ok(())
+            }
             WorkerMessage::Hello(_) => {
                 Err(Status::invalid_argument("the worker sent a second hello in one session"))
             }
@@ -301,7 +321,8 @@ mod tests {
     use super::*;
 
     fn session() -> (SessionHandle, Writer) {
-        open_session(&CancellationToken::new(), watch::channel(Members::default()).1)
+        let members = watch::channel(Members::default()).1;
+        open_session(&CancellationToken::new(), members, broadcast::channel(1).1)
     }
 
     fn order(node: u64) -> CoordinatorMessage {

@@ -1,9 +1,10 @@
 //! The leader's side of a worker's session.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use api::lock;
+use api::{Name, lock};
 use api::protocol::offload::{Offload, Outcome};
 use api::protocol::session::CoordinatorMessage;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -96,6 +97,15 @@ pub(crate) struct SessionHandle {
     pub(crate) acknowledgements: Arc<Acknowledgements>,
     pub(crate) closing: Closing,
     pub(crate) offloads: Arc<Mutex<Offloads>>,
+    /// Absent: the worker holds no points back.
+    pub(crate) uploads: Option<Arc<Uploads>>,
+}
+
+/// The requests for uploads that have no answer yet.
+#[derive(Default)]
+pub(crate) struct Uploads {
+    last_request: AtomicU64,
+    waiting: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
 }
 
 /// The heavy tasks that a worker runs for the leader.
@@ -135,6 +145,24 @@ impl SessionHandle {
     pub(crate) fn offloaded(&self, request: u64, outcome: Outcome) {
         if let Some(reply) = lock(&self.offloads).waiting.remove(&request) {
             let _ = reply.send(outcome);
+        }
+    }
+
+    /// Returns when the worker has tried to upload the points of a workload's idle replicas, or the session has ended.
+    pub(crate) async fn upload(self, workload: Name) {
+        let Some(uploads) = &self.uploads else { return };
+        let request = uploads.last_request.fetch_add(1, Ordering::Relaxed);
+        let (reply, done) = oneshot::channel();
+        lock(&uploads.waiting).insert(request, reply);
+        self.send(CoordinatorMessage::Upload { request, workload });
+        let _ = self.closing.token.run_until_cancelled(done).await;
+    }
+
+    /// Takes the worker's answer to [`Self::upload`].
+    pub(crate) fn uploaded(&self, request: u64) {
+        if let Some(reply) = self.uploads.as_ref().and_then(|it| lock(&it.waiting).remove(&request))
+        {
+            let _ = reply.send(());
         }
     }
 

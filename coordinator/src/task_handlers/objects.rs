@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use api::spec::buckets::{bucket_and_key, bucket_uri};
 use api::config::StoreSection;
 use coordinator_core::kinds::starter::Facts;
 use coordinator_core::kinds::trigger::{Look, Looked, Objects};
@@ -88,13 +89,12 @@ async fn list(
 ) -> Result<(Place, Vec<Object>), StoreError> {
     let absent =
         |what: &str| StoreError::Address(format!("there is no {what} on the leader's host"));
-    let (place, prefix) = match objects.uri.strip_prefix("s3://") {
-        Some(rest) => {
-            let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-            let uri = format!("s3://{bucket}/");
+    let (place, prefix) = match bucket_and_key(&objects.uri) {
+        Some((bucket, prefix)) => {
+            let uri = format!("{}/", bucket_uri(bucket));
             // This creates the cluster's own bucket, which is the only one of a new project.
             folder_of(&uri, section);
-            let folder = match Buckets::of(section) {
+            let folder = match Buckets::at(section, &uri) {
                 Buckets::Folder(all) => {
                     Some(path_of(&all, &uri).ok_or_else(|| absent(&format!("bucket `{bucket}`")))?)
                 }
@@ -119,9 +119,8 @@ async fn list(
     let mut listed = match &place.folder {
         Some(folder) => files(folder, prefix)?,
         None => {
-            Bucket::open(&section.s3, place.uri["s3://".len()..].trim_end_matches('/'))?
-                .list(prefix)
-                .await?
+            let (bucket, _) = bucket_and_key(&place.uri).unwrap_or_default();
+            Bucket::open(section, bucket)?.list(prefix).await?
         }
     };
     let start = prefix.rfind('/').map_or(0, |slash| slash + 1);

@@ -295,7 +295,7 @@ impl Content {
         if let Some(digest) = self.digests.borrow().get(&known) {
             return Ok(digest.clone());
         }
-        let buckets = match (Buckets::of(&self.section), rule) {
+        let buckets = match (Buckets::at(&self.section, uri), rule) {
             (Buckets::Folder(all), Some(_)) => Some(all),
             _ => folder_of(uri, &self.section),
         };
@@ -345,7 +345,7 @@ impl Content {
         } else {
             let (bucket, key) =
                 split(uri).ok_or_else(|| wrong(&"expected the address of a file"))?;
-            let bucket = Bucket::open(&self.section.s3, bucket).map_err(of_store)?;
+            let bucket = Bucket::open(&self.section, bucket).map_err(of_store)?;
             let found =
                 bucket.list(key).await.map_err(of_store)?.into_iter().find(|it| it.key == key);
             let object = found.ok_or_else(|| wrong(&"there is no such object"))?;

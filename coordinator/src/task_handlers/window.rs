@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::config::StoreSection;
-use api::spec::buckets::{Rule, Selection};
+use api::spec::buckets::{Rule, Selection, bucket_uri};
 use api::spec::transform::Batch;
 use coordinator_core::kinds::analysis::{
     Cursor, DATA, Gathered, HOUR_MS, LABELS, SETTLE_MS, Selects, Window, hour_folder,
@@ -182,7 +182,7 @@ async fn names_in(section: &StoreSection, uri: &str) -> Result<Vec<String>, Stor
     let wrong = |problem: &str| StoreError::Address(format!("{uri}: {problem}"));
     let (bucket, key) = split(uri).ok_or_else(|| wrong("expected s3://BUCKET/PREFIX"))?;
     let mut names = Vec::new();
-    match Buckets::of(section) {
+    match Buckets::at(section, uri) {
         Buckets::Folder(all) => {
             let path = path_of(&all, uri).ok_or_else(|| wrong("there is no such bucket here"))?;
             find_keys(&path, "", "", &mut names).map_err(|error| StoreError::Host {
@@ -190,8 +190,8 @@ async fn names_in(section: &StoreSection, uri: &str) -> Result<Vec<String>, Stor
                 problem: error.to_string(),
             })?;
         }
-        Buckets::Server(s3) => {
-            let objects = Bucket::open(&s3, bucket)?.list(&format!("{key}/")).await?;
+        Buckets::Server(_) => {
+            let objects = Bucket::open(section, bucket)?.list(&format!("{key}/")).await?;
             names.extend(
                 objects.iter().filter_map(|it| Some(it.key.get(key.len() + 1..)?.to_owned())),
             );
@@ -229,7 +229,7 @@ async fn batches(
             keys.insert(key.to_owned());
         }
     }
-    Ok((format!("s3://{}", bucket.unwrap_or_default()), keys.into_iter().collect()))
+    Ok((bucket_uri(&bucket.unwrap_or_default()), keys.into_iter().collect()))
 }
 
 /// Leaves the manifests of a transform's data and answers for monitors, as SageMaker does. It blocks.
@@ -239,7 +239,7 @@ pub(super) async fn capture(
 ) -> Result<(), StoreError> {
     let Batch { data, rule, output, .. } = &batch;
     let (_, files) = Inputs::list(data, *rule, section).await?;
-    let bucket = format!("s3://{}", split(data).unwrap_or_default().0);
+    let bucket = bucket_uri(split(data).unwrap_or_default().0);
     let keys = files.iter().map(|(_, object)| object.key.clone()).collect();
     put_manifest(section, (&folder, &format!("input/{file}")), &bucket, keys).await?;
     let answers = files.iter().map(|(name, _)| format!("{name}.out")).collect();

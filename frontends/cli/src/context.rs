@@ -45,7 +45,7 @@ pub struct Access {
     /// The chosen project; empty: none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
-    /// For a login: the URL of an HTTP port.
+    /// For a job: the URL of its worker's tunnel. For a login: that of an HTTP port at that time, which may be gone.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub http: String,
     /// The key in [`KEY_VARIABLE`].
@@ -91,11 +91,20 @@ pub async fn files(global: &Global) -> String {
     store::buckets::default_uri(&store_uri, &api::records::place(&project, ""))
 }
 
+/// Reads the cluster.toml that this process works with. If that says so, the process is offline from now on.
+pub fn read_config(path: &Path) -> Result<ClusterConfig> {
+    let config = ClusterConfig::load(path)?;
+    if config.cluster.offline {
+        api::outside::go_offline();
+    }
+    Ok(config)
+}
+
 /// The configuration that `--config` names, or the defaults.
 pub fn load_config(global: &Global) -> Result<ClusterConfig> {
     crate::retired::warn_about_settings(global.config.as_deref(), &[]);
     match &global.config {
-        Some(path) => Ok(ClusterConfig::load(path)?),
+        Some(path) => read_config(path),
         None => Ok(ClusterConfig::default()),
     }
 }
@@ -109,7 +118,7 @@ impl Access {
     /// Finds the cluster that the command line names.
     pub fn find(global: &Global) -> Result<(Self, StoreSection)> {
         if let Some(path) = &global.config {
-            let config = ClusterConfig::load(path)?;
+            let config = read_config(path)?;
             let access = Self {
                 coordinators: config.coordinator.addresses(),
                 tls: config.tls.clone(),
@@ -135,21 +144,18 @@ impl Access {
         if access.store_uri.is_empty()
             && let Some(credential) = access.credential()?
         {
-            // Without an address, the store's clients would ask AWS.
-            let url = if access.http.is_empty() {
-                "(no coordinator served HTTP at the login)"
-            } else {
-                access.http.as_str()
-            };
-            let store = store::through_coordinator(url, &access.tls, &credential);
+            let Self { coordinators, http, tls, .. } = &access;
+            let store = store::through_coordinator(coordinators, http, tls, &credential);
             return Ok((access, store));
         }
-        let section = match &access.config {
-            Some(path) => ClusterConfig::load(path)?.store,
-            None => StoreSection::default(),
-        };
-        let store = StoreSection { uri: access.store_uri.clone(), ..section };
+        let store = access.store_section()?;
         Ok((access, store))
+    }
+
+    /// The settings of the store, as the hosts have them.
+    fn store_section(&self) -> Result<StoreSection> {
+        let config = self.config.as_deref().map(read_config).transpose()?.unwrap_or_default();
+        Ok(StoreSection { uri: self.store_uri.clone(), ..config.store })
     }
 
     /// The same with a connection.
@@ -254,6 +260,10 @@ impl Access {
         let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
         let client =
             if self.is_here() { client } else { client.following_members(self.book.clone()) };
+        let client = match self.store_section() {
+            Ok(store) => client.announcing_buckets(store),
+            Err(_) => client,
+        };
         // A cluster that the run has started itself sees its files.
         let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
         let client = match std::env::var_os(api::protocol::environment::APART_VARIABLE) {

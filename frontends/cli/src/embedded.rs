@@ -88,7 +88,7 @@ impl EmbeddedOptions {
     /// The coordinators of a cluster that does not run, to read its records.
     pub fn reader(dir: PathBuf, access: &Access) -> Result<Self> {
         let config_file = access.config.clone();
-        let config = config_file.as_deref().map(ClusterConfig::load).transpose()?;
+        let config = config_file.as_deref().map(crate::context::read_config).transpose()?;
         let coordinators = access.coordinators.len() as u32;
         for node in 1..=coordinators {
             let log = dir.join(format!("raft/n{node}/raft.redb"));

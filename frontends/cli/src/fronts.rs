@@ -10,7 +10,7 @@ use coordinator::task_handlers::{Spawn, TaskHandlers};
 use gateway::Fronts;
 use mlflow::MlflowOptions;
 use sagemaker::ApiOptions;
-use store::{Buckets, Store};
+use store::Store;
 use worker::offload::Host;
 
 use crate::error::{Context, Result};
@@ -31,14 +31,11 @@ pub fn start(
         instance_types: config.instance_types.clone(),
         ..api_options::of(host.clone())
     };
-    // If the store is S3, SageMaker's API needs its keys in cluster.toml: it gives them to its clients.
-    let has_api =
-        !matches!(&options.buckets, Buckets::Server(s3) if s3.secret_access_key.is_none());
     // It connects later: the coordinator of this process has not started yet.
     let client = ClusterClient::new(coordinators, &config.tls, token)?;
     let spawn: Spawn = Arc::new(move |task| Box::pin(host.clone().run(task)));
     let mut handlers = TaskHandlers::new(config, token, spawn);
-    task_handlers::add_light(&mut handlers, &options, &client, has_api);
+    task_handlers::add_light(&mut handlers, &options, &client);
     let reports = Some(task_handlers::metrics::store_reports(client.clone()));
     let store = Store::open(&section, uri).or_usage("cannot open the store")?;
     let aws = sagemaker::router(options.clone());

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use api::caller::Proof;
 use api::config::TlsSection;
 use api::protocol::connect::CERTIFICATE_NAME;
 use api::protocol::tenant::http_url;
@@ -27,18 +28,59 @@ pub async fn invocations(
     client: &ClusterClient,
     name: &str,
 ) -> Result<Option<String>> {
-    Ok(url(access, client).await?.map(|url| format!("{url}/endpoints/{name}/invocations")))
+    let url = url_for_programs(access, client).await?;
+    Ok(url.map(|url| format!("{url}/endpoints/{name}/invocations")))
 }
 
 /// Such as `https://host1:7080`. `None` if no coordinator serves HTTP.
 pub async fn url(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
-    let coordinators = client.status().await?.coordinators;
-    let Some((listen, reached)) = choose(&access.coordinators, &coordinators) else {
-        return Ok(None);
+    Ok(find(access, client).await?.map(|(listen, reached)| url_with_warning(listen, &reached)))
+}
+
+/// The same for clients that send this command line's credentials. With a key, they can also use a coordinator's own port.
+pub async fn url_for_programs(access: &Access, client: &ClusterClient) -> Result<Option<String>> {
+    let proof = access.credential()?.map(|credential| credential.caller().proof);
+    if matches!(proof, Some(Proof::Job(_))) && !access.http.is_empty() {
+        return Ok(Some(access.http.clone()));
+    }
+    let has_key = proof.is_some() && access.tls.is_enabled();
+    Ok(find(access, client).await?.map(|(listen, reached)| {
+        match has_key && is_closed(listen, &reached) {
+            true => format!("https://{reached}"),
+            false => url_with_warning(listen, &reached),
+        }
+    }))
+}
+
+/// Where a coordinator that answers listens for HTTP, and the address at which it has answered.
+async fn find(access: &Access, client: &ClusterClient) -> Result<Option<(SocketAddr, Address)>> {
+    let (known, all) = (&access.coordinators, client.status().await?.coordinators);
+    let is_direct = |one: &CoordinatorView| {
+        one.http.is_some() && known.iter().any(|known| known.to_string() == one.address)
     };
+    // The cluster knows them by other names, so only a question shows which of them is alive.
+    if known.len() > 1 && !all.iter().any(is_direct) {
+        for one in known.chunks(1) {
+            let alone = ClusterClient::new(one, &access.tls, &access.token()?)?;
+            if let Ok(status) = alone.status().await
+                && let Some((listen, reached)) = choose(one, &status.coordinators)
+            {
+                return Ok(Some((listen, reached.clone())));
+            }
+        }
+    }
+    Ok(choose(known, &all).map(|(listen, reached)| (listen, reached.clone())))
+}
+
+/// Whether it listens on the loopback of another host.
+fn is_closed(listen: SocketAddr, reached: &Address) -> bool {
     // Only an address of this host can be bound.
     let is_elsewhere = |found: SocketAddr| UdpSocket::bind((found.ip(), 0)).is_err();
-    if listen.ip().is_loopback() && reached.resolve().is_ok_and(is_elsewhere) {
+    listen.ip().is_loopback() && reached.resolve().is_ok_and(is_elsewhere)
+}
+
+fn url_with_warning(listen: SocketAddr, reached: &Address) -> String {
+    if is_closed(listen, reached) {
         eprintln!(
             "warning: the HTTP port accepts only programs on `{}`: set http.listen = \"0.0.0.0:{}\" there, or \
              forward the port with ssh",
@@ -46,7 +88,7 @@ pub async fn url(access: &Access, client: &ClusterClient) -> Result<Option<Strin
             listen.port()
         );
     }
-    Ok(Some(http_url(listen, reached)))
+    http_url(listen, reached)
 }
 
 /// The URL of one of these coordinators.
@@ -103,11 +145,7 @@ pub fn post_as(tls: &TlsSection, token: &Secret, url: &str) -> Result<RequestBui
 
 /// Warns if other programs cannot use an `https` URL. They compare its host with the names in the certificate.
 pub async fn check(access: &Access, url: &str) -> Result<()> {
-    let client = member(&access.tls)?.timeout(CHECK_TIMEOUT).build();
-    let client = client.map_err(|error| no_answer(url, &error))?;
-    let ping = client.get(format!("{url}/ping")).bearer_auth(access.token()?.reveal());
-    if let Err(error) = ping.send().await {
-        let mut error = no_answer(url, &error);
+    if let Err(mut error) = ping(access, url).await? {
         if error.message().contains("not valid for name") {
             error = error.with_hint(
                 "add this name to the coordinator's certificate with `cluster certs --names`",
@@ -116,6 +154,15 @@ pub async fn check(access: &Access, url: &str) -> Result<()> {
         eprintln!("warning: {error}");
     }
     Ok(())
+}
+
+/// Whether an HTTP port answers at a URL. The outer error is one of this machine's certificates or token.
+pub async fn ping(access: &Access, url: &str) -> Result<Result<()>> {
+    let is_plain = url.starts_with("http:");
+    let client = if is_plain { Client::builder().no_proxy() } else { member(&access.tls)? };
+    let client = client.timeout(CHECK_TIMEOUT).build().map_err(|error| no_answer(url, &error))?;
+    let ping = client.get(format!("{url}/ping")).bearer_auth(access.token()?.reveal());
+    Ok(ping.send().await.map(drop).map_err(|error| no_answer(url, &error)))
 }
 
 /// The error of a request, with its innermost cause.

@@ -33,8 +33,8 @@ pub const RUN_VLLM: &str = "run it with vLLM as a program: deploy an image whose
 
 /// The hub, and the folder with its files.
 pub struct Hub {
-    /// Absent: `HF_HUB_OFFLINE` is set.
-    client: Option<Client>,
+    /// Or why the hub is not asked.
+    client: Result<Client, String>,
     cache: PathBuf,
 }
 
@@ -88,12 +88,17 @@ impl Hub {
     }
 
     /// For a request to a coordinator. The token and the cache of its host are not the caller's, and could
-    /// hold gated models. So `cache` takes the place of the latter, unless the host is offline.
+    /// hold gated models. So `cache` takes the place of the latter, unless HF_HUB_OFFLINE is set.
     pub fn new(token: Option<&str>, cache: Option<&Path>) -> Result<Self> {
         let is_on = |text: String| ["1", "on", "yes", "true"].contains(&&*text.to_lowercase());
-        let endpoint = variable("HF_ENDPOINT").unwrap_or("https://huggingface.co".into());
         let is_online = !variable("HF_HUB_OFFLINE").is_some_and(is_on);
-        let client = is_online.then(|| Client::new(&endpoint, token)).transpose()?;
+        let remedy = "name a mirror with HF_ENDPOINT, or use a folder with the model";
+        let client = match (variable("HF_ENDPOINT"), api::outside::check("the hub", remedy)) {
+            _ if !is_online => Err("HF_HUB_OFFLINE is set".to_owned()),
+            (Some(endpoint), _) => Ok(Client::new(&endpoint, token)?),
+            (None, Ok(())) => Ok(Client::new("https://huggingface.co", token)?),
+            (None, Err(forbidden)) => Err(forbidden.to_string()),
+        };
         let cache = match (cache.filter(|_| is_online), variable("HF_HUB_CACHE")) {
             (Some(cache), _) => cache.to_owned(),
             (None, Some(cache)) => folder(&cache)?,
@@ -114,8 +119,8 @@ impl Hub {
         let known = known.ok().map(|it| it.trim().to_owned()).filter(|it| is_commit(it));
         let commit = match (&self.client, known) {
             _ if is_commit(&revision) => revision,
-            (None, known) => known.ok_or_else(|| self.not_cached(&address))?,
-            (Some(client), known) => match (client.list(&repository, &revision).await, known) {
+            (Err(why), known) => known.ok_or_else(|| self.not_cached(&address, why))?,
+            (Ok(client), known) => match (client.list(&repository, &revision).await, known) {
                 (Err(error), Some(known)) if error.class() == ExitClass::Unavailable => {
                     eprintln!("warning: {}; using the commit {known}", error.message());
                     known
@@ -126,9 +131,9 @@ impl Hub {
         Ok(Pinned { address, source: Source { repository, commit, file } })
     }
 
-    fn not_cached(&self, address: &Address) -> CliError {
+    fn not_cached(&self, address: &Address, why: &str) -> CliError {
         let cache = self.cache.display();
-        let text = format!("`{address}` is not in `{cache}`, and HF_HUB_OFFLINE is set");
+        let text = format!("`{address}` is not in `{cache}`, and {why}");
         CliError::new(ExitClass::NotFound, text)
     }
 
@@ -141,15 +146,15 @@ impl Hub {
         let absent = place.join(".no_exist").join(&source.commit);
         let is_cached = path.is_file() || [WEIGHTS, INDEX].iter().any(|it| path.join(it).exists());
         let listed = match &self.client {
-            Some(client) => {
+            Ok(client) => {
                 client.list(&source.repository, &source.commit).await.map(|it| (client, it))
             }
-            None => Err(self.not_cached(address)),
+            Err(why) => Err(self.not_cached(address, why)),
         };
         let (client, files) = match listed {
             Ok((client, listed)) => (client, listed.files),
             Err(error) => {
-                let is_offline = self.client.is_none() || error.class() == ExitClass::Unavailable;
+                let is_offline = self.client.is_err() || error.class() == ExitClass::Unavailable;
                 if !(is_offline && is_cached) {
                     return Err(error);
                 }

@@ -29,6 +29,7 @@ mod retired;
 mod signals;
 mod task_handlers;
 
+use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
@@ -45,13 +46,15 @@ use crate::error::Context;
 
 /// Files that a process may open. Some programs take long to start if this is much larger.
 const FILES_MAX: u64 = 1 << 16;
+/// The flags that take `true`, `false` or nothing.
+const OPTIONAL_VALUES: [&str; 2] = ["--administrator", "--require-approval"];
 
 fn main() -> ExitCode {
     python::provide(include!(concat!(env!("OUT_DIR"), "/python.rs")));
     // Must come before any use of TLS.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_file_limit();
-    let cli = Cli::parse();
+    let cli = Cli::try_parse().unwrap_or_else(|_| Cli::parse_from(with_equals()));
     start_logging(&cli.global);
     match cli.command {
         Command::Exec => return commands::exec(),
@@ -85,6 +88,23 @@ fn main() -> ExitCode {
             ExitCode::from(error.class().code())
         }
     }
+}
+
+/// The arguments, with `--administrator=false` for `--administrator false`. Clap accepts only the first, because such a
+/// flag may also stand alone before a name.
+fn with_equals() -> Vec<OsString> {
+    let mut words: Vec<OsString> = Vec::new();
+    for word in std::env::args_os() {
+        let is_value = word == "true" || word == "false";
+        match words.last_mut() {
+            Some(flag) if is_value && OPTIONAL_VALUES.iter().any(|it| flag.as_os_str() == *it) => {
+                flag.push("=");
+                flag.push(word);
+            }
+            _ => words.push(word),
+        }
+    }
+    words
 }
 
 /// They are not searched, because a rank has another working folder.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
 
 pub use api::shown::{ago, bytes, clip, metric, span};
 pub use api::{count, now_ms};
@@ -55,6 +56,26 @@ pub fn end_unread(error: &std::io::Error) -> ! {
 /// Prints one line. Returns an error if that fails, for callers that must clean up first.
 pub fn try_line(text: &str) -> Result<()> {
     writeln!(std::io::stdout(), "{text}").or_internal("cannot write the result")
+}
+
+/// Is called before a secret is printed: after `> FILE`, the jobs of this host could read it.
+pub fn keep_private() {
+    make_private(Path::new("/proc/self/fd/1"));
+}
+
+/// Lets only its owner use a file with a secret. Pipes and terminals stay as they are.
+pub fn make_private(path: &Path) {
+    let found = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file);
+    let mode = found.map_or(0, |found| found.permissions().mode());
+    if mode & 0o077 != 0
+        && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(mode & 0o700))
+    {
+        let path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        eprintln!(
+            "warning: `{}` has a secret, but other users can read it ({error}): delete it after use",
+            path.display()
+        );
+    }
 }
 
 /// Prints `document` with --json, and otherwise `text`.

@@ -23,14 +23,8 @@ use serde_json::Value;
 use store::{Store, StoreError};
 use worker::offload::Order;
 
-/// Adds those that run in the coordinator's process. `has_api`: SageMaker's API is on. `options` name the cluster and its
-/// store also if it is off.
-pub fn add_light(
-    handlers: &mut TaskHandlers,
-    options: &ApiOptions,
-    client: &ClusterClient,
-    has_api: bool,
-) {
+/// Adds those that run in the coordinator's process.
+pub fn add_light(handlers: &mut TaskHandlers, options: &ApiOptions, client: &ClusterClient) {
     handlers.add(&alarm::READ, client, metrics::read);
     handlers.add(&tuning::READ_OBJECTIVE, client, objective::read);
     handlers.add(&CHECK_JOB, &(), async |(), job: JobSpec| {
@@ -38,10 +32,8 @@ pub fn add_light(
     });
     handlers.add(&GATHER, options, analysis::gather);
     handlers.add(&READ_FINDINGS, options, analysis::read);
-    if has_api {
-        handlers.add(&PREPARE, options, sagemaker::prepare);
-        handlers.add(&DESCRIBE, options, sagemaker::describe_step);
-    }
+    handlers.add(&PREPARE, options, sagemaker::prepare);
+    handlers.add(&DESCRIBE, options, sagemaker::describe_step);
 }
 
 /// Runs the task of `cluster leader-task`.

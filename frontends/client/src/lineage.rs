@@ -351,21 +351,29 @@ impl ClusterClient {
         Ok(None)
     }
 
-    /// The newest `count` records with inputs and with outputs, and the nodes that they name.
-    pub async fn newest_nodes(&self, count: u32) -> Result<Vec<Vertex>> {
+    /// The newest `count` records with inputs and with outputs, the nodes that they name, and these links.
+    pub async fn newest_lineage(&self, count: u32) -> Result<Lineage> {
         let walk = Walk { client: self, found: Lineage::default() };
         let newest = Query { descending: true, limit: Some(count), ..Query::default() };
-        let mut all = BTreeMap::new();
+        let (mut all, mut found) = (BTreeMap::new(), Lineage::default());
         for field in [INPUTS, OUTPUTS] {
-            for Linked { vertex, links, .. } in walk.naming(field, "\n", &newest).await?.0 {
-                for link in links.inputs.into_iter().chain(links.outputs) {
-                    let named = Vertex::bare(link.node, vertex.created_ms);
-                    let known = all.entry(named.key.clone()).or_insert(named);
-                    known.created_ms = known.created_ms.min(vertex.created_ms);
+            let (records, has_more) = walk.naming(field, "\n", &newest).await?;
+            found.is_cut |= has_more;
+            for Linked { vertex, links, .. } in records {
+                for (is_input, side) in [(true, links.inputs), (false, links.outputs)] {
+                    for Link { node, label, digest } in side {
+                        let named = Vertex::bare(node, vertex.created_ms);
+                        let (own, other) = (vertex.key.clone(), named.key.clone());
+                        let (from, to) = if is_input { (other, own) } else { (own, other) };
+                        found.edges.insert(Edge { from, to, label, digest });
+                        let known = all.entry(named.key.clone()).or_insert(named);
+                        known.created_ms = known.created_ms.min(vertex.created_ms);
+                    }
                 }
                 all.insert(vertex.key.clone(), vertex);
             }
         }
-        Ok(all.into_values().collect())
+        found.vertices = all.into_values().collect();
+        Ok(found)
     }
 }

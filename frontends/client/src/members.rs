@@ -1,4 +1,4 @@
-//! Changes of the coordinators, and backups of their records.
+//! Changes of the coordinators, backups of their records, and the examination of their hosts.
 
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_PAUSE: Duration = Duration::from_millis(100);
 /// Longest time for one step, such as catching up.
 const STEP_WAIT: Duration = Duration::from_secs(600);
+/// Longer than a coordinator waits for its store and its workers.
+const EXAMINE_WAIT: Duration = Duration::from_secs(45);
 
 impl ClusterClient {
     /// From now on, and for as long as it exists, the client learns of new coordinators and notes them in the book.
@@ -71,6 +73,16 @@ impl ClusterClient {
             }
             sleep(STEP_PAUSE).await;
         }
+    }
+
+    /// The status of the first coordinator that answers. Administrators also get the facts about its host and its workers.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn examine(&self) -> Result<pb::StatusReply> {
+        let request = pb::StatusRequest { ask_members: false, ask_hosts: true };
+        let ask = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        Ok(self.coordinators.call_all(request, ask, EXAMINE_WAIT).await?.swap_remove(0))
     }
 
     /// All records that are not archived.

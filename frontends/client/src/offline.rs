@@ -158,8 +158,8 @@ impl ClusterClient {
         name: Name,
         Work { mut task, groups, mut channels, output }: Work<'_>,
     ) -> Result<CommandSpec, WorkError> {
-        let (buckets, mut described) = (Buckets::of(section), Vec::new());
-        if let Some(uri) = output.as_ref().filter(|uri| !buckets.accepts(uri)) {
+        let mut described = Vec::new();
+        if let Some(uri) = output.as_ref().filter(|uri| !Buckets::at(section, uri).accepts(uri)) {
             let text = format!("cannot write the result to {uri}: there is no such bucket here");
             return Err(ClientError::Invalid(text).into());
         }
@@ -168,7 +168,7 @@ impl ClusterClient {
             if let Some(uri) = &group.status.offline_uri {
                 self.flush_features(title(group)).await?;
                 // A channel must not be empty.
-                if !buckets.objects(uri).await?.is_empty() {
+                if !Buckets::at(section, uri).objects(uri).await?.is_empty() {
                     channels.insert(format!("group{number}"), uri.clone());
                     channel = Some(format!("group{number}"));
                 }

@@ -153,9 +153,13 @@ async fn identify(
     };
     let mut claims = id_token::verify(&tokens.id_token, &keys, &expected)?;
     if !Person::is_complete(&claims, section) {
-        let more = provider.user_info(&tokens.access_token).await?;
+        let mut more = provider.user_info(&tokens.access_token).await?;
         if !more.is_empty() && more.get("sub") != claims.get("sub") {
             return Err("the provider's user information is about another person".into());
+        }
+        // What it says about another address does not count for the one in the token.
+        if claims.get("email").is_some_and(|own| more.get("email") != Some(own)) {
+            more.retain(|name, _| !person::VERIFIED.contains(&name.as_str()));
         }
         claims = more.into_iter().chain(claims).collect();
     }

@@ -238,6 +238,7 @@ pub(crate) async fn create_key(visit: Visit, form: Bytes) -> Result<Response> {
             expires_ms: Some(end.min(last.unwrap_or(u64::MAX))),
             endpoint: field(&form, "endpoint")?,
             rate: field(&form, "rate")?,
+            project: None,
         };
         let (_, text) = visit.client.create_key(required(&form, "label")?, &spec).await?;
         Ok(Some(html! {

@@ -1,6 +1,6 @@
 //! S3. If the store of the cluster is a folder, each bucket is a folder in it, each object a file, and this API is the server.
 //! If the store is S3, the buckets are those of that server. Clients with the cluster's keys for it use it directly,
-//! and the requests of users and jobs are sent on.
+//! and all other requests are sent on. So are those for the one bucket of a store at Google or Azure.
 
 mod access;
 mod checksums;

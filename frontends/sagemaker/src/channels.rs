@@ -76,10 +76,10 @@ impl Channels {
             Buckets::Folder(_) => (None, false),
             Buckets::Server(_) => (None, true),
         };
-        let (selection, s3) = (Selection { rule, buckets }, api.options.store.s3.clone());
+        let (selection, store) = (Selection { rule, buckets }, api.options.store.clone());
         self.selections.insert(name.to_owned(), selection.clone());
         if is_here {
-            off_runtime(move || async move { check_selection(&uri, &selection, &s3).await })
+            off_runtime(move || async move { check_selection(&uri, &selection, &store).await })
                 .await?;
         }
         Ok(())

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use gateway::RequestId;
 use serde_json::Value;
 
-use crate::buckets::{Buckets, S3Front};
+use crate::buckets::S3Front;
 use crate::context::{Api, ApiOptions, Asks, Call, Caller};
 use crate::endpoints::asynchronous;
 use crate::error::{ApiError, Result};
@@ -47,10 +47,6 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
             Some(_) => runtime::read(body).await?,
             None => to_bytes(body, REQUEST_BYTES_MAX).await.map_err(unread)?,
         };
-        if matches!(&api.options.buckets, Buckets::Server(s3) if s3.secret_access_key.is_none()) {
-            let text = "the store is S3, so this API needs store.s3.access_key_id and store.s3.secret_access_key in cluster.toml";
-            return Err(ApiError::validation(text));
-        }
         let (scope, pass) = rights::admit(&api.options, &head, &body).await?;
         let (api, user) = (api.with_pass(&pass), pass.caller().user.clone());
         let region = scope.region.to_owned();

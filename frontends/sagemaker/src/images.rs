@@ -19,7 +19,8 @@ static TABLE: LazyLock<Table> =
 
 #[derive(Deserialize)]
 struct Table {
-    oldest_transformers: String,
+    pythons: String,
+    oldest_transformers: Oldest,
     built_in: Vec<String>,
     accounts: Vec<String>,
     libraries: Vec<String>,
@@ -32,13 +33,16 @@ struct Table {
 #[derive(Deserialize)]
 struct Entry {
     repository: String,
-    oldest: Option<String>,
+    #[serde(default)]
+    oldest: Oldest,
     algorithm: Option<Algorithm>,
     packages: Vec<String>,
     /// Without it, the image has no toolkits and no common packages.
     toolkits: Option<Vec<String>>,
-    imports: Option<String>,
 }
+
+/// For some versions of Python, the oldest version of a library that has wheels from that Python on.
+type Oldest = BTreeMap<String, String>;
 
 /// An algorithm of SageMaker that is available here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -68,8 +72,6 @@ pub(crate) struct Environment {
     pub(crate) toolkits: Vec<String>,
     /// Whether the user's folder is installed if it has a `setup.py`.
     pub(crate) installs_source: bool,
-    /// The modules that most jobs import, separated by commas.
-    pub(crate) imports: Option<String>,
     /// Its version of Python, if that matters.
     pub(crate) python: Option<String>,
     /// How it trains without a script.
@@ -142,6 +144,36 @@ pub(crate) fn find(image: &str) -> Option<Environment> {
     })
 }
 
+fn number(version: &str) -> Vec<u32> {
+    version.split('.').map_while(|part| part.parse().ok()).collect()
+}
+
+/// The versions of a library that stand for `asked`. Each but the first comes with the Python from which it is used.
+fn nearest<'a>(asked: &'a str, oldest: &'a Oldest) -> Vec<(Option<&'a str>, &'a str)> {
+    let mut all = vec![(None, asked)];
+    for (place, (python, version)) in oldest.iter().enumerate() {
+        if number(version) > number(asked) {
+            all.retain(|_| place > 0);
+            all.push(((place > 0).then_some(python.as_str()), version.as_str()));
+        }
+    }
+    all
+}
+
+/// One line of a requirements.txt for each of these versions, which takes the place of `hole`.
+fn lines(package: &str, hole: &str, versions: &[(Option<&str>, &str)]) -> Vec<String> {
+    let line = |(place, (from, version)): (usize, &(Option<&str>, &str))| {
+        let to = versions.get(place + 1).and_then(|(next, _)| *next);
+        let limits = [(">=", *from), ("<", to)].into_iter();
+        let limits = limits.filter_map(|(sign, it)| Some(format!("python_version{sign}'{}'", it?)));
+        match (package.replace(hole, version), Vec::from_iter(limits).join(" and ")) {
+            (line, marker) if marker.is_empty() => line,
+            (line, marker) => format!("{line}; {marker}"),
+        }
+    };
+    versions.iter().enumerate().map(line).collect()
+}
+
 fn listed(image: &str) -> Option<Environment> {
     let name = image.rsplit('/').next()?;
     let (repository, tag) = name.split_once(':')?;
@@ -156,39 +188,51 @@ fn listed(image: &str) -> Option<Environment> {
             None if entry.repository == repository => None,
             None => return None,
         };
-        let number = |version: &str| -> Vec<u32> {
-            version.split('.').map_while(|part| part.parse().ok()).collect()
-        };
         let pickles_model = entry.algorithm == Some(Algorithm::Xgboost)
             && (number("0")..number("1.3")).contains(&number(version));
-        let mut notes = Vec::new();
-        let mut nearest = |name: &str, version: &str, oldest: &str| {
-            if number(version) >= number(oldest) {
-                return version.to_owned();
-            }
-            notes.push(format!(
-                "{name} {version} is too old for this version of Python: using {oldest}"
-            ));
-            oldest.to_owned()
-        };
-        let version = &nearest(&repository, version, entry.oldest.as_deref().unwrap_or_default());
-        let transformers = transformers.map_or("4".into(), |version| {
-            nearest("transformers", version, &TABLE.oldest_transformers)
-        });
+        let transformers = transformers.map(|it| (it, nearest(it, &TABLE.oldest_transformers)));
+        let own = (version, nearest(version, &entry.oldest));
+        let libraries = [
+            ("{version}", repository.as_str(), own),
+            ("{transformers}", "transformers", transformers.unwrap_or(("4", vec![(None, "4")]))),
+        ];
         let common = entry.toolkits.iter().flat_map(|_| &TABLE.common);
         let toolkits = entry.toolkits.iter().flat_map(|own| TABLE.toolkits.iter().chain(own));
         let cuda = if tag.contains("-gpu") { "[and-cuda]" } else { "" };
-        let packages = entry.packages.iter().chain(common).map(|package| {
-            package.replace("{transformers}", &transformers).replace("{cuda}", cuda)
-        });
+        let (mut packages, mut notes) = (Vec::new(), Vec::new());
+        // The packages that depend on the Python, and the first Python with which one changes.
+        let (mut changing, mut limits) = (Vec::<&str>::new(), Vec::<&str>::new());
+        for package in entry.packages.iter().chain(common) {
+            let filled = package.replace("{cuda}", cuda);
+            let Some((hole, name, (asked, versions))) =
+                libraries.iter().find(|(hole, ..)| package.contains(*hole))
+            else {
+                packages.push(filled);
+                continue;
+            };
+            packages.extend(lines(&filled, hole, versions));
+            if let Some((_, used)) = versions.first().filter(|(_, used)| used != asked) {
+                notes.push(format!("{name} {asked} is too old for this version of Python: using {used}"));
+            }
+            if let Some((Some(python), _)) = versions.get(1) {
+                changing.extend(package.split(['{', '=']).next());
+                limits.push(*python);
+            }
+        }
+        if python.is_none() {
+            packages.push(format!("# requires-python = \"{}\"", TABLE.pythons));
+        }
+        if let Some(limit) = limits.iter().min() {
+            packages.push(format!("# preferred-python = \"{},<{limit}\"", TABLE.pythons));
+            packages.push(format!("# preferred-for = \"{}\"", changing.join(", ")));
+        }
         Some(Environment {
             note: (!notes.is_empty()).then(|| notes.join("; ")),
             algorithm: entry.algorithm,
             pickles_model,
             toolkits: toolkits.cloned().collect(),
             installs_source: true,
-            imports: entry.imports.clone(),
-            packages: packages.map(|package| package.replace("{version}", version)).collect(),
+            packages,
             python: python.map(|(major, minor)| format!("{major}.{minor}")),
         })
     })
@@ -251,9 +295,21 @@ mod tests {
     fn an_image_of_aws_is_a_list_of_packages() {
         let image =
             "683313688378.dkr.ecr.us-east-1.amazonaws.com/sagemaker-scikit-learn:1.2-1-cpu-py3";
-        assert_eq!(find(image).expect("known").packages[0], "scikit-learn==1.2.*");
+        let packages = find(image).expect("known").packages;
+        let versions = [
+            "scikit-learn==1.2.*; python_version<'3.12'",
+            "scikit-learn==1.3.*; python_version>='3.12' and python_version<'3.13'",
+            "scikit-learn==1.5.*; python_version>='3.13' and python_version<'3.14'",
+            "scikit-learn==1.7.*; python_version>='3.14'",
+        ];
+        assert_eq!(packages[..4], versions);
+        let remarks = ["# preferred-python = \">=3.10,<3.12\"", "# preferred-for = \"scikit-learn\""];
+        assert_eq!(packages[packages.len() - 2..], remarks);
+        let new = find("x/sagemaker-scikit-learn:1.7-1").expect("known");
+        assert_eq!((&*new.packages[0], new.note), ("scikit-learn==1.7.*", None));
+        assert!(!new.packages.concat().contains("preferred"));
         let old = find("x/sagemaker-scikit-learn:0.23-1-cpu-py3").expect("known");
-        assert_eq!(old.packages[0], "scikit-learn==1.2.*");
+        assert_eq!(old.packages, packages);
         assert!(old.note.is_some_and(|note| note.contains("0.23 is too old")));
         let pickles =
             |tag| find(&format!("x/sagemaker-xgboost:{tag}")).expect("known").pickles_model;
@@ -261,12 +317,13 @@ mod tests {
         let base = find("x/sagemaker-base-python-310:1.0").expect("known");
         assert_eq!(base.python.as_deref(), Some("3.10"));
         let hugging = find("x/huggingface-pytorch-training:2.1.0-transformers4.36.0-gpu-py310");
-        assert_eq!(hugging.expect("known").packages[1], "transformers==4.36.0.*");
+        let line = "transformers==4.36.0.*; python_version<'3.13'".to_owned();
+        assert!(hugging.expect("known").packages.contains(&line));
         let gpu = find("x/tensorflow-training:2.16.2-gpu-py310").expect("known");
-        assert_eq!(gpu.packages[0], "tensorflow[and-cuda]==2.16.2.*");
+        assert_eq!(gpu.packages[0], "tensorflow[and-cuda]==2.16.2.*; python_version<'3.13'");
         assert!(gpu.packages.contains(&"boto3".into()) && base.toolkits.is_empty());
         assert_eq!(find("registry.example/mine:1.2"), None);
         assert_eq!(find("1.dkr.ecr.us-east-1.amazonaws.com/lightgbm:latest"), None);
-        assert!(find("built-in/lightgbm").expect("known").packages[0].starts_with("lightgbm=="));
+        assert!(find("built-in/lightgbm").expect("known").packages[1].starts_with("lightgbm=="));
     }
 }

@@ -51,7 +51,8 @@ pub(crate) async fn find(api: &Api, member: &str, name: &str) -> Result<Workload
         [format!("@{name}"), name.to_string()].iter().filter(|_| member == "TrainingJobName")
     {
         for kind in [KIND_JOB, KIND_COMMAND] {
-            if let Some(job) = get(api, kind, name).await?.filter(|job| request_of(job).is_none()) {
+            let found = get(api, kind, name).await?;
+            if let Some(job) = found.filter(|job| request_of(job).is_none() && is_training(job)) {
                 return Ok(job);
             }
         }
@@ -68,7 +69,16 @@ pub(crate) async fn tagged(api: &Api, _: &Caller, arn: &str, name: &str) -> Tagg
     Ok(Some((job.spec.kind(), format!("@{}", job.id), job.tags)))
 }
 
-/// Selects the training jobs among jobs and commands.
+/// Whether it is a training job. The commands of labeling, compilation, monitors, flows and feature groups are not.
+pub(crate) fn is_training(job: &Workload<Spec>) -> bool {
+    let Spec::Command(command) = &job.spec else { return true };
+    let is_of_user = |module: &str| module.starts_with("algorithms.") || module == "notebook.run";
+    let is_other = command.app || command.transform.is_some() || command.processing.is_some();
+    request_of(job).is_some_and(|of| of["TrainingJobName"].is_string())
+        || (!is_other && command.module().is_none_or(is_of_user))
+}
+
+/// Selects the jobs and commands for which [`is_training`] can hold.
 pub(crate) fn of_training() -> Condition {
     Condition::new("request", Operator::NotIn, vec!["app", "processing", "transform"])
 }

@@ -2,7 +2,7 @@
 //! token, so nobody has to store them.
 
 use api::Secret;
-use api::config::StoreSection;
+use api::config::{AddressingStyle, StoreSection};
 use store::{Credential, derive_secret};
 
 /// Region in the names of resources, unless the store names one. The SDK looks up images by it.
@@ -29,8 +29,8 @@ pub fn secret_key(token: &Secret, access_key: &str) -> Secret {
     derive_secret(token, &format!("secret access key {access_key}"))
 }
 
-/// The variables with which clients find the API at `url`. If the store is S3, they use the keys of the cluster for that
-/// server, and this API accepts them, too: a client has only one pair of keys.
+/// The variables with which clients find the API at `url`. If they use the S3 server directly, they get the cluster's
+/// keys for it, and this API accepts them, too: a client has only one pair of keys.
 pub fn variables(
     store: &StoreSection,
     token: &Secret,
@@ -40,7 +40,7 @@ pub fn variables(
     let s3 = &store.s3;
     let region = if s3.region.is_empty() { REGION } else { &s3.region };
     let mut variables = place(url, region);
-    let (key, secret) = match own_key(store) {
+    let (key, secret) = match own_key(store).filter(|_| is_direct(store)) {
         Some((key, secret)) => {
             let address = match s3.endpoint.as_str() {
                 "" => format!("https://s3.{region}.amazonaws.com"),
@@ -73,6 +73,14 @@ pub(crate) fn place(url: &str, region: &str) -> Vec<(&'static str, String)> {
         ("AWS_DEFAULT_REGION", region.to_owned()),
         ("AWS_REGION", region.to_owned()),
     ]
+}
+
+/// Whether clients use the S3 server of the store themselves. They cannot if its keys change, as those of a role do, or if
+/// it needs settings that the variables do not carry. Then the cluster sends their requests on.
+pub fn is_direct(store: &StoreSection) -> bool {
+    own_key(store).is_some()
+        && store.s3.addressing_style != AddressingStyle::Virtual
+        && store.s3.ca_bundle.as_os_str().is_empty()
 }
 
 /// The keys of the cluster for its store, if that is S3.

@@ -18,7 +18,7 @@ use crate::values::{cut, present, seconds, text, time};
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 4] =
     ["DescribeContext", "ListArtifacts", "ListContexts", "QueryLineage"];
-/// Lists without a `SourceUri` have what so many of the newest records name.
+/// Lists without an address or an ARN have what so many of the newest records name.
 const LISTED_RECORDS: u32 = 1_000;
 const KIND_TRANSFORM: &str = "transform";
 /// How the names of contexts and of the components of transforms end.
@@ -146,11 +146,15 @@ impl Found {
             }
             lineage.vertices.truncate(1);
         }
+        Self::of(api, caller, lineage).await.map(Some)
+    }
+
+    async fn of(api: &Api, caller: &Caller, lineage: Lineage) -> Result<Self> {
         let mut entities = BTreeMap::new();
         for vertex in &lineage.vertices {
             entities.insert(vertex.key.clone(), Entity::of(api, caller, vertex).await?);
         }
-        Ok(Some(Self { lineage, entities }))
+        Ok(Self { lineage, entities })
     }
 
     fn start(&self) -> Option<&Entity> {
@@ -199,11 +203,11 @@ pub(crate) async fn of_transform(api: &Api, caller: &Caller, arn: &str) -> Resul
     }))
 }
 
-/// The recorded associations on one side of an entity, as `ListAssociations` has them.
+/// The recorded associations on one side of an entity, or else those of the newest records, as `ListAssociations` has them.
 pub(crate) async fn associations(
     api: &Api,
     caller: &Caller,
-    arn: &str,
+    arn: Option<&str>,
     direction: Direction,
 ) -> Result<Option<Vec<Value>>> {
     let summary = |(from, to, sort): (&Entity, &Entity, &str)| {
@@ -214,7 +218,13 @@ pub(crate) async fn associations(
             "CreationTime": seconds(from.created_ms.max(to.created_ms)),
         })))
     };
-    let found = Found::from(api, caller, arn, &[direction], 1).await?;
+    let found = match arn {
+        Some(arn) => Found::from(api, caller, arn, &[direction], 1).await?,
+        None => {
+            let newest = api.client.newest_lineage(LISTED_RECORDS).await?;
+            Some(Found::of(api, caller, newest).await?)
+        }
+    };
     Ok(found.map(|found| found.associations().into_iter().map(summary).collect()))
 }
 
@@ -248,7 +258,7 @@ async fn list(api: &Api, caller: &Caller, request: &Value, class: &str) -> Resul
     match source {
         Some(source) => summaries.extend(describe(api, caller, source).await?),
         None => {
-            let nodes = api.client.newest_nodes(LISTED_RECORDS).await?;
+            let nodes = api.client.newest_lineage(LISTED_RECORDS).await?.vertices;
             for vertex in nodes.iter().filter(|it| !RUN_KINDS.contains(&it.kind.as_str())) {
                 summaries.push(Entity::of(api, caller, vertex).await?.summary());
             }

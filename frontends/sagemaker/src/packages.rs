@@ -4,12 +4,12 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use api::spec::command::PythonSpec;
 
-use crate::images::Environment;
+use crate::images::{self, Environment};
 
 /// The folder with these files.
 const FOLDER: &str = ".cluster";
@@ -30,21 +30,28 @@ pub(crate) fn write_environment(own: &Path, image: &Environment, to: &Path) -> i
     if let Some(python) = &image.python {
         write(".python-version", python)?;
     }
-    if let Some(imports) = &image.imports {
-        write("imports.py", &format!("import {imports}"))?;
-    }
     if !image.toolkits.is_empty() {
         write("toolkits.txt", &image.toolkits.join("\n"))?;
         // What takes the place of the libraries of AWS that cannot be installed.
         for (path, text) in python::below("libraries/").filter(|(path, _)| *path != "__init__.py") {
             write(&format!("site/{path}"), text)?;
         }
-        write("site/cohort_sdk.py", python::script("sdk.py"))?;
-        write("site/sagemaker.yaml", &python::sdk_settings(None))?;
     }
+    write("site/cohort_sdk.py", python::script("sdk.py"))?;
+    write("site/sagemaker.yaml", &python::sdk_settings(None))?;
     write("bin/conda", python::script("conda.py"))?;
     fs::set_permissions(to.join(FOLDER).join("bin/conda"), Permissions::from_mode(0o755))?;
     Ok(())
+}
+
+/// The same for an image such as `pytorch-training:2.6.0`, without files of a user. Returns the list of its packages.
+///
+/// # Errors
+/// If no packages replace that image, or the folder cannot be written.
+pub fn write_image(name: &str, to: &Path) -> io::Result<PathBuf> {
+    let unknown = "expected an image of AWS that packages replace, such as pytorch-training:2.6.0";
+    write_environment(to, &images::find(name).ok_or_else(|| io::Error::other(unknown))?, to)?;
+    Ok(to.join(REQUIREMENTS))
 }
 
 /// What pip installs from the user's folder in an image of the user.

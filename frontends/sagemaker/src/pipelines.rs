@@ -313,11 +313,10 @@ fn parallelism(steps: Option<u32>) -> Option<Value> {
 
 /// A request for a list, with the names that [`values::list`] knows.
 fn for_listing(request: &Value) -> Value {
-    let is_by_name = matches!(text(request, "SortBy"), "Name" | "PipelineExecutionArn");
     json!({
         "CreationTimeAfter": request["CreatedAfter"],
         "CreationTimeBefore": request["CreatedBefore"],
-        "SortBy": is_by_name.then_some("Name"),
+        "SortBy": request["SortBy"],
         "SortOrder": request["SortOrder"],
         "NextToken": request["NextToken"],
         "MaxResults": request["MaxResults"].as_u64().unwrap_or(PAGE),

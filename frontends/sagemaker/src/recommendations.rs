@@ -51,7 +51,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
             JOB.create(call, &spec(api, caller, request).await?).await
         }
         "ListInferenceRecommendationsJobs" => {
-            // Its member is `Status`, and the newest is the first.
+            // Its member is `Status`.
             let listing = Listing { noun: "", ..JOB.listing() };
             let mut reply =
                 values::list(api, request, &listing, |job| summary(caller, &job)).await?;
@@ -75,9 +75,9 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
                 json!({ "StepType": "BENCHMARK", "JobName": name, "Status": status, "InferenceBenchmark": benchmark(&job, at, test) })
             });
             let wanted = &request["Status"];
-            Ok(
-                json!({ "Steps": Value::from_iter(steps.filter(|it| wanted.is_null() || it["Status"] == *wanted)) }),
-            )
+            let numbered = steps.enumerate().map(|(at, step)| (format!("{at:010}"), step));
+            let all = numbered.filter(|(_, it)| wanted.is_null() || it["Status"] == *wanted);
+            values::cut(request, "Steps", all.collect(), true, u32::MAX.into())
         }
         _ => JOB.answer(call, summary, description).await,
     }

@@ -1,5 +1,6 @@
 //! Who calls a service of AWS besides S3, and what this API refuses itself. The leader decides about all records.
 
+use api::spec::buckets::is_object;
 use api::caller::{Caller, Front};
 use axum::http::request::Parts;
 use chrono::Utc;
@@ -111,7 +112,7 @@ fn collect(value: &Value, found: &mut Vec<String>) {
             // The SDK passes hyperparameters as JSON.
             let decoded = serde_json::from_str::<String>(text);
             let uri = decoded.as_deref().unwrap_or(text.trim().trim_matches('"'));
-            found.extend(uri.starts_with("s3://").then(|| uri.to_owned()));
+            found.extend(is_object(uri).then(|| uri.to_owned()));
         }
         _ => {}
     }

@@ -22,8 +22,8 @@ use crate::error::{ApiError, Result};
 use crate::experiments::catalog::Catalog;
 use crate::experiments::documents::optional;
 use crate::experiments::{component, documents, trials};
-use crate::values::{Pager, sortable, text, time, wrong_token};
-use crate::{endpoints, features, models, registry, tags, training, tuning};
+use crate::values::{Pager, items, sortable, text, time, wrong_token};
+use crate::{endpoints, features, jobs, models, pipelines, registry, tags, training, tuning};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 1] = ["Search"];
@@ -42,12 +42,15 @@ pub(crate) enum Resource {
     Endpoint,
     Model,
     Group,
+    Package,
+    Pipeline,
+    Execution,
     Tuning,
     FeatureGroup,
     Feature,
 }
 
-const RESOURCES: [(&str, Resource); 10] = [
+const RESOURCES: [(&str, Resource); 13] = [
     ("TrainingJob", Resource::TrainingJob),
     ("Experiment", Resource::Experiment),
     ("ExperimentTrial", Resource::Trial),
@@ -55,6 +58,9 @@ const RESOURCES: [(&str, Resource); 10] = [
     ("Endpoint", Resource::Endpoint),
     ("Model", Resource::Model),
     ("ModelPackageGroup", Resource::Group),
+    ("ModelPackage", Resource::Package),
+    ("Pipeline", Resource::Pipeline),
+    ("PipelineExecution", Resource::Execution),
     (tuning::NOUN, Resource::Tuning),
     ("FeatureGroup", Resource::FeatureGroup),
     ("FeatureMetadata", Resource::Feature),
@@ -76,6 +82,9 @@ impl Resource {
             Self::Endpoint => "Endpoint",
             Self::Model => "Model",
             Self::Group => "ModelPackageGroup",
+            Self::Package => "ModelPackage",
+            Self::Pipeline => "Pipeline",
+            Self::Execution => "PipelineExecution",
             Self::Tuning => tuning::NOUN,
             Self::FeatureGroup => "FeatureGroup",
             Self::Feature => "FeatureMetadata",
@@ -248,9 +257,13 @@ impl<'a> Search<'a> {
                     .offer(all.map(|(id, document)| Found { id, document }).collect())
                     .await;
             }
-            Resource::Tuning | Resource::Endpoint | Resource::Group | Resource::Model => {
-                return self.offer_described().await;
-            }
+            Resource::Tuning
+            | Resource::Endpoint
+            | Resource::Group
+            | Resource::Package
+            | Resource::Pipeline
+            | Resource::Execution
+            | Resource::Model => return self.offer_described().await,
         };
         match candidates {
             Candidates::Named(runs) => self.offer_runs(runs).await,
@@ -299,7 +312,8 @@ impl<'a> Search<'a> {
                     component::document(self.api, self.caller, self.catalog, &run)
                 }
                 _ => {
-                    let mut job = training::document(self.api, self.caller, &component::job(&run)?);
+                    let job = component::job(&run).filter(jobs::is_training)?;
+                    let mut job = training::document(self.api, self.caller, &job);
                     job["Tags"] = tags::listed(&run.tags);
                     job
                 }
@@ -327,37 +341,30 @@ impl<'a> Search<'a> {
         self.offer(all.collect()).await
     }
 
-    /// Endpoints, models and tuning jobs are few, so each is asked for as a client would.
+    /// Endpoints, models, pipelines and tuning jobs are few, so each is asked for as a client would.
     async fn offer_described(&mut self) -> Result<()> {
-        let (api, noun) = (self.api, self.resource.noun());
+        let (api, resource, noun) = (self.api, self.resource, self.resource.noun());
         let caller = &Caller { asks: Asks::Once, ..self.caller.clone() };
-        let mut request = json!({ "MaxResults": 100 });
-        loop {
-            let page = ask(api, caller, &format!("List{noun}s"), &request).await?;
-            let mut all = Vec::new();
-            let list = ["s", "Summaries", "SummaryList"]
-                .iter()
-                .find_map(|end| page.get(format!("{noun}{end}")));
-            for summary in list.and_then(Value::as_array).map_or(&[][..], Vec::as_slice) {
-                let tagged = json!({ "ResourceArn": summary[format!("{noun}Arn")] });
-                let described = ask(api, caller, &format!("Describe{noun}"), summary).await;
-                let list_tags = Call { api, caller, operation: "ListTags", request: &tagged };
-                match (described, tags::answer(list_tags).await) {
-                    (Ok(mut document), Ok(mut tags)) => {
-                        document["Tags"] = tags["Tags"].take();
-                        all.push(self.named(document));
-                    }
-                    (Err(error), _) | (_, Err(error)) if error.is_temporary() => return Err(error),
+        let requests = match resource {
+            Resource::Package => vec![json!({ "ModelPackageType": "Both" })],
+            Resource::Execution => {
+                let pipelines = listed(api, caller, "Pipeline", json!({})).await?;
+                pipelines.iter().map(|it| json!({ "PipelineName": it["PipelineName"] })).collect()
+            }
+            _ => vec![json!({})],
+        };
+        for request in requests {
+            for summary in listed(api, caller, noun, request).await? {
+                let id = text(&summary, &format!("{noun}Arn")).to_owned();
+                match described(api, caller, resource, summary).await {
+                    Ok(document) => self.offer(vec![Found { id, document }]).await?,
+                    Err(error) if error.is_temporary() => return Err(error),
                     // It was deleted meanwhile.
-                    _ => {}
+                    Err(_) => {}
                 }
             }
-            self.offer(all).await?;
-            request["NextToken"] = page["NextToken"].clone();
-            if page["NextToken"].is_null() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     fn named(&self, document: Value) -> Found {
@@ -425,10 +432,55 @@ impl<'a> Search<'a> {
     }
 }
 
+/// The summaries on all pages of `List…`.
+async fn listed(api: &Api, caller: &Caller, noun: &str, mut request: Value) -> Result<Vec<Value>> {
+    let mut all = Vec::new();
+    request["MaxResults"] = 100.into();
+    loop {
+        let mut page = ask(api, caller, &format!("List{noun}s"), &request).await?;
+        for end in ["s", "Summaries", "SummaryList"] {
+            all.extend_from_slice(items(&page[format!("{noun}{end}")]));
+        }
+        request["NextToken"] = page["NextToken"].take();
+        if request["NextToken"].is_null() {
+            return Ok(all);
+        }
+    }
+}
+
+/// The document of what a summary names.
+async fn described(
+    api: &Api,
+    caller: &Caller,
+    resource: Resource,
+    mut summary: Value,
+) -> Result<Value> {
+    let noun = resource.noun();
+    let tagged = json!({ "ResourceArn": summary[format!("{noun}Arn")] });
+    if resource == Resource::Package {
+        summary["ModelPackageName"] = tagged["ResourceArn"].clone();
+    }
+    let mut document = ask(api, caller, &format!("Describe{noun}"), &summary).await?;
+    if resource == Resource::Execution {
+        summary["MaxResults"] = u32::MAX.into();
+        let mut found = ask(api, caller, "ListPipelineParametersForExecution", &summary).await?;
+        document["PipelineParameters"] = found["PipelineParameters"].take();
+    } else {
+        let list_tags = Call { api, caller, operation: "ListTags", request: &tagged };
+        document["Tags"] = tags::answer(list_tags).await?["Tags"].take();
+    }
+    if let Value::Object(members) = &mut document {
+        // It can be large, and results have no such member.
+        members.remove("PipelineDefinition");
+    }
+    Ok(document)
+}
+
 async fn ask(api: &Api, caller: &Caller, operation: &str, request: &Value) -> Result<Value> {
     let call = Call { api, caller, operation, request };
     match operation.contains("Model") {
         _ if operation.contains(tuning::NOUN) => tuning::answer(call).await,
+        _ if operation.contains("Pipeline") => Box::pin(pipelines::answer(call)).await,
         true if operation.contains("Package") => registry::answer(call).await,
         true => models::answer(call).await,
         false => endpoints::answer(call).await,

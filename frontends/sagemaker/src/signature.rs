@@ -49,9 +49,10 @@ impl<'a> Scope<'a> {
         Some(Self { access_key, date, region, service, signed, signature })
     }
 
-    /// Whether its access key has the form of a user's key or of a job's.
-    pub(crate) fn is_of_credential(&self) -> bool {
+    /// Whether its access key has the form of those that the cluster makes.
+    pub(crate) fn is_of_cluster(&self) -> bool {
         Credential::of(&Secret::new(""), self.access_key).is_some()
+            || user_of(self.access_key).is_some()
     }
 
     /// Checks the signature. Returns whose it is.

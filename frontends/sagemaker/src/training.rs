@@ -56,7 +56,11 @@ pub(crate) async fn answer(Call { api, caller, operation, request }: Call<'_>) -
                 statuses: jobs::STATUSES,
                 ..Listing::plain("TrainingJob", &[KIND_JOB, KIND_COMMAND], "TrainingJobSummaries")
             };
-            values::list(api, request, &listing, |job| summary(caller, &job)).await
+            let summaries = |page: Vec<Workload<Spec>>| {
+                let listed = page.iter().filter(|job| jobs::is_training(job));
+                std::future::ready(Ok(listed.map(|job| summary(caller, job)).collect()))
+            };
+            values::list_pages(api, request, &listing, summaries).await
         }
     }
 }

@@ -80,9 +80,7 @@ pub(crate) async fn answer(call: Call<'_>) -> Result<Value> {
         _ => {
             let shown = Condition::new(&format!("tags.{DELETED}"), Operator::Equal, Value::Null);
             let listing = Listing { filter: vec![shown], ..JOB.listing() };
-            let mut request = request.clone();
-            request["SortBy"] = request["SortBy"].as_str().unwrap_or("Name").into();
-            values::list(api, &request, &listing, |it| description::summary(caller, &it)).await
+            values::list(api, request, &listing, |it| description::summary(caller, &it)).await
         }
     }
 }

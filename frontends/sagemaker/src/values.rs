@@ -5,7 +5,7 @@ use std::future::ready;
 use std::time::{Duration, Instant};
 
 use api::Name;
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::{Condition, Operator, PAGE_RECORDS_MAX, Query};
 use api::records::Phase;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use chrono::{DateTime, NaiveDate, NaiveDateTime};
@@ -19,6 +19,20 @@ use crate::error::{ApiError, Result};
 
 /// After this time, a page is sent although it is not full.
 const PAGE_WAIT: Duration = Duration::from_secs(20);
+/// The lists that ascend by default. The others begin with the newest.
+const ASCENDING: [&str; 7] = [
+    "CompilationJob",
+    "HyperParameterTuningJob",
+    "LabelingJob",
+    "ModelPackageGroup",
+    "NotebookInstance",
+    "ProcessingJob",
+    "TrainingJob",
+];
+/// The lists that are sorted by name by default. The others are sorted by the time of creation.
+const BY_NAME: [&str; 2] = ["HyperParameterTuningJob", "NotebookInstance"];
+/// The values of `SortBy` by which the index cannot sort.
+const OTHER_TIMES: [&str; 2] = ["LastModifiedTime", "ScheduledTime"];
 
 /// A member of a request that is a text; empty if it is absent.
 pub(crate) fn text<'a>(request: &'a Value, name: &str) -> &'a str {
@@ -115,6 +129,10 @@ impl<'a> Listing<'a> {
         Self { noun, kinds, filter: Vec::new(), statuses: &[], member }
     }
 
+    fn is_ascending(&self, request: &Value) -> bool {
+        request["SortOrder"].as_str().map_or(ASCENDING.contains(&self.noun), |it| it == "Ascending")
+    }
+
     /// The queries whose records, one after another, are the list. Each may be for one status.
     fn queries(&self, request: &Value) -> Vec<(Option<&'a str>, Query)> {
         // No job has a warm pool or a training plan.
@@ -130,15 +148,18 @@ impl<'a> Listing<'a> {
             let time_ms = time.map(|time| (time * 1e3).round() as i64);
             filter.extend(time_ms.map(|time| Condition::new("created", operator, time)));
         }
-        let sort_by = text(request, "SortBy");
-        // By default, jobs begin with the oldest, and everything else with the newest.
-        let descending = request["SortOrder"]
-            .as_str()
-            .map_or(!self.noun.ends_with("Job"), |it| it != "Ascending");
+        let usual = if BY_NAME.contains(&self.noun) { "Name" } else { "CreationTime" };
+        let sort_by = request["SortBy"].as_str().unwrap_or(usual);
+        let order = match sort_by {
+            "Name" => "name",
+            "PipelineExecutionArn" => "id",
+            _ => "created",
+        };
+        let descending = !self.is_ascending(request);
         let query = Query {
             kinds: self.kinds.iter().map(|kind| (*kind).to_owned()).collect(),
             filter,
-            order: Some(if sort_by == "Name" { "name" } else { "created" }.to_owned()),
+            order: Some(order.to_owned()),
             descending,
             ..Query::default()
         };
@@ -173,6 +194,34 @@ pub(crate) async fn list_pages<T, Summaries>(
     request: &Value,
     listing: &Listing<'_>,
     summaries: impl Fn(Vec<T>) -> Summaries,
+) -> Result<Value>
+where
+    T: DeserializeOwned,
+    Summaries: Future<Output = Result<Vec<Map<String, Value>>>>,
+{
+    let sort_by = text(request, "SortBy");
+    if !OTHER_TIMES.contains(&sort_by) {
+        return indexed_page(api, request, listing, &summaries).await;
+    }
+    let (mut whole, mut all) = (request.clone(), Vec::new());
+    (whole["MaxResults"], whole["NextToken"]) = (PAGE_RECORDS_MAX.into(), "".into());
+    while whole["NextToken"].is_string() {
+        let mut page = indexed_page(api, &whole, listing, &summaries).await?;
+        for one in items(&page[listing.member]) {
+            let time = sortable(one[sort_by].as_f64().unwrap_or_default());
+            all.push((format!("{time} {}", api::hex(Sha256::digest(one.to_string()))), one.clone()));
+        }
+        whole["NextToken"] = page["NextToken"].take();
+    }
+    cut(request, listing.member, all, listing.is_ascending(request), 10)
+}
+
+/// One page in an order of the index.
+async fn indexed_page<T, Summaries>(
+    api: &Api,
+    request: &Value,
+    listing: &Listing<'_>,
+    summaries: &impl Fn(Vec<T>) -> Summaries,
 ) -> Result<Value>
 where
     T: DeserializeOwned,
@@ -329,4 +378,31 @@ pub(crate) fn duration_ms(text: &str) -> Option<u64> {
         }
     }
     seconds.map(|seconds| seconds.saturating_mul(1000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As the documentation in botocore's model states them.
+    #[test]
+    fn lists_have_the_default_order_of_aws() {
+        let order = |noun: &str, request: Value| {
+            let (_, query) = Listing::plain(noun, &[], "").queries(&request).remove(0);
+            (query.order.expect("an order"), query.descending)
+        };
+        for (nouns, field, descends) in [
+            ("TrainingJob ProcessingJob LabelingJob CompilationJob", "created", false),
+            ("ModelPackageGroup", "created", false),
+            ("TransformJob Model Endpoint EndpointConfig JobDefinition", "created", true),
+            ("MonitoringSchedule MonitoringExecution", "created", true),
+            ("HyperParameterTuningJob NotebookInstance", "name", false),
+        ] {
+            for noun in nouns.split(' ') {
+                assert_eq!(order(noun, json!({})), (field.to_owned(), descends), "{noun}");
+                let asked = json!({ "SortBy": "CreationTime", "SortOrder": "Descending" });
+                assert_eq!(order(noun, asked), ("created".to_owned(), true), "{noun}");
+            }
+        }
+    }
 }

@@ -17,10 +17,10 @@ from typing import Any
 
 from . import MARKER
 
-try:
+if sys.version_info >= (3, 11):
     import tomllib
-except ImportError:
-    import tomli as tomllib  # type: ignore[no-redef]
+else:
+    import tomli as tomllib
 
 AUTO = "auto"
 # The exit status after a stop. The job is not complete: if its host was taken away, it continues.

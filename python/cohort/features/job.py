@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
@@ -149,7 +149,7 @@ class Job:
             self.refuse_first(frame, time, f"abs({column.sql}) >= {SECONDS_MAX}", advice)
             (last,) = self.db.one(f"SELECT max({column.sql}) FROM {frame.sql}")
             if given != SECONDS and last is not None and 0 <= last < SECONDS_USUAL:
-                day = datetime.fromtimestamp(last, UTC).date()
+                day = datetime.fromtimestamp(last, timezone.utc).date()
                 self.notes.append(
                     f"{shown(time)} was read as seconds since 1970, so its last time is on {day}"
                 )

@@ -61,12 +61,15 @@ def nodes(tree: Any) -> Iterator[Keys]:
 def arguments(node: Keys) -> list[Keys]:
     """The columns that a function or a cast gets."""
     inner = [node.get("child") or {}, *(it["expression"] for it in node.get("arguments") or ())]
+    # DuckDB 1.5, which Python 3.10 gets, has another tree.
+    inner += node.get("children") or () if "function_name" in node else ()
     return [it for it in inner if it.get("column_names")]
 
 
 def cast_of(node: Keys) -> str:
     """The name of the type that a cast gives."""
-    return str((node.get("type_expr") or {}).get("type_name", "")).upper()
+    former = (node.get("cast_type") or {}).get("id", "")
+    return str((node.get("type_expr") or {}).get("type_name", former)).upper()
 
 
 def check_texts(table: Table, tree: Any) -> None:
@@ -316,16 +319,27 @@ def text(table: Table, keys: Keys) -> None:
             counted_ = column.sql if method == "length" else words
             made[name] = [(f"{name}_{method}", f"len({counted_})", "integer")]
         else:
-            has_group = re.search(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", ""))
+            groups = len(re.findall(r"(?<!\\)\((?!\?[^P<])", keys.get("pattern", "")))
             sql = {
                 "replace": f"regexp_replace({column.sql}, {pattern}, {literal(keys.get('with', ''))}, 'g')",
-                "extract": f"regexp_extract({column.sql}, {pattern}, {int(bool(has_group))})",
+                "extract": f"regexp_extract({column.sql}, {pattern}, {min(groups, 1)})",
             }.get(method, f"{method}({column.sql})")
             made[name] = [(name, f"nullif({sql}, '')", "text")]
             if method == "replace":
+                check_replacement(keys.get("with", ""), groups)
                 # So that an error in `with` names this step.
                 table.db.one(f"SELECT count({sql}) FROM {table.sql}")
     table.change(made, method in ("length", "words"))
+
+
+def check_replacement(text: str, groups: int) -> None:
+    """DuckDB 1.5 would drop a wrong escape, or replace nothing."""
+    known = ["\\", *map(str, range(groups + 1))]
+    for found in re.finditer(r"\\(.?)", text, re.DOTALL):
+        if found[1] not in known:
+            raise Refusal(
+                f"`with` has {shown(found[0])}, expected a group of the pattern, or \\\\ for a backslash"
+            )
 
 
 def outliers(table: Table, keys: Keys) -> None:

@@ -4,6 +4,7 @@ import json
 import sqlite3
 from contextlib import closing
 from importlib import resources
+from importlib.metadata import version
 from pathlib import Path
 
 from .. import table as reader
@@ -79,5 +80,7 @@ def save(table: Table, folder: Path) -> list[str]:
     packages = (
         resources.files(__package__).joinpath("requirements.txt").read_text().splitlines(True)
     )
-    (folder / "requirements.txt").write_text("".join(it for it in packages if "psycopg" not in it))
+    # Another version could compute the query differently.
+    kept = [it for it in packages if not it.startswith(("psycopg", "duckdb"))]
+    (folder / "requirements.txt").write_text("".join(kept) + f"duckdb=={version('duckdb')}\n")
     return needed

@@ -113,7 +113,7 @@ def sql(table: Table, keys: Keys) -> None:
 
 def lot(table: Table, purpose: str, sql: str = "place") -> str:
     """SQL for a random number of each row, which depends only on the seed and its place."""
-    salt = int.from_bytes(hashlib.sha256(f"{table.seed} {purpose}".encode()).digest()[:7])
+    salt = int.from_bytes(hashlib.sha256(f"{table.seed} {purpose}".encode()).digest()[:7], "big")
     return f"hash(xor({sql}, {salt}))"
 
 

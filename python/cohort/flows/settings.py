@@ -3,12 +3,17 @@
 import difflib
 import functools
 import math
-import tomllib
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from importlib import resources
 from typing import Any
 
 from ..files import Refusal, listed, shown
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
 
 Keys = dict[str, Any]
 LISTS = {"columns": "column", "choices": "choice", "texts": "text", "numbers": "number"}
@@ -17,7 +22,7 @@ LISTS = {"columns": "column", "choices": "choice", "texts": "text", "numbers": "
 @functools.cache
 def description() -> Keys:
     assert __package__, "it is a module of a package"
-    return tomllib.loads(resources.files(__package__).joinpath("steps.toml").read_text())
+    return dict(tomllib.loads(resources.files(__package__).joinpath("steps.toml").read_text()))
 
 
 def unknown(what: str, name: str, known: Collection[str]) -> Refusal:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Any
 
+from .. import iso
 from ..files import Refusal, listed, shown
 from .task import Box, Boxes, Item, Label, Span, Task, Value
 
@@ -38,7 +39,7 @@ def line(task: Task, item: Item, label: Label) -> dict[str, Any]:
         ]
         written = {"annotations": {"labels": [{"label": it} for it in names], "entities": entities}}
         about = {"entities": sure}
-    date = datetime.fromtimestamp(label.time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")
+    date = datetime.fromtimestamp(label.time, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%f")
     about |= of_job(task, label.is_human) | {"creation-date": date}
     return item.line | {task.attribute: written, f"{task.attribute}-metadata": about}
 
@@ -123,7 +124,7 @@ def numbered(task: Task, written: Any, name: Any) -> int:
 def time_of(about: dict[str, Any]) -> float:
     """0 if it is unknown."""
     try:
-        date = datetime.fromisoformat(about["creation-date"])
+        date = iso.moment(about["creation-date"])
     except (KeyError, TypeError, ValueError):
         return 0
-    return date.replace(tzinfo=date.tzinfo or UTC).timestamp()
+    return date.replace(tzinfo=date.tzinfo or timezone.utc).timestamp()

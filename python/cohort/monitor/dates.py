@@ -1,10 +1,11 @@
 """Tells drifting dates from those that advance with the clock. Times are seconds since 1970."""
 
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 import numpy as np
 
+from .. import iso
 from . import drift
 from .drift import Drift
 from .profile import Profile
@@ -77,15 +78,15 @@ def of_numbers(old: Profile, new: Profile, clock: Clock) -> Drift | None:
 
 def seconds(clean: str | None) -> float | None:
     try:
-        found = datetime.fromisoformat(clean or "")
+        found = iso.moment(clean or "")
     except ValueError:
         return None
-    return found.replace(tzinfo=found.tzinfo or UTC).timestamp()
+    return found.replace(tzinfo=found.tzinfo or timezone.utc).timestamp()
 
 
 def day(seconds: float) -> str:
     try:
-        return datetime.fromtimestamp(seconds, UTC).date().isoformat()
+        return datetime.fromtimestamp(seconds, timezone.utc).date().isoformat()
     except (ValueError, OverflowError):
         return "–"
 

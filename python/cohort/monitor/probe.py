@@ -3,12 +3,13 @@
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 import numpy as np
 from scipy import stats
 
+from .. import iso
 from ..files import Refusal
 from .answers import numbers
 from .api import Api
@@ -77,7 +78,7 @@ def mixed(rows: Rows) -> Rows:
 def moved(cell: Cell, seconds: float, column: Json) -> Cell:
     """A clean date or time, so much later."""
     try:
-        later = datetime.fromisoformat(cell or "") + timedelta(seconds=seconds)
+        later = iso.moment(cell or "") + timedelta(seconds=seconds)
     except (ValueError, OverflowError):
         return cell
     if form := column.get("written"):

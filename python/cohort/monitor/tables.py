@@ -7,9 +7,12 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any
 
 import duckdb
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 Cell = str | None
 # Queries spill to disk beyond this. It is raised for a query that cannot.
@@ -58,14 +61,14 @@ class Table:
             return text
         return names[int(text)] if text.isdecimal() and int(text) < len(names) else None
 
-    def only(self, names: Iterable[str]) -> Self:
+    def only(self, names: Iterable[str]) -> "Table":
         return replace(self, columns={it: self.columns[it] for it in names})
 
-    def without(self, names: Iterable[str | None]) -> Self:
+    def without(self, names: Iterable[str | None]) -> "Table":
         gone = set(names)
         return replace(self, columns={k: v for k, v in self.columns.items() if k not in gone})
 
-    def renamed(self, names: Sequence[str | None]) -> Self:
+    def renamed(self, names: Sequence[str | None]) -> "Table":
         """Columns whose new name is None are left out."""
         pairs = zip(names, self.columns.values(), strict=True)
         return replace(self, columns={k: v for k, v in pairs if k is not None}, is_named=True)
@@ -89,7 +92,7 @@ class Database:
         )
         self.connection.execute(MACROS)
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         return self
 
     def __exit__(self, *_: object) -> None:

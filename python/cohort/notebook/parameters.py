@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from datetime import date, datetime
 from pathlib import Path
 
+from .. import iso
 from ..files import Refusal, listed, shown
 
 # Those that have no literal.
@@ -173,7 +174,7 @@ def code(name: str, text: str, wanted: type | None) -> str:
 
 def moment(name: str, text: str, wanted: type[date]) -> str:
     try:
-        written = wanted.fromisoformat(text).isoformat()
+        written = wanted.fromisoformat(iso.plain(text)).isoformat()
     except ValueError:
         example = (
             "a date such as 2026-03-01" if wanted is date else "a time such as 2026-03-01T12:00"

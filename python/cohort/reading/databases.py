@@ -50,7 +50,9 @@ def copy_sqlite(
                 options = {"table": tables[0]}
             query = query_of(options) or f"SELECT * FROM {quoted(options['table'])}"
             # A database that is only read could still be copied or attached to others.
-            source.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
+            source.set_authorizer(
+                lambda action, *_: sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_ATTACH else 0
+            )
             cursor = source.execute(query)
             names = [column[0] for column in cursor.description or ()]
             if twice := [it for at, it in enumerate(names) if it in names[:at]]:

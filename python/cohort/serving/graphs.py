@@ -30,7 +30,6 @@ def session(graph: Path | bytes) -> Any:
     """ONNX Runtime on the processor."""
     import onnxruntime
 
-    onnxruntime.disable_telemetry_events()
     options = onnxruntime.SessionOptions()
     threads = os.environ.get("OMP_NUM_THREADS", "")
     options.intra_op_num_threads = int(threads) if threads.isdigit() else 0

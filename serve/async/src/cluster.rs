@@ -20,6 +20,8 @@ pub trait Leader: Cluster {
     fn name_folder(&self) -> BoxFuture<'_, ()>;
     /// The endpoints that take asynchronous requests.
     fn asynchronous(&self) -> Vec<Endpoint>;
+    /// Whether all other coordinators report the requests that they store.
+    fn hears_all(&self) -> bool;
     /// Tells the autoscaler about a backlog.
     fn demand<'a>(&'a self, endpoint: &'a Endpoint, backlog: u64) -> BoxFuture<'a, ()>;
     /// Adds points to the metrics of an endpoint.

@@ -1,7 +1,7 @@
 //! Carries out what the backlog of one queue decides, while this coordinator leads.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::spec::serving::Asynchronous;
@@ -12,7 +12,7 @@ use gateway::{ENDPOINT_HEADER, Failure, Pool};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use store::StoreError;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{error, warn};
@@ -20,6 +20,7 @@ use tracing::{error, warn};
 use crate::backlog::{Backlog, Cause, DEATHS_MAX, End, Step};
 use crate::cluster::{Figures, Known, Leader, owner};
 use crate::intake::TIMEOUT_SECONDS;
+use crate::news::{Knowledge, News};
 use crate::notices;
 use crate::stored::{Open, Queue, pause};
 use crate::ticket::{Id, Outcome};
@@ -32,14 +33,10 @@ const TICK: Duration = Duration::from_millis(100);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the backlog becomes points.
 const MEASURE: Duration = Duration::from_secs(10);
-/// Coordinators may take requests for so long after a change of the endpoint. Later ones are found by the next scan.
+/// Coordinators may take requests for so long after a change of the endpoint. A later one starts the dispatcher again.
 const LINGER: Duration = Duration::from_secs(5);
 /// No attempt takes longer, with the time for the payloads.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2 * TIMEOUT_SECONDS.1);
-
-/// The requests that this process has stored, with their folders. Those of other coordinators wait for a listing.
-pub(crate) static ACCEPTED: LazyLock<broadcast::Sender<(String, Id)>> =
-    LazyLock::new(|| broadcast::Sender::new(1024));
 
 /// Tells a replica to answer a request. It replies with 200 if the request has ended, and with 503 if it has no room.
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,11 +85,13 @@ async fn dispatch(
     notices: &watch::Sender<Vec<Id>>,
 ) {
     let (mut backlog, mut events) = (Backlog::default(), JoinSet::new());
-    let (mut accepted, mut ticks) = (ACCEPTED.subscribe(), interval(TICK));
+    let (mut news, mut ticks) = (News::subscribe(), interval(TICK));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut known, mut expired_at, mut takes) = (Known::default(), Instant::now(), Instant::now());
     let (mut expired, mut is_listed, mut reported) = (0, false, None::<Instant>);
-    events.spawn(list(queue.clone(), Duration::ZERO));
+    // When the last listing ended, and the shortest pause after it. Absent: one is under way.
+    let mut rests = Some((Instant::now(), Duration::ZERO));
+    let (mut is_stale, mut changed_at, mut is_unsure) = (true, Instant::now(), false);
     loop {
         let mut problem = None;
         tokio::select! {
@@ -103,23 +102,31 @@ async fn dispatch(
                 if known.endpoint.as_ref().is_some_and(|it| it.settings.is_some()) {
                     takes = Instant::now();
                 }
+                // Notices are only sent after a listing.
+                is_unsure = !shared.leader.hears_all() || !notices.borrow().is_empty();
+                if !is_unsure {
+                    changed_at = Instant::now();
+                }
                 if expired_at.elapsed() >= EXPIRY_INTERVAL {
                     backlog.expire(now_ms(), is_stopped);
                     expired_at = Instant::now();
                 }
             }
-            // A listing finds those that are missed here.
-            stored = accepted.recv() => match stored {
-                Ok((folder, id)) if folder == queue.folder => backlog.add(id),
-                _ => continue,
+            received = news.recv() => match received {
+                Ok(news) if !news.folder().is_empty() && news.folder() != queue.folder => continue,
+                Ok(News::Stored(_, id)) => backlog.add(id),
+                // A listing also finds those that were missed here.
+                Ok(News::Reported(_)) | Err(_) => is_stale = true,
             },
             Some(event) = events.join_next() => match event {
                 Ok(Event::Listed(listed, took)) => {
-                    events.spawn(list(queue.clone(), pause(queue, took)));
+                    rests = Some((Instant::now(), pause(queue, took)));
+                    is_stale |= listed.is_err();
                     match listed {
                         Ok(open) => {
                             backlog.listed(&open.requests);
-                            if backlog.len() + open.notices.len() == 0 && takes.elapsed() > LINGER {
+                            let is_empty = !is_stale && backlog.len() + open.notices.len() == 0;
+                            if is_empty && takes.elapsed() > LINGER {
                                 return;
                             }
                             notices.send_replace(open.notices);
@@ -130,11 +137,16 @@ async fn dispatch(
                 }
                 Ok(Event::Ended(id, end, why)) => {
                     backlog.ended(id, end, now_ms());
+                    // It may have left a notice.
+                    if end == End::Concluded {
+                        (is_stale, changed_at) = (true, Instant::now());
+                    }
                     problem = why;
                 }
                 Ok(Event::Expired(id)) => {
                     backlog.ended(id, End::Concluded, now_ms());
                     expired += 1;
+                    (is_stale, changed_at) = (true, Instant::now());
                 }
                 // The leader starts it again.
                 Err(panic) => return error!(queue = queue.folder, %panic, "a dispatcher has failed"),
@@ -144,6 +156,17 @@ async fn dispatch(
         {
             warn!(queue = queue.folder, "asynchronous requests are delayed: {problem}");
             reported = Some(Instant::now());
+        }
+        // The dispatcher ends only after a listing.
+        let may_end = takes.elapsed() > LINGER && backlog.len() + notices.borrow().len() == 0;
+        let knowledge = match (is_stale || may_end, is_unsure) {
+            (true, _) => Knowledge::Stale,
+            (false, true) => Knowledge::Unsure(changed_at.elapsed()),
+            (false, false) => Knowledge::Current,
+        };
+        if rests.take_if(|(since, least)| since.elapsed() >= knowledge.pause(*least)).is_some() {
+            events.spawn(list(queue.clone()));
+            is_stale = false;
         }
         let variants = known.endpoint.as_ref().map_or(&[][..], |endpoint| &endpoint.variants);
         let settings = known.endpoint.as_ref().and_then(|endpoint| endpoint.settings.as_ref());
@@ -174,8 +197,7 @@ async fn dispatch(
     }
 }
 
-async fn list(queue: Queue, pause: Duration) -> Event {
-    sleep(pause).await;
+async fn list(queue: Queue) -> Event {
     let begun = Instant::now();
     Event::Listed(queue.list().await, begun.elapsed())
 }

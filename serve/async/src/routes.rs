@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::cluster::Cluster;
-use crate::dispatch::ACCEPTED;
 use crate::header;
 use crate::intake::{Intake, Refused, invalid, results, too_large, untrusted};
+use crate::news::News;
 use crate::notices::Notice;
 use crate::payload::Unsaved;
 use crate::stored::Storage;
@@ -114,8 +114,7 @@ async fn accept(
         }
     }
     queue.put(&queue.open(id), &ticket).await?;
-    // Nobody listens if another coordinator leads.
-    let _ = ACCEPTED.send((queue.folder, id));
+    News::Stored(queue.folder, id).publish();
     let Ticket { output, failure, mut headers, .. } = ticket;
     let inference_id = headers.remove(header::INFERENCE_ID).unwrap_or_default();
     let headers = [

@@ -200,7 +200,7 @@ impl Queue {
     }
 }
 
-/// The time between two listings. Each costs money on S3, and a long one takes much processor time.
+/// The shortest time between two listings. Each costs money on S3, and a long one takes much processor time.
 pub(crate) fn pause(queue: &Queue, took: Duration) -> Duration {
     let least = if queue.store().folder().is_some() { 250 } else { 1_000 };
     (took * 10).clamp(Duration::from_millis(least), Duration::from_secs(30))

@@ -2,30 +2,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use api::config::TlsSection;
-use futures::{StreamExt, TryStreamExt, stream};
 use gateway::Pool;
 use store::{Store, StoreError};
+use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{error, warn};
 
 use crate::cluster::Leader;
 use crate::dispatch::{self, Shared};
+use crate::news::{IDLE, News};
 use crate::routes::UPLOAD_MAX;
 use crate::stored::{DATA, DONE, OPEN, Storage};
 use crate::ticket::Id;
 
 /// How often it looks for new endpoints.
 const LOOK: Duration = Duration::from_millis(250);
-/// How often all queues are listed. An outcome stays at least so long, because a ticket can come back: the store may repeat a
-/// write whose answer was lost.
+/// How often all queues are listed while they are busy. An outcome stays at least so long, because a ticket can come back: the
+/// store may repeat a write whose answer was lost.
 const SCAN: Duration = Duration::from_secs(120);
-/// Objects that are deleted at the same time.
-const AT_ONCE: usize = 8;
+/// They are busy with so many outcomes to delete, or news since the last scan.
+const BUSY: usize = 100;
 
 /// Serves all queues until it is dropped. `drain`: the time that a replica that stops has for its requests.
 pub async fn lead(leader: Arc<dyn Leader>, storage: Storage, tls: TlsSection, drain: Duration) {
@@ -44,14 +46,30 @@ pub async fn lead(leader: Arc<dyn Leader>, storage: Storage, tls: TlsSection, dr
     };
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
     let (found, mut scanned) = mpsc::unbounded_channel();
-    tasks.spawn(keep_scanning(storage.store.clone(), all.clone(), found));
+    let (mut news, mut wanted) = (News::subscribe(), BTreeSet::new());
+    let counted = Arc::new(AtomicUsize::new(0));
+    tasks.spawn(keep_scanning(storage.store.clone(), all.clone(), found, Arc::clone(&counted)));
     loop {
         while let Some(ended) = tasks.try_join_next_with_id() {
             let ended = ended.map_or_else(|panic| panic.id(), |(id, ())| id);
             running.retain(|_, task| *task != ended);
         }
-        let taking = shared.leader.asynchronous().into_iter().map(|it| it.folder(&all));
-        for folder in taking.chain(std::iter::from_fn(|| scanned.try_recv().ok())) {
+        loop {
+            match news.try_recv() {
+                Ok(one) if one.folder().starts_with(&all) => {
+                    wanted.insert(one.folder().to_owned());
+                    counted.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(_) | Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+        wanted.extend(std::iter::from_fn(|| scanned.try_recv().ok()));
+        // A dispatcher that runs may be about to end, so its folder stays until then.
+        let mut folders =
+            Vec::from_iter(wanted.extract_if(.., |folder: &String| !running.contains_key(folder)));
+        folders.extend(shared.leader.asynchronous().iter().map(|it| it.folder(&all)));
+        for folder in folders {
             let queue = storage.queue(folder.clone());
             let start = || tasks.spawn(dispatch::run(Arc::clone(&shared), queue)).id();
             running.entry(folder).or_insert_with(start);
@@ -60,12 +78,25 @@ pub async fn lead(leader: Arc<dyn Leader>, storage: Storage, tls: TlsSection, dr
     }
 }
 
-/// Tells `found` the folders in which something waits, also those of endpoints that are gone.
-async fn keep_scanning(store: Store, all: String, found: mpsc::UnboundedSender<String>) {
+/// Tells `found` the folders in which something waits, also those of endpoints that are gone. `news` counts their news.
+async fn keep_scanning(
+    store: Store,
+    all: String,
+    found: mpsc::UnboundedSender<String>,
+    news: Arc<AtomicUsize>,
+) {
     let mut outcomes = BTreeSet::new();
     loop {
         match scan(&store, &all, &mut outcomes, &found).await {
-            Ok(()) => sleep(SCAN).await,
+            Ok(()) => {
+                let ended = Instant::now();
+                sleep(SCAN).await;
+                while outcomes.len() + news.load(Ordering::Relaxed) < BUSY && ended.elapsed() < IDLE
+                {
+                    sleep(SCAN).await;
+                }
+                news.store(0, Ordering::Relaxed);
+            }
             Err(error) => {
                 warn!(%error, "cannot look for asynchronous requests");
                 // They must be known for a whole interval.
@@ -107,8 +138,7 @@ async fn scan(
     }
     let folders: BTreeSet<String> =
         useless.iter().filter_map(|key| Some(key.rsplit_once('/')?.0.to_owned())).collect();
-    let deletions = stream::iter(useless).map(|key| async move { store.delete(&key).await });
-    deletions.buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+    store.delete_all(useless).await?;
     // Nobody writes to those of pieces any more.
     let pieces = folders.iter().filter(|folder| !folder.ends_with(DONE));
     pieces.for_each(|folder| store.remove_empty_folders(folder));

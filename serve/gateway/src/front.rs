@@ -167,6 +167,11 @@ impl Gateway {
         self.address
     }
 
+    /// What answers its requests.
+    pub fn router(&self) -> Router {
+        self.router.clone()
+    }
+
     /// Answers requests until `shutdown`. Then running requests get the drain time to finish.
     pub async fn run(self, shutdown: CancellationToken) {
         if let Some((listener, router)) = self.apps {
@@ -238,7 +243,7 @@ fn router(endpoints: Endpoints, token: Secret, fronts: Fronts, metrics: Collecto
 }
 
 /// Whether a request is signed as for AWS, in a header or in its address, or comes from a client of AWS without keys.
-fn is_for_aws(request: &Request) -> bool {
+pub fn is_for_aws(request: &Request) -> bool {
     let header = request.headers().get(header::AUTHORIZATION);
     let has = |name: &str| request.headers().contains_key(name);
     let is_of_client = has("x-amz-target") || has("amz-sdk-invocation-id");

@@ -27,6 +27,7 @@ mod scrape;
 mod shadow;
 mod spread;
 mod tls;
+mod tunnel;
 
 pub use access::{MayProbe, PROBE_HEADER, Shown, Trusted, bearer, drop_sessions, unauthorized};
 pub use api::protocol::tls::TlsError;
@@ -36,7 +37,7 @@ pub use connection::{Certified, ConnectionLimits, serve};
 pub use demand::Demands;
 pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled, Shadow};
 pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_hop_headers};
-pub use front::{AppsPort, Fronts, Gateway, GatewayError, GatewayOptions};
+pub use front::{AppsPort, Fronts, Gateway, GatewayError, GatewayOptions, is_for_aws};
 pub use meter::{Report, TOOK_HEADER};
 pub use pool::Pool;
 pub use prometheus::{
@@ -47,3 +48,4 @@ pub use relay::Relay;
 pub use request_id::RequestId;
 pub use scrape::serve_metrics;
 pub use tls::{coordinator_tls, replica_tls};
+pub use tunnel::Tunnel;

@@ -25,7 +25,7 @@ pub fn replica_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
 /// [`TlsError`] if the files cannot be used.
 pub fn coordinator_tls(tls: &TlsSection) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = Certificates::load(tls)?.server_for_all()?;
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 

@@ -115,6 +115,7 @@ async fn write(
 /// The default place is for a store in a folder. A caller who does not know the store can leave it there.
 fn destination(settings: &Settings, store_uri: &str) -> Result<String, StoreError> {
     let (Settings { uri, .. }, own) = (settings, split(store_uri).map(|(bucket, _)| bucket));
+    let own = own.filter(|_| store_uri.starts_with("s3://"));
     if uri == Settings::URI && own.is_some_and(|own| !uri.starts_with(&format!("s3://{own}/"))) {
         return Err(StoreError::Address(format!(
             "the store is S3, where {uri} may be a stranger's: name another place with --capture-to"

@@ -78,7 +78,7 @@ impl Source {
         let (buckets, uri, shown) = match shown.strip_prefix("file:///") {
             // The first folder stands for the bucket.
             Some(path) => (Buckets::Folder("/".into()), format!("s3://{path}"), format!("/{path}")),
-            None => (Buckets::of(store), shown.to_owned(), shown.to_owned()),
+            None => (Buckets::at(store, shown), shown.to_owned(), shown.to_owned()),
         };
         Self { buckets, uri, shown, known: Mutex::default() }
     }

@@ -177,10 +177,8 @@ impl Artifacts {
         if self.logged(&path).await?.is_some() {
             return Ok(with_retries(|| self.store.delete(&key)).await?);
         }
-        for object in self.below(&path).await? {
-            with_retries(|| self.store.delete(&object.key)).await?;
-        }
-        Ok(())
+        let keys: Vec<String> = self.below(&path).await?.into_iter().map(|it| it.key).collect();
+        Ok(with_retries(|| self.store.delete_all(keys.clone())).await?)
     }
 
     /// `None`: the path is too long.

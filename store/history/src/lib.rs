@@ -5,6 +5,7 @@
 pub mod artifacts;
 pub mod axis;
 pub mod curves;
+pub mod logs;
 pub mod metrics;
 
 pub mod records;

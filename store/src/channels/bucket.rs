@@ -7,7 +7,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use api::config::S3Section;
+use api::config::StoreSection;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -16,9 +16,10 @@ use object_store::client::{HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
 
+use crate::cloud;
 use crate::encryption::sealing::is_encrypted;
 use crate::error::{Attempt, Place, StoreError};
-use crate::s3::{self, Access, RETRY_TIMEOUT};
+use crate::s3::{Access, RETRY_TIMEOUT};
 use crate::store::{LIST_MAX, retry};
 
 /// What S3 requires to be encoded in an address: everything but these and the slash.
@@ -69,8 +70,8 @@ impl fmt::Debug for Bucket {
 
 impl Bucket {
     /// Opens a bucket. Sends no request.
-    pub fn open(section: &S3Section, name: &str) -> Result<Self, StoreError> {
-        Ok(Self { access: s3::access(section, name)? })
+    pub fn open(section: &StoreSection, name: &str) -> Result<Self, StoreError> {
+        Ok(Self { access: cloud::access(section, name)? })
     }
 
     /// The bucket's name for messages.

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use api::config::StoreSection;
 use api::lock;
 use api::provenance::{DataDigest, DigestOf};
-use api::spec::buckets::{Rule, Selection};
+use api::spec::buckets::{Rule, Selection, bucket_and_key, is_object};
 use blake3::{Hash, Hasher};
 use tokio::task::yield_now;
 
@@ -74,7 +74,7 @@ async fn digest_into(
         // The digest of an augmented manifest covers its labels and addresses, but not its files.
         let selection = selection.filter(|it| it.rule != Rule::Augmented);
         let selection = selection.map(|it| located(&it, &uri, &store));
-        let path = match selection.as_ref().filter(|_| uri.starts_with("s3://")) {
+        let path = match selection.as_ref().filter(|_| is_object(&uri)) {
             Some(selection) => in_place(&uri, selection),
             None => local_path(&uri, &store)?,
         };
@@ -82,15 +82,14 @@ async fn digest_into(
             return of_path(files, &path).await.map_err(|error| StoreError::host(&path, &error));
         }
         let Some(selection) = selection else {
-            let rest = uri.trim_start_matches("s3://");
-            let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-            let (object, below) = Bucket::open(&store.s3, bucket)?.at(key).await?;
+            let (bucket, key) = bucket_and_key(&uri).unwrap_or((uri.as_str(), ""));
+            let (object, below) = Bucket::open(&store, bucket)?.at(key).await?;
             let name = |it: &Object| it.key.strip_prefix(key).unwrap_or(&it.key).to_owned();
             let objects = object.iter().chain(&below);
             return Ok(of_objects(objects.map(|it| (name(it).trim_start_matches('/').into(), it))));
         };
         let Selected { source, objects, .. } =
-            select(&uri, &selection, &store.s3, usize::MAX).await?;
+            select(&uri, &selection, &store, usize::MAX).await?;
         let Source::Folder(bucket) = source else {
             return Ok(of_objects(objects.iter().map(|(name, object)| (name.clone(), object))));
         };

@@ -51,7 +51,7 @@ impl Inputs {
                 (Source::Folder(folder.to_owned()), name.to_string_lossy().into_owned(), root)
             }
             None => {
-                let (source, key) = Source::open(uri, buckets.as_deref(), &section.s3)?;
+                let (source, key) = Source::open(uri, buckets.as_deref(), section)?;
                 (source, key, uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/"))
             }
         };
@@ -66,7 +66,7 @@ impl Inputs {
                 let slash = if rule.is_some() || uri.ends_with('/') { "" } else { "/" };
                 let selection = Selection { rule: rule.unwrap_or(Rule::Prefix), buckets };
                 let found =
-                    select(&format!("{uri}{slash}"), &selection, &section.s3, usize::MAX).await?;
+                    select(&format!("{uri}{slash}"), &selection, section, usize::MAX).await?;
                 let named = |(place, object): (PathBuf, _)| (place.display().to_string(), object);
                 (found.source, found.objects.into_iter().map(named).collect())
             }
@@ -125,7 +125,7 @@ pub enum Outputs {
         /// Where files are while they are written.
         unfinished: PathBuf,
     },
-    /// A bucket of an S3 server, and a key in it.
+    /// A bucket of a server, and a key in it.
     Server(Store, String),
 }
 
@@ -139,11 +139,7 @@ impl Outputs {
             (None, Some(all)) => (path_of(&all, uri).ok_or_else(wrong)?, all.join(UNFINISHED)),
             (None, None) => {
                 let (name, key) = split(uri).ok_or_else(wrong)?;
-                let section = StoreSection { s3: section.s3.clone(), ..StoreSection::default() };
-                return Ok(Self::Server(
-                    Store::open(&section, &format!("s3://{name}"))?,
-                    key.into(),
-                ));
+                return Ok(Self::Server(Store::bucket(section, name)?, key.into()));
             }
         };
         for folder in [&root, &unfinished] {

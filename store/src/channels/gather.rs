@@ -138,7 +138,7 @@ async fn fetch<'a>(
         }
     }
     for (name, keys) in remote {
-        let bucket = Bucket::open(&store.s3, name)?;
+        let bucket = Bucket::open(store, name)?;
         let look_ups = keys.iter().map(|(_, key)| bucket.find(key));
         let objects: Vec<Option<Object>> =
             stream::iter(look_ups).buffered(LOOK_UPS_AT_ONCE).try_collect().await?;

@@ -6,8 +6,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use api::config::{S3Section, StoreSection};
-use api::spec::buckets::{Rule, Selection};
+use api::config::StoreSection;
+use api::spec::buckets::{Rule, Selection, bucket_uri, is_outside_s3};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
@@ -30,10 +30,10 @@ pub(super) const LOOK_UPS_AT_ONCE: usize = 32;
 pub async fn check_selection(
     uri: &str,
     selection: &Selection,
-    s3: &S3Section,
+    store: &StoreSection,
 ) -> Result<(), StoreError> {
     if in_place(uri, selection).is_none() {
-        select(uri, selection, s3, CHECKED_MAX).await?;
+        select(uri, selection, store, CHECKED_MAX).await?;
     }
     Ok(())
 }
@@ -47,11 +47,11 @@ pub async fn fetch_selection(
     scratch: &Path,
     tell: &mut dyn FnMut(Progress),
 ) -> Result<(PathBuf, Option<String>), StoreError> {
-    let (selection, s3) = (&located(selection, uri, store), &store.s3);
+    let selection = &located(selection, uri, store);
     if let Some(path) = in_place(uri, selection) {
         return Ok((path, None));
     }
-    let Selected { source, key, objects, note } = select(uri, selection, s3, usize::MAX).await?;
+    let Selected { source, key, objects, note } = select(uri, selection, store, usize::MAX).await?;
     let is_file = selection.rule != Rule::Manifest && objects.values().all(|only| only.key == key);
     let root = Path::new(if is_file { "" } else { folder_name(&key) });
     let copies = objects.iter().map(|(place, object)| Copy {
@@ -175,11 +175,11 @@ pub(super) struct Selected {
 pub(super) fn select<'a>(
     uri: &'a str,
     selection: &'a Selection,
-    s3: &'a S3Section,
+    store: &'a StoreSection,
     enough: usize,
 ) -> BoxFuture<'a, Result<Selected, StoreError>> {
     Box::pin(async move {
-        let open = |uri: &str| Source::open(uri, selection.buckets.as_deref(), s3);
+        let open = |uri: &str| Source::open(uri, selection.buckets.as_deref(), store);
         let (source, key) = open(uri)?;
         let selected = match selection.rule {
             Rule::Prefix => by_prefix(uri, source, key, enough).await?,
@@ -197,7 +197,7 @@ pub(super) fn select<'a>(
                     let (place, key) = (name.trim_start_matches('/'), format!("{key}{name}"));
                     // The prefix can be a bucket without a slash.
                     let key = if prefix.matches('/').count() == 2 { place } else { &key };
-                    crate::reach::check_named(&format!("s3://{bucket}/{key}"))?;
+                    crate::reach::check_named(&format!("{}/{key}", bucket_uri(bucket)))?;
                     let found = if is_path(place) { source.find(key).await? } else { None };
                     let missing = || wrong(format!("there is no object {prefix}{name}"));
                     Ok::<_, StoreError>((PathBuf::from(place), found.ok_or_else(missing)?))
@@ -287,11 +287,12 @@ async fn manifest(
 
 fn bucket_and_key(uri: &str) -> Result<(&str, &str), StoreError> {
     let wrong = |problem| StoreError::Address(format!("{uri}: {problem}"));
-    let path = uri.strip_prefix("s3://").ok_or_else(|| wrong("expected `s3://bucket/key`"))?;
-    if path.split('/').any(|part| matches!(part, "." | "..")) {
+    let found = api::spec::buckets::bucket_and_key(uri);
+    let found = found.ok_or_else(|| wrong("expected `s3://bucket/key`"))?;
+    if uri.split('/').any(|part| matches!(part, "." | "..")) {
         return Err(wrong("`.` and `..` are not allowed"));
     }
-    Ok(path.split_once('/').unwrap_or((path, "")))
+    Ok(found)
 }
 
 /// A bucket on any store.
@@ -306,13 +307,13 @@ impl Source {
     pub(super) fn open(
         uri: &str,
         buckets: Option<&Path>,
-        s3: &S3Section,
+        store: &StoreSection,
     ) -> Result<(Self, String), StoreError> {
         let (name, key) = bucket_and_key(uri)?;
         let missing = || StoreError::Address(format!("{uri}: there is no such bucket here"));
-        let source = match buckets {
+        let source = match buckets.filter(|_| !is_outside_s3(uri)) {
             Some(all) => Self::Folder(path_of(all, &format!("s3://{name}")).ok_or_else(missing)?),
-            None => Self::Server(Bucket::open(s3, name)?),
+            None => Self::Server(Bucket::open(store, name)?),
         };
         Ok((source, key.to_owned()))
     }

@@ -112,10 +112,13 @@ impl Keyring {
             (keys.current.clone(), keys.configured.clone())
         };
         let is_named = |key: &&MasterKey| id_text(&key.id()) == mark.key_id;
-        if !configured.keys.iter().chain([&own]).any(|key| is_named(&key)) {
-            configured = StoreKey::load(&configured.section).ok().flatten().unwrap_or(configured);
-        }
         let found = &mark.key_id;
+        if !configured.keys.iter().chain([&own]).any(|key| is_named(&key)) {
+            let loaded = StoreKey::load(&configured.section).map_err(|error| {
+                format!("the store is now encrypted under key `{found}`, but {error}")
+            })?;
+            configured = loaded.unwrap_or(configured);
+        }
         let Some(current) = configured.keys.iter().chain([&own]).find(is_named).cloned() else {
             let own = configured.id();
             return Err(format!(

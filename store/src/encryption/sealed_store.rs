@@ -229,14 +229,6 @@ fn plain_meta(prefix: &Path, meta: ObjectMeta) -> ObjectMeta {
     }
 }
 
-/// Deletes an object if it is there.
-async fn delete(store: &Arc<dyn ObjectStore>, location: &Path) -> Result<()> {
-    match store.delete(location).await {
-        Err(Error::NotFound { .. }) => Ok(()),
-        deleted => deleted,
-    }
-}
-
 /// An answer with decrypted content, which is read only when the caller asks for it.
 fn opened<Plain: Future<Output = Result<Bytes>> + Send + 'static>(
     found: GetResult,
@@ -436,17 +428,23 @@ impl ObjectStore for SealedStore {
         locations: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
         let (inner, prefix) = (Arc::clone(&self.inner), self.prefix.clone());
-        let delete_both = move |location: Path| {
-            let (inner, sealed) = (Arc::clone(&inner), name_of(&prefix, &location));
-            async move {
-                delete(&inner, &location).await?;
-                if let Some((_, stored)) = sealed.filter(|it| it.1 != location) {
-                    delete(&inner, &stored).await?;
-                }
-                Ok::<_, Error>(location)
+        let delete_both = async move {
+            let locations: Vec<Path> = locations.try_collect().await?;
+            let mut both = Vec::new();
+            for location in &locations {
+                let stored = name_of(&prefix, location).map(|(_, stored)| stored);
+                both.push(Ok::<_, Error>(location.clone()));
+                both.extend(stored.filter(|stored| stored != location).map(Ok));
             }
+            let mut results = inner.delete_stream(stream::iter(both).boxed());
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(Error::NotFound { .. })) {
+                    result?;
+                }
+            }
+            Ok::<_, Error>(stream::iter(locations).map(Ok::<_, Error>))
         };
-        locations.and_then(delete_both).boxed()
+        stream::once(delete_both).try_flatten().boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {

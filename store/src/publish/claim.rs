@@ -48,12 +48,14 @@ impl Publisher {
             former.into_iter().partition(|(name, files)| {
                 *name == claim.name || files.keys().any(|it| claim.files.contains(it))
             });
+        let mut gone = Vec::new();
         for (name, hash) in replaced.into_values().flatten() {
             let is_used = claim.files.contains(&name) || claim.kept.contains(&name);
             if !is_used && !name.contains('/') && target.hash(&name).await? == Some(hash) {
-                self.delete_one(&target, &name, true).await?;
+                gone.push((name, true));
             }
         }
+        self.delete_paths(&target, gone).await?;
         let own = tree.files().filter(|(name, _)| claim.files.contains(*name));
         let own = own.map(|(name, file)| (name.clone(), file.hash().to_owned())).collect();
         listing.insert(claim.name, own);

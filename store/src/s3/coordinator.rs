@@ -1,49 +1,157 @@
 //! A coordinator as the S3 server, for those who have a key of the cluster and none of its store.
 
-use api::config::{S3Section, StoreSection, TlsSection};
-use api::protocol::connect::CERTIFICATE_NAME;
-use api::protocol::tls::Certificates;
-use reqwest::{Client, Url};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use super::link::{CONNECT_TIMEOUT, SILENCE_MAX};
+use api::config::{S3Section, StoreSection, TlsSection};
+use api::protocol::connect::{CERTIFICATE_NAME, HTTP_PROBE_PATH};
+use api::protocol::tls::Certificates;
+use api::{Address, lock};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::{Client, ClientBuilder, StatusCode};
+use rustls::ClientConfig;
+use tokio::net::lookup_host;
+
 use crate::Credential;
 use crate::error::{Place, StoreError};
+use crate::transport::{CONNECT_TIMEOUT, SILENCE_MAX};
 
 /// The bucket in which coordinators offer parts of the store itself.
 pub const STORE_BUCKET: &str = "cohort-own-store";
 
-/// The store and the buckets as the HTTP port at `url` offers them to a key or a job.
-pub fn through_coordinator(url: &str, tls: &TlsSection, credential: &Credential) -> StoreSection {
+/// If a coordinator has not answered after this time, the next one is asked, too.
+const HEDGE: Duration = Duration::from_millis(300);
+/// Time for its answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// For so long, further connections go to the same one without a question.
+const TRUST: Duration = Duration::from_secs(1);
+
+/// The store and the buckets as any of the `coordinators` offers them to a key or a job. `url`: that of an HTTP port, or
+/// empty. Coordinators of earlier releases offer them only there.
+pub fn through_coordinator(
+    coordinators: &[Address],
+    url: &str,
+    tls: &TlsSection,
+    credential: &Credential,
+) -> StoreSection {
+    // Without an endpoint, the store's clients would ask AWS.
+    let first = coordinators.first().map_or(CERTIFICATE_NAME.to_owned(), Address::to_string);
+    let endpoint = match url {
+        "" => format!("{}://{first}", scheme(tls.is_enabled())),
+        url => url.to_owned(),
+    };
     let s3 = S3Section {
-        endpoint: url.to_owned(),
+        endpoint,
         region: "us-east-1".to_owned(),
         access_key_id: credential.id.clone(),
         secret_access_key: Some(credential.secret.clone()),
-        coordinator: Some(tls.clone()),
+        coordinator: Some((coordinators.to_vec(), tls.clone())),
         ..S3Section::default()
     };
     StoreSection { uri: format!("s3://{STORE_BUCKET}"), s3, ..StoreSection::default() }
 }
 
-/// A client that trusts only the cluster's authority, and the address that it must use in place of `server`.
-pub(super) fn client(tls: &TlsSection, server: &str) -> Result<(Client, String), StoreError> {
+fn scheme(has_tls: bool) -> &'static str {
+    if has_tls { "https" } else { "http" }
+}
+
+/// A client that trusts only the cluster's authority, and the address that it must use in place of `server`. Each of its
+/// connections goes to a coordinator that answers, so a request that is repeated outlives the loss of one.
+pub(super) fn client(
+    (coordinators, tls): &(Vec<Address>, TlsSection),
+    server: &str,
+) -> Result<(Client, String), StoreError> {
     let unusable = |problem: String| {
         StoreError::Settings(format!("cannot reach the cluster's store at `{server}`: {problem}"))
     };
-    let mut builder =
-        Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(SILENCE_MAX);
-    let mut address = server.to_owned();
-    if server.starts_with("https:") {
-        let url = Url::parse(server).map_err(|error| unusable(error.to_string()))?;
-        let found = url.socket_addrs(|| None).map_err(|error| unusable(error.to_string()))?;
-        let config = Certificates::load(tls).and_then(|found| found.client());
-        let config = config.map_err(|error| unusable(error.to_string()))?;
-        // This name is in every certificate of the cluster.
-        builder =
-            builder.tls_backend_preconfigured(config).resolve_to_addrs(CERTIFICATE_NAME, &found);
-        address = format!("https://{CERTIFICATE_NAME}:{}", url.port().unwrap_or(443));
+    let config = tls.is_enabled().then(|| Certificates::load(tls).and_then(|it| it.client()));
+    let config = config.transpose().map_err(|error| unusable(error.to_string()))?;
+    let start = format!("{}://", scheme(config.is_some()));
+    let search = Search {
+        coordinators: coordinators.clone(),
+        former: server.strip_prefix(&start).map(str::to_owned),
+        // This name is in every certificate of the cluster. Without a port, that of the resolver counts.
+        url: format!("{start}{CERTIFICATE_NAME}"),
+        config,
+        last: Arc::default(),
+    };
+    let (builder, url) = (search.builder(), search.url.clone());
+    let client = builder.dns_resolver(Arc::new(search)).build();
+    Ok((client.map_err(|error| unusable(error.to_string()))?, url))
+}
+
+/// Finds a coordinator that answers.
+#[derive(Clone)]
+struct Search {
+    coordinators: Vec<Address>,
+    /// The HTTP port that was known at the login.
+    former: Option<String>,
+    url: String,
+    config: Option<ClientConfig>,
+    last: Arc<Mutex<Option<Answered>>>,
+}
+
+/// The place in the list and the address of a coordinator, and when it has answered.
+type Answered = (usize, SocketAddr, Instant);
+
+impl Search {
+    fn builder(&self) -> ClientBuilder {
+        let builder = Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
+        let builder = builder.tcp_user_timeout(SILENCE_MAX);
+        match self.config.clone() {
+            Some(config) => builder.tls_backend_preconfigured(config),
+            None => builder,
+        }
     }
-    Ok((builder.build().map_err(|error| unusable(error.to_string()))?, address))
+
+    /// The place and the address of a coordinator, if it offers the store.
+    async fn probe(&self, place: usize, pause: Duration) -> Option<(usize, SocketAddr)> {
+        tokio::time::sleep(pause).await;
+        let found = Vec::from_iter(lookup_host(self.coordinators[place].to_string()).await.ok()?);
+        let builder = self.builder().timeout(PROBE_TIMEOUT);
+        let client = builder.resolve_to_addrs(CERTIFICATE_NAME, &found).build().ok()?;
+        let answer = client.get(format!("{}{HTTP_PROBE_PATH}", self.url)).send().await.ok()?;
+        let address = answer.remote_addr()?;
+        (answer.status() == StatusCode::NO_CONTENT).then_some((place, address))
+    }
+
+    async fn find(&self) -> Result<Vec<SocketAddr>, String> {
+        let last = *lock(&self.last);
+        if let Some((_, address, _)) = last.filter(|(_, _, when)| when.elapsed() < TRUST) {
+            return Ok(vec![address]);
+        }
+        let (first, count) = (last.map_or(0, |(place, ..)| place), self.coordinators.len());
+        let mut probes = FuturesUnordered::new();
+        for turn in 0..count {
+            probes.push(self.probe((first + turn) % count, HEDGE * turn as u32));
+        }
+        while let Some(answer) = probes.next().await {
+            if let Some((place, address)) = answer {
+                *lock(&self.last) = Some((place, address, Instant::now()));
+                return Ok(vec![address]);
+            }
+        }
+        if let Some(former) = self.former.clone()
+            && let Ok(found) = lookup_host(former).await
+        {
+            return Ok(found.collect());
+        }
+        let all = Vec::from_iter(self.coordinators.iter().map(Address::to_string)).join(", ");
+        Err(format!("none of the coordinators {all} offers it: see `cluster status`"))
+    }
+}
+
+impl Resolve for Search {
+    fn resolve(&self, _: Name) -> Resolving {
+        let search = self.clone();
+        Box::pin(async move {
+            let found: Addrs = Box::new(search.find().await?.into_iter());
+            Ok(found)
+        })
+    }
 }
 
 /// The error for a coordinator's refusal. Unlike those of other servers, its message is safe to show.

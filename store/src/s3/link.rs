@@ -1,38 +1,27 @@
 //! Sends the requests for a bucket: signs them, follows the bucket to its region, and replaces keys
-//! that have expired. A transfer may take any time as long as it makes progress.
+//! that have expired.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Mutex;
 
 use api::lock;
-use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
 use object_store::ClientOptions;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
-    HttpResponse, HttpResponseBody, HttpService, ReqwestConnector,
+    HttpResponse, HttpService,
 };
 use percent_encoding::percent_decode_str;
 use reqwest::{Method, StatusCode};
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
-use tokio::sync::{OnceCell, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::credentials::Keys;
-use super::{RETRY_TIMEOUT, aws_server};
+use super::{RETRY_TIMEOUT, Settings, aws_server};
 use crate::error::element;
+use crate::transport::{pieces_of, unknown};
 
-/// Time to connect, also while other transfers fill the link.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// A request fails if nothing is sent or received for so long.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(90);
-/// The progress of an upload is noticed in steps of this size.
-const STEP_BYTES: usize = 64 << 10;
-/// Buffers on the way hide the progress of so many bytes. They get a second for each step.
-const BUFFERED_BYTES_MAX: usize = 16 << 20;
 /// How often one request is sent: to another region, with other keys, or as a part that broke off.
 const SENDS_MAX: usize = 6;
 /// Error codes for keys that others may have replaced.
@@ -53,8 +42,8 @@ pub(super) struct Link {
     /// Where the bucket is, as far as it is known.
     region: Mutex<String>,
     client: HttpClient,
-    /// The library's client cannot tell a slow upload from one that hangs.
-    uploader: OnceCell<reqwest::Client>,
+    /// Whether the server wants the bucket in its host name.
+    is_virtual: bool,
     is_to_coordinator: bool,
 }
 
@@ -151,26 +140,19 @@ impl Link {
         keys: Keys,
         server: &str,
         bucket: &str,
-        region: &str,
-        to_coordinator: Option<reqwest::Client>,
-    ) -> object_store::Result<HttpClient> {
-        let options = ClientOptions::new()
-            .with_allow_http(server.starts_with("http://"))
-            .with_connect_timeout(CONNECT_TIMEOUT)
-            .with_timeout_disabled()
-            .with_read_timeout(SILENCE_MAX);
-        Ok(HttpClient::new(Self {
+        settings: &Settings,
+        client: HttpClient,
+        is_to_coordinator: bool,
+    ) -> HttpClient {
+        HttpClient::new(Self {
             keys,
             server: server.to_owned(),
             bucket: bucket.to_owned(),
-            region: Mutex::new(region.to_owned()),
-            client: match to_coordinator.clone() {
-                Some(own) => HttpClient::new(own),
-                None => ReqwestConnector::default().connect(&options)?,
-            },
-            is_to_coordinator: to_coordinator.is_some(),
-            uploader: OnceCell::new_with(to_coordinator),
-        }))
+            region: Mutex::new(settings.region.clone()),
+            client,
+            is_virtual: settings.is_virtual,
+            is_to_coordinator,
+        })
     }
 
     /// Whether the object that a request reads does not exist. S3 answers 403 instead of 404 to
@@ -215,60 +197,15 @@ impl Link {
         region: &str,
     ) -> Result<HttpResponse, HttpError> {
         let address = in_region(&request.uri().to_string(), &self.server, region);
-        *request.uri_mut() = address.parse().map_err(unknown)?;
-        let body = HttpResponseBody::new(request.body().clone());
-        let pieces: Vec<Bytes> = body.bytes_stream().try_collect().await?;
+        let moved = self.is_virtual.then(|| in_host(&address, &self.server, &self.bucket));
+        *request.uri_mut() = moved.flatten().unwrap_or(address).parse().map_err(unknown)?;
+        let pieces = pieces_of(&request).await?;
         let mut digest = Context::new(&SHA256);
         pieces.iter().for_each(|piece| digest.update(piece));
         AwsAuthorizer::new(keys, "s3", region)
             .try_authorize(&mut request, Some(digest.finish().as_ref()))
             .map_err(unknown)?;
-        match request.method() == Method::PUT {
-            true => self.upload(request, pieces).await,
-            false => self.client.execute(request).await,
-        }
-    }
-
-    async fn upload(
-        &self,
-        request: HttpRequest,
-        pieces: Vec<Bytes>,
-    ) -> Result<HttpResponse, HttpError> {
-        let build = || async {
-            let builder = reqwest::Client::builder().http1_only().user_agent("cohort");
-            builder.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(SILENCE_MAX).build()
-        };
-        let client = self.uploader.get_or_try_init(build).await.map_err(unknown)?;
-        let buffered = request.body().content_length().min(BUFFERED_BYTES_MAX);
-        let patience = SILENCE_MAX + Duration::from_secs((buffered / STEP_BYTES) as u64);
-        let steps = pieces.into_iter().flat_map(|piece| {
-            let starts = (0..piece.len()).step_by(STEP_BYTES);
-            starts.map(move |start| piece.slice(start..piece.len().min(start + STEP_BYTES)))
-        });
-        let (progress, mut watched) = watch::channel(());
-        // It outlives the body, so that the wait for the answer is timed, too.
-        let progress = Arc::new(progress);
-        let told = progress.clone();
-        let steps = stream::iter(steps).map(move |step| {
-            told.send_replace(());
-            Ok::<_, HttpError>(step)
-        });
-        let sent = client.put(request.uri().to_string()).headers(request.headers().clone());
-        let exchange = async {
-            let found = sent.body(reqwest::Body::wrap_stream(steps)).send().await?;
-            let (status, headers) = (found.status(), found.headers().clone());
-            let mut answer = HttpResponse::new(found.bytes().await?.into());
-            (*answer.status_mut(), *answer.headers_mut()) = (status, headers);
-            Ok::<_, reqwest::Error>(answer)
-        };
-        let stalled = async { while timeout(patience, watched.changed()).await.is_ok() {} };
-        tokio::select! {
-            answer = exchange => answer.map_err(failed),
-            () = stalled => {
-                let problem = format!("the upload made no progress for {} s", patience.as_secs());
-                Err(HttpError::new_boxed(HttpErrorKind::Timeout, problem.into()))
-            }
-        }
+        self.client.execute(request).await
     }
 }
 
@@ -289,23 +226,43 @@ fn in_region(address: &str, server: &str, region: &str) -> String {
     }
 }
 
-/// The kind tells the library whether to repeat the request.
-fn failed(error: reqwest::Error) -> HttpError {
-    let kind = match (error.is_connect(), error.is_timeout()) {
-        (true, _) => HttpErrorKind::Connect,
-        (false, true) => HttpErrorKind::Timeout,
-        (false, false) => HttpErrorKind::Request,
+/// The same address with the bucket in its host name. `None` if there can be no such host: the server has only an IP
+/// address, or the bucket's name is not allowed in DNS or in the server's certificate.
+fn in_host(address: &str, server: &str, bucket: &str) -> Option<String> {
+    let (scheme, rest) = address.split_once("://")?;
+    let (host, path) = rest.split_at(rest.find('/')?);
+    // The server's own path stays.
+    let server = reqwest::Url::parse(server).ok().filter(|url| url.domain().is_some())?;
+    let folder = server.path().trim_end_matches('/');
+    let rest = path.strip_prefix(folder)?.strip_prefix('/')?.strip_prefix(bucket)?;
+    let is_label = |label: &str| {
+        let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+        (1..=63).contains(&label.len()) && label.bytes().all(is_plain)
     };
-    HttpError::new(kind, error.without_url())
-}
-
-fn unknown(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
-    HttpError::new(HttpErrorKind::Unknown, error)
+    let fits = if scheme == "https" { is_label(bucket) } else { bucket.split('.').all(is_label) };
+    let rest = rest.strip_prefix('/').unwrap_or(rest);
+    fits.then(|| format!("{scheme}://{bucket}.{host}{folder}/{rest}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bucket_moves_into_the_host_name_if_it_can_be_one() {
+        for (server, bucket, rest, expected) in [
+            ("https://s3.lan:9000", "b", "/b/k?x", Some("https://b.s3.lan:9000/b/k?x")),
+            ("https://s3.lan", "b", "?list-type=2", Some("https://b.s3.lan/?list-type=2")),
+            ("https://lan/s3", "b", "", Some("https://b.lan/s3/")),
+            ("http://s3.lan", "a.b", "//k", Some("http://a.b.s3.lan//k")),
+            ("https://s3.lan", "a.b", "/k", None),
+            ("http://s3.lan", "other.lan#", "/k", None),
+            ("http://127.0.0.1:9000", "b", "/k", None),
+        ] {
+            let found = in_host(&format!("{server}/{bucket}{rest}"), server, bucket);
+            assert_eq!(found.as_deref(), expected, "{server} {bucket}");
+        }
+    }
 
     #[test]
     fn only_the_hosts_of_aws_depend_on_the_region() {

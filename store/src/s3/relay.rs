@@ -1,22 +1,31 @@
 //! Requests that a coordinator sends to the S3 server for its own callers, with the cluster's keys.
 
-use api::config::S3Section;
+use api::config::StoreSection;
+use api::spec::buckets::is_outside_s3;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::client::HttpRequest;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Method, StatusCode};
 
-use super::{Access, access};
+use super::Access;
+use crate::cloud::access;
 use crate::error::{Attempt, StoreError, element};
 use crate::objects::Content;
+use crate::own_bucket::OWN;
 
 /// The way to one bucket.
 pub struct Relay(Access);
 
 impl Relay {
     /// Sends no request.
-    pub fn open(section: &S3Section, bucket: &str) -> Result<Self, StoreError> {
+    pub fn open(section: &StoreSection, bucket: &str) -> Result<Self, StoreError> {
+        if is_outside_s3(&section.uri) && bucket != OWN {
+            return Err(StoreError::Address(format!(
+                "there is no bucket `{bucket}`, and none can be created: the store is not S3, so \
+                 the cluster has only the bucket `{OWN}`; use a folder in it"
+            )));
+        }
         access(section, bucket).map(Self)
     }
 

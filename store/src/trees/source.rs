@@ -94,13 +94,10 @@ pub async fn restore_source(store: &Store, id: &SourceId, folder: &Path) -> Resu
 /// Those of the store.
 pub async fn delete_old_sources(store: &Store, needed: &BTreeSet<u64>) -> Result<(), StoreError> {
     let first = this_week().saturating_sub(1);
-    for object in store.list(keys::SOURCES).await? {
-        let week = keys::parse_source(&object.key);
-        if week.is_some_and(|week| week < first && !needed.contains(&week)) {
-            store.delete(&object.key).await?;
-        }
-    }
-    Ok(())
+    let stays = move |key: &str| {
+        keys::parse_source(key).is_none_or(|week| week >= first || needed.contains(&week))
+    };
+    store.delete_below(keys::SOURCES, stays).await.map(drop)
 }
 
 /// The largest folders of a list of files, at most three, with their sizes. Files at the top are named themselves.

@@ -27,6 +27,10 @@ pub fn cluster() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cluster"));
     command.current_dir(repository(""));
     command.env_remove("COHORT_DIR").env_remove("COHORT_CONFIG").env_remove("COHORT_LOG");
+    // Jobs that install packages need an index, and offline it must be named.
+    let index = std::env::var("UV_DEFAULT_INDEX").unwrap_or("https://pypi.org/simple".into());
+    command.env(api::outside::OFFLINE_VARIABLE, "1");
+    command.env("UV_DEFAULT_INDEX", &index).env("PIP_INDEX_URL", &index);
     command
 }
 

@@ -131,6 +131,9 @@ impl Fields<'_> {
         self.run("example", "digits --output example");
         self.run("completions", "bash");
         self.run("manual", "--output manual");
+        let mut fill = command(Path::new("cluster"), &["--json", "packages", "unused"]);
+        fill.args(["--only", "none", "--dry-run"]).env("PATH", crate::pythons::path_with_uv());
+        self.add("packages", &crate::common::run(&mut fill).expect_code(0));
         self.run("certs", "--output certificates");
         self.run("launch slurm", "true");
         self.run("launch ssh", "--store s3://bucket/cohort host");
@@ -191,6 +194,7 @@ impl Fields<'_> {
 
     fn with_workers(&mut self) {
         self.run("status", "");
+        self.run("doctor", "--bundle");
         self.run("env", "--user user");
         self.run("console", "");
         self.run("invite", "");
@@ -215,6 +219,8 @@ impl Fields<'_> {
         self.run("user list", "");
         let key = self.run("key create", "--user ada").last_json();
         self.run("key list", "");
+        self.run("roles close", "s3://backups/monday");
+        self.run("roles open", "s3://backups/monday");
         for change in ["roles on", "roles show", "roles off"] {
             self.run(change, "");
         }

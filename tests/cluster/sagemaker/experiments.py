@@ -49,6 +49,7 @@ same([loss[name] for name in ("Count", "Min", "Max", "Last")], [3, 0.25, 0.9, 0.
 assert abs(loss["Avg"] - 0.55) + abs(loss["StdDev"] - statistics.stdev(LOSSES)) < 1e-12, loss
 (chart,) = sagemaker.list_associations(SourceArn=first["TrialComponentArn"])["AssociationSummaries"]
 same([chart["DestinationName"], chart["DestinationType"]], ["roc", "ROCCurve"])
+assert chart in sagemaker.list_associations(DestinationType="ROCCurve")["AssociationSummaries"]
 query = {
     "MetricName": "loss",
     "MetricStat": "Last",

@@ -73,6 +73,9 @@ reason = end("gone")["FailureReason"]
 assert "s3://mine/gone.png" in reason, reason
 failed = sagemaker.list_labeling_jobs(StatusEquals="Failed")["LabelingJobSummaryList"]
 same([(it["LabelingJobName"], it["WorkteamArn"]) for it in failed], [("gone", TEAM)])
+same(sagemaker.list_training_jobs()["TrainingJobSummaries"], [])
+same(sagemaker.search(Resource="TrainingJob")["Results"], [])
+refused("not found", sagemaker.describe_training_job, TrainingJobName="gone")
 
 # A job continues when its data are mended, and a job of the command line is one of the API.
 put("gone.png", b"here")

@@ -69,4 +69,8 @@ inputs = sagemaker.list_associations(DestinationArn=job)["AssociationSummaries"]
 same(sorted(one["SourceType"] for one in inputs), ["DataSet", "Image"])
 [output] = sagemaker.list_associations(SourceArn=job)["AssociationSummaries"]
 same((output["DestinationType"], output["AssociationType"]), ("Model", "Produced"))
+pages = sagemaker.get_paginator("list_associations").paginate(PaginationConfig={"PageSize": 20})
+pairs = [(it["SourceArn"], it["DestinationArn"]) for it in pages.search("AssociationSummaries")]
+for one in [*inputs, output]:
+    same(pairs.count((one["SourceArn"], one["DestinationArn"])), 1)
 refused("ResourceNotFound", sagemaker.query_lineage, StartArns=[artifact["ArtifactArn"] + "0"])

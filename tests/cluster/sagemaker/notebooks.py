@@ -38,6 +38,17 @@ sagemaker.create_notebook_instance_lifecycle_config(
 )
 same(sagemaker.describe_notebook_instance_lifecycle_config(**CONFIG)["OnStart"], hook(on_start))
 update_config = sagemaker.update_notebook_instance_lifecycle_config
+other = {"NotebookInstanceLifecycleConfigName": "Other"}
+sagemaker.create_notebook_instance_lifecycle_config(**other)
+sagemaker.create_notebook_instance_lifecycle_config(NotebookInstanceLifecycleConfigName="Third")
+update_config(**other, OnStart=hook("false"))
+pages = sagemaker.get_paginator("list_notebook_instance_lifecycle_configs").paginate(
+    SortBy="LastModifiedTime", PaginationConfig={"PageSize": 1}
+)
+names = list(pages.search("NotebookInstanceLifecycleConfigs[].NotebookInstanceLifecycleConfigName"))
+same(names, ["Other", "Third", "Setup"])
+for name in names[:2]:
+    sagemaker.delete_notebook_instance_lifecycle_config(NotebookInstanceLifecycleConfigName=name)
 refused("base64", update_config, **CONFIG, OnStart=[{"Content": "echo plain!"}])
 new = {**NAME, "InstanceType": "ml.t3.medium", "RoleArn": ROLE}
 refused("does not exist", sagemaker.create_notebook_instance, **new, LifecycleConfigName="none")

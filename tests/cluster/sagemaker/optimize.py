@@ -129,6 +129,7 @@ compiled = found["ModelArtifacts"]["S3ModelArtifacts"]
 same(compiled, "s3://mine/compiled/model-ml_c5.tar.gz")
 listed = sagemaker.list_compilation_jobs(StatusEquals="COMPLETED")["CompilationJobSummaries"]
 same([one["CompilationJobName"] for one in listed], ["Neo"])
+same(sagemaker.list_training_jobs(NameContains="neo")["TrainingJobSummaries"], [])
 sagemaker.delete_compilation_job(CompilationJobName="Neo")
 assert get("compiled/model-ml_c5.tar.gz")
 create("compiled", SCRIPT, compiled, found["InferenceImage"])

@@ -190,6 +190,14 @@ parameters = sagemaker.list_pipeline_parameters_for_execution(**last)["PipelineP
 same(parameters, [{"Name": "Score", "Value": "0.75"}])
 runs = sagemaker.list_pipeline_executions(PipelineName="Ship")["PipelineExecutionSummaries"]
 same((len(runs), runs[0]["PipelineExecutionDisplayName"]), (5, "again"))
+runs = sagemaker.list_pipeline_executions(PipelineName="Ship", SortBy="PipelineExecutionArn")
+arns = [one["PipelineExecutionArn"] for one in runs["PipelineExecutionSummaries"]]
+same(arns, sorted(arns, reverse=True))
+[hit] = sagemaker.search(Resource="Pipeline")["Results"]
+same(hit["Pipeline"]["PipelineName"], "Ship")
+where = {"Filters": [{"Name": "PipelineExecutionDisplayName", "Value": "again"}]}
+[hit] = sagemaker.search(Resource="PipelineExecution", SearchExpression=where)["Results"]
+same(hit["PipelineExecution"]["PipelineParameters"], parameters)
 sagemaker.delete_pipeline(PipelineName="Ship")
 same(sagemaker.list_pipelines()["PipelineSummaries"], [])
 same(sagemaker.describe_pipeline_definition_for_execution(**last)["PipelineDefinition"], whole)

@@ -71,6 +71,26 @@ def statuses(users, *request):
     return [ask(user, *request)[0] for user in users]
 
 
+def upload_as_over_tls(place):
+    """There boto3 sends a body in chunks, with its checksum behind it and without Content-Length."""
+
+    def in_chunks(params, **_):
+        params["context"]["checksum"]["request_algorithm"]["in"] = "trailer"
+
+    def look(request, **_):
+        assert "Content-Length" not in request.headers, request.headers
+
+    s3 = eve.client("s3")
+    for operation in ("PutObject", "UploadPart"):
+        s3.meta.events.register(f"before-call.s3.{operation}", in_chunks)
+        s3.meta.events.register(f"before-send.s3.{operation}", look)
+    for body in (b"", b"rows" * 100_000):
+        s3.put_object(**place, Body=body)
+        same(s3.get_object(**place)["Body"].read(), body)
+    s3.upload_file(str(FOLDER / "code/large"), place["Bucket"], place["Key"])
+    same(s3.head_object(**place)["ContentLength"], LARGE)
+
+
 def buckets():
     if not IS_FOLDER:
         cluster("project", "set", "vision", "--bucket", "images")
@@ -103,6 +123,7 @@ def buckets():
     both = {"Objects": [{"Key": it["Key"]} for it in (own, hers)]}
     refused(DENIED, eve.s3.delete_objects, Bucket=SHARED, Delete=both)
     same(ann.s3.get_object(**hers)["Body"].read(), b"cat")
+    upload_as_over_tls(own)
     if IS_FOLDER:
         # The name is free again.
         eve.s3.create_bucket(Bucket="brief")
@@ -110,6 +131,18 @@ def buckets():
         ann.s3.create_bucket(Bucket="brief")
     else:
         refused(DENIED, ada.s3.put_object, Bucket=SHARED, Key="prefix/audit/x", Body=b"")
+        outside = {"Bucket": "cohort", "Key": "projects/speech/x"}
+        refused(f"use s3://{SHARED}/{FILES}/speech/", eve.s3.put_object, **outside, Body=b"")
+        line = "run --data a=s3://cohort/projects/vision/x -- true"
+        assert "does not belong to project" in ann.login().does(*line.split(), code=6)
+        # The server has such a bucket, and an administrator says that it is the cluster's.
+        boto3.client("s3").create_bucket(Bucket="cohort")
+        cluster("project", "set", "default", "--bucket", "cohort")
+        eve.s3.put_object(**outside, Body=b"")
+        refused(DENIED, ann.s3.get_object, **outside)
+    for project, target in [("vision", "images/large"), ("speech", f"{SHARED}/{own['Key']}")]:
+        entries = cluster("audit", "--project", project, "--outcome", "changed")
+        assert f"s3://{target}" in [it.get("target") for it in entries], entries
 
 
 def jobs():

@@ -89,6 +89,10 @@ same(list(batch["BatchDescribeModelPackageErrorMap"]), [first + "0"])
 for arn in group, first:
     sagemaker.add_tags(ResourceArn=arn, Tags=[{"Key": "team", "Value": arn}])
     same(sagemaker.list_tags(ResourceArn=arn)["Tags"], [{"Key": "team", "Value": arn}])
+for name, value in ("Tags.team", first), ("ModelApprovalStatus", "Approved"):
+    where = {"Filters": [{"Name": name, "Value": value}]}
+    results = sagemaker.search(Resource="ModelPackage", SearchExpression=where)["Results"]
+    same([one["ModelPackage"]["ModelPackageArn"] for one in results], [first])
 sagemaker.put_model_package_group_policy(**GROUP, ResourcePolicy="{}")
 same(sagemaker.get_model_package_group_policy(**GROUP)["ResourcePolicy"], "{}")
 sagemaker.delete_model_package_group_policy(**GROUP)

@@ -76,6 +76,8 @@ refused("InputFilter: cannot read", start, "a", "rows", DataProcessing={"InputFi
 refused("at most 100MiB", start, "a", "rows", MaxPayloadInMB=60, MaxConcurrentTransforms=2)
 failed = sagemaker.list_transform_jobs(StatusEquals="Failed")["TransformJobSummaries"]
 same([job["TransformJobName"] for job in failed], ["hangs"])
+times = [job["CreationTime"] for job in sagemaker.list_transform_jobs()["TransformJobSummaries"]]
+assert times[0] > times[-1], times
 same(sagemaker.list_training_jobs(NameContains="large")["TrainingJobSummaries"], [])
 sagemaker.add_tags(ResourceArn=arn, Tags=[{"Key": "a", "Value": "b"}])
 same(sagemaker.list_tags(ResourceArn=arn)["Tags"], [{"Key": "a", "Value": "b"}])

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use api::config::StoreSection;
 use api::protocol::environment::SCRATCH_VARIABLE;
-use api::spec::buckets::{Rule, Selection};
+use api::spec::buckets::{Rule, Selection, bucket_and_key, is_object};
 use data::LocalChannels;
 use store::buckets::local_path;
 use store::{Bucket, Progress, StoreError, decrypted, fetch_selection, gather};
@@ -33,7 +33,7 @@ pub fn localize_selected(
         let selection = selections.get(name).filter(|_| !is_augmented);
         let mut path = match uri.split_once("://") {
             Some(("file", path)) => PathBuf::from(path),
-            Some(("s3", rest)) => fetch(name, rest, selection, section)?,
+            _ if is_object(uri) => fetch(name, uri, selection, section)?,
             _ => return Err(TrainError::Job(format!("channels.{name}.uri = `{uri}`"))),
         };
         if !path.exists() {
@@ -58,26 +58,25 @@ pub fn localize_selected(
 
 fn fetch(
     channel: &str,
-    bucket_and_key: &str,
+    uri: &str,
     selection: Option<&Selection>,
     section: &StoreSection,
 ) -> Result<PathBuf, TrainError> {
-    let (bucket, key) = bucket_and_key.split_once('/').unwrap_or((bucket_and_key, ""));
-    let uri = format!("s3://{bucket_and_key}");
-    let fail = |error: StoreError| failure(channel, &uri, &error);
+    let (bucket, key) = bucket_and_key(uri).unwrap_or_default();
+    let fail = |error: StoreError| failure(channel, uri, &error);
     if selection.is_none()
-        && let Some(path) = local_path(&uri, section).map_err(fail)?
+        && let Some(path) = local_path(uri, section).map_err(fail)?
     {
         return Ok(path);
     }
     let downloaded = download(channel, |runtime, tell| {
         let scratch = scratch();
         let Some(selection) = selection else {
-            let bucket = Bucket::open(&section.s3, bucket)?;
+            let bucket = Bucket::open(section, bucket)?;
             return runtime.block_on(bucket.download(key, &scratch, tell));
         };
         let (path, note) =
-            runtime.block_on(fetch_selection(&uri, selection, section, &scratch, tell))?;
+            runtime.block_on(fetch_selection(uri, selection, section, &scratch, tell))?;
         if let Some(note) = note {
             eprintln!("cluster: {note}");
         }

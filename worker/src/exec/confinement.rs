@@ -51,7 +51,7 @@ pub(crate) struct Client {
     /// The file of `cluster`.
     pub(crate) program: PathBuf,
     pub(crate) coordinators: Vec<Address>,
-    /// That of the HTTP port.
+    /// That of the worker's tunnel to the coordinators.
     pub(crate) url: String,
     pub(crate) key: String,
     /// The cluster's certificate authority.
@@ -96,6 +96,7 @@ impl Confinement {
         let is_free =
             |name: &str| !DEVICE_VARIABLES.contains(&name) || std::env::var_os(name).is_none();
         command.envs(plan.environment.iter().filter(|(name, _)| is_free(name)));
+        command.envs(api::outside::variables(|name| plan.environment.contains_key(name)));
         if let Some(folder) = folder {
             let failed =
                 |error: io::Error| io::Error::other(format!("`{}`: {error}", folder.display()));
@@ -138,7 +139,7 @@ impl Confinement {
 }
 
 impl Client {
-    pub(crate) fn ca_file(&self) -> Option<PathBuf> {
+    fn ca_file(&self) -> Option<PathBuf> {
         self.ca.as_ref().map(|_| self.folder.join(CA_FILE))
     }
 

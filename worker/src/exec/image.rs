@@ -133,6 +133,11 @@ impl Image {
         }
         let mut problem = None;
         let name = full_name(&self.name);
+        if let Some(registry) = implied_registry(&self.name) {
+            let remedy = "put a registry of yours into the name, load the image on this host, or name a file \
+                          that `podman save` or `docker save` has written";
+            api::outside::check(registry, remedy).map_err(|error| error.to_string())?;
+        }
         for tool in TOOLS {
             if Command::new(tool).arg("--version").output().is_err() {
                 continue;
@@ -162,6 +167,16 @@ fn full_name(name: &str) -> String {
         None => format!("docker.io/library/{name}"),
         Some((first, _)) if first.contains(['.', ':']) || first == "localhost" => name.to_owned(),
         Some(_) => format!("docker.io/{name}"),
+    }
+}
+
+/// The registry of an image, if its user may not have chosen that: SageMaker's SDK makes the names of AWS's images itself.
+fn implied_registry(name: &str) -> Option<&'static str> {
+    let is_at_aws = name.split('/').next().is_some_and(|host| host.contains(".amazonaws."));
+    if full_name(name) != name {
+        Some("Docker Hub")
+    } else {
+        is_at_aws.then_some("the registry of AWS")
     }
 }
 
@@ -484,6 +499,19 @@ mod tests {
     use tar::{Builder, Header};
 
     use super::*;
+
+    #[test]
+    fn only_a_registry_in_the_name_counts_as_chosen() {
+        for (name, expected) in [
+            ("python:3.12", Some("Docker Hub")),
+            ("vllm/vllm-openai", Some("Docker Hub")),
+            ("1.dkr.ecr.us-east-1.amazonaws.com/a:1", Some("the registry of AWS")),
+            ("registry.example:5000/a", None),
+            ("localhost/a", None),
+        ] {
+            assert_eq!(implied_registry(name), expected, "{name}");
+        }
+    }
 
     /// A layer of folders (`a/`), files (`a`), links (`a -> b`) and hard links (`a = b`).
     fn layer(entries: &[&str]) -> Vec<u8> {

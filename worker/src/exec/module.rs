@@ -46,15 +46,22 @@ pub(super) fn search_first(folder: &Path, variables: &mut BTreeMap<String, OsStr
     variables.insert(PATH.into(), all);
 }
 
-/// Puts `local_rank.py` into a folder as `sitecustomize.py`. Most programs do not need it, so a full disk does not stop them.
+/// Puts `local_rank.py` into a folder as `sitecustomize.py`, and beside it the module for SageMaker's SDK, which it loads.
+/// Most programs need neither, so a full disk does not stop them.
 pub(super) fn write_site(folder: &Path) -> bool {
     // The processes of a replica share the folder.
     let new = folder.join(std::process::id().to_string());
+    let write = |name: &str, text: &str| {
+        fs::write(&new, text).and_then(|()| fs::rename(&new, folder.join(name)))
+    };
     let written = fs::create_dir_all(folder)
-        .and_then(|()| fs::write(&new, python::file("local_rank.py").unwrap_or_default()))
-        .and_then(|()| fs::rename(&new, folder.join("sitecustomize.py")));
+        .and_then(|()| write("cohort_sdk.py", python::script("sdk.py")))
+        .and_then(|()| write("sitecustomize.py", python::file("local_rank.py").unwrap_or_default()));
     if let Err(error) = &written {
-        eprintln!("cluster: Lightning may hang: cannot write to `{}`: {error}", folder.display());
+        eprintln!(
+            "cluster: Lightning may hang, and SageMaker's SDK may call AWS: cannot write to `{}`: {error}",
+            folder.display()
+        );
     }
     written.is_ok()
 }

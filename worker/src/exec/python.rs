@@ -2,10 +2,17 @@
 
 mod added;
 mod aws;
+mod fill;
+mod indexes;
 mod installed;
+mod interpreter;
 mod keep;
 mod list;
+mod pickles;
+mod support;
+mod torch;
 mod uv;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -13,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use api::outside::is_offline;
 use api::provenance::Packages;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -22,11 +30,22 @@ use super::subprocess::run;
 use super::{ENVIRONMENT_VARIABLE, ExecError, MODEL, file_error};
 pub(crate) use added::Added;
 use aws::{AwsImage, OWN_FOLDER};
+pub use fill::{Filled, fill_folder};
+pub(super) use indexes::installer_variables;
+pub(crate) use indexes::{FOLDER_VARIABLE, package_folder, use_package_folder};
 pub(super) use installed::of_program;
+pub(crate) use interpreter::COMPILE_VARIABLE;
+use interpreter::Needs;
 pub(crate) use keep::keep_requirements;
 use list::{Line, List, Places};
-use uv::{Uv, git_settings};
+pub use support::{PythonSupport, python_support};
+use uv::{Package, Uv, git_settings};
+use versions::Pythons;
 
+/// The key with which a list, in a comment, or a project names the Pythons that it fits.
+const REQUIRES: &str = "requires-python";
+/// Where a program finds the model that it serves.
+const MODEL_FOLDER: &str = "/opt/ml/model";
 /// The files beside the requirements that uv reads, too.
 const SETTINGS: [&str; 3] = [".python-version", "pyproject.toml", "uv.toml"];
 
@@ -59,7 +78,7 @@ impl PythonEnvironment {
         let requirements = exported.filter(|path| path.exists()).unwrap_or(requirements);
         let data = Path::new("/opt/ml/input/data");
         let mounts = channels.iter().map(|(name, path)| (data.join(name), path.clone()));
-        let model = channels.get(MODEL).map(|path| ("/opt/ml/model".into(), path.clone()));
+        let model = channels.get(MODEL).map(|path| (MODEL_FOLDER.into(), path.clone()));
         let places = Places { folder, mounts: mounts.chain(model).collect() };
         Ok(Located { of: Self { requirements, ..self.clone() }, places })
     }
@@ -87,8 +106,6 @@ impl Located {
         let PythonEnvironment { cache, requirements, .. } = &self.of;
         let failed = |error: io::Error| self.failed(error.to_string());
         let wanted = Wanted::read(requirements, &self.places).map_err(failed)?;
-        // An upgrade of the system may have taken its interpreter away.
-        let has_python = |folder: &Path| folder.join("bin/python").exists();
         let install =
             |folder: &Path| wanted.install(&Uv::find(cache, git)?, folder).map_err(failed);
         let name = self.hash(&wanted);
@@ -104,6 +121,10 @@ impl Located {
                 Ok(restored) => folder = restored,
                 Err(error) => eprintln!("{NOT_RESTORED}: {error}"),
             }
+        }
+        match self.for_pickles(&wanted, &name, &folder, git) {
+            Some(fitting) => folder = fitting,
+            None => wanted.print_note(&folder),
         }
         let before = |path: PathBuf, name: &str| {
             let mut all = OsString::from(path);
@@ -131,6 +152,36 @@ impl Located {
             variables.extend([before(source, "PYTHONPATH")]);
         }
         Ok(variables)
+    }
+
+    /// The environment with the scikit-learn that has pickled the model, if `usual` has another one. `name`: its hash.
+    fn for_pickles(
+        &self,
+        wanted: &Wanted,
+        name: &str,
+        usual: &Path,
+        git: &[(String, String)],
+    ) -> Option<PathBuf> {
+        let (_, model) = self.places.mounts.iter().find(|(at, _)| at == Path::new(MODEL_FOLDER))?;
+        let has = installed::of_environment(usual).remove(pickles::LIBRARY)?;
+        let made = pickles::version(model).filter(|it| pickles::series(it) != pickles::series(&has))?;
+        let cache = &self.of.cache;
+        let fitting = pickles::requirements(&made).and_then(|lines| wanted.with(lines)).map(|all| {
+            cache.hold(&format!("{name}-{made}"), has_python, |folder| {
+                all.install(&Uv::find(cache, git)?, folder).map_err(|it| self.failed(it.to_string()))
+            })
+        });
+        let fact = format!("the model was pickled with {} {made}", pickles::LIBRARY);
+        let why = match fitting {
+            Some(Ok(folder)) => {
+                eprintln!("cluster: {fact}, so it gets that version instead of {has}");
+                return Some(folder);
+            }
+            Some(Err(error)) => error.to_string(),
+            None => "train it again, or name that version in its requirements".to_owned(),
+        };
+        eprintln!("cluster: warning: {fact}, but runs with {has}, so its answers may be wrong: {why}");
+        None
     }
 
     /// Adds the packages to those of the image in which this process is.
@@ -165,7 +216,8 @@ impl Located {
             "cluster: installing the packages of {} in the image",
             self.of.requirements.display()
         );
-        pip(vec!["--requirement".into(), self.of.requirements.clone().into()]).map_err(failed)?;
+        pip(vec!["--requirement".into(), self.of.requirements.clone().into()])
+            .map_err(|problem| failed(indexes::explained(problem)))?;
         let found = || of_program(python, |name| environment.get(name).cloned());
         let missing = former.map(|former| installed::missing(former, &found())).unwrap_or_default();
         if !missing.is_empty() {
@@ -189,12 +241,10 @@ impl Located {
         let mut hash = Sha256::new();
         for (path, text) in wanted.files() {
             let name = path.file_name().unwrap_or_default().display();
-            match wanted.image.is_some() && path.ends_with(aws::IMPORTS) {
-                // So the environments of stored models keep their names.
-                true => hash.update(text),
-                false => hash.update(format!("{name}\n{}\0", list::expand(text))),
-            }
+            hash.update(format!("{name}\n{}\0", list::expand(text)));
         }
+        // The build of PyTorch depends on it, and hosts can share a home folder.
+        hash.update(torch::cuda().map(|cuda| format!("cuda {cuda}\0")).unwrap_or_default());
         if self.of.is_fresh || wanted.has_local_packages() {
             hash.update(format!("{}\0{}", self.of.command, self.places.folder.display()));
         }
@@ -202,7 +252,13 @@ impl Located {
     }
 }
 
+/// An upgrade of the system may have taken the interpreter of an environment away.
+fn has_python(environment: &Path) -> bool {
+    environment.join("bin/python").exists()
+}
+
 /// What an environment is made of.
+#[derive(Clone)]
 struct Wanted {
     file: PathBuf,
     /// Of a project, it has only the file.
@@ -210,6 +266,8 @@ struct Wanted {
     /// The [`SETTINGS`] that exist, with their texts.
     beside: Vec<(PathBuf, String)>,
     image: Option<AwsImage>,
+    /// Those that the file names.
+    pythons: Pythons,
 }
 
 impl Wanted {
@@ -224,7 +282,9 @@ impl Wanted {
         let beside = beside.filter(|path| path.exists() && path != file).map(with_text);
         let own = file.parent().filter(|folder| folder.ends_with(OWN_FOLDER));
         let image = own.map(|folder| AwsImage::read(folder, list.clone(), places)).transpose()?;
-        Ok(Self { file: file.to_owned(), list, beside: beside.collect::<io::Result<_>>()?, image })
+        let pythons = list.files.first().and_then(|(_, text)| Pythons::named(text, REQUIRES));
+        let (beside, pythons) = (beside.collect::<io::Result<_>>()?, pythons.unwrap_or(Pythons::ANY));
+        Ok(Self { file: file.to_owned(), list, beside, image, pythons })
     }
 
     fn lists(&self) -> impl Iterator<Item = &List> {
@@ -245,50 +305,184 @@ impl Wanted {
         is_program || self.files().flat_map(|(_, text)| text.lines()).any(is_local)
     }
 
+    /// The same with further packages, for Cohort's server of models. A project cannot get any.
+    fn with(&self, lines: Vec<String>) -> Option<Self> {
+        let mut all = Self { pythons: self.pythons.and(Pythons::OF_COHORT), ..self.clone() };
+        let list = all.image.as_mut().map_or(&mut all.list, |image| &mut image.user);
+        list.requirements.extend(lines.into_iter().map(Line::Text));
+        is_list(&self.file).then_some(all)
+    }
+
+    /// The options of the lists, without their packages.
+    fn options(&self) -> List {
+        let is_option = |line: &&Line| {
+            let text = line.text();
+            let of_packages = ["--editable", "--require-hashes", "--requirement"];
+            text.starts_with("--") && !of_packages.iter().any(|it| text.starts_with(it))
+        };
+        let mut list = List::default();
+        list.requirements.extend(self.lists().flat_map(List::lines).filter(is_option).cloned());
+        list
+    }
+
+    /// Whether an option of a list, or the file of a project, has one of these words.
+    fn mentions(&self, words: &[&str]) -> bool {
+        let has = |text: &str| words.iter().any(|word| text.contains(word));
+        match is_list(&self.file) {
+            true => self.lists().flat_map(List::lines).any(|line| has(&line.text())),
+            false => self.files().any(|(_, text)| has(text)),
+        }
+    }
+
+    /// uv as it is for these packages.
+    fn installer<'a>(&self, uv: &Uv<'a>) -> Uv<'a> {
+        let mut uv = uv.clone();
+        // The variable takes the place of that index. Without it, the packages of an image would come from PyPI.
+        if let Some((index, own)) = uv.variables.get_mut(indexes::UV_INDEX).zip(self.own_index()) {
+            *index = own.into();
+        }
+        uv
+    }
+
+    /// The index that a list puts in the place of PyPI.
+    fn own_index(&self) -> Option<String> {
+        let mut texts = self.lists().flat_map(List::lines).map(Line::text);
+        texts.find_map(|text| text.strip_prefix("--index-url ").map(str::to_owned))
+    }
+
+    /// `scratch`: a folder for the lists that uv reads.
+    fn needs(&self, uv: &Uv, scratch: &Path) -> io::Result<Needs> {
+        let alternatives = match &self.image {
+            Some(image) => image.alternatives(scratch)?,
+            None if is_list(&self.file) => vec![uv::arguments(&self.list, scratch)?],
+            None if self.is_locked() => {
+                fs::create_dir_all(scratch)?;
+                let list = keep::export(uv, &self.file, &scratch.join("locked.txt"))?;
+                vec![[uv::arguments(&list, scratch)?, vec!["--no-deps".into()]].concat()]
+            }
+            None => vec![vec!["--requirement".into(), self.file.clone().into()]],
+        };
+        let pinned = self.beside.iter().find(|(path, _)| path.ends_with(".python-version"));
+        let is_version = |line: &&str| !line.is_empty() && !line.starts_with('#');
+        let pinned = pinned.and_then(|(_, text)| text.lines().map(str::trim).find(is_version));
+        Ok(Needs {
+            pythons: self.pythons,
+            preferred: self.image.as_ref().map_or(Pythons::ANY, AwsImage::preferred),
+            pinned: pinned.map(str::to_owned),
+            alternatives,
+            options: self.options(),
+        })
+    }
+
+    fn is_locked(&self) -> bool {
+        self.file.ends_with("uv.lock")
+    }
+
     fn install(&self, uv: &Uv, environment: &Path) -> io::Result<()> {
-        let run = |command| run(command).map_err(io::Error::other);
         eprintln!("cluster: installing the packages of {}", self.file.display());
-        let refresh = self.has_local_packages().then_some("--refresh");
-        if self.file.ends_with("uv.lock") {
-            let mut sync = uv.command(&["sync", "--frozen", "--no-install-project", "--project"]);
-            sync.arg(self.file.with_file_name(".")).args(refresh);
-            sync.env("UV_PROJECT_ENVIRONMENT", environment);
-            return run(sync);
+        // It is deleted, because the variables in the lists may be secrets.
+        let scratch = tempfile::tempdir_in(environment.with_file_name(""))?;
+        let mut uv = self.installer(uv);
+        let needs = self.needs(&uv, scratch.path())?;
+        let packages = interpreter::create(&uv, environment, &needs, scratch.path())?;
+        for package in packages.iter().filter(|package| package.is_built()) {
+            eprintln!("cluster: {} is built from its source code", package.pin());
         }
-        let version = self.beside.iter().find(|(path, _)| path.ends_with(".python-version"));
-        let mut create = uv.command(&["venv", "--quiet"]);
-        create.arg(environment).args(version.iter().flat_map(|(_, it)| ["--python", it.trim()]));
-        run(create)?;
-        if !is_list(&self.file) {
-            let mut install = uv.install(environment, &["--requirement"]);
-            install.arg(&self.file).args(refresh);
-            return run(install);
+        if packages.iter().any(|package| package.name == "torch") {
+            uv = self.for_torch(uv, environment, &needs, &packages);
         }
-        let scratch = environment.join("lists");
-        match &self.image {
-            Some(image) => image.install(uv, environment, &scratch)?,
-            None => run(uv.install(environment, &uv::arguments(&self.list, &scratch)?))?,
+        self.install_packages(&uv, environment, &needs, scratch.path())
+            .map_err(|error| io::Error::other(indexes::explained(error)))?;
+        compile_bytecode(environment);
+        Ok(())
+    }
+
+    fn install_packages(
+        &self,
+        uv: &Uv,
+        environment: &Path,
+        needs: &Needs,
+        scratch: &Path,
+    ) -> io::Result<()> {
+        if let Some(image) = &self.image {
+            return image.install(uv, environment, scratch);
         }
-        // The variables in them may be secrets.
-        fs::remove_dir_all(scratch)
+        // A lock has the addresses of its files.
+        let is_closed =
+            package_folder().is_some() || is_offline() && self.mentions(&["pythonhosted.org"]);
+        let mut command;
+        if self.is_locked() && !is_closed {
+            command = uv.command(&["sync", "--frozen", "--no-install-project", "--project"]);
+            command.arg(self.file.with_file_name(".")).arg("--python").arg(environment);
+            command.env("UV_PROJECT_ENVIRONMENT", environment);
+        } else {
+            command = uv.install(environment, &needs.alternatives.concat());
+        }
+        let has_flag = command.get_args().any(|word| word == "--refresh");
+        command.args((self.has_local_packages() && !has_flag).then_some("--refresh"));
+        run(command).map_err(io::Error::other)
+    }
+
+    /// Whether nothing in the files says where PyTorch comes from.
+    fn leaves_torch_open(&self) -> bool {
+        let words = ["index-url", "--no-index", "--find-links", "--hash", "tool.uv"];
+        !self.is_locked() && !self.mentions(&words) && torch::may_choose()
+    }
+
+    /// uv with the build of PyTorch that fits this host, if that can be had. `usual`: the packages without it.
+    fn for_torch<'a>(
+        &self,
+        uv: Uv<'a>,
+        environment: &Path,
+        needs: &Needs,
+        usual: &[Package],
+    ) -> Uv<'a> {
+        if self.leaves_torch_open() {
+            let (backend, mut fitting) = (torch::backend(), uv.clone());
+            eprintln!("cluster: asking download.pytorch.org for the build `{backend}` of PyTorch");
+            fitting.variables.insert(torch::BACKEND, backend.into());
+            let mut all = needs.alternatives.iter().take(2);
+            if all.any(|what| fitting.resolve(environment, None, what).is_ok()) {
+                return fitting;
+            }
+            eprintln!("cluster: that has failed, so PyTorch comes from PyPI");
+        }
+        if torch::cuda() == Some(12) && usual.iter().any(|it| it.name.ends_with("-cu13")) {
+            eprintln!(
+                "cluster: warning: this PyTorch needs CUDA 13, but the driver has 12, so it cannot use the GPUs: \
+                 install driver 580, or provide its build `cu126`"
+            );
+        }
+        uv
+    }
+
+    /// Says so if the environment of an image has other versions than the image.
+    fn print_note(&self, environment: &Path) {
+        let note = self.image.as_ref().and_then(|image| {
+            image.note(installed::python_of(environment)?, &installed::of_environment(environment))
+        });
+        if let Some(note) = note {
+            eprintln!("cluster: {note}");
+        }
     }
 
     /// Changes the packages of an environment to those of an earlier run. They come from the same indexes.
     fn restore(&self, uv: &Uv, environment: &Path, former: &Packages) -> io::Result<()> {
         eprintln!("{RESTORING}");
         let found = installed::of_environment(environment);
-        let is_option = |line: &&Line| {
-            let text = line.text();
-            text.starts_with("--") && !text.starts_with("--editable") && text != "--require-hashes"
-        };
-        let mut list = List::default();
-        list.requirements.extend(self.lists().flat_map(List::lines).filter(is_option).cloned());
+        let (mut uv, mut list) = (self.installer(uv), self.options());
+        // A build such as `2.15.0+cpu` is only in the index of PyTorch.
+        let build = former.get("torch").and_then(|version| version.split_once('+'));
+        if let Some((_, build)) = build.filter(|_| self.leaves_torch_open()) {
+            uv.variables.insert(torch::BACKEND, build.into());
+        }
         list.requirements.extend(installed::missing(former, &found).into_iter().map(Line::Text));
         let scratch = environment.join("lists");
         let mut install = uv.install(environment, &uv::arguments(&list, &scratch)?);
         install.arg("--no-deps");
         run(install).map_err(io::Error::other)?;
         fs::remove_dir_all(scratch)?;
+        compile_bytecode(environment);
         let added: Vec<&String> = found.keys().filter(|name| !former.contains_key(*name)).collect();
         if added.is_empty() {
             return Ok(());
@@ -297,6 +491,18 @@ impl Wanted {
         uninstall.arg(environment).args(added);
         run(uninstall).map_err(io::Error::other)
     }
+}
+
+/// Programs cannot write to a shared environment, so each of them would compile the modules that it imports. uv would also
+/// compile the tests of the packages, which takes as long again.
+fn compile_bytecode(environment: &Path) {
+    if indexes::variable("UV_COMPILE_BYTECODE").is_some() {
+        return;
+    }
+    let mut compile = Command::new(environment.join("bin/python"));
+    compile.args(["-I", "-m", "compileall", "-qq", "-j0", "-x", "/site-packages/.*/tests/"]);
+    // Some packages contain files that are no valid Python.
+    let _ = compile.arg(environment.join("lib")).output();
 }
 
 /// Whether a file is a requirements.txt, which describes no project.
@@ -329,6 +535,21 @@ fn is_local(line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_option_of_a_list_names_its_index() {
+        let folder = tempfile::tempdir().expect("a folder");
+        for (name, text, expected) in [
+            ("a.txt", "six\n-i http://a/simple\n", Some("http://a/simple")),
+            ("b.txt", "--extra-index-url http://a\n", None),
+            ("pyproject.toml", "# pip install --index-url http://a\n", None),
+        ] {
+            let file = folder.path().join(name);
+            fs::write(&file, text).expect("written");
+            let wanted = Wanted::read(&file, &Places::default()).expect("readable");
+            assert_eq!(wanted.own_index().as_deref(), expected, "{text}");
+        }
+    }
 
     #[test]
     fn equal_requirements_share_an_environment() {

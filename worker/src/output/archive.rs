@@ -2,7 +2,9 @@
 //! this host or the leader has been lost. While the store is down, they wait on disk.
 //!
 //! The name of each object begins with the number of its first line or point. After a crash, a chunk may be uploaded
-//! again, perhaps with more in it. Readers skip what they have.
+//! again, perhaps with more in it. Readers skip what they have. Small objects are merged.
+//!
+//! The points of an idle replica are uploaded only rarely, or when the leader wants to read them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -11,8 +13,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use api::lock;
-use api::{Generation, Rank, TaskId};
+use api::{Generation, Name, Rank, TaskId};
 use bytes::Bytes;
+use history::logs::{File, Listing, MERGED_CHUNKS_MIN, merge};
 use history::metrics::{MERGED_SEGMENTS_MIN, compact};
 use store::{Store, keys};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -20,6 +23,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{info, warn};
 
 use crate::host::folder::log_folder;
+use crate::output::metrics::Recorder;
 use crate::output::spool::Stream;
 use crate::output::tail::Tail;
 
@@ -28,6 +32,12 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// An upload that takes this much longer than on a slow link is tried again.
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 const SLOW_BYTES_PER_SECOND: u64 = 8 << 10;
+/// A merge of lines is cut off after this time. The next one continues with what is left.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Fewest chunks since the last merge for another one when their task has ended.
+const LAST_CHUNKS_MIN: usize = 3;
+/// A log with more files is one of an earlier release. Its merge would delay the uploads of other tasks for minutes.
+const RESUMED_FILES_MAX: usize = 1_000;
 /// Longest pause between two attempts while the store is down.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Orders that can wait during an upload.
@@ -43,9 +53,10 @@ const WAITING_FOLDERS_MAX: usize = 1_024;
 const CHUNKS_PER_TURN: usize = 64;
 
 enum Order {
-    Follow(TaskId),
+    Follow(TaskId, Recorder),
     Ended(TaskId),
     Flush { done: oneshot::Sender<()>, is_forced: bool },
+    Release { done: oneshot::Sender<()>, workload: Name },
 }
 
 /// Gives orders to the task that uploads. That task ends when the last clone of this is dropped.
@@ -70,9 +81,9 @@ impl Archive {
         Self { orders }
     }
 
-    pub(crate) async fn follow(&self, task: &TaskId) {
+    pub(crate) async fn follow(&self, task: &TaskId, recorder: Recorder) {
         // It can only fail when the process ends.
-        let _ = self.orders.send(Order::Follow(task.clone())).await;
+        let _ = self.orders.send(Order::Follow(task.clone(), recorder)).await;
     }
 
     pub(crate) async fn ended(&self, task: &TaskId) {
@@ -84,6 +95,14 @@ impl Archive {
         let (done, flushed) = oneshot::channel();
         if self.orders.send(Order::Flush { done, is_forced }).await.is_ok() {
             let _ = flushed.await;
+        }
+    }
+
+    /// Tries once to upload the points that idle replicas of a workload have on disk.
+    pub(crate) async fn release(&self, workload: Name) {
+        let (done, released) = oneshot::channel();
+        if self.orders.send(Order::Release { done, workload }).await.is_ok() {
+            let _ = released.await;
         }
     }
 }
@@ -100,6 +119,21 @@ struct Tails {
     points: Arc<std::sync::Mutex<Tail>>,
     /// Segments of points since the last merge.
     unmerged: usize,
+    /// The same for chunks of lines.
+    chunks: usize,
+    /// Whether its lines are merged. Absent: that depends on what the worker before has stored.
+    merges: Option<bool>,
+    /// Absent: it is a task of the worker before.
+    recorder: Option<Recorder>,
+    /// When the last complete upload of points began. Absent: the next one must not wait.
+    uploaded: Option<Instant>,
+}
+
+impl Tails {
+    fn holds_points(&self) -> bool {
+        let both = self.recorder.as_ref().zip(self.uploaded);
+        both.is_some_and(|(recorder, uploaded)| recorder.can_wait(uploaded.into_std()))
+    }
 }
 
 struct Uploader {
@@ -116,7 +150,7 @@ struct Uploader {
 impl Uploader {
     async fn run(mut self, mut inbox: mpsc::Receiver<Order>, grown: Arc<Notify>) {
         for task in former_tasks(&self.logs) {
-            self.follow(task.clone());
+            self.follow(task.clone(), None);
             self.ended.push_back(task);
         }
         let mut pause = INTERVAL;
@@ -127,8 +161,8 @@ impl Uploader {
             tokio::select! {
                 order = inbox.recv() => match order {
                     None => return,
-                    Some(Order::Follow(task)) => {
-                        self.follow(task);
+                    Some(Order::Follow(task, recorder)) => {
+                        self.follow(task, Some(recorder));
                         continue;
                     }
                     Some(Order::Ended(task)) => {
@@ -136,7 +170,17 @@ impl Uploader {
                         has_ended = true;
                     }
                     Some(Order::Flush { done, is_forced }) => {
+                        if is_forced {
+                            self.release(None);
+                        }
                         is_due = is_forced;
+                        flushed = Some(done);
+                    }
+                    Some(Order::Release { done, workload }) => {
+                        if !self.release(Some(&workload)) {
+                            let _ = done.send(());
+                            continue;
+                        }
                         flushed = Some(done);
                     }
                 },
@@ -158,11 +202,29 @@ impl Uploader {
         }
     }
 
-    fn follow(&mut self, task: TaskId) {
+    fn follow(&mut self, task: TaskId, recorder: Option<Recorder>) {
         let [lines, points] = [Stream::Lines, Stream::Points].map(|stream| {
             Arc::new(std::sync::Mutex::new(Tail::open(stream.folder(&self.logs, &task), stream)))
         });
-        self.tails.insert(task, Tails { lines, points, unmerged: 0 });
+        let merges = recorder.is_some().then_some(true);
+        let tails =
+            Tails { lines, points, unmerged: 0, chunks: 0, merges, recorder, uploaded: None };
+        self.tails.insert(task, tails);
+    }
+
+    /// Makes the next upload include the points of a workload, or of all. Returns whether some have waited for long.
+    fn release(&mut self, only: Option<&Name>) -> bool {
+        let mut has_waited = false;
+        for (task, tails) in &mut self.tails {
+            if only.is_none_or(|workload| *workload == task.workload) {
+                // A replica that has just got a request has held its points until then.
+                let is_due = tails.uploaded.is_none_or(|uploaded| uploaded.elapsed() > INTERVAL);
+                if is_due || only.is_none() {
+                    (tails.uploaded, has_waited) = (None, true);
+                }
+            }
+        }
+        has_waited
     }
 
     /// Uploads what is new of each task. Returns false if the store failed.
@@ -222,11 +284,28 @@ async fn upload_task(
 ) -> Result<bool, Failure> {
     let TaskId { workload, generation, rank } = task;
     let folder = keys::logs(workload, *generation, *rank);
-    let lines = upload_stream(store, &folder, &tails.lines, |_| ()).await?;
+    if tails.merges.is_none() {
+        resume(store, &folder, tails).await?;
+    }
+    let lines = upload_stream(store, &folder, &tails.lines, |_| tails.chunks += 1).await?;
+    let is_last = has_ended && lines;
+    let least = if is_last { LAST_CHUNKS_MIN } else { MERGED_CHUNKS_MIN };
+    if tails.merges == Some(true) && tails.chunks >= least {
+        // The merged ones count, so that there is a last merge.
+        tails.chunks = if is_last { 0 } else { LAST_CHUNKS_MIN - 1 };
+        if let Ok(Err(error)) = timeout(MERGE_TIMEOUT, merge(store, &folder, is_last)).await {
+            warn!(%task, %error, "cannot merge the files of a task's output");
+        }
+    }
+    if !has_ended && tails.holds_points() {
+        return Ok(lines);
+    }
+    let begun = Instant::now();
     let folder = keys::metrics_of_task(workload, *generation, *rank);
     // The first segment alone needs no merge.
     let count = |first| tails.unmerged += usize::from(first > 0);
     let points = upload_stream(store, &folder, &tails.points, count).await?;
+    tails.uploaded = points.then_some(begun);
     let is_last = has_ended && points;
     if tails.unmerged >= if is_last { 1 } else { MERGED_SEGMENTS_MIN } {
         // The merged one counts, so that the last merge deletes its parts.
@@ -237,6 +316,33 @@ async fn upload_task(
         }
     }
     Ok(lines && points)
+}
+
+/// Prepares the lines that the worker before has left. Its cursor may be behind the store, and a chunk that begins within a
+/// merged file would be ignored.
+async fn resume(store: &Store, folder: &str, tails: &mut Tails) -> Result<(), Failure> {
+    if on_tail(&tails.lines, |tail| tail.next_chunk()).await?.is_none() {
+        return Ok(());
+    }
+    let files = match timeout(PUT_TIMEOUT, Listing::read(store, folder)).await {
+        Ok(Ok(listing)) => listing.files,
+        Ok(Err(error)) if error.is_retryable() => return Err(Failure::Store(error.to_string())),
+        // If the store answers otherwise, the log is too long to list. Then it has never been merged.
+        Ok(Err(_)) | Err(_) => {
+            let key = File { first: 0, merged: None }.key(folder);
+            return match timeout(PUT_TIMEOUT, store.size(&key)).await {
+                Ok(Err(error)) if !error.is_not_found() => Err(Failure::Store(error.to_string())),
+                Ok(_) => {
+                    tails.merges = Some(false);
+                    Ok(())
+                }
+                Err(_) => Err(Failure::Store("no answer to a listing".into())),
+            };
+        }
+    };
+    lock(&tails.lines).skip_to(files.last().map_or(0, |newest| newest.first));
+    (tails.chunks, tails.merges) = (files.len(), Some(files.len() <= RESUMED_FILES_MAX));
+    Ok(())
 }
 
 /// Returns whether nothing is left. `uploaded` gets the first number of each chunk.
@@ -322,10 +428,11 @@ fn prune(logs: &Path, live: &[TaskId]) {
 #[cfg(test)]
 mod tests {
     use api::config::StoreSection;
-    use api::protocol::session::{LogLine, LogStream};
+    use api::protocol::session::{LogLine, LogStream, RankLine, RankReport};
 
     use super::*;
     use crate::output::spool::Spooler;
+    use crate::tasks::ledger::Ledger;
 
     fn task(generation: u64) -> TaskId {
         let workload = "job".parse().expect("a name");
@@ -339,6 +446,81 @@ mod tests {
         spooler.settle(task, true).await;
     }
 
+    fn recorder(spooler: &Spooler) -> Recorder {
+        Recorder::new(task(1), spooler.clone(), Arc::new(Ledger::new()))
+    }
+
+    async fn following(folder: &Path) -> (Store, Spooler, Recorder, Archive) {
+        let uri = format!("file://{}/store", folder.display());
+        let store = Store::open(&StoreSection::default(), &uri).expect("opens");
+        let spooler = Spooler::start(folder.join("logs"), 1 << 20).expect("starts");
+        let archive = Archive::start(store.clone(), folder.join("logs"), Arc::default());
+        let recorder = recorder(&spooler);
+        archive.follow(&task(1), recorder.clone()).await;
+        // Now it has looked for the tasks of an earlier worker.
+        archive.flush(true).await;
+        (store, spooler, recorder, archive)
+    }
+
+    #[tokio::test]
+    async fn chunks_are_merged_and_a_worker_without_its_cursor_loses_no_line() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (store, spooler, _, archive) = following(folder.path()).await;
+        let batch = |sequence| {
+            let (stream, text) = (LogStream::Stdout, "a line".to_owned());
+            vec![LogLine { sequence, time_ms: 1, stream, text }]
+        };
+        for sequence in 0..14 {
+            assert!(spooler.offer(&task(1), batch(sequence)));
+            spooler.settle(&task(1), false).await;
+            archive.flush(true).await;
+        }
+        let stored = async || {
+            let listed = store.list("jobs/job/logs").await.expect("listed");
+            let mut lines = Vec::new();
+            for object in listed {
+                let text = zstd::decode_all(&*store.get(&object.key).await.expect("read"));
+                lines.push(String::from_utf8_lossy(&text.expect("zstd")).lines().count());
+            }
+            lines
+        };
+        assert_eq!(stored().await, [11, 1, 1, 1]);
+
+        // The host has lost its power.
+        drop(archive);
+        assert!(spooler.offer(&task(1), batch(14)));
+        spooler.settle(&task(1), true).await;
+        let logs = folder.path().join("logs");
+        fs::remove_file(log_folder(&logs, &task(1)).join("cursor.json")).expect("removes");
+        Archive::start(store.clone(), logs, Arc::new(Notify::new())).flush(true).await;
+        assert_eq!(stored().await, [13, 2]);
+    }
+
+    #[tokio::test]
+    async fn the_points_of_an_idle_replica_wait_until_it_has_a_request() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (store, spooler, recorder, archive) = following(folder.path()).await;
+        // With whether the flush is forced, and the points in the store afterwards.
+        for (requests, is_forced, expected) in [
+            (1.0, false, 1),
+            (0.0, false, 2),
+            (0.0, false, 2),
+            (0.0, false, 2),
+            (3.0, false, 5),
+            (0.0, false, 6),
+            (0.0, false, 6),
+            (0.0, true, 8),
+        ] {
+            let report = RankReport::Measured { metrics: [("requests".into(), requests)].into() };
+            recorder.record_report(&RankLine { generation: Generation(1), report });
+            recorder.flush();
+            spooler.settle(&task(1), false).await;
+            archive.flush(is_forced).await;
+            let run = history::metrics::read(&store, &task(1).workload, &|_| true).await;
+            assert_eq!(run.expect("read").series[0].values.len(), expected);
+        }
+    }
+
     #[tokio::test]
     async fn output_waits_on_disk_while_the_store_is_down() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -348,7 +530,7 @@ mod tests {
         let store = Store::open(&StoreSection::default(), &uri).expect("opens");
         let spooler = Spooler::start(logs.clone(), 1 << 20).expect("starts");
         let archive = Archive::start(store.clone(), logs.clone(), spooler.grown.clone());
-        archive.follow(&task(1)).await;
+        archive.follow(&task(1), recorder(&spooler)).await;
         // With a file in place of the store's folder, every write fails.
         fs::remove_dir_all(&place).expect("removes");
         fs::write(&place, "").expect("writes");

@@ -5,6 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use api::protocol::session::{LOG_LINE_BYTES_MAX, LogLine, LogStream};
+use history::logs;
 use history::metrics::{MAGIC, SEGMENT_POINTS_MAX, Segment};
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +89,11 @@ impl Tail {
         Ok(None)
     }
 
+    /// Leaves out the lines before this number.
+    pub(crate) fn skip_to(&mut self, number: u64) {
+        self.cursor.next_sequence = self.cursor.next_sequence.max(number);
+    }
+
     /// Stores that the chunk has been uploaded.
     pub(crate) fn advance(&mut self, chunk: &Chunk) -> io::Result<()> {
         self.cursor = chunk.end;
@@ -131,7 +137,8 @@ fn lines(bytes: &[u8], mut cursor: Cursor) -> io::Result<(usize, Option<Chunk>)>
         cursor.next_sequence = line.sequence + 1;
     }
     let Some(first) = first else { return Ok((used, None)) };
-    let (name, bytes) = (format!("{first:012}.jsonl.zst"), zstd::encode_all(out.as_slice(), 3)?);
+    let name = logs::File { first, merged: None }.name();
+    let bytes = zstd::encode_all(out.as_slice(), 3)?;
     Ok((used, Some(Chunk { first, name, bytes, end: cursor })))
 }
 

@@ -94,6 +94,13 @@ impl Agent {
             CoordinatorMessage::Stacks { request, task, keep } => {
                 self.tell_stacks(request, task, keep);
             }
+            CoordinatorMessage::Upload { request, workload } => {
+                let shared = Arc::clone(&self.shared);
+                tokio::spawn(async move {
+                    shared.archive.release(workload).await;
+                    shared.ledger.answer(&WorkerMessage::Uploaded { request });
+                });
+            }
             // These are for the worker and not for its tasks.
             CoordinatorMessage::Drain { .. }
             | CoordinatorMessage::Undrain

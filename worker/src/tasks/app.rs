@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use api::config::{ClusterConfig, TlsSection};
 use api::protocol::app::{PORT_FILE_VARIABLE, PREFIX_VARIABLE, prefix};
+use api::protocol::connect::Link;
 use api::protocol::members::AddressBook;
 use api::protocol::session::{RankLine, RankReport};
 use api::{Address, Name, TaskId};
@@ -19,9 +20,10 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
-use gateway::{ConnectionLimits, Relay};
+use gateway::{ConnectionLimits, Relay, Tunnel};
 use serde_json::json;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -46,6 +48,8 @@ pub(crate) struct Access {
     token_file: PathBuf,
     /// The files and folders that the programs of a project must not see.
     pub(crate) secrets: Vec<PathBuf>,
+    /// Their way to the coordinators.
+    pub(crate) tunnel: Option<Tunnel>,
 }
 
 impl Access {
@@ -59,14 +63,34 @@ impl Access {
         // `cluster certs` leaves it there.
         let authority = ca.parent().map(|folder| folder.join("ca.key")).unwrap_or_default();
         let secrets = [dir, own, token_file, &key, &authority, &config.store.encryption.key_file];
-        let secrets = secrets.into_iter().chain(config_file).map(|path| absolute(path));
+        let of_google = std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
+        let of_google = of_google.iter().chain([&config.store.gcs.credentials_file]);
+        let secrets = secrets.into_iter().chain(of_google).chain(config_file);
+        let secrets = secrets.map(|path| absolute(path));
         Self {
             secrets: secrets.filter(|path| path.parent().is_some()).collect(),
             coordinators: coordinators.clone(),
             dir: absolute(own),
             token_file: absolute(token_file),
             tls: TlsSection { ca, certificate, key },
+            tunnel: None,
         }
+    }
+
+    /// Opens the tunnel. It prefers the leader, because a coordinator that is cut off does not know new jobs.
+    pub(crate) async fn with_tunnel(
+        mut self,
+        leader: watch::Receiver<Option<Link>>,
+    ) -> io::Result<Self> {
+        let book = AddressBook::new(&self.dir, &self.coordinators);
+        let coordinators = move || {
+            let first = leader.borrow().as_ref().and_then(Link::address);
+            let mut others = book.addresses();
+            others.retain(|other| Some(other) != first.as_ref());
+            Vec::from_iter(first.into_iter().chain(others))
+        };
+        self.tunnel = Some(Tunnel::open(&self.tls, coordinators).await?);
+        Ok(self)
     }
 
     /// Those that the worker knows now.

@@ -113,7 +113,9 @@ fn start(launch: &Launch) -> io::Result<Started> {
     for name in launch.without {
         command.env_remove(name);
     }
-    let mut child = command.envs(&launch.environment).spawn().map_err(|error| {
+    let has = |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
+    command.envs(&launch.environment).envs(api::outside::variables(has));
+    let mut child = command.spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("{}: {error}", launch.program.display()))
     })?;
     // This closes the worker's copy of the other end of the socket. The worker would not notice the

@@ -311,18 +311,20 @@ impl SavedFiles {
         self.dropped.retain(|(_, key)| !needed.contains(key.as_str()));
         let is_due =
             |(since, _): &mut (Instant, String)| is_over || since.elapsed() >= DROPPED_STAYS;
-        for (_, key) in self.dropped.extract_if(.., is_due) {
-            self.store.delete(&key).await?;
-        }
+        let due: Vec<String> = self.dropped.extract_if(.., is_due).map(|(_, key)| key).collect();
+        self.store.delete_all(due).await?;
         if std::mem::take(&mut self.has_former) {
             let is_former = |key: &str| of(key).is_some_and(|of| of < self.generation);
             let base: BTreeSet<&str> =
                 self.base.files().map(|(_, file)| file.key.as_str()).collect();
             let contents = self.store.list(&keys::files_content(&self.command)).await?;
             let unneeded = contents.iter().filter(|object| !base.contains(object.key.as_str()));
-            for object in trees.iter().chain(unneeded).filter(|object| is_former(&object.key)) {
-                self.store.delete(&object.key).await?;
-            }
+            let [former_trees, former_contents] = [Vec::from_iter(&trees), unneeded.collect()]
+                .map(|all| all.into_iter().map(|it| it.key.clone()).filter(|key| is_former(key)))
+                .map(Vec::from_iter);
+            // No tree may outlive its content.
+            self.store.delete_all(former_trees).await?;
+            self.store.delete_all(former_contents).await?;
         }
         Ok(())
     }

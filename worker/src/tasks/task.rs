@@ -113,9 +113,12 @@ pub(crate) struct Task {
 pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSection {
     store.uri = uri;
     // A rank may have another current folder.
-    let key_file = &mut store.encryption.key_file;
-    if let Ok(absolute) = std::path::absolute(&*key_file) {
-        *key_file = absolute;
+    let files =
+        [&mut store.encryption.key_file, &mut store.s3.ca_bundle, &mut store.gcs.credentials_file];
+    for file in files {
+        if let Ok(absolute) = std::path::absolute(&*file) {
+            *file = absolute;
+        }
     }
     let from_environment = |name: &str| std::env::var(name).ok().map(Secret::new);
     let s3 = &mut store.s3;
@@ -354,7 +357,7 @@ impl Task {
         let reader = Reader {
             id: id.clone(),
             ledger: shared.ledger.clone(),
-            recorder,
+            recorder: recorder.clone(),
             flights: shared.flights.clone(),
             kill: self.kill.clone(),
             failed: failed.clone(),
@@ -362,7 +365,7 @@ impl Task {
             now: self.now.clone(),
         };
         let (mut reports, writer) = self.connect(reader, control, &guard.0)?;
-        shared.archive.follow(&id).await;
+        shared.archive.follow(&id, recorder).await;
 
         let Supervised { status, killed, exceeded, listening } =
             self.supervise((pid, &guard.0), ended, &mut reports, &said_last, limits).await;

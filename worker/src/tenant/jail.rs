@@ -6,6 +6,8 @@
 //! projects/NAME/…       the worker's: models, and the lists of users and groups
 //! ```
 //!
+//! A project that has the name of a removed one is `NAME.TIME` here, so it gets another home and another number.
+//!
 //! The worker's folder is closed to all users. So a mount namespace covers it with an empty folder, and shows there only
 //! what the task needs. It also covers the cluster's secrets and the folders of other projects.
 
@@ -69,7 +71,7 @@ pub(crate) struct Jail {
     pub(crate) store: Option<PathBuf>,
     /// The folders of the host that the project may read.
     folders: Vec<PathBuf>,
-    /// The cluster's secrets, and the folders of other projects.
+    /// The cluster's secrets, backups and former stores, and the folders of other projects.
     hidden: Vec<PathBuf>,
 }
 
@@ -83,8 +85,8 @@ struct Shown {
 }
 
 impl User {
-    /// The account `cohort-PROJECT` if the host has one, and else a number that is the same on all hosts.
-    fn of(project: &str) -> Self {
+    /// The account `cohort-PROJECT` if the host has one, and else a number that follows from the name of its `folder`.
+    fn of(project: &str, folder: &str) -> Self {
         let name = format!("cohort-{project}");
         let account = nix::unistd::User::from_name(&name).ok().flatten();
         if let Some(account) = account.filter(|account| !account.uid.is_root()) {
@@ -94,7 +96,7 @@ impl User {
             let (id, group) = (account.uid.as_raw(), account.gid.as_raw());
             return Self { name, id, group, groups, has_account: true };
         }
-        let hash = Sha256::digest(project);
+        let hash = Sha256::digest(folder);
         let id = FIRST_ID + u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]) % IDS;
         Self { name, id, group: id, groups: vec![id], has_account: false }
     }
@@ -130,12 +132,17 @@ impl Jail {
         let is_foreign =
             |other: &&PathBuf| !tenant.folders.iter().any(|own| other.starts_with(own));
         let others = tenant.other_folders.iter().filter(is_foreign).cloned();
+        let closed = tenant.closed.iter().filter_map(|it| it.strip_prefix("file://"));
+        let folder = match tenant.removed_ms {
+            0 => tenant.project.clone(),
+            ms => format!("{}.{ms}", tenant.project),
+        };
         Self {
-            user: User::of(&tenant.project),
-            own: worker.join("projects").join(&tenant.project),
+            user: User::of(&tenant.project, &folder),
+            own: worker.join("projects").join(folder),
             store: store.map(Path::to_owned),
             folders: tenant.folders.clone(),
-            hidden: secrets.into_iter().chain(others).collect(),
+            hidden: secrets.into_iter().chain(others).chain(closed.map(PathBuf::from)).collect(),
             run,
         }
     }
@@ -161,8 +168,10 @@ impl Jail {
         let mut projects =
             fs::read_dir(self.own.with_file_name("")).into_iter().flatten().flatten();
         let is_ours = |path: PathBuf| path.metadata().is_ok_and(|it| it.uid() == self.user.id);
+        // An earlier project of this name may have had the same account.
+        let is_other = |path: PathBuf| path.file_stem() != self.own.file_stem();
         if let Some(other) =
-            projects.find(|it| it.path() != self.own && is_ours(it.path().join("home")))
+            projects.find(|it| is_other(it.path()) && is_ours(it.path().join("home")))
         {
             let other = other.file_name().display().to_string();
             return Err(

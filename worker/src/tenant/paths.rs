@@ -112,7 +112,7 @@ mod tests {
                 "default",
                 "s3://s",
                 "s3://free/x s3://s/files/x",
-                "s3://s/jobs/x s3://s/files/projects/a/x s3://s/files//projects/a/x",
+                "s3://s/jobs/x s3://s/files/projects/a/x s3://s/files//projects/a/x s3://cohort/x",
             ),
         ] {
             let (buckets, other_buckets) = (vec!["mine".into()], vec!["theirs".into()]);
@@ -121,6 +121,27 @@ mod tests {
             let reach = reach(&tenant, store, &[]);
             own.split(' ').for_each(|uri| assert!(reach.contains(uri), "{project}: {uri}"));
             others.split(' ').for_each(|uri| assert!(!reach.contains(uri), "{project}: {uri}"));
+        }
+    }
+
+    #[test]
+    fn closed_places_and_with_strict_roles_unclaimed_buckets_are_out_of_reach() {
+        for is_strict in [false, true] {
+            let tenant = Tenant {
+                project: "default".into(),
+                folders: vec!["/data".into()],
+                buckets: vec!["mine".into(), "gs://far".into()],
+                closed: ["s3://mine/b", "gs://far/b", "file:///data/b"].map(String::from).into(),
+                is_strict,
+                ..Tenant::default()
+            };
+            let reach = reach(&tenant, "file:///store", &[]);
+            assert_eq!(reach.contains("s3://free/x"), !is_strict);
+            assert!(reach.contains("s3://cohort/x") && !reach.contains("az://free/x"));
+            for place in ["s3://mine", "gs://far", "file:///data"] {
+                assert!(reach.contains(&format!("{place}/b2/x")), "{place}");
+                assert!(!reach.contains(&format!("{place}/b/x")), "{place}");
+            }
         }
     }
 

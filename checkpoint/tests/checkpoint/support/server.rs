@@ -19,9 +19,8 @@ pub fn section(endpoint: &str) -> StoreSection {
             region: "us-east-1".into(),
             access_key_id: "key-of-the-test".into(),
             secret_access_key: Some(Secret::new("secret-of-the-test")),
-            session_token: None,
             allow_http: true,
-            coordinator: None,
+            ..S3Section::default()
         },
         ..StoreSection::default()
     }
@@ -41,6 +40,18 @@ pub fn moto(runtime: &Runtime, bucket: &str) -> Option<StoreSection> {
     });
     assert!(created.expect("moto answers").is_success(), "the bucket was not created");
     Some(section(&endpoint))
+}
+
+/// The settings of a real server, and the address of an empty folder there. `COHORT_TEST_STORE` has those of any service as
+/// JSON; without it, the server is moto.
+pub fn real(runtime: &Runtime, name: &str) -> Option<(StoreSection, String)> {
+    let name = unique(name);
+    let Ok(text) = std::env::var("COHORT_TEST_STORE") else {
+        return Some((moto(runtime, &name)?, format!("s3://{name}")));
+    };
+    let section: StoreSection = serde_json::from_str(&text).expect("the table [store]");
+    let uri = format!("{}/{name}", section.uri);
+    Some((section, uri))
 }
 
 /// A name for a bucket that no other test run has used.

@@ -51,6 +51,7 @@ impl Kind for Endpoint {
     const HOOKS: &'static Hooks = &Hooks {
         needs_budget: true,
         reconciled: served::note,
+        removed: |draft, records, endpoint, _| super::team::bind_keys(draft, records, endpoint),
         // It checks this itself, because what it serves already may go on.
         skips_approval: true,
         rolls_out: true,

@@ -4,6 +4,7 @@ mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::spec::buckets::object_path;
 use api::records::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -306,7 +307,7 @@ fn check_stores(spec: &FeatureGroupSpec) -> Result<(), String> {
         return Err("it needs an online store, an offline store, or both".into());
     }
     let is_folder = |uri: &&String| {
-        let path = uri.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
+        let path = object_path(uri).unwrap_or_default().trim_end_matches('/');
         let is_path = path.split('/').all(|part| !matches!(part, "" | "." | ".."));
         is_path && !path.starts_with('.') && !path.contains(char::is_control)
     };

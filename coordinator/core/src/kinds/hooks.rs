@@ -33,6 +33,8 @@ pub struct Hooks {
     pub(crate) check_unused: fn(&View<'_>, &str) -> Checked,
     /// A user deletes a record.
     pub(crate) deleting: fn(&mut Draft, &Records, &RecordKey) -> Checked,
+    /// A record is removed, for whatever reason. Its name is free from now on.
+    pub(crate) removed: fn(&mut Draft, &Records, &AnyRecord, Millis),
     /// The name of a record that needs a model until it ends.
     pub(crate) uses: fn(&View<'_>, &ModelId) -> Option<Name>,
     /// Whether it can run again after its end, so that an archived record needs its source folders, too.
@@ -62,6 +64,7 @@ impl Hooks {
         reconciled: |_, _, _, _, _| (),
         check_unused: |_, _| Ok(()),
         deleting: |_, _, _| Ok(()),
+        removed: |_, _, _, _| (),
         uses: |_, _| None,
         keeps_sources: false,
         keeps_command: false,

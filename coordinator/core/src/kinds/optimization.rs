@@ -5,6 +5,7 @@ mod spec;
 
 use std::collections::BTreeMap;
 
+use api::spec::buckets::is_object;
 use api::ids::{ModelId, Name};
 use api::protocol::session::ExitCause;
 use api::records::{Desired, KIND_MODEL, Phase, Workload};
@@ -113,7 +114,7 @@ impl Kind for Optimization {
         let invalid = |problem| Refusal::Invalid(format!("optimization `{name}`: {problem}"));
         spec.check().map_err(invalid)?;
         spec.demands = spec.demands.filled(spec.int8);
-        if !["file:///", "s3://"].iter().any(|it| spec.data.starts_with(it) || spec.data.is_empty())
+        if !(spec.data.starts_with("file:///") || is_object(&spec.data) || spec.data.is_empty())
         {
             let uri = clip(&spec.data);
             return Err(invalid(format!("found `{uri}`, expected `file:///…` or `s3://…`")));

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a time leaves the status in the transaction that submits its run, so it runs once, whoever leads.
 
+mod cron;
 pub(crate) mod times;
 
 use api::records::{Desired, Phase, Reference};

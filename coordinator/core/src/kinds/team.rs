@@ -2,18 +2,23 @@
 //! reads them. They never leave Raft, so every coordinator can check a request at once.
 
 mod key;
+pub mod places;
 mod project;
+pub(crate) mod removed;
 mod user;
 
 use api::protocol::command::{Apply, Expected};
+use api::protocol::tenant::is_plain_bucket;
 use api::records::Desired;
-use api::records::Phase;
+use api::records::{DEFAULT_PROJECT, Phase};
+use api::spec::buckets::{is_outside_s3, object_path};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub(crate) use self::key::bind_keys;
 pub use self::key::{Key, KeySpec};
-pub(crate) use self::project::check_exists;
-pub use self::project::{Project, ProjectSpec, project, projects};
+pub use self::project::{Leftovers, Project, ProjectSpec, SET_ASIDE, project, projects};
+pub(crate) use self::project::{check_exists, is_of_earlier};
 pub use self::user::{User, UserSpec};
 use super::hooks::Hooks;
 use super::kind::{Kind, Plan, RecordOf, Row};
@@ -47,7 +52,7 @@ fn row<K: Kind>(record: &RecordOf<K>, reason: &str, values: Vec<Value>) -> Row {
     Row::new(Phase::Succeeded, reason, record.created_ms, None).with(K::COLUMNS.iter().zip(values))
 }
 
-/// Says to which project a bucket belongs. A bucket without such a record belongs to the default project.
+/// Says to which project a bucket belongs. See [`is_open`] for one without such a record.
 #[derive(Debug)]
 pub struct Bucket;
 
@@ -65,24 +70,46 @@ pub fn claim(bucket: &str) -> Apply {
     Apply { expected: Expected::Absent, ..Apply::new(Bucket::NAME, name, spec) }
 }
 
+/// Whether a bucket that nobody has claimed belongs to the default project. One that another project has given up does not.
+pub fn is_open(records: &Records, bucket: &str) -> bool {
+    is_plain_bucket(bucket)
+        && bucket != OWN_BUCKET
+        && !is_strict(records)
+        && removed::read(records, Bucket::NAME, bucket).is_none()
+}
+
 impl Kind for Bucket {
     const NAME: &'static str = "bucket";
     const IS_ACTIVE: bool = false;
     const FIRST: [&'static str; 2] = Roles::FIRST;
-    const HOOKS: &'static Hooks = &Hooks { is_of_rights: true, ..Hooks::NONE };
+    const HOOKS: &'static Hooks = &Hooks {
+        is_of_rights: true,
+        applied: |draft, records, applied| {
+            removed::forget(draft, records, Self::NAME, &applied.record.id);
+            Ok(())
+        },
+        removed: |draft, _, bucket, now| {
+            if bucket.project() != DEFAULT_PROJECT {
+                removed::note(draft, Self::NAME, &bucket.id, now);
+            }
+        },
+        ..Hooks::NONE
+    };
     type Spec = BucketSpec;
     type Status = ();
 
-    fn id(_: &api::Name, spec: &BucketSpec, _: &View<'_>) -> Result<String, Refusal> {
+    fn id(_: &api::Name, spec: &BucketSpec, view: &View<'_>) -> Result<String, Refusal> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         let name = &spec.bucket;
-        if !(1..=63).contains(&name.len()) || name.starts_with('.') || !name.bytes().all(is_plain) {
+        let bare = object_path(name).filter(|_| is_outside_s3(name)).unwrap_or(name);
+        if !(1..=63).contains(&bare.len()) || bare.starts_with('.') || !bare.bytes().all(is_plain) {
             return Err(Refusal::Invalid(format!(
                 "{} is no name of a bucket: expected up to 63 letters, digits, `.`, `-` and `_`",
                 quoted(name)
             )));
         }
-        if name == OWN_BUCKET {
+        // Beside a store in S3, the claim says that the bucket of this name is no stranger's.
+        if name == OWN_BUCKET && !view.store.starts_with("s3://") {
             return Err(Refusal::Invalid(format!(
                 "the bucket `{name}` is the cluster's own: each project has `s3://{name}/projects/PROJECT/` in it"
             )));
@@ -105,6 +132,12 @@ pub struct Roles;
 pub struct RolesSpec {
     /// Every caller needs a key, a session or the cluster's token.
     pub are_on: bool,
+    /// A bucket that nobody has claimed is nobody's. A request without it changes nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_strict: Option<bool>,
+    /// See [`places`]. A request without them changes nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub closed: Option<Vec<String>>,
 }
 
 impl Roles {
@@ -132,13 +165,17 @@ impl Kind for Roles {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        _: Option<&RecordOf<Self>>,
+        former: Option<&RecordOf<Self>>,
         view: &View<'_>,
     ) -> Result<(), Refusal> {
         if record.id != Self::ID {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
         }
+        let (spec, former) = (&mut record.spec, former.map(|it| it.spec.clone()).unwrap_or_default());
+        spec.is_strict = spec.is_strict.or(former.is_strict).filter(|it| *it && spec.are_on);
+        spec.closed = spec.closed.take().or(former.closed).filter(|it| !it.is_empty());
+        places::check(spec.closed.as_deref().unwrap_or_default()).map_err(Refusal::Invalid)?;
         let users = all::<User>(view.records());
         if record.spec.are_on && !users.iter().any(|user| user.spec.is_administrator) {
             return Err(Refusal::Conflict(
@@ -150,7 +187,11 @@ impl Kind for Roles {
     }
 
     fn row(record: &RecordOf<Self>) -> Row {
-        let reason = if record.spec.are_on { "roles are on" } else { "roles are off" };
+        let reason = match (record.spec.are_on, record.spec.is_strict) {
+            (true, Some(true)) => "roles are on, and strict",
+            (true, _) => "roles are on",
+            (false, _) => "roles are off",
+        };
         row::<Self>(record, reason, Vec::new())
     }
 
@@ -164,4 +205,10 @@ impl Kind for Roles {
 pub fn are_on(records: &Records) -> bool {
     records.get_live(Roles::NAME, Roles::ID).is_some()
         && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.are_on)
+}
+
+/// Whether roles were turned on with `--strict`.
+pub fn is_strict(records: &Records) -> bool {
+    records.get_live(Roles::NAME, Roles::ID).is_some()
+        && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.is_strict == Some(true))
 }

@@ -10,7 +10,7 @@ use api::protocol::events::ModelFact;
 use api::protocol::session::ExitCause;
 use api::records::{Desired, KIND_MODEL, Phase, Workload};
 use api::resources::{Instance, TaskResources};
-use api::spec::buckets::Rule;
+use api::spec::buckets::{Rule, is_object};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::spec::limit::Limit;
 use api::spec::transform::{
@@ -246,7 +246,7 @@ impl Kind for Transform {
         }
         let invalid = |problem| Refusal::Invalid(format!("transform `{name}`: {problem}"));
         for uri in [&record.spec.batch.data, &record.spec.batch.output] {
-            if !uri.starts_with("file:///") && !uri.starts_with("s3://") {
+            if !uri.starts_with("file:///") && !is_object(uri) {
                 let uri = clip(uri);
                 return Err(invalid(format!("found `{uri}`, expected `file:///…` or `s3://…`")));
             }

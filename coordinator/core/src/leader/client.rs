@@ -145,6 +145,7 @@ impl Leader {
             Command::Measure { runs } => self.measure(draft, records, runs),
             Command::Experiment(edit) => self.edit_experiment(draft, records, &origin, edit),
             Command::Demand { .. }
+            | Command::Queued { .. }
             | Command::Get { .. }
             | Command::List { .. }
             | Command::Query(_)

@@ -79,6 +79,14 @@ impl Leader {
         }
     }
 
+    /// A project is removed. A later one of its name has spent nothing, and gets entries of its own.
+    pub(super) fn close_account(&mut self, draft: &mut Draft, project: &str) {
+        self.ledger.open.retain(|(_, account), _| account.project != project);
+        if self.ledger.spent.remove(project).is_some() {
+            draft.delete(RecordKey::new(KIND_SPENT, project));
+        }
+    }
+
     /// What a project has spent until now.
     pub(super) fn spent(&self, project: &str) -> Spent {
         let mut spent = self.ledger.spent.get(project).cloned().unwrap_or_default();

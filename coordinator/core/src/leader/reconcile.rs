@@ -19,7 +19,8 @@ use super::index::Workload;
 use crate::decision::{Effect, Refusal};
 use crate::draft::Draft;
 use crate::kinds::model::{Files, ModelSpec};
-use crate::kinds::{self, Action, AnyKind, Applied, KINDS, View};
+use crate::kinds::team::Project;
+use crate::kinds::{self, Action, AnyKind, Applied, KINDS, Kind, View};
 use crate::names;
 use crate::records::{Records, SOME};
 use crate::rights;
@@ -262,19 +263,19 @@ impl Leader {
         };
         // With faults of its own: if the archive cannot be read, only this record waits.
         let asked = records.clone();
+        let own = asked.of_project(origin.project());
         if record.desired == Desired::Deleted {
             // The pause begins after the portion, however long that has taken.
             let next = *self.next_portion.get_or_insert(self.now.plus(PORTION_MS));
             if self.now < next && !is_changed {
                 return self.owners.retry(&key, Default::default(), next);
             }
-            let archived = asked.archived_children(&key);
+            let archived = own.archived_children(&key);
             self.next_portion = (archived.len() < SOME).then_some(next);
             for child in archived {
                 self.owners.link(child, origin.parent.as_ref());
             }
         }
-        let own = asked.of_project(origin.project());
         let mut view = self.view(&own, &key);
         if kind.hooks().sees_spending {
             view.spent = self.spent(&key.id);
@@ -324,11 +325,22 @@ impl Leader {
         );
         is_changed |= status != record.status;
         record.status = status;
-        let children = self.owners.memory(&key).children.clone();
+        let mut children = self.owners.memory(&key).children.clone();
+        if record.desired != Desired::Running && records.count(Project::NAME) > 0 {
+            // An earlier record of this name may have left its children to another project.
+            children.retain(|child| {
+                let project = rights::project_of(&asked, &child.kind, &child.id);
+                project.is_none_or(|it| it == origin.project())
+            });
+        }
         if plan.is_over
             || (record.desired == Desired::Deleted && children.is_empty() && !plan.holds)
         {
             draft.decided(format!("deleted `{key}`"));
+            (kind.hooks().removed)(draft, records, &record, self.now);
+            if kind.hooks().sees_spending {
+                self.close_account(draft, &key.id);
+            }
             if plan.folder.is_some() || plan.owns_folders {
                 draft.effect(Effect::Delete { workload: record.name, model: plan.folder });
             }

@@ -66,6 +66,8 @@ impl Leader {
             | WorkerMessage::Flight { .. }
             | WorkerMessage::Stacks { .. }
             | WorkerMessage::Offloaded { .. }
+            | WorkerMessage::Uploaded { .. }
+            | WorkerMessage::Examined { .. }
             | WorkerMessage::Hello(_) => return false,
         }
         true

@@ -50,6 +50,19 @@ pub struct Segment {
     pub bytes: u64,
     /// When its oldest tombstone was written, if it has one.
     pub deleted_ms: Option<u64>,
+    /// The restores to another store since it was written, the oldest first. Its records still have the former addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moves: Vec<Move>,
+}
+
+/// The addresses of two stores, without a slash at the end. `moved.rs` carries it out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Move {
+    /// The former store.
+    pub from: String,
+    /// The new one.
+    pub to: String,
 }
 
 impl Head {
@@ -119,8 +132,8 @@ mod tests {
         for batch in [300, 50 << 10, 3 << 20, 8 << 20] {
             let (mut head, mut rewritten, batches) = (Head::default(), 0, 2_000);
             for last in 1..=batches {
-                let (nonce, mark) = Default::default();
-                head.segments.push(Segment { last, nonce, mark, bytes: batch, deleted_ms: None });
+                let (nonce, mark, deleted_ms, moves) = Default::default();
+                head.segments.push(Segment { last, nonce, mark, bytes: batch, deleted_ms, moves });
                 while let Some(run) = head.to_merge() {
                     let bytes = head.segments[run.clone()].iter().map(|it| it.bytes).sum();
                     assert!(bytes <= MERGED_BYTES_MAX);

@@ -153,7 +153,10 @@ impl Records {
         loop {
             let mut keys = self.note(self.ask(kind, |archive| first(archive, limit)));
             let is_all = keys.len() < limit;
-            keys.retain(|key| self.entry(&key.kind, &key.id).is_none());
+            let is_shown = |key: &RecordKey| {
+                self.reader.projects.is_none() || self.get(&key.kind, &key.id).is_some()
+            };
+            keys.retain(|key| self.entry(&key.kind, &key.id).is_none() && is_shown(key));
             if is_all || !keys.is_empty() {
                 keys.truncate(SOME);
                 return keys;

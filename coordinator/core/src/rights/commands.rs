@@ -12,8 +12,8 @@ use super::{Action, Rights, project_of};
 use crate::decision::{Denied, Refusal};
 use crate::kinds::model::{Approval, Edit, ModelSpec};
 use crate::kinds::model_group::{self, ModelGroup};
-use crate::kinds::team::{self, Bucket, Key, KeySpec, Project, are_on};
-use crate::kinds::{self, Kind, run};
+use crate::kinds::team::{self, Bucket, Key, KeySpec, Project, are_on, removed};
+use crate::kinds::{self, KINDS, Kind, run};
 use crate::names;
 use crate::records::Records;
 use crate::text::quoted;
@@ -32,7 +32,10 @@ impl Rights {
             Ok::<_, Refusal>(self.project().to_owned())
         };
         match command {
-            Command::Measure { .. } | Command::Demand { .. } | Command::RecordAudit { .. }
+            Command::Measure { .. }
+            | Command::Demand { .. }
+            | Command::Queued { .. }
+            | Command::RecordAudit { .. }
                 if self.are_roles_on && self.caller.proof != Proof::Token =>
             {
                 Err(Denied::because("only coordinators send this command").into())
@@ -138,7 +141,12 @@ impl Rights {
             Bucket::NAME => {
                 self.allow_bucket(records)?;
                 let bucket = apply.spec["bucket"].as_str().unwrap_or_default();
-                self.change_or_create(records, Bucket::NAME, bucket)?
+                let project = self.change_or_create(records, Bucket::NAME, bucket)?;
+                // An administrator may hand a bucket over on purpose.
+                if self.caller.front == Front::S3 {
+                    check_unused(records, &project, bucket)?;
+                }
+                project
             }
             KIND_MODEL | ModelGroup::NAME => self.change_models(records, &apply.name)?,
             kind if kinds::named(kind).is_some_and(|kind| kind.is_for_administrators()) => {
@@ -196,6 +204,30 @@ impl Rights {
             ))),
             None => Ok(project),
         }
+    }
+}
+
+/// The name of a deleted bucket stays taken while work of another project names it. Its captures or outputs would go to the
+/// new owner.
+fn check_unused(records: &Records, project: &str, bucket: &str) -> Result<(), Refusal> {
+    if removed::read(records, Bucket::NAME, bucket).is_none() {
+        return Ok(());
+    }
+    let addresses = [format!("s3://{bucket}/"), format!("s3://{bucket}\"")];
+    let is_used = KINDS.iter().any(|kind| {
+        records.live(kind.name(), "").any(|(_, found)| {
+            let text = String::from_utf8_lossy(&found.json);
+            addresses.iter().any(|address| text.contains(address.as_str()))
+                && kind.listed(&found.json).is_ok_and(|(envelope, row)| {
+                    envelope.project() != project && row.ended_ms.is_none()
+                })
+        })
+    });
+    match is_used {
+        true => Err(Refusal::Conflict(format!(
+            "another project still uses the name of its former bucket `{bucket}`: choose another name"
+        ))),
+        false => Ok(()),
     }
 }
 

@@ -5,12 +5,13 @@
 
 use std::path::Path;
 
+use api::spec::buckets::is_object;
 use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_MODEL};
 use api::tracking::KIND_LOGGED_MODEL;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::address::{below, project_of_address, store};
+use super::address::{project_of_address, project_of_outputs, store};
 use super::{project_of, project_of_workload};
 use crate::decision::{Denied, Refusal, Task};
 use crate::kinds::analysis::READ_FINDINGS;
@@ -19,6 +20,7 @@ use crate::kinds::model::{self, Model};
 use crate::kinds::optimization::Optimization;
 use crate::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_COPY, KIND_PIPELINE_RUN, LOOK_UP};
 use crate::kinds::publish::PUBLISH;
+use crate::kinds::team::places::{self, below};
 use crate::kinds::team::{self, OWN_BUCKET, are_on};
 use crate::kinds::trigger::Trigger;
 use crate::kinds::{Envelope, Kind, RecordOf, alarm};
@@ -147,9 +149,7 @@ impl Scope<'_> {
     /// The files of jobs and models can be read, but only the cluster writes them: it trusts what is there.
     fn check_outputs(&self, spec: &Value) -> Result<(), String> {
         let is_ours = |uri: &&str| {
-            let (scheme, path) = uri.split_once("://").unwrap_or_default();
-            let root = if scheme == "file" { "/" } else { "" };
-            let plain = format!("{scheme}://{root}{}", parts(path).join("/"));
+            let plain = places::plain(uri);
             let top = below(&plain, &self.store).and_then(|key| key.split('/').next());
             matches!(top, Some("jobs" | "imported"))
         };
@@ -179,15 +179,16 @@ impl Scope<'_> {
     fn check_text(&self, text: &str) -> Result<(), String> {
         let project = self.project;
         let is_own = match text.split_once(':') {
-            Some(("s3", rest)) if rest.starts_with("//") => {
-                text == BUILT_IN || self.has_object(text)
-            }
+            _ if is_object(text) => text == BUILT_IN || self.has_object(text),
             Some(("file", rest)) if rest.starts_with("//") => {
                 return self.check_path(text, &rest[2..]);
             }
             Some(("mlflow-artifacts", rest)) => self.has_artifacts(rest),
             _ => true,
         };
+        if !is_own && let Some(refusal) = places::refusal(self.records, text) {
+            return Err(refusal);
+        }
         is_own.then_some(()).ok_or_else(|| {
             format!(
                 "{} does not belong to project `{project}`: use {} or one of its buckets; an administrator adds one with \
@@ -210,6 +211,9 @@ impl Scope<'_> {
         let plain = format!("file://{path}");
         if parts.contains(&"..") || !uri.starts_with("file:///") {
             return Err(format!("found {}, expected an absolute path without `..`", quoted(uri)));
+        }
+        if let Some(refusal) = places::refusal(self.records, &plain) {
+            return Err(refusal);
         }
         let is_own = match (below(&plain, &self.buckets()), below(&plain, &self.store)) {
             (Some(object), _) => self.has_object(&format!("s3://{object}/")),
@@ -238,7 +242,7 @@ impl Scope<'_> {
         match parts[..] {
             _ if parts.iter().any(|part| matches!(*part, "" | "." | "..")) => false,
             ["pipelines", name, "runs", ..] => {
-                is_own(project_of(self.records, KIND_PIPELINE, name))
+                project_of_outputs(self.records, name, &parts[2..]) == self.project
             }
             ["jobs", id, _, ..] if is_own(project_of_workload(self.records, id)) => true,
             // Models outlive their jobs.

@@ -669,6 +669,7 @@ impl Stage {
             unhealthy: words.pairs.get("unhealthy").map(|text| (*text).to_owned()),
             incarnation: words.number("incarnation").unwrap_or(1),
             takes_offloads: !words.pairs.contains_key("release"),
+            holds_points: true,
             tasks,
             ..hello(worker, slots)
         };
@@ -1277,7 +1278,9 @@ fn trace_message(message: &CoordinatorMessage) -> String {
             format!("drain{within} ({reason})")
         }
         CoordinatorMessage::Undrain => "undrain".into(),
-        CoordinatorMessage::Offload { .. } => panic!("the core sends no such order"),
+        CoordinatorMessage::Offload { .. } | CoordinatorMessage::Upload { .. } => {
+            panic!("the core sends no such order")
+        }
         CoordinatorMessage::Check { reason, .. } => format!("check the host ({reason})"),
     }
 }

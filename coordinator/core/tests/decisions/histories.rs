@@ -1091,7 +1091,9 @@ impl History {
             CoordinatorMessage::Stacks { .. } => {}
             CoordinatorMessage::Drain { .. } => self.drain(name),
             CoordinatorMessage::Undrain => self.undrain(name),
-            CoordinatorMessage::Offload { .. } => panic!("the core sends no such order"),
+            CoordinatorMessage::Offload { .. } | CoordinatorMessage::Upload { .. } => {
+                panic!("the core sends no such order")
+            }
             CoordinatorMessage::Check { request, .. } => self.check_host(name, request),
             CoordinatorMessage::Kill { task, reason } => {
                 if worker.tasks.contains_key(&task) {

@@ -184,6 +184,7 @@ impl Group {
 pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
         takes_offloads: false,
+        holds_points: false,
         cluster_id: "cohort".into(),
         token: Secret::new(TOKEN),
         name: name(worker),

@@ -5,6 +5,7 @@
 
 mod buckets;
 mod folder;
+mod moving;
 pub mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use store::{Store, keys};
 
 use self::buckets::Details;
 use self::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
+use super::team;
 use crate::args::Global;
 use crate::certificates::make_private_folder;
 use crate::context::Access;
@@ -135,9 +137,18 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     // A key reaches only parts of the store.
     let token = access.cluster_token()?;
     let client = Reader::open(global, &access).await?;
-    let mut reply = client.backup().await?;
     let from = open_raw(&section, &access.store_uri)?;
     let folder = open_empty(&section, &from, &access.store_uri, &args.to).await?;
+    // Before it has anything. A backup is still better than none, for example with coordinators of an earlier release.
+    let closed = team::close(&client.in_project(""), &team::address_of(&args.to)?).await;
+    if let Err(error) = &closed {
+        let (place, why) = (&args.to, error.message());
+        eprintln!(
+            "warning: `{place}` is not closed to the members of projects ({why}): if the cluster has roles, run \
+             `cluster roles close {place}`"
+        );
+    }
+    let mut reply = client.backup().await?;
     let readable = Store::open(&section, &folder.objects_uri)?;
     let readable = Some(&readable).filter(|_| !args.without_store);
     let to = open_raw(&section, &folder.objects_uri)?;
@@ -179,6 +190,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let (objects, bytes) = (manifest.objects.len(), size(&manifest));
     let document = json!({
         "id": id, "backup": args.to, "records": count, "objects": objects, "bytes": bytes, "missing": missing,
+        "closed": closed.is_ok(),
     });
     let text = format!(
         "backup {id} in `{}`: the records and {} of the store, {}\n\

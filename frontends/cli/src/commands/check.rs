@@ -13,7 +13,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use trainer::check::{Finding, Host, Part};
 
 use self::part::{DRIVER_TIMEOUT, Process};
-use self::report::{Report, State, anonymous};
+pub(super) use self::report::anonymous;
+use self::report::{Report, State};
 use crate::args::Global;
 use crate::error::{CliError, Result};
 use crate::signals::{EXIT_INTERRUPTED, Signals};

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use api::ExitClass;
 use api::records::{DEFAULT_PROJECT, place, project_name};
+use api::spec::buckets::is_object;
 use python::{SDK_ADMIN_FILE, SDK_ADMIN_VARIABLE, sdk_settings};
 use sagemaker::{jumpstart, variables, variables_of};
 use store::buckets::default_uri;
@@ -28,12 +29,10 @@ const SYSTEM_BUNDLES: [&str; 3] = [
 pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let (access, mut store) = Access::find(global)?;
     let (client, credential) = (access.connect().await?, access.credential()?);
-    let url = match access.http.as_str() {
-        "" => http::url(&access, &client).await?.ok_or_else(|| {
-            CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
-        })?,
-        known => known.to_owned(),
-    };
+    let url = http::url_for_programs(&access, &client).await?.ok_or_else(|| {
+        CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
+    })?;
+    output::keep_private();
     let mut project = project_name(&access.project).to_owned();
     if credential.is_some() {
         if args.user.is_some() {
@@ -81,7 +80,8 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         None => variables(&store, &access.token()?, user, &url),
     };
     // It would send the key to the server of the store.
-    if credential.is_some() && !former(S3_VARIABLE).is_empty() {
+    let is_direct = credential.is_none() && sagemaker::is_direct(&store);
+    if !is_direct && !former(S3_VARIABLE).is_empty() {
         variables.push((S3_VARIABLE, url.clone()));
     }
     if url.starts_with("https:") {
@@ -92,17 +92,9 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
         for_mlflow.push(("MLFLOW_TRACKING_SERVER_CERT_PATH", bundle.clone()));
         variables.push(("AWS_CA_BUNDLE", bundle));
     }
-    if store.uri.starts_with("s3://") && store.s3.secret_access_key.is_none() {
-        // It fails nevertheless: the next command of a script might use AWS itself.
-        if !global.json {
-            export(for_mlflow)?;
-        }
-        return Err(CliError::usage(
-            "only MLflow can use this cluster: the store is S3, and its keys are not in cluster.toml; for \
-             SageMaker's API, set store.s3.access_key_id and store.s3.secret_access_key",
-        ));
-    }
-    let files = credential.map(|_| default_uri(&store.uri, &place(&project, "")));
+    // In S3, the SDK's default bucket `cohort` may be a stranger's.
+    let names_place = credential.is_some() || (store.uri.starts_with("s3://") && !is_direct);
+    let files = names_place.then(|| default_uri(&store.uri, &place(&project, "")));
     write_private(&settings, sdk_settings(files.as_deref()).as_bytes())?;
     // Python loads a file of this name at its start.
     let python = settings.with_file_name("python");
@@ -129,7 +121,7 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     let catalogue = settings.with_file_name("jumpstart");
     let has_own = std::env::var_os(jumpstart::FOLDER_VARIABLES[0])
         .is_some_and(|folder| !Path::new(&folder).with_file_name("sagemaker.yaml").exists());
-    if !store.uri.starts_with("s3://") && !has_own {
+    if !is_object(&store.uri) && !has_own {
         make_private_folder(&catalogue)?;
         for (name, content) in jumpstart::files() {
             write_private(&catalogue.join(name), content.to_string().as_bytes())?;

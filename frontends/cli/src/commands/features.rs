@@ -223,7 +223,7 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
     let uri = args.offline.clone().unwrap_or(crate::context::files(global).await + "features");
     // This creates the cluster's own bucket.
     folder_of(&uri, &store);
-    if !Buckets::of(&store).accepts(&uri) {
+    if !Buckets::at(&store, &uri).accepts(&uri) {
         let text =
             format!("--offline {uri}: expected s3://BUCKET/PREFIX with a bucket that exists");
         return Err(CliError::usage(text));

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use api::spec::buckets::is_object;
 use api::records::Workload;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::units::ByteSize;
@@ -154,7 +155,7 @@ impl FlowRun {
                 if name == SOURCE { Some(&mut flow.source) } else { flow.tables.get_mut(&name) };
             let keys =
                 keys.ok_or_else(|| CliError::usage(document::unknown("table", &name, &names)))?;
-            let is_file = ["file://", "s3://"].iter().any(|scheme| uri.starts_with(scheme));
+            let is_file = uri.starts_with("file://") || is_object(&uri);
             if uri.contains("://") && !is_file && !is_server(&uri) {
                 return Err(CliError::usage(format!(
                     "table `{name}`: expected a path, s3://bucket/key or postgresql://user@host/database"

@@ -29,6 +29,7 @@ pub fn invite(global: &Global, args: &Invite) -> Result<()> {
     let document = serde_json::json!({
         "invitation": invitation.to_string(), "expires_ms": invitation.expires_ms,
     });
+    output::keep_private();
     output::result(global, &document, &invitation.to_string());
     Ok(())
 }
@@ -46,7 +47,8 @@ pub(super) fn invitation(access: &Access, valid: Span) -> Result<Invitation> {
             if !folder.join("ca.key").exists() {
                 let text = format!("`{}` does not contain ca.key", folder.display());
                 return Err(CliError::usage(text).with_hint(
-                    "call this on the host where `cluster certs` has created the certificates",
+                    "call this where `cluster certs` or `cluster launch` has created the certificates, with a \
+                     cluster.toml whose tls.ca is in that folder",
                 ));
             }
             let text = fs::read_to_string(ca).or_usage(ca.display().to_string())?;
@@ -63,6 +65,15 @@ pub async fn join(global: &Global, args: &Join) -> Result<()> {
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     let dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     let path = dir.join("cluster.toml");
+    // It yields the token, and this host is about to run other people's programs.
+    let file = match args.invitation.to_str() {
+        Some("-") => Path::new("/proc/self/fd/0"),
+        _ => args.invitation.as_path(),
+    };
+    let is_invitation = |text: String| text.parse::<Invitation>().is_ok();
+    if file.is_file() && fs::read_to_string(file).is_ok_and(is_invitation) {
+        output::make_private(file);
+    }
     if path.exists() {
         eprintln!("this host has joined already: its settings are in `{}`", path.display());
     } else {

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use api::spec::buckets::is_object;
 use api::config::ClusterConfig;
 use regex::Regex;
 use sha2::{Digest, Sha256};
@@ -20,7 +21,8 @@ const SLURM: &str = include_str!("../../examples/launch/slurm.sh");
 const SSH: &str = include_str!("../../examples/launch/ssh.sh");
 const K8S: &str = include_str!("../../examples/launch/k8s.yaml");
 /// SHA-256 of the scripts that earlier releases wrote.
-const RELEASED: [&str; 2] = [
+const RELEASED: [&str; 3] = [
+    "965d586d2dde52658a09bd6b6eb10c0f035b323984ba319d6ea0ccf450be04fa",
     "8f0c0f712be853e16929334d68155d4a47d80c4c6263aeab9254bd315ab4ad2d",
     "efed664dcbe78704c362be6521e20d30710f5fae3e3efa58c648d823f0154583",
 ];
@@ -33,7 +35,7 @@ pub fn launch(global: &Global, args: &Launch) -> Result<()> {
         // Pods share no folder.
         let is_shared =
             matches!(args.place, LaunchPlace::Ssh { .. }) && store.starts_with("file:///");
-        if !(is_shared || store.starts_with("s3://")) || store.contains(char::is_control) {
+        if !(is_shared || is_object(store)) || store.contains(char::is_control) {
             return Err(CliError::usage(format!(
                 "--store {store}: expected an address such as s3://bucket/cohort"
             )));

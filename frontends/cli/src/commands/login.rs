@@ -59,7 +59,7 @@ fn read_key() -> Result<String> {
 /// Makes later commands use a key, if the cluster accepts it.
 pub async fn save(
     global: &Global,
-    coordinators: Vec<Address>,
+    mut coordinators: Vec<Address>,
     ca: Option<&Path>,
     key: &Secret,
 ) -> Result<()> {
@@ -89,8 +89,14 @@ pub async fn save(
     )?;
     let project = global.project.as_ref().map_or(key.caller().project, ToString::to_string);
     let rights = client.in_project(&project).whoami().await?;
-    let http =
-        http::url_among(&coordinators, &client.status().await?.coordinators).unwrap_or_default();
+    let members = client.status().await?.coordinators;
+    let http = http::url_among(&coordinators, &members).unwrap_or_default();
+    // So one address is enough. Behind a forwarded port, their own addresses are of no use.
+    let mut others = Vec::from_iter(members.iter().flat_map(|it| it.address.parse::<Address>()));
+    if others.iter().any(|member| coordinators.contains(member)) {
+        others.retain(|it| !coordinators.contains(it) && (ca.is_some() || is_local(it)));
+        coordinators.extend(others);
+    }
     let folder = std::path::absolute(folder(global)?).or_usage("cannot find the current folder")?;
     make_private_folder(&folder)?;
     if let Some(ca) = ca {

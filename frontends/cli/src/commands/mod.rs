@@ -17,6 +17,7 @@ mod console;
 mod cost;
 mod data;
 mod delete;
+mod doctor;
 mod down;
 mod endpoints;
 mod env;
@@ -45,6 +46,7 @@ mod named;
 mod notebook;
 #[cfg(test)]
 mod offered;
+mod packages;
 mod pipeline;
 mod plan;
 mod queue;
@@ -333,6 +335,8 @@ pub enum Command {
     Coordinator(args::CoordinatorArgs),
     /// Run one worker; needs --config.
     Worker(args::WorkerArgs),
+    /// Check this host and the cluster, and say what to do about each problem.
+    Doctor(doctor::Doctor),
     /// Test the hardware of this machine.
     #[command(subcommand)]
     Check(check::CheckCommand),
@@ -342,6 +346,8 @@ pub enum Command {
     /// Inject faults into a running cluster, or replay a trace of spot nodes.
     #[command(subcommand)]
     Chaos(args::ChaosCommand),
+    /// Fill a folder with the Python packages that a cluster without the internet needs.
+    Packages(packages::Packages),
     /// Print the script with which a shell completes commands and flags.
     Completions(args::Completions),
     /// Write the manual pages to a folder.
@@ -379,6 +385,11 @@ pub enum Command {
 /// Runs a command to its end.
 pub async fn run(cli: Cli) -> Result<()> {
     let global = &cli.global;
+    // This reads whether the cluster is offline, before anything is downloaded. A new cluster has only its own settings.
+    if global.config.is_some() || !matches!(cli.command, Command::Up(_)) {
+        // Commands that need the cluster report its errors.
+        let _ = crate::context::Access::find(global);
+    }
     let starts_work = matches!(
         cli.command,
         Command::Submit(_)
@@ -481,9 +492,11 @@ pub async fn run(cli: Cli) -> Result<()> {
             None => roles::coordinator(global, &args).await,
         },
         Command::Worker(args) => roles::worker(global, &args).await,
+        Command::Doctor(args) => doctor::doctor(global, &args).await,
         Command::Check(command) => check::run(global, command).await,
         Command::Bench(command) => bench::run(global, command).await,
         Command::Chaos(command) => chaos::run(global, command).await,
+        Command::Packages(args) => packages::fill(global, &args),
         Command::Completions(args) => manual::completions(global, &args, Cli::command()),
         Command::Manual(args) => manual::pages(global, &args, Cli::command()),
         // `main` runs these itself, before it starts the runtime.

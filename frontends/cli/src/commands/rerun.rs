@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use algorithms::BASE_CHANNEL;
+use api::spec::buckets::is_object;
 use api::config::StoreSection;
 use api::provenance::{Origin, Repeated};
 use api::records::JobStatus;
@@ -224,7 +225,7 @@ async fn check_data(spec: &Spec, access: &Access, section: &StoreSection) -> Vec
         let digest =
             store::digest_channel(uri.clone(), selections.get(name).cloned(), section.clone());
         // The hosts of another cluster may have other files at the same path.
-        let found = match access.is_here() || uri.starts_with("s3://") {
+        let found = match access.is_here() || is_object(uri) {
             true => timeout_at(deadline, digest).await.ok().and_then(|found| found.ok()),
             false => None,
         };

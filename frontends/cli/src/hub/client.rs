@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use api::ExitClass;
+use api::{ExitClass, outside};
 use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RANGE};
 use reqwest::{Method, Response, StatusCode, Url, redirect};
 use serde_json::Value;
@@ -20,6 +21,10 @@ const REDIRECTS_MAX: u32 = 10;
 const ATTEMPTS_MAX: u32 = 4;
 /// The pause after the first of them; it doubles.
 const PAUSE: Duration = Duration::from_millis(250);
+/// The longest wait that is accepted, in seconds. The hub counts requests in windows of five minutes.
+const WAIT_SECONDS_MAX: u64 = 300;
+/// Such waits in a row.
+const WAITS_MAX: u32 = 3;
 /// The hash of a file whose content is elsewhere.
 pub(super) const LINKED_ETAG: &str = "x-linked-etag";
 
@@ -27,6 +32,8 @@ pub(super) struct Client {
     http: reqwest::Client,
     endpoint: Url,
     token: Option<HeaderValue>,
+    /// How often the hub has asked to wait since it last had a file or a list.
+    waits: AtomicU32,
 }
 
 /// A repository at one commit.
@@ -55,6 +62,32 @@ pub(super) fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> 
     response.headers().get(name)?.to_str().ok()
 }
 
+/// The seconds after which a refused request may be sent again. `header` reads the answer.
+fn seconds_to_wait<'a>(header: impl Fn(&str) -> Option<&'a str>, now_ms: u64) -> Option<u64> {
+    // `"api";r=0;t=55`: of this quota, 0 requests are left for 55 seconds.
+    let of_quota = |quota: &str| {
+        let number = |name: &str| {
+            let mut parts = quota.split(';').filter_map(|part| part.split_once('='));
+            parts.find(|(key, _)| key.trim() == name)?.1.trim().parse::<u64>().ok()
+        };
+        number("t").filter(|_| number("r").unwrap_or(0) == 0)
+    };
+    let quotas = header("ratelimit").unwrap_or_default().split(',').filter_map(of_quota);
+    let after = header("retry-after").map(str::trim).and_then(|text| {
+        text.parse::<u64>().ok().or_else(|| {
+            let time = jiff::fmt::rfc2822::parse(text).ok()?.timestamp().as_second();
+            Some(u64::try_from(time).ok()?.saturating_sub(now_ms / 1000))
+        })
+    });
+    quotas.chain(after).max()
+}
+
+/// The same for an answer that says that the hub is too busy.
+fn wait_of(response: &Response) -> Option<u64> {
+    let is_busy = matches!(response.status().as_u16(), 429 | 503);
+    seconds_to_wait(|name| header(response, name), api::now_ms()).filter(|_| is_busy)
+}
+
 impl Client {
     pub(super) fn new(endpoint: &str, token: Option<&str>) -> Result<Self> {
         let endpoint = Url::parse(endpoint).ok().filter(|url| url.scheme().starts_with("http"));
@@ -73,6 +106,7 @@ impl Client {
             http: http.or_usage("cannot use the certificates or the proxy")?,
             endpoint,
             token,
+            waits: AtomicU32::new(0),
         })
     }
 
@@ -118,6 +152,28 @@ impl Client {
         repository: &str,
     ) -> Result<Response> {
         for _ in 0..REDIRECTS_MAX {
+            self.check_host(&url)?;
+            let response = self.send_patiently(&method, &url, start).await?;
+            let status = response.status();
+            let tells_hash = method == Method::HEAD && header(&response, LINKED_ETAG).is_some();
+            if status.is_success()
+                || (status.is_redirection() && tells_hash)
+                || (status == StatusCode::RANGE_NOT_SATISFIABLE && start > 0)
+            {
+                self.waits.store(0, Ordering::Relaxed);
+                return Ok(response);
+            }
+            match header(&response, LOCATION.as_str()).and_then(|to| url.join(to).ok()) {
+                Some(next) if status.is_redirection() => url = next,
+                _ => return Err(self.refusal(&response, repository)),
+            }
+        }
+        Err(CliError::usage(format!("{} redirects more than {REDIRECTS_MAX} times", self.origin())))
+    }
+
+    /// One request without its redirects. It is sent again after as long as the hub says.
+    async fn send_patiently(&self, method: &Method, url: &Url, start: u64) -> Result<Response> {
+        loop {
             let mut request = self.http.request(method.clone(), url.clone());
             if let Some(token) =
                 self.token.clone().filter(|_| url.origin() == self.endpoint.origin())
@@ -128,20 +184,41 @@ impl Client {
                 request = request.header(RANGE, format!("bytes={start}-"));
             }
             let response = request.send().await.map_err(|error| self.unreachable(error))?;
-            let status = response.status();
-            let tells_hash = method == Method::HEAD && header(&response, LINKED_ETAG).is_some();
-            if status.is_success()
-                || (status.is_redirection() && tells_hash)
-                || (status == StatusCode::RANGE_NOT_SATISFIABLE && start > 0)
-            {
-                return Ok(response);
-            }
-            match header(&response, LOCATION.as_str()).and_then(|to| url.join(to).ok()) {
-                Some(next) if status.is_redirection() => url = next,
-                _ => return Err(self.refusal(&response, repository)),
-            }
+            let wait = wait_of(&response).filter(|seconds| *seconds <= WAIT_SECONDS_MAX);
+            let has_patience = |_: &u64| self.waits.fetch_add(1, Ordering::Relaxed) < WAITS_MAX;
+            let Some(seconds) = wait.filter(has_patience) else { return Ok(response) };
+            eprintln!("{} {}; waiting", self.origin(), self.limit(&response));
+            // The hub rounds down.
+            tokio::time::sleep(Duration::from_secs(seconds + 1)).await;
         }
-        Err(CliError::usage(format!("{} redirects more than {REDIRECTS_MAX} times", self.origin())))
+    }
+
+    /// What an answer says about the hub's limits.
+    fn limit(&self, response: &Response) -> String {
+        let status = response.status();
+        let is_limited = status == StatusCode::TOO_MANY_REQUESTS;
+        let wait = match wait_of(response) {
+            Some(seconds) => format!(" and asks to wait {seconds} s"),
+            None if is_limited => ", which can last five minutes".to_owned(),
+            None => String::new(),
+        };
+        let advice = match (is_limited, &self.token) {
+            (false, _) => "",
+            (true, Some(_)) => " (the account of HF_TOKEN has reached its limit)",
+            (true, None) => " (all users of this address share a limit; with HF_TOKEN you have your own)",
+        };
+        format!("answers {status}{wait}{advice}")
+    }
+
+    /// Offline, the user has named only the mirror.
+    fn check_host(&self, url: &Url) -> Result<()> {
+        let host = url.host_str().unwrap_or_default();
+        if url.host_str() == self.endpoint.host_str() || outside::is_loopback(host) {
+            return Ok(());
+        }
+        let what = format!("`{host}`, to which {} redirects,", self.origin());
+        outside::check(&what, "set HF_ENDPOINT to a mirror that has the files itself")
+            .map_err(|error| CliError::usage(error.to_string()))
     }
 
     fn origin(&self) -> String {
@@ -182,7 +259,8 @@ impl Client {
                 ),
             ),
             (_, 408 | 429 | 500..) => {
-                (ExitClass::Unavailable, format!("cannot be read now: {origin} answers {status}"))
+                let limit = self.limit(response);
+                (ExitClass::Unavailable, format!("cannot be read now: {origin} {limit}"))
             }
             _ => (ExitClass::Denied, format!("is refused by {origin} with {status}: {token}")),
         };
@@ -192,6 +270,31 @@ impl Client {
             false => {
                 error.with_hint(format!("most models need their owner: hf://ORG/{repository}"))
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_is_the_longest_that_an_answer_names() {
+        // 2015-10-21, 07:28:00.
+        let now_ms = 1_445_412_480_000;
+        for (limit, after, expected) in [
+            (Some(r#""api";r=0;t=55"#), None, Some(55)),
+            (Some(r#""api" ; t = 7 ; r = 0"#), Some("3"), Some(7)),
+            (Some(r#""api";r=9;t=200, "resolvers";r=0;t=20"#), None, Some(20)),
+            (Some(r#""api";r=9;t=200"#), None, None),
+            (None, Some(" 120"), Some(120)),
+            (None, Some("Wed, 21 Oct 2015 07:28:30 GMT"), Some(30)),
+            (None, Some("Wed, 21 Oct 2015 07:00:00 GMT"), Some(0)),
+            (Some("t=-1;;=,"), Some("soon"), None),
+            (Some("t=99999999999999999999999"), Some(""), None),
+        ] {
+            let header = |name: &str| if name == "ratelimit" { limit } else { after };
+            assert_eq!(seconds_to_wait(header, now_ms), expected, "{limit:?}, {after:?}");
         }
     }
 }

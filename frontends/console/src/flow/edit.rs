@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::spec::buckets::is_object;
 use coordinator_core::kinds::flow::FlowSpec;
 use python::flow::{Flow, Keys, StepType, description, is_server};
 use serde_json::{Value, json};
@@ -217,7 +218,7 @@ fn make_absolute(source: &mut Keys) -> Result<()> {
 fn absolute(uri: &str) -> Result<String> {
     match uri.trim() {
         path if path.starts_with('/') => Ok(format!("file://{path}")),
-        uri if uri.starts_with("file:///") || uri.starts_with("s3://") || is_server(uri) => {
+        uri if uri.starts_with("file:///") || is_object(uri) || is_server(uri) => {
             Ok(uri.to_owned())
         }
         // It is not repeated, because it may contain a password.

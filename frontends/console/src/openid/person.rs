@@ -15,6 +15,8 @@ use crate::session::Arrival;
 
 /// The claims from which a new user gets its name, in this order.
 const NAMES: [&str; 3] = ["preferred_username", "email", "name"];
+/// The claims that say whether an address is verified. The first that is there counts. Entra ID has only the second.
+pub(super) const VERIFIED: [&str; 2] = ["email_verified", "xms_edov"];
 /// Who changes users, in the audit log.
 const ACTOR: &str = "openid";
 
@@ -25,6 +27,8 @@ pub(super) struct Person {
     name: String,
     title: String,
     groups: Vec<String>,
+    /// The address that would be its group if the provider had verified it.
+    unverified: Option<String>,
 }
 
 /// A claim by its name, or else by a path such as `realm_access.roles`.
@@ -35,11 +39,19 @@ fn claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
     })
 }
 
+/// `None`: the provider does not say.
+fn is_verified(claims: &Claims) -> Option<bool> {
+    let said = VERIFIED.iter().find_map(|name| claims.get(*name).filter(|it| !it.is_null()))?;
+    Some(said == true || said == 1 || said == "true" || said == "1")
+}
+
 impl Person {
     /// Whether no more claims are needed.
     pub(super) fn is_complete(claims: &Claims, section: &OpenIdSection) -> bool {
+        let has_groups = claim(claims, &section.groups_claim).is_some()
+            && (section.groups_claim != "email" || is_verified(claims).is_some());
         NAMES.iter().any(|name| claims.contains_key(*name))
-            && (section.roles.is_empty() || claim(claims, &section.groups_claim).is_some())
+            && (section.roles.is_empty() || has_groups)
     }
 
     pub(super) fn of(claims: &Claims, section: &OpenIdSection) -> Result<Self, String> {
@@ -53,10 +65,10 @@ impl Person {
                         of this client"
                 .into());
         }
-        let is_verified = claims.get("email_verified").is_some_and(|it| it == true || it == "true");
+        let is_unverified = of_groups == "email" && is_verified(claims) != Some(true);
         let groups: &[Value] = match claim(claims, of_groups) {
             // Some providers let people enter any address.
-            _ if of_groups == "email" && !is_verified => &[],
+            _ if is_unverified => &[],
             Some(Value::Array(groups)) => groups.as_slice(),
             Some(group) => std::slice::from_ref(group),
             None => &[],
@@ -67,6 +79,7 @@ impl Person {
             name: name.split('@').next().unwrap_or_default().to_lowercase(),
             title: clip(text("name").or(text("email")).unwrap_or(name), 200),
             groups: groups.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            unverified: text("email").filter(|_| is_unverified).map(|it| clip(it, 200)),
         })
     }
 
@@ -140,9 +153,15 @@ impl Person {
             (true, _) => {
                 format!("an administrator can add a user with the subject `{}`", self.subject)
             }
-            (false, true) => {
-                format!("the provider names no group in the claim `{}`", section.groups_claim)
-            }
+            (false, true) => match &self.unverified {
+                Some(address) => format!(
+                    "the provider does not say that `{address}` is verified: let it send the claim `email_verified`, or \
+                     with Entra ID the optional claim `xms_edov`"
+                ),
+                None => {
+                    format!("the provider names no group in the claim `{}`", section.groups_claim)
+                }
+            },
             (false, false) => {
                 format!(
                     "openid.roles gives none to the groups {}",
@@ -161,6 +180,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_address_without_a_verdict_is_asked_about_and_then_named() {
+        let section = "groups_claim = 'email'\n[roles]\n'a@b' = ['administrator']";
+        let section: OpenIdSection = toml::from_str(section).expect("a section");
+        let mut claims = json!({ "email": "a@b" }).as_object().expect("claims").clone();
+        assert!(!Person::is_complete(&claims, &section));
+        let told = Person::of(&claims, &section).expect("a person").no_role(&section);
+        assert!(told.contains("`a@b` is verified") && told.contains("`xms_edov`"), "{told}");
+        claims.insert("xms_edov".into(), false.into());
+        assert!(Person::is_complete(&claims, &section));
+    }
+
+    #[test]
     fn groups_replace_the_roles_and_a_taken_name_gets_a_number() {
         let roles = "[roles]\na = ['x=viewer', 'gone=member']\nb = ['x=approver']\n'a@b' = ['administrator']";
         let former = UserSpec { is_administrator: true, ..UserSpec::default() };
@@ -170,6 +201,10 @@ mod tests {
             ("groups", json!({}), "no role"),
             ("email", json!({ "email": "a@b" }), "no role"),
             ("email", json!({ "email": "a@b", "email_verified": true }), "administrator"),
+            ("email", json!({ "email": "a@b", "xms_edov": true }), "administrator"),
+            ("email", json!({ "email": "a@b", "xms_edov": "1" }), "administrator"),
+            ("email", json!({ "email": "a@b", "xms_edov": "0" }), "no role"),
+            ("email", json!({ "email": "a@b", "email_verified": false, "xms_edov": 1 }), "no role"),
         ] {
             let section = toml::from_str(&format!("groups_claim = '{of_groups}'\n{roles}"))
                 .expect("a section");

@@ -9,7 +9,7 @@ use api::records::{DEFAULT_PROJECT, place};
 use axum::http::{Extensions, HeaderMap, StatusCode, Uri};
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::team::{Bucket, claim};
+use coordinator_core::kinds::team::{Bucket, claim, is_open};
 use coordinator_core::rights::{Action, Rights};
 use gate::{Gate, Pass, Refused};
 use s3s::access::{S3Access, S3AccessContext};
@@ -175,9 +175,8 @@ impl Visit {
             .admit(caller.at(Front::S3, self.address), asked.operation)
             .await
             .map_err(denied)?;
-        let is_folder = matches!(self.api.options.buckets, Buckets::Folder(_));
         let is_for_store = is_for_store(asked.uri.path());
-        if pass.caller().proof == Proof::Named && (is_for_store || !is_folder) {
+        if pass.caller().proof == Proof::Named && is_for_store {
             return Err(denied(
                 pass.refuse("", "this needs a key: get one with `cluster key create`"),
             ));
@@ -185,6 +184,18 @@ impl Visit {
         // With a default prefix, SageMaker's SDK fails on a bucket that is missing instead of creating it.
         if pass.caller().proof != Proof::Named && asked.bucket == self.shared_bucket() {
             folder_of(&self.files(DEFAULT_PROJECT), &self.api.options.store);
+        }
+        // Programs that were written for a store in a folder name it. In AWS it is a stranger's.
+        let Rights { is_administrator, are_roles_on, .. } = *pass.rights();
+        let is_exempt = is_administrator && (!are_roles_on || only_reads(asked.operation));
+        if asked.bucket == "cohort"
+            && asked.bucket != self.shared_bucket()
+            && !is_exempt
+            && pass.records().get_live(Bucket::NAME, asked.bucket).is_none()
+        {
+            let files = self.files(pass.rights().project());
+            let text = format!("a store in S3 has no bucket `cohort`: use {files}");
+            return Err(denied(pass.refuse(&format!("s3://cohort/{}", asked.key), text)));
         }
         if is_for_store {
             layout::allow(&pass, asked.operation, &asked.prefix()).await.map_err(denied)?;
@@ -230,6 +241,8 @@ impl Visit {
             _ if only_reads(operation) => allow_reading(pass, store_uri, &uri).await,
             // Their keys are in the body. `Access` checks each.
             "PostObject" | "DeleteObjects" if is_folder => pass.allow_changes().await,
+            // The same, by `allow_deleting`.
+            "DeleteObjects" if is_shared => pass.allow_changes().await,
             _ if !is_folder
                 && is_shared
                 && (key.is_empty() || in_store(store_uri, &uri).is_some()) =>
@@ -241,7 +254,13 @@ impl Visit {
         }
     }
 
-    /// Makes a new bucket for the caller's project, if that is what it asks for. The default project needs no record.
+    /// Decides about one of the keys of an allowed `DeleteObjects`.
+    pub(super) async fn allow_deleting(&self, asked: Asked<'_>, key: &str) -> S3Result<()> {
+        let asked = Asked { operation: "DeleteObject", key, ..asked };
+        self.allow(self.pass()?, asked).await.map_err(denied)
+    }
+
+    /// Makes a new bucket for the caller's project, if that is what it asks for. The default project needs no record for one that is open to it.
     async fn create(&self, pass: &Pass, asked: Asked<'_>) -> S3Result<bool> {
         let (Buckets::Folder(all), "CreateBucket") = (&self.api.options.buckets, asked.operation)
         else {
@@ -249,7 +268,7 @@ impl Visit {
         };
         let (folder, project) = (all.join(asked.bucket), pass.rights().project());
         let has_owner = pass.records().get_live(Bucket::NAME, asked.bucket).is_some();
-        if project == DEFAULT_PROJECT
+        if (project == DEFAULT_PROJECT && is_open(&pass.records(), asked.bucket))
             || has_owner
             || folder.exists()
             || asked.bucket == self.shared_bucket()
@@ -264,10 +283,11 @@ impl Visit {
             Ok(_) => Ok(true),
             Err(error) => {
                 let _ = fs::remove_dir(&folder);
-                Err(s3_error!(
-                    ServiceUnavailable,
-                    "cannot give the bucket to project `{project}`: {error}"
-                ))
+                let text = format!("cannot give the bucket to project `{project}`: {error}");
+                Err(match error {
+                    client::ClientError::Conflict(_) => s3_error!(BucketAlreadyExists, "{text}"),
+                    _ => s3_error!(ServiceUnavailable, "{text}"),
+                })
             }
         }
     }

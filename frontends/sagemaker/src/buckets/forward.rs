@@ -4,12 +4,13 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use api::config::S3Section;
+use api::config::StoreSection;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use s3s::dto::CopySource;
+use s3s::dto::{CopySource, Delete, DeleteObjectsOutput, DeletedObject};
 use s3s::route::S3Route;
+use s3s::xml::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use store::Relay;
 use store::buckets::is_path;
@@ -24,6 +25,7 @@ const BODY_BYTES_MAX: u32 = 128 << 20;
 static ROOM: Semaphore = Semaphore::const_new(512 << 20);
 /// Most buckets whose connections are kept.
 const RELAYS_MAX: usize = 64;
+const DELETIONS_AT_ONCE: usize = 16;
 
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
@@ -36,7 +38,7 @@ const HEADERS: &str = "accept-ranges cache-control content- etag expires if- las
     x-amz-copy-source- x-amz-meta x-amz-mp-parts-count x-amz-server-side-encryption x-amz-storage-class x-amz-version-id";
 
 pub(super) struct Forward {
-    section: S3Section,
+    section: StoreSection,
     relays: Mutex<HashMap<String, Arc<Relay>>>,
 }
 
@@ -95,6 +97,12 @@ fn passed(headers: &HeaderMap) -> HeaderMap {
         .collect()
 }
 
+/// The size of a body. Over TLS, AWS's clients send it in chunks, and without `Content-Length`.
+fn length_of(headers: &HeaderMap) -> Option<u64> {
+    let found = headers.get(header::CONTENT_LENGTH);
+    found.or_else(|| headers.get("x-amz-decoded-content-length"))?.to_str().ok()?.parse().ok()
+}
+
 /// The headers of a request whose body has been read.
 fn headers_of(request: &S3Request<Body>) -> S3Result<HeaderMap> {
     let mut headers = passed(&request.headers);
@@ -120,7 +128,7 @@ fn headers_of(request: &S3Request<Body>) -> S3Result<HeaderMap> {
 }
 
 impl Forward {
-    pub(super) fn new(section: &S3Section) -> Self {
+    pub(super) fn new(section: &StoreSection) -> Self {
         Self { section: section.clone(), relays: Mutex::default() }
     }
 
@@ -135,6 +143,42 @@ impl Forward {
         let relay = Arc::new(Relay::open(&self.section, bucket).map_err(failed)?);
         relays.insert(bucket.to_owned(), Arc::clone(&relay));
         Ok(relay)
+    }
+
+    /// `DeleteObjects` in the bucket that projects share. It deletes nothing unless the caller may delete all of them.
+    async fn delete_each(&self, visit: &Visit, asked: Asked<'_>, xml: &[u8]) -> S3Result<Body> {
+        let Delete { objects, quiet } =
+            Delete::deserialize(&mut Deserializer::new(xml)).map_err(|_| s3_error!(MalformedXML))?;
+        let (relay, mut deleted, mut deletions) = (self.relay(asked.bucket)?, Vec::new(), Vec::new());
+        for named in objects {
+            let is_plain = named.version_id.is_none()
+                && named.e_tag.is_none()
+                && named.size.is_none()
+                && named.last_modified_time.is_none();
+            if !is_plain || !is_path(named.key.strip_suffix('/').unwrap_or(&named.key)) {
+                return Err(s3_error!(
+                    InvalidRequest,
+                    "expected keys without versions, conditions, empty parts, `.` and `..`"
+                ));
+            }
+            visit.allow_deleting(asked, &named.key).await?;
+            deletions.push(delete(&relay, format!("/{}", utf8_percent_encode(&named.key, IN_PATH))));
+            deleted.push(DeletedObject { key: Some(named.key), ..DeletedObject::default() });
+        }
+        stream::iter(deletions).buffer_unordered(DELETIONS_AT_ONCE).try_collect::<()>().await?;
+        let deleted = (quiet != Some(true)).then_some(deleted);
+        let (output, mut xml) = (DeleteObjectsOutput { deleted, ..Default::default() }, Vec::new());
+        output.serialize(&mut Serializer::new(&mut xml)).map_err(|_| s3_error!(InternalError))?;
+        Ok(xml.into())
+    }
+}
+
+async fn delete(relay: &Relay, rest: String) -> S3Result<()> {
+    let sent = relay.send(Method::DELETE, &rest, HeaderMap::new(), Vec::new().into()).await;
+    match sent.map_err(failed)?.0 {
+        status if status.is_success() => Ok(()),
+        status if status.is_server_error() => Err(s3_error!(ServiceUnavailable)),
+        status => Err(s3_error!(AccessDenied, "the store has answered {status} for `{rest}`")),
     }
 }
 
@@ -167,9 +211,7 @@ impl S3Route for Forward {
         let asked = Asked { operation, bucket, key, uri: &request.uri, headers: &request.headers };
         Visit::of(&request.extensions)?.check(request.credentials.as_ref(), asked).await?;
 
-        let length = request.headers.get(header::CONTENT_LENGTH);
-        let length =
-            length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok()).unwrap_or(0);
+        let length = length_of(&request.headers).unwrap_or(0);
         let length = u32::try_from(length).ok().filter(|length| *length <= BODY_BYTES_MAX);
         let length = length.ok_or_else(|| {
             s3_error!(EntityTooLarge, "send an object of more than 128 MiB in parts")
@@ -181,6 +223,15 @@ impl S3Route for Forward {
             if body.len() > length as usize {
                 return Err(s3_error!(MissingContentLength));
             }
+        }
+        if body.len() < length as usize {
+            return Err(s3_error!(IncompleteBody, "found {} bytes, expected {length}", body.len()));
+        }
+
+        let visit = Visit::of(&request.extensions)?;
+        if operation == "DeleteObjects" && bucket == visit.shared_bucket() {
+            let asked = Asked { operation, bucket, key, uri: &request.uri, headers: &request.headers };
+            return self.delete_each(&visit, asked, &body).await.map(S3Response::new);
         }
 
         let pair = |(name, value): &(String, String)| {

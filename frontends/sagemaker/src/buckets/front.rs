@@ -97,7 +97,7 @@ impl S3Front {
 
 /// Whether it is signed with a key that reaches the S3 server itself.
 fn has_old_key(request: &Request) -> bool {
-    Scope::of(request.headers()).is_some_and(|scope| !scope.is_of_credential())
+    Scope::of(request.headers()).is_some_and(|scope| !scope.is_of_cluster())
 }
 
 /// Gives an answer the id that clients show with errors.

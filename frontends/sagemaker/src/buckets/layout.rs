@@ -9,8 +9,7 @@ use api::tracking::KIND_LOGGED_MODEL;
 use coordinator_core::Records;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Model};
-use coordinator_core::kinds::pipeline::KIND_PIPELINE;
-use coordinator_core::rights::{Action, Rights};
+use coordinator_core::rights::{Action, Rights, project_of_outputs};
 use gate::{Pass, Refused};
 use store::buckets::is_path;
 
@@ -88,11 +87,15 @@ pub(super) fn allow_prefix(
 /// Decides about reading an object, or all below a folder.
 fn allow_folder(rights: &Rights, records: &Records, parts: &[&str]) -> Result<(), Refused> {
     let key = parts.join("/");
+    let project;
     let action = match parts {
         _ if !is_path(&key) => Action::Administer,
         ["jobs", id, ..] => Action::Workload(Role::Viewer, id),
         ["logged-models", id, ..] => Action::Record(Role::Viewer, KIND_LOGGED_MODEL, id),
-        ["pipelines", name, ..] => Action::Record(Role::Viewer, KIND_PIPELINE, name),
+        ["pipelines", name, rest @ ..] => {
+            project = project_of_outputs(records, name, rest);
+            Action::In(Role::Viewer, &project)
+        }
         _ => Action::Administer,
     };
     let Err(denied) = rights.allow(records, action) else { return Ok(()) };

@@ -68,6 +68,7 @@ impl S3 for Stored {
         let visit = Visit::of(&request.extensions)?;
         let records = visit.pass()?.records();
         let known = records.live(team::Bucket::NAME, "").map(|(key, _)| key.id.clone());
+        let known = known.filter(|name| !api::spec::buckets::is_outside_s3(name));
         let names = std::collections::BTreeSet::from_iter(known.chain([visit.shared_bucket()]));
         let buckets = names.into_iter().filter(|name| visit.sees(&records, name));
         let buckets = buckets.map(|name| Bucket {

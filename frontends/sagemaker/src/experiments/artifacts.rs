@@ -100,6 +100,15 @@ async fn users(api: &Api, id: &str) -> Result<Vec<Run>> {
     }
 }
 
+/// The runs that are associated with any artifact.
+async fn all_users(api: &Api) -> Result<Vec<Run>> {
+    let mut all = BTreeMap::new();
+    for artifact in api.client.all::<Artifact>().await? {
+        all.extend(users(api, &artifact.id).await?.into_iter().map(|run| (run.id.clone(), run)));
+    }
+    Ok(all.into_values().collect())
+}
+
 async fn associate(api: &Api, request: &Value, adds: bool) -> Result<Value> {
     let (source, destination) = (text(request, "SourceArn"), text(request, "DestinationArn"));
     let is_output = id_in(destination).is_some();
@@ -145,14 +154,11 @@ fn links(run: &Run) -> BTreeMap<&str, Vec<Value>> {
 }
 
 async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
-    let Some(arn) = request["SourceArn"].as_str().or(request["DestinationArn"].as_str()) else {
-        return Err(ApiError::validation(
-            "ListAssociations needs a SourceArn or a DestinationArn here",
-        ));
-    };
+    let arn = request["SourceArn"].as_str().or(request["DestinationArn"].as_str());
     let side = if request["SourceArn"].is_string() { Direction::Down } else { Direction::Up };
     let recorded = lineage::associations(api, caller, arn, side).await?;
-    let runs = match (id_in(arn), runs::name_in(arn)) {
+    let runs = match (arn.and_then(id_in), arn.and_then(runs::name_in)) {
+        _ if arn.is_none() => all_users(api).await?,
         (Some(id), _) if recorded.is_some() => users(api, id).await?,
         (Some(id), _) => users(api, &find(api, id).await?.id).await?,
         (_, Some(name)) if !name.ends_with(lineage::TRANSFORM) => {

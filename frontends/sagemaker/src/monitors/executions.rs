@@ -87,5 +87,10 @@ pub(super) async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<
         statuses: STATUSES,
         ..Listing::plain("MonitoringExecution", &[Analysis::NAME], "MonitoringExecutionSummaries")
     };
-    values::list_pages(api, request, &listing, summaries).await
+    // The executions of one schedule are created in the order of their times, so a page need not read them all.
+    let mut sorted = request.clone();
+    if request[NAME].is_string() && request["SortBy"] == "ScheduledTime" {
+        sorted["SortBy"] = "CreationTime".into();
+    }
+    values::list_pages(api, &sorted, &listing, summaries).await
 }

@@ -182,13 +182,22 @@ pub(super) async fn spec(api: &Api, caller: &Caller, request: &Value) -> Result<
     let command = command(api, caller, text(request, NAME), &job, source).await?;
     Ok(MonitorSpec {
         labels: job.input["GroundTruthS3Input"]["S3Uri"].as_str().map(str::to_owned),
-        cron: (!is_once).then(|| expression.to_owned()),
+        cron: (!is_once).then(|| around_the_clock(expression).unwrap_or_else(|| expression.into())),
         offsets,
         paused: is_once,
         runs_now: is_once,
         request: Some(without_tags(request)),
         ..MonitorSpec::new(job.subject, input, command, output)
     })
+}
+
+/// For monitors, AWS documents the hour `17/12` as every 12 hours from 17:00 on. In cron it is 17:00 alone.
+fn around_the_clock(expression: &str) -> Option<String> {
+    let hours = expression.strip_prefix("cron(0 ")?.strip_suffix(" ? * * *)")?;
+    let (first, step) = hours.split_once('/')?;
+    let (first, step) = (first.parse::<u8>().ok()?, step.parse::<u8>().ok()?);
+    ((1..=first).contains(&step) && first < 24)
+        .then(|| format!("cron(0 {first}-{}/{step} ? * * *)", first - 1))
 }
 
 /// The template of the executions. Each of them adds its window, and its own name and output.
@@ -289,4 +298,18 @@ async fn command(
         .outputs
         .extend((!is_ours).then(|| ("metrics".into(), "output/metrics/cloudwatch".into())));
     Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hours_with_a_step_go_on_after_midnight() {
+        let hours = |hours: &str| around_the_clock(&format!("cron(0 {hours} ? * * *)"));
+        assert_eq!(hours("17/12").as_deref(), Some("cron(0 17-16/12 ? * * *)"));
+        for as_in_cron in ["0/2", "5/10", "17", "*", "24/2", "3/0"] {
+            assert_eq!(hours(as_in_cron), None, "{as_in_cron}");
+        }
+    }
 }

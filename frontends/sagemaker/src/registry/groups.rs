@@ -98,10 +98,6 @@ async fn list(api: &Api, caller: &Caller, request: &Value) -> Result<Value> {
     if request["CrossAccountFilterOption"] == "CrossAccount" {
         return Ok(json!({ MEMBER: [] }));
     }
-    let mut request = request.clone();
-    if request["SortOrder"].is_null() {
-        request["SortOrder"] = "Ascending".into();
-    }
     let listing = Listing::plain("ModelPackageGroup", &[ModelGroup::NAME], MEMBER);
-    values::list(api, &request, &listing, |group| summary(caller, &group)).await
+    values::list(api, request, &listing, |group| summary(caller, &group)).await
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import tarfile
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -67,6 +68,11 @@ def create(
     if source == name and not timm.is_model(name):
         raise BadData(f"timm has no model {name!r}; expected a name such as resnet18.a1_in1k")
     try:
+        if is_pretrained and source == name and os.environ.get("COHORT_OFFLINE") == "1":
+            # timm gets a few models from other hosts, whatever HF_HUB_OFFLINE says.
+            origin = timm.get_pretrained_cfg(name)
+            if origin and origin.url and not origin.hf_hub_id:
+                raise PermissionError(f"Cohort is offline, and its weights are at {origin.url}")
         network = timm.create_model(source, pretrained=is_pretrained, num_classes=classes)
     except Exception as error:  # noqa: BLE001
         # The hub, the file system and the formats of weights all have errors of their own.

@@ -52,14 +52,14 @@ pub async fn write(store: &Store, run: &Name, mut points: Points) -> Result<(), 
         // A damaged segment stays, so that readers can name it.
         if let Ok(read) = Segment::decode(&bytes, &|_| true) {
             add(&mut points, read);
-            replaced.push(&segment.key);
+            replaced.push(segment.key.clone());
         }
     }
     for (count, bytes) in encode(points) {
         let key = format!("{}/{count:012}-{}{SUFFIX}", keys::logged_metrics(run), store::nonce());
         store.put(&key, bytes.into()).await?;
     }
-    try_join_all(replaced.into_iter().map(|key| store.delete(key))).await.map(drop)
+    store.delete_all(replaced).await
 }
 
 /// The segment that an object is, if it has logged points.

@@ -13,7 +13,7 @@ use super::segment::{SEGMENT_POINTS_MAX, Segment};
 
 /// Fewest segments that are merged while their task runs.
 pub const MERGED_SEGMENTS_MIN: usize = 12;
-/// Most segments that are read or deleted at once.
+/// Most segments that are read at once.
 const MERGED_SEGMENTS_MAX: usize = 64;
 
 /// Merges the newest segments of a task, if that is worth it. Only the writer of the stream may call this.
@@ -34,10 +34,7 @@ pub async fn compact(store: &Store, task: &TaskId, has_ended: bool) -> Result<()
         let merged = Segment::join(parts);
         store.put(&merged.key(task), merged.encode().into()).await?;
     }
-    for keys in replaced.chunks(MERGED_SEGMENTS_MAX) {
-        try_join_all(keys.iter().map(|it| store.delete(&it.key))).await?;
-    }
-    Ok(())
+    store.delete_all(replaced.into_iter().map(|segment| segment.key).collect()).await
 }
 
 /// How many of the newest segments to merge. While the task runs, the oldest of them must grow by half. So a point is

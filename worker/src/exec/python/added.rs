@@ -10,6 +10,7 @@ use api::provenance::Packages;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::indexes::explained;
 use super::installed::of_program;
 use super::uv::Uv;
 use crate::exec::start::find_program;
@@ -48,7 +49,7 @@ impl Added {
         let make = |folder: &Path| {
             eprintln!("cluster: adding {names} to the packages of {}", python.display());
             let uv = Uv::find(&self.environments, &[])?;
-            install(&uv, &python, &wanted, &present, folder).map_err(|it| failed(it.to_string()))
+            install(&uv, &python, &wanted, &present, folder).map_err(|it| failed(explained(it)))
         };
         let name = api::hex(&Sha256::digest(format!("{wanted:?} {present:?}"))[..16]);
         Ok(Some(self.cache.hold(&name, |_| true, make)?.join(SITE)))
@@ -102,8 +103,10 @@ fn install(
     let mut resolve = uv.command(&["pip", "compile", "--quiet", "--no-header", "--no-annotate"]);
     resolve.arg(&asked).arg("--constraint").arg(&fixed).arg("--python").arg(python);
     resolve.arg("--output-file").arg(&resolved);
+    resolve.args(wanted.iter().map(|line| format!("--only-binary={}", name_in(line))));
     run(resolve).map_err(io::Error::other)?;
-    let mut install = uv.install(python, &["--no-deps", "--target"]);
+    let options = ["--no-deps", "--only-binary=:all:", "--compile-bytecode", "--target"];
+    let mut install = uv.install(python, &options);
     install.arg(folder.join(SITE)).args(lacking(&fs::read_to_string(resolved)?, present));
     run(install).map_err(io::Error::other)
 }

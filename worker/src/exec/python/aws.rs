@@ -5,26 +5,28 @@
 //! user              the user's folder, and in further lines what to install from it: `requirements.txt`, `setup.py`
 //! toolkits.txt      AWS's toolkits, which are installed without their dependencies
 //! site/             modules that take the place of further libraries of AWS
-//! imports.py        imports common modules once, so that Python stores their bytecode
 //! bin/              programs
 //! ```
 //!
-//! Only the first file is always there.
+//! Only the first file is always there. Its comments can name the Pythons with which the image has the versions of its name
+//! (`preferred-python`), and the packages of which other Pythons get other versions (`preferred-for`).
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{fs, io};
+
+use api::provenance::Packages;
 
 use super::list::{Line, List, Places};
 use super::uv::{Uv, arguments};
+use super::versions::{Python, Pythons, setting};
 use crate::exec::subprocess::run;
 
 /// The name of the folder.
 pub(super) const OWN_FOLDER: &str = ".cluster";
 const SITE: &str = "site";
-pub(super) const IMPORTS: &str = "imports.py";
 /// Lets Python find the folder $1 after all packages, and load its module for the SageMaker SDK.
 const ADD_SITE: &str = "import pathlib, shutil, sys, sysconfig
 packages = pathlib.Path(sysconfig.get_path('purelib'))
@@ -33,10 +35,11 @@ has_module = (packages / 'cohort-site/cohort_sdk.py').exists()
 (packages / 'cohort-site.pth').write_text('cohort-site' + '\\nimport cohort_sdk' * has_module)";
 
 /// What the folder says.
+#[derive(Clone)]
 pub(super) struct AwsImage {
     folder: PathBuf,
     packages: List,
-    toolkits: List,
+    pub(super) toolkits: List,
     /// What the user adds.
     pub(super) user: List,
     /// The other files on which the environment depends.
@@ -50,9 +53,7 @@ impl AwsImage {
         let toolkits = toolkits.map(|path| List::read(&path, places)).transpose()?;
         let toolkits = toolkits.unwrap_or_default();
         let mut files = toolkits.files.clone();
-        for name in [IMPORTS, SITE] {
-            add_files(&folder.join(name), &mut files)?;
-        }
+        add_files(&folder.join(SITE), &mut files)?;
         let mut user = read_user(folder, places)?;
         // The image has these, so pip would not install them.
         let is_provided = |name: String| folder.join(SITE).join(name.replace('-', "_")).is_dir();
@@ -74,24 +75,44 @@ impl AwsImage {
                 eprintln!("cluster: scripts cannot import the toolkits of AWS: {problem}");
             }
         }
-        let python = || {
-            let mut python = Command::new(environment.join("bin/python"));
-            python.arg("-I");
-            python
-        };
         if self.folder.join(SITE).is_dir() {
-            let mut add = python();
-            add.args(["-c", ADD_SITE]).arg(self.folder.join(SITE));
+            let mut add = Command::new(environment.join("bin/python"));
+            add.args(["-I", "-c", ADD_SITE]).arg(self.folder.join(SITE));
             run(add).map_err(io::Error::other)?;
         }
-        let imports = self.folder.join(IMPORTS);
-        // No other job shares an environment with local packages.
-        if imports.is_file() && self.user.lines().all(|line| line.path().is_none()) {
-            eprintln!("cluster: importing the packages once, so that jobs start faster");
-            // If a package is broken, the program that needs it reports that.
-            let _ = python().arg(imports).stdout(Stdio::null()).stderr(Stdio::null()).status();
-        }
         Ok(())
+    }
+
+    /// The Pythons with which the image has the versions of its name.
+    pub(super) fn preferred(&self) -> Pythons {
+        Pythons::named(self.text(), "preferred-python").unwrap_or(Pythons::ANY)
+    }
+
+    /// What the log says about an environment that has other versions.
+    pub(super) fn note(&self, python: Python, installed: &Packages) -> Option<String> {
+        let names = setting(self.text(), "preferred-for")?.split(", ");
+        let names = names.filter(|name| self.user.lines().all(|it| it.name().as_deref() != Some(*name)));
+        let used = names.filter_map(|name| Some(format!("{name} {}", installed.get(name)?)));
+        let (used, preferred) = (Vec::from_iter(used).join(", "), self.preferred());
+        (!used.is_empty() && !preferred.contains(python)).then(|| {
+            format!("the versions of this image need Python {preferred}; with {python}, it has {used}")
+        })
+    }
+
+    fn text(&self) -> &str {
+        self.packages.files.first().map_or("", |(_, text)| text.as_str())
+    }
+
+    /// The arguments of uv for the image and the user's packages together: with all versions of the image, or with those
+    /// that the user does not name. The last ones are for the user's alone.
+    pub(super) fn alternatives(&self, scratch: &Path) -> io::Result<Vec<Vec<OsString>>> {
+        let image = arguments(&self.packages, &scratch.join("image"))?;
+        if self.user.lines().next().is_none() {
+            return Ok(vec![image]);
+        }
+        let user = arguments(&self.user, &scratch.join("user"))?;
+        let rest = arguments(&self.without_those_of_user(&self.packages), &scratch.join("rest"))?;
+        Ok(vec![[&image[..], &user].concat(), [&rest[..], &user].concat(), user])
     }
 
     /// On SageMaker, pip installs the user's packages in the finished image. That is the last resort here, because it
@@ -100,12 +121,10 @@ impl AwsImage {
         let install =
             |what: &[OsString]| run(uv.install(environment, what)).map_err(io::Error::other);
         let image = arguments(&self.packages, &scratch.join("image"))?;
-        if self.user.lines().next().is_none() {
+        let alternatives = self.alternatives(scratch)?;
+        let Some((user, together)) = alternatives.split_last().filter(|it| !it.1.is_empty()) else {
             return install(&image);
-        }
-        let user = arguments(&self.user, &scratch.join("user"))?;
-        let rest = arguments(&self.without_those_of_user(&self.packages), &scratch.join("rest"))?;
-        let together = [&image, &rest].map(|own| [&own[..], &user].concat());
+        };
         if let Some(all) = together.iter().find(|all| uv.can_install(environment, all)) {
             return install(all);
         }
@@ -113,8 +132,8 @@ impl AwsImage {
         // The `setup.py` of a package may import packages of the image.
         let in_image = [&user[..], &["--no-build-isolation".into()]].concat();
         let needs_image =
-            !uv.can_install(environment, &user) && uv.can_install(environment, &in_image);
-        install(if needs_image { &in_image } else { &user })
+            !uv.can_install(environment, user) && uv.can_install(environment, &in_image);
+        install(if needs_image { &in_image } else { user })
     }
 
     fn without_those_of_user(&self, list: &List) -> List {

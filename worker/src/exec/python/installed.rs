@@ -11,6 +11,8 @@ use std::process::{Command, Stdio};
 use api::provenance::Packages;
 use serde_json::Value;
 
+use super::versions::Python;
+
 /// In a list, the interpreter itself has this name.
 const PYTHON: &str = "python";
 /// These programs choose an environment themselves.
@@ -46,6 +48,12 @@ pub(in crate::exec) fn of_program(
 /// The packages of a virtual environment.
 pub(super) fn of_environment(folder: &Path) -> Packages {
     read(&folder.join("bin").join(PYTHON), Vec::new(), None)
+}
+
+/// The version of its Python.
+pub(super) fn python_of(folder: &Path) -> Option<Python> {
+    let settings = fs::read_to_string(folder.join("pyvenv.cfg")).ok()?;
+    settings.lines().find_map(|line| Python::parse(line.strip_prefix("version_info = ")?))
 }
 
 /// What must be installed so that `found` has the versions of `wanted`, as `name==version`. Packages that came from a file or

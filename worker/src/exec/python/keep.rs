@@ -9,7 +9,8 @@ use tracing::warn;
 
 use super::list::{Line, List, Places};
 use super::uv::Uv;
-use super::{Wanted, is_list};
+use super::versions::setting;
+use super::{REQUIRES, Wanted, is_list};
 use crate::exec::HostCache;
 use crate::exec::subprocess::run;
 
@@ -42,7 +43,9 @@ pub(crate) fn keep_requirements(file: &Path, to: &Path, cache: &HostCache) -> io
     fs::copy(file, copy)?;
     if wanted.has_local_packages() {
         let exported = to.join(EXPORTED);
-        match export(&std::path::absolute(file)?, &std::path::absolute(&exported)?, cache) {
+        let (file, list) = (std::path::absolute(file)?, std::path::absolute(&exported)?);
+        let uv = Uv::find(cache, &[]).map_err(io::Error::other);
+        match uv.and_then(|uv| export(&uv, &file, &list)) {
             Ok(list) => write(&list, &exported, cache)?,
             // The model itself must not be lost.
             Err(error) => warn!(%error, "cannot keep the local packages with the model"),
@@ -52,8 +55,7 @@ pub(crate) fn keep_requirements(file: &Path, to: &Path, cache: &HostCache) -> io
 }
 
 /// The packages of a project as a list.
-fn export(file: &Path, to: &Path, cache: &HostCache) -> io::Result<List> {
-    let uv = Uv::find(cache, &[]).map_err(io::Error::other)?;
+pub(super) fn export(uv: &Uv, file: &Path, to: &Path) -> io::Result<List> {
     let folder = file.parent().unwrap_or(file).to_owned();
     let mut command;
     if file.ends_with("uv.lock") {
@@ -95,7 +97,9 @@ fn write(list: &List, file: &Path, cache: &HostCache) -> io::Result<()> {
         fs::write(to.join(CONSTRAINTS), list.constraints.iter().map(text).collect::<String>())?;
         requirements += &format!("-c {CONSTRAINTS}\n");
     }
-    fs::write(file, requirements)
+    let named = list.files.first().and_then(|(_, text)| setting(text, REQUIRES));
+    let named = named.map(|pythons| format!("# {REQUIRES} = \"{pythons}\"\n"));
+    fs::write(file, named.unwrap_or_default() + &requirements)
 }
 
 /// Puts a package into `folder`, or the packages of an index. Returns what takes the place of `path`.

@@ -95,10 +95,7 @@ impl Line {
     pub(super) fn text(&self) -> String {
         match self {
             Self::Text(text) => expand(text),
-            Self::Local { before, path, after } => {
-                let path = percent_encode(path.as_os_str().as_bytes(), ESCAPED);
-                format!("{before}file://{path}{after}")
-            }
+            Self::Local { before, path, after } => format!("{before}{}{after}", address(path)),
         }
     }
 
@@ -119,6 +116,11 @@ impl Line {
             Self::Local { path, .. } => Some(path),
         }
     }
+}
+
+/// A path as a `file:` address, which has no spaces and no commas.
+pub(super) fn address(path: &Path) -> String {
+    format!("file://{}", percent_encode(path.as_os_str().as_bytes(), ESCAPED))
 }
 
 /// The name at the start of a text, in the form in which names are compared.

@@ -2,54 +2,194 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use api::spec::command::GIT_SECRET;
+use serde::Deserialize;
 
-use super::list::{Line, List};
+use super::indexes;
+use super::list::{Line, List, address};
+use super::versions::Python;
 use crate::exec::subprocess::run;
 use crate::exec::{ExecError, HostCache};
 
 const UV: &str = "uv";
+/// What a host without uv gets.
+pub(super) const PINNED: &str = "uv==0.13.15";
+/// Earlier versions do not say which packages lack a wheel for a Python.
+const OLDEST: [u32; 2] = [0, 11];
 const INDEX_STRATEGY: &str = "UV_INDEX_STRATEGY";
+/// Writes the program in the last wheel of uv in the folder $1 to $2. Unlike pip, this needs no python3-venv.
+const UNPACK: &str = "import pathlib, sys, zipfile
+wheels = list(pathlib.Path(sys.argv[1]).glob('uv-*.whl')) or sys.exit('the folder has no wheel of uv')
+wheel = zipfile.ZipFile(max(wheels, key=lambda it: it.stat().st_mtime))
+name = next(it for it in wheel.namelist() if it.endswith('/scripts/uv'))
+pathlib.Path(sys.argv[2]).write_bytes(wheel.read(name))";
 
-/// The program, and the credentials for private packages.
+/// The program, and where it finds packages.
+#[derive(Clone)]
 pub(super) struct Uv<'a> {
     program: PathBuf,
+    /// The credentials for private packages.
     git: &'a [(String, String)],
+    /// The only source of packages.
+    folder: Option<PathBuf>,
+    /// What it gets besides the variables of this process.
+    pub(super) variables: BTreeMap<&'static str, OsString>,
+}
+
+/// A package of a resolved list.
+///
+/// Source: "pylock.toml Specification" in the specifications of Python packaging.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Package {
+    pub(super) name: String,
+    version: String,
+    sdist: Option<Download>,
+    /// Only those that fit the Python and the host.
+    wheels: Vec<Download>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Download {
+    url: Option<String>,
+    path: Option<String>,
+    hashes: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct Lock {
+    #[serde(default)]
+    packages: Vec<Package>,
+}
+
+impl Package {
+    pub(super) fn pin(&self) -> String {
+        format!("{}=={}", self.name, self.version)
+    }
+
+    /// Whether it comes from an index, but as source code.
+    pub(super) fn is_built(&self) -> bool {
+        self.sdist.is_some() && self.wheels.is_empty()
+    }
+
+    /// Its file as pip names it, if it comes from an index.
+    pub(super) fn location(&self) -> Option<String> {
+        let Download { url, path, hashes } = self.wheels.last().or(self.sdist.as_ref())?;
+        let hash = hashes.get("sha256").map(|hash| format!("#sha256={hash}")).unwrap_or_default();
+        url.as_ref().map(|url| format!("{url}{hash}")).or_else(|| path.clone())
+    }
+}
+
+/// Why a list has no packages, in the words of uv.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unresolved {
+    /// No versions fit each other and the Python.
+    #[error("{0}")]
+    Conflict(String),
+    #[error("{0}")]
+    Failed(String),
 }
 
 impl<'a> Uv<'a> {
-    /// The host's uv, or one that is installed with pip.
+    /// The host's uv, or else the [`PINNED`] one.
     pub(super) fn find(cache: &HostCache, git: &'a [(String, String)]) -> Result<Self, ExecError> {
-        if Command::new(UV).arg("--version").output().is_ok() {
-            return Ok(Self { program: UV.into(), git });
+        let (folder, variables) = (indexes::package_folder(), indexes::installer_variables());
+        let mut uv = Self { program: UV.into(), git, folder, variables: variables.into_iter().collect() };
+        let own = Command::new(UV).arg("--version").output().ok().map(|output| {
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            Vec::from_iter(text.split([' ', '.']).filter_map(|it| it.parse::<u32>().ok()).take(2))
+        });
+        if own.as_ref().is_some_and(|version| version[..] >= OLDEST[..]) {
+            return Ok(uv);
         }
-        let has_uv = |folder: &Path| folder.join("bin").join(UV).exists();
-        let (folder, _lock) = cache.ensure(UV, has_uv, |folder| {
-            eprintln!("cluster: this host has no uv: getting it with pip");
-            let mut create = Command::new("python3");
-            create.args(["-m", "venv"]).arg(folder);
-            let mut install = Command::new(folder.join("bin/python"));
-            install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", UV]);
-            run(create).and_then(|()| run(install)).map_err(ExecError::NoUv)
-        })?;
-        Ok(Self { program: folder.join("bin").join(UV), git })
+        let program = |folder: &Path| folder.join("bin").join(UV);
+        let get = |folder: &Path| {
+            eprintln!("cluster: this host has no recent uv: getting {PINNED}");
+            uv.get(folder).map_err(|problem| ExecError::NoUv(indexes::explained(problem)))
+        };
+        match cache.ensure(&PINNED.replace("==", "-"), |folder| program(folder).exists(), get) {
+            Ok((folder, _lock)) => uv.program = program(&folder),
+            Err(error) if own.is_some() => {
+                eprintln!("cluster: {error}; the old uv may compile packages that have no wheel");
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(uv)
     }
 
+    /// Puts the program at `bin/uv` in a folder.
+    fn get(&self, to: &Path) -> Result<(), String> {
+        let mut python = Command::new("python3");
+        if let Some(folder) = &self.folder {
+            let program = to.join("bin").join(UV);
+            fs::create_dir_all(to.join("bin")).map_err(|error| error.to_string())?;
+            python.args(["-I", "-c", UNPACK]).arg(folder).arg(&program);
+            run(python)?;
+            let executable = fs::Permissions::from_mode(0o755);
+            return fs::set_permissions(program, executable).map_err(|error| error.to_string());
+        }
+        python.args(["-m", "venv"]).arg(to);
+        let mut install = Command::new(to.join("bin/python"));
+        install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
+        install.args(["--only-binary=:all:", PINNED]).envs(&self.variables);
+        run(python).and_then(|()| run(install))
+    }
+
+    /// The same with a folder as the only source of packages.
+    pub(super) fn with_folder(&self, folder: &Path) -> Self {
+        Self { folder: Some(folder.to_owned()), ..self.clone() }
+    }
+
+    /// `words`: a command, and then options.
     pub(super) fn command(&self, words: &[&str]) -> Command {
         let own = std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
         let mut command = Command::new(&self.program);
-        command.args(words).envs(git_settings(self.git, own.unwrap_or(0)));
+        let (name, options) = words.split_at(words.iter().take_while(|it| !it.starts_with('-')).count());
+        command.args(name).envs(git_settings(self.git, own.unwrap_or(0))).envs(&self.variables);
+        let needs_packages = !matches!(name, ["venv"] | ["pip", "uninstall"]);
+        if let Some(folder) = self.folder.as_ref().filter(|_| needs_packages) {
+            command.args(["--no-index", "--find-links"]).arg(address(folder));
+            command.env_remove(super::torch::BACKEND);
+        }
         // Certificates of companies are in the system's store.
-        command.env("UV_SYSTEM_CERTS", "true");
+        command.args(options).env("UV_SYSTEM_CERTS", "true");
         if std::env::var_os(INDEX_STRATEGY).is_none() {
             // Like pip, it looks in the other indexes if the first one lacks the version.
             command.env(INDEX_STRATEGY, "unsafe-first-match");
         }
         command
+    }
+
+    /// The packages that [`install`](Self::install) would choose, with the Python of the environment or with another one.
+    pub(super) fn resolve(
+        &self,
+        environment: &Path,
+        python: Option<Python>,
+        arguments: &[OsString],
+    ) -> Result<Vec<Package>, Unresolved> {
+        let mut command = self.command(&["pip", "compile", "--format=pylock.toml", "--no-header"]);
+        // As if it were the last patch release.
+        command.args(python.map(|python| format!("--python-version={python}.99")));
+        let only_to_install = ["--requirement", "--require-hashes", "--refresh"];
+        command.args(arguments.iter().filter(|word| !only_to_install.iter().any(|it| *word == it)));
+        command.arg("--python").arg(environment).env("NO_COLOR", "1").stdin(Stdio::null());
+        let output = command.output().map_err(|error| Unresolved::Failed(error.to_string()))?;
+        if output.status.success() {
+            let lock = toml::from_str::<Lock>(&String::from_utf8_lossy(&output.stdout));
+            return lock.map(|it| it.packages).map_err(|it| Unresolved::Failed(it.to_string()));
+        }
+        let text = String::from_utf8_lossy(&output.stderr);
+        let text = Vec::from_iter(text.split_whitespace()).join(" ");
+        match text.find("No solution found") {
+            Some(start) => Err(Unresolved::Conflict(text[start..].to_owned())),
+            None => Err(Unresolved::Failed(text)),
+        }
     }
 
     /// Installs what `arguments` name in an environment.

@@ -29,6 +29,9 @@ const LAST_SCALARS_MAX: usize = 64;
 /// Each report of the last values rewrites the command's record. The pause is a quarter of its age, within these bounds.
 const REPORT_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
 
+/// How long the points of an idle replica stay on the disk, unless somebody reads them. They need less than 1 KiB a second.
+const IDLE_WAIT: Duration = Duration::from_secs(1_800);
+
 /// The name of the value that is the number of completed steps.
 const STEP: &str = "step";
 
@@ -93,6 +96,8 @@ struct Inner {
     watcher: Option<Watcher>,
     /// The generation in which it trains now, if it is a rank.
     trains: Option<Generation>,
+    /// Since when it has reported no requests, if it is a replica.
+    idle_since: Option<Instant>,
 }
 
 impl Recorder {
@@ -114,6 +119,7 @@ impl Recorder {
             reported: (None, false),
             watcher: None,
             trains: None,
+            idle_since: None,
         };
         Self { inner: Arc::new(Mutex::new(inner)), notes }
     }
@@ -164,11 +170,21 @@ impl Recorder {
             RankReport::Measured { metrics } => {
                 let rank = self.lock().task.rank;
                 self.record_own((*generation, rank), None, metrics.clone());
+                let (mut inner, is_idle) = (self.lock(), metrics.get("requests") == Some(&0.0));
+                inner.idle_since = is_idle.then(|| inner.idle_since.unwrap_or_else(Instant::now));
             }
             RankReport::Running { .. } => self.lock().trains = Some(*generation),
             RankReport::Broken { .. } | RankReport::Paused { .. } => self.lock().trains = None,
             _ => {}
         }
+    }
+
+    /// Whether the points since the upload at this time can stay on the disk, because they are those of an idle replica.
+    pub(crate) fn can_wait(&self, uploaded: Instant) -> bool {
+        let inner = self.lock();
+        let room = Duration::from_secs(inner.spooler.bytes_max >> 10);
+        inner.idle_since.is_some_and(|since| since <= uploaded)
+            && uploaded.elapsed() < IDLE_WAIT.min(room)
     }
 
     /// Keeps values that this program has measured.
@@ -247,7 +263,7 @@ impl Recorder {
     }
 
     /// Passes the new points on to the disk.
-    pub(super) fn flush(&self) {
+    pub(crate) fn flush(&self) {
         self.lock().flush();
     }
 

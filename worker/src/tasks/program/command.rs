@@ -20,8 +20,9 @@ use super::machine::Machine;
 use super::ranks::{self, Launcher};
 use super::{Control, Program, Serving, mlflow, shell};
 use crate::exec::{
-    Added, Client, Container, ExecPlan, HostCache, Image, Kept, Module, Mpi, Network, Notebook,
-    OPT_ML, OptMl, PythonEnvironment, Start, StoredData, StoredModel, is_mpi,
+    Added, Client, Container, ExecPlan, FOLDER_VARIABLE, HostCache, Image, Kept, Module, Mpi,
+    Network, Notebook, OPT_ML, OptMl, PythonEnvironment, Start, StoredData, StoredModel, is_mpi,
+    package_folder,
 };
 use crate::host::gpu_use::{has_driver, has_other_accelerators};
 use crate::host::resources::{SLURM_CPUS, inherited_gpus};
@@ -89,6 +90,8 @@ pub(super) fn program(
         environment.insert("COHORT_DIR".into(), own_folder.to_string_lossy().into_owned());
     }
     environment.extend(spec.environment.clone());
+    let packages = package_folder();
+    environment.extend(packages.iter().map(|it| (FOLDER_VARIABLE.into(), it.display().to_string())));
     let app = spec.app.then_some(App(own_folder));
     if let Some(app) = &app {
         app.describe(&spec.name, &identity.user, &mut environment);
@@ -163,6 +166,7 @@ pub(super) fn program(
         folders: [folders.folder(&task.workload)]
             .into_iter()
             .chain(python.as_ref().map(PythonEnvironment::pip_cache))
+            .chain(packages.filter(|_| python.is_some()))
             .chain(working.iter().flat_map(Working::folders))
             .collect(),
         environment: environment.clone(),
@@ -187,9 +191,7 @@ pub(super) fn program(
         replica: None,
         former_packages,
         prepared,
-        site: environment
-            .contains_key(ranks::UNLAUNCHED)
-            .then(|| folders.changes(task).join("site")),
+        site: Some(folders.changes(task).join("site")),
         confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),
         client,

@@ -1,5 +1,6 @@
 //! Checks the settings of an asynchronous variant.
 
+use api::spec::buckets::object_path;
 use api::spec::serving::{Asynchronous, Serving};
 
 use crate::kinds::trigger::check_topic;
@@ -26,7 +27,7 @@ pub(super) fn check(serving: &Serving) -> Result<(), String> {
 
 /// Whether objects can be below an address.
 pub(super) fn is_folder(uri: &str) -> bool {
-    let path = uri.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
+    let path = object_path(uri).unwrap_or_default().trim_end_matches('/');
     let bucket = path.split('/').next().unwrap_or_default();
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let is_part = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 240;

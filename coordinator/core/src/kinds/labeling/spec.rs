@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use api::ids::Name;
 use api::resources::TaskResources;
-use api::spec::buckets::{Form, Output, Rule, SAVED_OUTPUT, Selection, When};
+use api::spec::buckets::{Form, Output, Rule, SAVED_OUTPUT, Selection, When, is_object};
 use api::spec::command::CommandSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -83,7 +83,7 @@ impl LabelingSpec {
     /// Says what was found and expected.
     pub fn check(&self) -> Result<(), String> {
         let Self { task, classes, attribute, people, .. } = self;
-        let is_address = |uri: &str| uri.starts_with("file:///") || uri.starts_with("s3://");
+        let is_address = |uri: &str| uri.starts_with("file:///") || is_object(uri);
         if let Some(uri) = [&self.data, &self.output].into_iter().find(|uri| !is_address(uri)) {
             return Err(format!("found {}, expected `file:///…` or `s3://…`", quoted(uri)));
         }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use api::spec::buckets::{REFERENCE_SUFFIX, Rule, attributes};
+use api::spec::buckets::{REFERENCE_SUFFIX, Rule, attributes, is_object};
 use api::spec::command::{OWN_PACKAGE, SourceId};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -386,7 +386,7 @@ impl Inputs {
     /// Adds files that its program may read by itself.
     pub fn name(&mut self, uri: String, is_guess: bool) {
         if self.named.iter().all(|known| known.uri != uri) {
-            let rule = uri.starts_with("s3://").then_some(Rule::Prefix);
+            let rule = is_object(&uri).then_some(Rule::Prefix);
             self.named.push(Data { uri, rule, is_guess, ..Data::default() });
         }
     }

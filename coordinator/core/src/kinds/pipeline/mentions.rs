@@ -1,5 +1,7 @@
 //! Finds what a program may read by itself: the addresses and paths in its arguments, variables and hyperparameters.
 
+use api::spec::buckets::is_object;
+
 /// Folders of the system, and the one that each job of SageMaker has for itself.
 const NO_DATA: [&str; 4] = ["/dev", "/opt/ml", "/proc", "/sys"];
 /// Where programs are installed.
@@ -64,7 +66,7 @@ pub(super) enum Mention<'a> {
 }
 
 pub(super) fn is_address(text: &str) -> bool {
-    text.starts_with("s3://") || text.starts_with("file:///")
+    is_object(text) || text.starts_with("file:///")
 }
 
 /// Whether the address in an option or a variable of this name is no source of data.

@@ -4,16 +4,15 @@ use std::fmt;
 
 use api::document::nearest;
 use api::units::Span;
-use croner::Cron;
-use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
+
+use super::cron::Cron;
 
 /// Shortest time between two runs.
 const EVERY_MIN: Span = Span::seconds(1);
 /// Longest one: ten years.
 const EVERY_MAX: Span = Span::seconds(3_660 * 86_400);
-const CRON_BYTES_MAX: usize = 1_000;
 
 /// What says when a schedule is due; see [`ScheduleSpec`](super::ScheduleSpec).
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -61,7 +60,7 @@ impl Times {
     pub fn parse(timing: Timing<'_>) -> Result<Self, String> {
         let rule = match timing {
             Timing { cron: Some(cron), every: None, at: None, .. } => {
-                Rule::Cron(Box::new(parse_cron(cron)?))
+                Rule::Cron(Box::new(Cron::parse(cron)?))
             }
             Timing { cron: None, every: Some(every), at: None, .. } => {
                 if !(EVERY_MIN..=EVERY_MAX).contains(&every) {
@@ -93,7 +92,7 @@ impl Times {
         let next = match (&self.rule, self.start) {
             (Rule::Cron(cron), start) => {
                 let time = time.max(start.unwrap_or_default().saturating_sub(1));
-                millis(&cron.find_next_occurrence(&self.local(time)?, false).ok()?)
+                millis(&cron.after(&self.local(time)?)?)
             }
             (Rule::Every(_), Some(start)) if time < start => Some(start),
             (Rule::Every(every), start) => {
@@ -108,7 +107,7 @@ impl Times {
         let at_or_before = move |time: u64| match &self.rule {
             Rule::Cron(cron) => {
                 let second = self.local(time / 1_000 * 1_000)?;
-                millis(&cron.find_previous_occurrence(&second, true).ok()?)
+                millis(&cron.at_or_before(&second)?)
             }
             Rule::Every(every) => Some(first + time.checked_sub(first)? / every * every),
         };
@@ -147,63 +146,6 @@ fn parse_time(text: &str, zone: &TimeZone) -> Result<u64, String> {
 
 fn millis(time: &ZonedDateTime) -> Option<u64> {
     time.timestamp().as_millisecond().try_into().ok()
-}
-
-/// Five fields as in a crontab, or `cron(…)` as at AWS: with a year, and Sunday as day 1. Six bare fields are refused,
-/// because programs disagree on whether they begin with seconds or end with a year.
-fn parse_cron(text: &str) -> Result<Cron, String> {
-    let aws = text.trim().strip_prefix("cron(").and_then(|rest| rest.strip_suffix(')'));
-    let fields: Vec<&str> = aws.unwrap_or(text).split_whitespace().collect();
-    let wrong = |problem: String| {
-        let expected = match aws {
-            Some(_) => {
-                "cron(MINUTE HOUR DAY MONTH WEEKDAY YEAR), such as `cron(30 2 ? * MON-FRI *)`"
-            }
-            None => "MINUTE HOUR DAY MONTH WEEKDAY, such as `30 2 * * mon-fri`",
-        };
-        format!("the cron expression `{text:.80}` {problem}: expected {expected}")
-    };
-    let pattern = match (aws, fields.as_slice()) {
-        _ if text.len() > CRON_BYTES_MAX => return Err(wrong("is too long".into())),
-        (None, [name]) if name.starts_with('@') => (*name).to_owned(),
-        (None, [_, _, _, _, _]) | (Some(_), [_, _, _, _, _, _]) => {
-            format!("0 {}", fields.join(" "))
-        }
-        _ => return Err(wrong(format!("has {}", crate::text::count(fields.len(), "field")))),
-    };
-    let parser = CronParser::builder()
-        .seconds(Seconds::Optional)
-        .year(Year::Optional)
-        .alternative_weekdays(aws.is_some())
-        .sloppy_ranges(true)
-        .fixed_time_rule(FixedTimeRule::NoWildcard)
-        .build();
-    let weekdays = if aws.is_some() { "1 to 7 or SUN to SAT" } else { "0 to 7 or sun to sat" };
-    let ranges = [
-        ("minute", "0 to 59", 60),
-        ("hour", "0 to 23", 24),
-        ("day", "1 to 31", 31),
-        ("month", "1 to 12 or jan to dec", 12),
-        ("weekday", weekdays, 7),
-        ("year", "a year", u32::MAX),
-    ];
-    // Each field alone, so that the message can name it.
-    let each = fields.iter().zip(ranges).enumerate().filter(|_| fields.len() > 1);
-    for (at, (field, (name, range, step_max))) in each {
-        let mut alone = vec!["*"; fields.len()];
-        alone[at] = field;
-        let problem = |what| {
-            format!("the cron expression `{text:.80}` is invalid: the {name} `{field:.40}` {what}")
-        };
-        if parser.parse(&format!("0 {}", alone.join(" "))).is_err() {
-            return Err(problem(format!("is not {range}, or a list, range or step of these")));
-        }
-        let steps = field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
-        if steps.max().is_some_and(|step| step > step_max) {
-            return Err(problem(format!("has a step beyond {range}: use a rate, such as 90m")));
-        }
-    }
-    parser.parse(&pattern).map_err(|_| wrong("is invalid".into()))
 }
 
 fn parse_zone(name: &str) -> Result<TimeZone, String> {
@@ -253,6 +195,35 @@ mod tests {
             let (times, all) = first(cron, "Europe/Berlin", &format!("2026-{from}:00Z"), 2);
             let shown: Vec<String> = all.iter().map(|time| times.show(*time)[5..].into()).collect();
             assert_eq!(shown.join(" "), expected, "{cron}");
+        }
+    }
+
+    #[test]
+    fn the_forms_of_aws_have_their_documented_times() {
+        // 2026-01-02 is a Friday.
+        for (cron, expected) in [
+            ("0/30 20-2 ? * MON-FRI *", "01-02T23:30 01-05T00:00 01-05T00:30"),
+            ("0 22-5/3 * * ? *", "01-03T01:00 01-03T04:00 01-03T22:00"),
+            ("0 23-0/2 * * ? *", "01-03T23:00 01-04T23:00 01-05T23:00"),
+            ("59-0 9 * * ? *", "01-03T09:00 01-03T09:59 01-04T09:00"),
+            ("0 9 30-1 * ? *", "01-30T09:00 01-31T09:00 02-01T09:00"),
+            ("0 9 1 nov-FEB ? *", "02-01T09:00 11-01T09:00 12-01T09:00"),
+            ("0 9 ? * SAT-MON *", "01-03T09:00 01-04T09:00 01-05T09:00"),
+            ("0 9 ? * L *", "01-03T09:00 01-10T09:00 01-17T09:00"),
+            ("15 10 ? * 6L 2026-2027", "01-30T10:15 02-27T10:15 03-27T10:15"),
+            ("0 9 ? * 3#2 *", "01-13T09:00 02-10T09:00 03-10T09:00"),
+            ("0 9 3W * ? *", "02-03T09:00 03-03T09:00 04-03T09:00"),
+            ("0 9 LW * ? *", "01-30T09:00 02-27T09:00 03-31T09:00"),
+            ("0 9 L-2 * ? *", "01-29T09:00 02-26T09:00 03-29T09:00"),
+            ("0,30 9 L-30 * ? *", "03-01T09:00 03-01T09:30 05-01T09:00"),
+            ("1/20 9 * * ? */4", "01-03T09:01 01-03T09:21 01-03T09:41"),
+        ] {
+            let (times, all) = first(&format!("cron({cron})"), "UTC", "2026-01-02T23:10Z", 3);
+            let shown: Vec<String> =
+                all.iter().map(|time| times.show(*time)[5..16].into()).collect();
+            assert_eq!(shown.join(" "), expected, "{cron}");
+            assert!(times.show(all[0]).starts_with("2026"), "{cron}");
+            assert!(times.back(all[0], all[2]).eq(all.iter().copied().rev()), "{cron}");
         }
     }
 

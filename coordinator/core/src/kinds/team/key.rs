@@ -1,15 +1,18 @@
 //! Keys. A record has no secret: that follows from its id and the cluster's token. Deleting the record revokes the key.
 
 use api::ids::Name;
-use api::records::Reference;
+use api::records::{AnyRecord, Reference};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{User, all, read, row};
 use crate::decision::{Millis, Refusal};
+use crate::draft::Draft;
 use crate::kinds::Hooks;
 use crate::kinds::{Kind, Plan, RecordOf, Row, View};
+use crate::records::Records;
 use crate::text::quoted;
+use crate::transaction::RecordKey;
 
 /// Keys of one user.
 const KEYS_MAX: usize = 200;
@@ -20,7 +23,7 @@ const KEPT_MS: u64 = 30 * 86_400_000;
 #[derive(Debug)]
 pub struct Key;
 
-/// Whose key it is, and its limits. They never change.
+/// Whose key it is, and its limits. No request changes them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeySpec {
@@ -32,6 +35,28 @@ pub struct KeySpec {
     pub endpoint: Option<Name>,
     /// Most requests per second.
     pub rate: Option<u32>,
+    /// The endpoint must be of this project. Absent: of the first that has one of this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+}
+
+/// An endpoint is removed. Its keys stay with its project, whoever takes the name.
+pub(crate) fn bind_keys(draft: &mut Draft, records: &Records, endpoint: &AnyRecord) {
+    for mut key in all::<Key>(records) {
+        if key.spec.endpoint.as_ref() == Some(&endpoint.name) && key.spec.project.is_none() {
+            key.spec.project = Some(endpoint.project().to_owned());
+            draft.put(RecordKey::new(Key::NAME, &key.id), &key);
+        }
+    }
+}
+
+/// A project is removed, and with it the keys for its endpoints.
+pub(super) fn revoke_keys(draft: &mut Draft, records: &Records, project: &str) {
+    for key in all::<Key>(records) {
+        if key.spec.project.as_deref() == Some(project) {
+            draft.delete(RecordKey::new(Key::NAME, key.id));
+        }
+    }
 }
 
 impl Kind for Key {
@@ -68,6 +93,9 @@ impl Kind for Key {
                 "no user {}: name one with --user, or add one with `cluster user add`",
                 quoted(user)
             )));
+        }
+        if let Some(project) = &key.spec.project {
+            super::check_exists(view.records(), project)?;
         }
         if key.spec.rate == Some(0) {
             return Err(Refusal::Invalid("found the rate 0, expected at least 1".into()));

@@ -5,17 +5,22 @@ use std::path::{Component, PathBuf};
 use api::budget::{Budget, Standing};
 use api::cleanup::Rules;
 use api::queue::Quota;
-use api::records::{DEFAULT_PROJECT, stored_project};
+use api::records::{DEFAULT_PROJECT, Desired, stored_project};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{SHARED, User, all, read, row};
+use super::{SHARED, User, all, key, read, removed, row};
 use crate::decision::Refusal;
 use crate::kinds::Hooks;
+use crate::kinds::task::TaskType;
 use crate::kinds::{KINDS, Kind, Plan, RecordOf, Row, View};
 use crate::records::{Belongs, Records};
-use crate::text::quoted;
+use crate::text::{clip, quoted};
 
+/// Moves the files of a project that is being removed out of the reach of all projects.
+pub static SET_ASIDE: TaskType<Leftovers, ()> = TaskType::light("set its files aside");
+/// The pause after that has failed.
+const SET_ASIDE_PAUSE_MS: u64 = 10_000;
 /// How often the spending of a project is compared with its budget.
 const BUDGET_MS: u64 = 2_000;
 const PROJECTS_MAX: usize = 1_000;
@@ -47,6 +52,23 @@ pub struct ProjectSpec {
     pub cleanup: Rules,
 }
 
+/// The input of [`SET_ASIDE`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Leftovers {
+    /// The name of the project.
+    pub project: String,
+    /// The new name of its folder among those of the projects. No project can have it.
+    pub folder: String,
+}
+
+impl Leftovers {
+    /// Those of a project.
+    pub fn of(record: &RecordOf<Project>) -> Self {
+        let folder = format!("{}.removed-{}", record.id, record.created_ms);
+        Self { project: record.id.clone(), folder }
+    }
+}
+
 /// The specification of a project. One without a record has the defaults.
 pub fn project(records: &Records, name: &str) -> ProjectSpec {
     read::<Project>(records, name).map(|found| found.spec).unwrap_or_default()
@@ -59,13 +81,35 @@ pub fn projects(records: &Records) -> Vec<RecordOf<Project>> {
 
 /// Whether there is a project with this name.
 pub(crate) fn check_exists(records: &Records, name: &str) -> Result<(), Refusal> {
-    if name == DEFAULT_PROJECT || records.get_live(Project::NAME, name).is_some() {
+    if name == DEFAULT_PROJECT || read::<Project>(records, name).is_some() {
         return Ok(());
     }
     Err(Refusal::NotFound(format!(
         "no project {}: `cluster project list` lists them",
         quoted(name)
     )))
+}
+
+/// Whether a record of this version was written for an earlier project than the one that has the name now.
+pub(crate) fn is_of_earlier(records: &Records, name: &str, version: u64) -> bool {
+    records.get_live(Project::NAME, name).is_some()
+        && removed::read(records, Project::NAME, name).is_some_and(|it| version <= it.version)
+}
+
+/// The name stays taken until its files are out of the way. Meanwhile, a warning without a level says what has failed.
+fn set_aside(record: &mut RecordOf<Project>, view: &View<'_>) -> Plan {
+    if record.status.level.is_some() {
+        record.status = Standing::default();
+    }
+    let held = Plan { holds: true, ..Plan::default() };
+    match SET_ASIDE.result(view, SET_ASIDE.work) {
+        Some(Ok(())) => Plan::default(),
+        Some(Err(why)) => {
+            record.status.warning = Some(clip(&format!("cannot {SET_ASIDE}: {why}")));
+            Plan { wake: Some(view.now.plus(SET_ASIDE_PAUSE_MS)), ..held }
+        }
+        None => Plan { tasks: vec![SET_ASIDE.task(SET_ASIDE.work, &Leftovers::of(record))], ..held },
+    }
 }
 
 /// A later project of the same name must inherit nothing. The shell looks for archived records.
@@ -105,6 +149,10 @@ impl Kind for Project {
         is_of_rights: true,
         sees_spending: true,
         deleting: |_, records, key| check_empty(records, &key.id),
+        removed: |draft, records, project, now| {
+            key::revoke_keys(draft, records, &project.id);
+            removed::note(draft, Self::NAME, &project.id, now);
+        },
         ..Hooks::NONE
     };
     type Spec = ProjectSpec;
@@ -149,6 +197,9 @@ impl Kind for Project {
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {
+        if record.desired == Desired::Deleted {
+            return set_aside(record, view);
+        }
         let budget = record.spec.budget;
         record.status = budget.standing(&record.id, view.spent.within(budget.period, view.now));
         Plan { wake: budget.amount.map(|_| view.now.plus(BUDGET_MS)), ..Plan::default() }

@@ -1,6 +1,7 @@
 //! New objects as events. A task compares what is there with a list in the store, and writes a new list. The name of that
 //! list is committed together with the events, so a repeated or lost task changes nothing.
 
+use api::spec::buckets::object_path;
 use api::protocol::command::Apply;
 use api::units::Span;
 use serde::{Deserialize, Serialize};
@@ -72,7 +73,7 @@ impl Objects {
     /// The error is a message for the user.
     pub(super) fn check(&self) -> Result<(), String> {
         let Self { uri, every, settle, batch, .. } = self;
-        let bucket = uri.strip_prefix("s3://").and_then(|rest| rest.split('/').next());
+        let bucket = object_path(uri).and_then(|rest| rest.split('/').next());
         let is_known = uri.starts_with("file:///") || bucket.is_some_and(|it| !it.is_empty());
         if !is_known || uri.split('/').any(|part| part == "..") || uri.len() > URI_BYTES_MAX {
             return Err(format!(

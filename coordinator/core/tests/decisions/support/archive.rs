@@ -93,7 +93,8 @@ impl Archiver {
             Self::Written(batch) => {
                 let mut head = Head::clone(records.head());
                 let (last, (nonce, mark)) = (head.last() + 1, Default::default());
-                head.segments.push(Segment { last, nonce, mark, bytes: 0, deleted_ms: None });
+                let (deleted_ms, moves) = Default::default();
+                head.segments.push(Segment { last, nonce, mark, bytes: 0, deleted_ms, moves });
                 head.kinds.extend(batch.iter().map(|(key, _)| key.kind.clone()));
                 let mut loaded = index.records.lock().expect("not poisoned");
                 loaded.extend(batch.iter().cloned());

@@ -334,6 +334,7 @@ pub fn metrics(step: TrainStep) -> StepMetrics {
 pub fn hello(name: &str, slots: u32) -> WorkerHello {
     WorkerHello {
         takes_offloads: true,
+        holds_points: true,
         cluster_id: "cohort".into(),
         token: Secret::new(""),
         name: name.parse().expect("a name"),

@@ -4,17 +4,23 @@ use std::collections::BTreeSet;
 
 use api::config::{ClusterConfig, CoordinatorSection};
 use api::protocol::connect::read_token;
+use api::spec::buckets::is_object;
 use api::{ExitClass, NodeId};
 use clap::Args;
 use client::ClusterClient;
 use coordinator::Coordinator;
+use coordinator_core::kinds::team::{are_on, places};
+use coordinator_core::moved::{self, Move};
 use coordinator_core::restored::Restored;
+use coordinator_core::Records;
 use serde_json::json;
 use store::Store;
 
 use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
+use super::moving;
 use crate::args::Global;
 use crate::certificates::make_private_folder;
+use crate::commands::team::address_of;
 use crate::context::{DIR_DEFAULT, load_config};
 use crate::error::{CliError, Context, Result};
 use crate::output;
@@ -30,11 +36,19 @@ pub struct Restore {
     /// Id of this coordinator [default: coordinator.node in cluster.toml].
     #[arg(long, conflicts_with = "check")]
     pub node: Option<u64>,
+    /// A store that the cluster had left before this backup, by hand or with an earlier release. Addresses in it move, too.
+    #[arg(long, value_name = "URI", conflicts_with = "check")]
+    pub former_store: Option<String>,
 }
 
 /// Restores one coordinator, and the objects that the store lacks.
 pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     let (config, start) = target(global, args)?;
+    let is_store = |uri: &&String| uri.starts_with("file:///") || is_object(uri);
+    if let Some(uri) = args.former_store.as_ref().filter(|uri| !is_store(uri)) {
+        let text = format!("--former-store: found `{uri}`, expected its store.uri, such as s3://bucket/prefix");
+        return Err(CliError::usage(text));
+    }
     if Folder::path(&args.backup).is_some_and(|path| !path.is_dir()) {
         let text = format!(
             "no backup in `{}`: expected a folder that `cluster backup` has written",
@@ -55,7 +69,7 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     let packed = folder.get(RECORDS).await?;
     folder.compare(RECORDS, Some(&Sum::of(&packed)), &manifest.records)?;
     let records = coordinator::unpack_records(&packed);
-    let records = records.or_usage(format!("a newer release has written `{}`", args.backup))?;
+    let mut records = records.or_usage(format!("a newer release has written `{}`", args.backup))?;
     let objects = open_raw(&config.store, &folder.objects_uri)?;
     copy(&folder, &manifest, &objects, None, &BTreeSet::new()).await?;
 
@@ -77,9 +91,30 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
             manifest.store_uri
         );
     }
-    copy(&folder, &manifest, &objects, Some(&store), &present).await?;
+    let moved = Move::between(&manifest.store_uri, &config.store_uri());
+    let mut skipped = present.clone();
+    if let Some(moved) = &moved {
+        skipped.extend(moving::copy_files(&config.store, moved, &folder, &manifest, &present).await?);
+    }
+    copy(&folder, &manifest, &objects, Some(&store), &skipped).await?;
     if let Some(root) = store.folder() {
         manifest.buckets.restore(root, &present)?;
+    }
+    if let Some(moved) = &moved {
+        moving::rewrite(&config.store, moved, &store).await?;
+    }
+    let place = place_to_close(&config, &records, &args.backup)?;
+    let mut restarted = moved::restore(&mut records, moved.as_ref(), place.as_deref());
+    let earlier = args.former_store.as_ref().and_then(|uri| Move::between(uri, &config.store_uri()));
+    if let Some(earlier) = &earlier {
+        moving::rewrite(&config.store, earlier, &store).await?;
+    }
+    restarted.extend(moved::restore(&mut records, earlier.as_ref(), None));
+    for trigger in restarted {
+        eprintln!(
+            "warning: the objects that trigger `{trigger}` waits for have moved with the store, so it begins with those \
+             that arrive from now on: start its run yourself for any that it had not seen yet"
+        );
     }
     let ruled = coordinator_core::cleanup::rules(&records);
     let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
@@ -106,6 +141,24 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     );
     output::result(global, &document, &text);
     Ok(())
+}
+
+/// The place of the backup, unless the records have it already. Earlier releases did not note it, and it may be a copy.
+fn place_to_close(config: &ClusterConfig, records: &Records, backup: &str) -> Result<Option<String>> {
+    let (place, known) = (address_of(backup)?, places::all(records));
+    let mut closed = known.clone();
+    places::close(&mut closed, &place);
+    if closed == known {
+        return Ok(None);
+    }
+    // All coordinators must restore the same bytes, and each host may have the folder at another path.
+    if Folder::path(backup).is_none() || config.coordinator.members.len() <= 1 {
+        return Ok(Some(place));
+    }
+    if are_on(records) {
+        eprintln!("warning: if `{backup}` is in a folder of a project, close it with `cluster roles close {place}`");
+    }
+    Ok(None)
 }
 
 /// The settings of the coordinator, and how it is started. With --dir or without --config, it is that of `cluster up`.

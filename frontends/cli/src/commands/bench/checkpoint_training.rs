@@ -83,9 +83,8 @@ fn job_name(round: usize, every: u64) -> Result<Name> {
 /// Deletes what the jobs of `rounds` rounds wrote to a store outside of their cluster's folder.
 pub async fn clean(store: &Store, every: u64, rounds: usize) -> Result<()> {
     for (round, every) in (1..=rounds).flat_map(|round| [(round, 0), (round, every)]) {
-        for object in store.list(&format!("jobs/{}", job_name(round, every)?)).await? {
-            store.delete(&object.key).await?;
-        }
+        let folder = format!("jobs/{}", job_name(round, every)?);
+        store.delete_below(&folder, |_| false).await?;
     }
     Ok(())
 }

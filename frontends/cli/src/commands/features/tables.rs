@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
+use api::spec::buckets::is_object;
 use api::units::Span;
 use clap::Args;
 use client::offline::{SQL_BYTES_MAX, Work, named_in};
@@ -208,7 +209,7 @@ async fn to_file(global: &Global, mut work: Work<'_>, uri: &str) -> Result<()> {
         return Err(CliError::usage(text));
     }
     work.task["file"] = name.into();
-    let done = if uri.starts_with("s3://") {
+    let done = if is_object(uri) {
         work.output = Some(folder.to_owned());
         work::run(global, work, &std::env::temp_dir()).await?
     } else {

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use algorithms::ModelDescriptor;
+use api::spec::buckets::is_object;
 use api::config::StoreSection;
 use api::job::ModelSection;
 use api::protocol::events::ModelFact;
@@ -46,7 +47,7 @@ fn outside(text: &str) -> Result<Option<Found>> {
     if let Some(address) = Address::parse(text)? {
         return Ok(Some(Found::Published(address)));
     }
-    if text.starts_with("s3://") {
+    if is_object(text) {
         return Err(CliError::new(
             ExitClass::NotFound,
             format!("no model `{text}`: copy its files to a folder, and name that"),

@@ -1,5 +1,6 @@
 //! `cluster monitor create`, and the table `monitor` of a pipeline's step.
 
+use api::spec::buckets::is_object;
 use api::Name;
 use api::protocol::command::Apply;
 use api::units::Span;
@@ -90,7 +91,7 @@ pub(super) async fn apply(
 ) -> Result<Apply> {
     let files = files(global).await;
     let (subject, has_labels) = (args.watch, program::needs_labels(args.watch));
-    let input = match args.endpoint.starts_with("s3://") {
+    let input = match is_object(&args.endpoint) {
         true => Input::Batches(args.endpoint.clone()),
         false => Input::Endpoint(args.endpoint.to_lowercase().parse()?),
     };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
+use api::spec::buckets::is_object;
 use api::config::StoreSection;
 use api::units::Span;
 use api::{Name, document};
@@ -176,7 +177,7 @@ async fn translate(
         named.unwrap_or_default().to_string_lossy().to_lowercase().replace(['_', ' ', '.'], "-");
     let name = file.name.map_or_else(|| usual.parse().or_usage("add a `name`"), Ok)?;
     if let Some(uri) =
-        file.outputs.as_ref().filter(|it| !it.starts_with("s3://") && !it.starts_with("file:///"))
+        file.outputs.as_ref().filter(|it| !is_object(it) && !it.starts_with("file:///"))
     {
         return Err(CliError::usage(format!(
             "`outputs` is `{uri}`, expected s3://bucket/key or file:///folder"

@@ -86,7 +86,7 @@ pub(super) async fn usual(
 /// The requests in the newest file that has any.
 async fn captured(store: &StoreSection, place: &str) -> Option<Samples> {
     // A bucket that nothing was written to yet must not be looked for in AWS.
-    if !Buckets::of(store).accepts(place) {
+    if !Buckets::at(store, place).accepts(place) {
         return None;
     }
     let (inputs, mut files) = Inputs::list(&format!("{place}/"), None, store).await.ok()?;

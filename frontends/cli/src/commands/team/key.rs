@@ -119,19 +119,30 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
         }
     };
     let user = args.user.map(String::from).unwrap_or_default();
-    let spec =
-        KeySpec { user, expires_ms, endpoint: args.endpoint, rate: args.rate.map(NonZeroU32::get) };
+    let is_missing = match &args.endpoint {
+        Some(name) => {
+            matches!(client.record::<Endpoint>(name.as_str()).await, Err(ClientError::NotFound(_)))
+        }
+        None => false,
+    };
+    // Otherwise it is for the first project that deploys an endpoint of this name.
+    let project = global.project.as_ref().filter(|_| is_missing).map(Name::to_string);
+    let (endpoint, rate) = (args.endpoint, args.rate.map(NonZeroU32::get));
+    let spec = KeySpec { user, expires_ms, endpoint, rate, project };
     let (key, text) = client.create_key(args.label, &spec).await?;
     let mut document = document(&key);
     document["key"] = text.reveal().into();
+    output::keep_private();
     output::result(global, &document, text.reveal());
     if !global.json {
         let (user, expiry) = (&key.spec.user, expiry(expires_ms));
         eprintln!("this key of `{user}` {expiry}; save it now, because it cannot be shown again");
-        if let Some(name) = &spec.endpoint
-            && let Err(ClientError::NotFound(_)) = client.record::<Endpoint>(name.as_str()).await
-        {
-            eprintln!("warning: there is no endpoint `{name}` yet");
+        if let Some(name) = spec.endpoint.as_ref().filter(|_| is_missing) {
+            let whose = match &spec.project {
+                Some(project) => format!("that of project `{project}`"),
+                None => "the first one of this name, unless you choose a project with --project".into(),
+            };
+            eprintln!("warning: there is no endpoint `{name}` yet: the key will call {whose}");
         }
     }
     Ok(())

@@ -2,20 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use api::Name;
+use api::{ExitClass, Name};
 use api::protocol::command::Expected;
-use api::records::DEFAULT_PROJECT;
+use api::records::{DEFAULT_PROJECT, Desired};
 use clap::{Args, Subcommand};
 use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::team::{self, Bucket, Project, ProjectSpec};
+use coordinator_core::kinds::team::{self, Bucket, Leftovers, Project, ProjectSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
-use super::{or_dash, remove, whole};
+use super::{or_dash, whole};
 use crate::args::{BudgetFlags, CleanupFlags, Global, QuotaFlags};
 use crate::error::{CliError, Result};
 use crate::output;
+
+/// How often it looks whether a project is gone.
+const POLL: Duration = Duration::from_millis(50);
 
 /// `cluster project …`.
 #[derive(Debug, Subcommand)]
@@ -26,7 +30,7 @@ pub enum ProjectCommand {
     Set(Box<Settings>),
     /// List your projects.
     List,
-    /// Remove a project to which nothing belongs any more.
+    /// Remove a project that has no records and users any more. Its files are set aside for administrators.
     Remove {
         /// The project's name.
         name: String,
@@ -113,9 +117,7 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
     let client = whole(global).await?;
     let (project, args, done) = match command {
         ProjectCommand::List => return list(global, &client).await,
-        ProjectCommand::Remove { name } => {
-            return remove::<Project>(global, &client, &name, "removed").await;
-        }
+        ProjectCommand::Remove { name } => return remove(global, &client, &name).await,
         ProjectCommand::Add(args) => (args.create(&client).await?, args, "added"),
         ProjectCommand::Set(args) => {
             let name = args.name.as_str();
@@ -124,7 +126,7 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
                 .await
             {
                 Err(error)
-                    if name == DEFAULT_PROJECT && error.class() == api::ExitClass::NotFound =>
+                    if name == DEFAULT_PROJECT && error.class() == ExitClass::NotFound =>
                 {
                     args.create(&client).await?
                 }
@@ -139,6 +141,34 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
     if args.quota.guarantee() && !global.json {
         warn_of_unlimited(client.all::<Project>().await?);
     }
+    Ok(())
+}
+
+/// Waits until the leader has set its files aside, and the name is free.
+async fn remove(global: &Global, client: &ClusterClient, name: &str) -> Result<()> {
+    let known = client.record::<Project>(name).await.ok();
+    let id = client.delete(Project::NAME, name).await?;
+    loop {
+        match client.record::<Project>(&id).await {
+            Ok(found) if found.desired == Desired::Deleted => {
+                if let Some(why) = found.status.warning {
+                    let text = format!("project `{id}` is not removed yet: {why}");
+                    let hint = "the leader keeps trying, and the name stays taken until then";
+                    return Err(CliError::new(ExitClass::Unavailable, text).with_hint(hint));
+                }
+            }
+            Ok(_) | Err(ClientError::NotFound(_)) => break,
+            Err(error) => return Err(error.into()),
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    let mut text = format!("removed project `{id}`");
+    if let Some(known) = known {
+        let (store, folder) = (client.whoami().await?.store_uri, Leftovers::of(&known).folder);
+        let place = store::buckets::default_uri(&store, &format!("projects/{folder}/"));
+        text += &format!("; any files that it had are now in {place}, for administrators only");
+    }
+    output::result(global, &json!({ "kind": Project::NAME, "id": id }), &text);
     Ok(())
 }
 

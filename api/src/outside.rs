@@ -1,0 +1,136 @@
+//! What a process may contact outside the cluster. Everything that has a default host asks here before it uses it.
+//! `docs/reference/outside-hosts.md` lists these hosts.
+//!
+//! A process is offline if its cluster.toml says so, or if it has [`OFFLINE_VARIABLE`]. It passes that variable on to the
+//! processes that it starts, with [`variables`].
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Has the same effect as `cluster.offline = true`.
+pub const OFFLINE_VARIABLE: &str = "COHORT_OFFLINE";
+
+/// These switch off the reports and the checks for new versions of libraries that programs often use.
+pub const NO_TELEMETRY: [(&str, &str); 8] = [
+    ("DO_NOT_TRACK", "1"),
+    ("HF_HUB_DISABLE_TELEMETRY", "1"),
+    ("HF_HUB_DISABLE_UPDATE_CHECK", "1"),
+    ("MLFLOW_DISABLE_TELEMETRY", "true"),
+    ("NO_ALBUMENTATIONS_UPDATE", "1"),
+    ("ORT_DISABLE_TELEMETRY", "1"),
+    ("PIP_DISABLE_PIP_VERSION_CHECK", "1"),
+    ("RAY_USAGE_STATS_ENABLED", "0"),
+];
+
+static IS_OFFLINE: AtomicBool = AtomicBool::new(false);
+
+/// A call that was not made.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{what} is not contacted, because Cohort is offline (`offline = true` in cluster.toml, or COHORT_OFFLINE): {remedy}"
+)]
+pub struct Forbidden {
+    what: String,
+    remedy: String,
+}
+
+/// Makes this process offline for the rest of its life.
+pub fn go_offline() {
+    IS_OFFLINE.store(true, Ordering::Relaxed);
+}
+
+/// Whether this process may only contact hosts that the user has named.
+pub fn is_offline() -> bool {
+    let variable = || std::env::var_os(OFFLINE_VARIABLE).unwrap_or_default();
+    IS_OFFLINE.load(Ordering::Relaxed) || is_on(&variable().to_string_lossy())
+}
+
+/// A value with a typing error must not allow calls.
+fn is_on(value: &str) -> bool {
+    !["", "0", "false", "no", "off"].contains(&value.trim().to_lowercase().as_str())
+}
+
+/// Asks whether a host may be contacted that the user has not named. `what`: the host in words, such as "Docker Hub".
+/// `remedy`: how to name it, or to do without it.
+pub fn check(what: &str, remedy: &str) -> Result<(), Forbidden> {
+    match is_offline() {
+        true => Err(Forbidden { what: what.to_owned(), remedy: remedy.to_owned() }),
+        false => Ok(()),
+    }
+}
+
+/// Whether the host of a URL is this machine.
+pub fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+/// What to add to the environment of a new process. `has` says whether that has a variable already.
+pub fn variables(has: impl Fn(&str) -> bool) -> Vec<(&'static str, &'static str)> {
+    variables_if(is_offline(), &has)
+}
+
+fn variables_if(
+    is_offline: bool,
+    has: &dyn Fn(&str) -> bool,
+) -> Vec<(&'static str, &'static str)> {
+    let mut all = Vec::from_iter(NO_TELEMETRY.into_iter().filter(|(name, _)| !has(name)));
+    if is_offline {
+        all.push((OFFLINE_VARIABLE, "1"));
+    }
+    all
+}
+
+/// The same for a Python program or a program of the user, whose libraries have default hosts of their own.
+pub fn variables_of_program(has: impl Fn(&str) -> bool) -> Vec<(&'static str, &'static str)> {
+    variables_of_program_if(is_offline(), &has)
+}
+
+fn variables_of_program_if(
+    is_offline: bool,
+    has: &dyn Fn(&str) -> bool,
+) -> Vec<(&'static str, &'static str)> {
+    // Each switch, and the variable that names a host instead.
+    let switches = [
+        (("HF_HUB_OFFLINE", "1"), "HF_ENDPOINT"),
+        (("AWS_EC2_METADATA_DISABLED", "true"), "AWS_EC2_METADATA_SERVICE_ENDPOINT"),
+    ];
+    let needed = switches.into_iter().filter(|(_, naming)| is_offline && !has(naming));
+    let mut all = variables_if(is_offline, has);
+    all.extend(needed.map(|(switch, _)| switch));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_clear_no_allows_calls() {
+        for value in ["1", "true", "TRUE", "yes", " on\r", "ture"] {
+            assert!(is_on(value), "{value:?}");
+        }
+        for value in ["", "0", "False", "no", "off\n"] {
+            assert!(!is_on(value), "{value:?}");
+        }
+    }
+
+    #[test]
+    fn telemetry_is_off_unless_the_user_has_chosen() {
+        let online = variables_of_program_if(false, &|name| name == "DO_NOT_TRACK");
+        assert_eq!(online, NO_TELEMETRY[1..]);
+    }
+
+    #[test]
+    fn libraries_of_an_offline_program_keep_only_named_hosts() {
+        let names = |has: &str| {
+            let all = variables_of_program_if(true, &|name| name == has);
+            Vec::from_iter(all[NO_TELEMETRY.len()..].iter().map(|(name, _)| *name))
+        };
+        let all = [OFFLINE_VARIABLE, "HF_HUB_OFFLINE", "AWS_EC2_METADATA_DISABLED"];
+        assert_eq!(names(""), all);
+        assert_eq!(names(OFFLINE_VARIABLE), all, "a job cannot switch it off");
+        assert_eq!(names("HF_ENDPOINT"), [all[0], all[2]]);
+        assert_eq!(names("AWS_EC2_METADATA_SERVICE_ENDPOINT"), all[..2]);
+    }
+}

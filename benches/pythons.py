@@ -1,0 +1,171 @@
+#!/usr/bin/env python3
+"""Runs Cohort on hosts that have one Python and no compiler: the churn example with its monitor, a
+flow, and SageMaker's estimators for scikit-learn and XGBoost, each to a prediction.
+
+Needs micromamba, which installs conda-forge's Pythons, and the package index. `--sdk` names a
+Python with version 2 of SageMaker's SDK. Exits with 1 if something fails.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+# What such a host has besides Python.
+PROGRAMS = ("sh", "bash", "env", "cat", "uname", "dirname", "realpath")
+ESTIMATORS = """
+import csv, sys, sagemaker
+from sagemaker.inputs import TrainingInput
+from sagemaker.serializers import CSVSerializer
+from sagemaker.sklearn import SKLearn
+
+session = sagemaker.Session()
+common = {"role": "arn:aws:iam::000000000000:role/cohort", "instance_type": "ml.m5.large"}
+rows = [[5.1, 3.5, 1.4, 0.2], [6.7, 3.0, 5.2, 2.3]]
+if sys.argv[1] == "scikit-learn":
+    estimator = SKLearn("sklearn/train.py", framework_version="1.2-1", **common)
+    estimator.fit({"train": session.upload_data("sklearn/iris.csv", key_prefix="iris")})
+    predictor = estimator.deploy(1, "ml.m5.large")
+    assert list(predictor.predict(rows)) == ["setosa", "virginica"]
+else:
+    with open("sklearn/iris.csv") as file, open("numbers.csv", "w") as numbers:
+        for *values, kind in list(csv.reader(file))[1:]:
+            print(int(kind == "virginica"), *values, sep=",", file=numbers)
+    image = sagemaker.image_uris.retrieve("xgboost", "us-east-1", "1.7-1")
+    given = {"objective": "binary:logistic", "num_round": 10}
+    estimator = sagemaker.estimator.Estimator(image, instance_count=1, hyperparameters=given, **common)
+    data = session.upload_data("numbers.csv", key_prefix="numbers")
+    estimator.fit({"train": TrainingInput(data, content_type="text/csv")})
+    predictor = estimator.deploy(1, "ml.m5.large", serializer=CSVSerializer())
+    answers = predictor.predict(rows).decode().replace(",", " ").split()
+    assert [round(float(it)) for it in answers] == [0, 1], answers
+predictor.delete_endpoint()
+"""
+
+
+class Host:
+    """A cluster that finds only one Python, and neither uv nor a compiler."""
+
+    def __init__(self, program: str, python: Path, folder: Path, sdk: str) -> None:
+        self.program, self.folder, self.sdk = program, folder, sdk
+        (folder / "bin").mkdir()
+        (folder / "bin/python3").symlink_to(python)
+        (folder / "bin/cluster").symlink_to(program)
+        for name in PROGRAMS:
+            (folder / "bin" / name).symlink_to(shutil.which(name) or name)
+        index = os.environ.get("UV_DEFAULT_INDEX", "https://pypi.org/simple")
+        kept = ("SSL_CERT_FILE", "PIP_CERT", "HTTPS_PROXY", "https_proxy", "USER", "LANG")
+        self.variables = {name: os.environ[name] for name in kept if name in os.environ} | {
+            "PATH": str(folder / "bin"),
+            "HOME": str(folder),
+            "COHORT_DIR": str(folder / "cluster"),
+            # So uv does not download another Python.
+            "COHORT_OFFLINE": "1",
+            "UV_DEFAULT_INDEX": index,
+            "UV_CACHE_DIR": os.environ.get("UV_CACHE_DIR", str(Path.home() / ".cache/uv")),
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+
+    def run(self, *words: str, at: str = "", more: dict[str, str] | None = None) -> str:
+        variables = self.variables | (more or {})
+        ended = subprocess.run(
+            words, cwd=self.folder / at, env=variables, capture_output=True, text=True, check=False
+        )
+        if ended.returncode:
+            raise RuntimeError(f"{words[:3]}: {ended.stdout[-2000:]}{ended.stderr[-2000:]}")
+        return ended.stdout
+
+    def cluster(self, line: str, at: str = "") -> str:
+        return self.run(self.program, *line.split(), at=at)
+
+    def churn(self) -> None:
+        self.cluster("example churn")
+        self.cluster("pipeline run pipeline.toml --param trials=4 --param least_auc=0.9", "churn")
+        assert 0 <= float(self.cluster("predict churn --input customer.csv", "churn")) <= 1
+
+    def monitor(self) -> None:
+        port = json.loads(self.cluster("--json env"))["AWS_ENDPOINT_URL"]
+        url = f"{port}/endpoints/churn/invocations"
+        self.run("python3", "traffic.py", "--url", url, "--rate", "500", at="churn")
+        verdict = self.cluster("monitor run churn")
+        assert "no violations" in verdict.lower(), verdict
+        self.cluster("stop churn")
+
+    def flow(self) -> None:
+        self.cluster("example flow")
+        self.cluster("flow run flow.toml --output tables", "flow")
+        self.cluster("submit job.toml --follow", "flow")
+        self.cluster("combine customers leaving --name churn-raw", "flow")
+        self.cluster("deploy churn-raw", "flow")
+        answer = self.cluster("predict churn-raw --input customer.csv", "flow")
+        assert any(it.isdigit() for it in answer), answer
+        self.cluster("stop churn-raw")
+
+    def estimator(self, name: str) -> None:
+        if not (self.folder / "sklearn").exists():
+            self.cluster("example sklearn")
+        self.run("sh", "-c", 'eval "$(cluster env)" && "$@"', "-", self.sdk, "-c", ESTIMATORS, name)
+
+    def check(self, version: str) -> bool:
+        cases = {
+            "churn": self.churn,
+            "monitor": self.monitor,
+            "flow": self.flow,
+            "scikit-learn": lambda: self.estimator("scikit-learn"),
+            "XGBoost": lambda: self.estimator("xgboost"),
+        }
+        up = [self.program, "up", "--port", "0", "--slots", "6"]
+        has_passed = True
+        with subprocess.Popen(
+            up, cwd=self.folder, env=self.variables, stdout=subprocess.PIPE
+        ) as it:
+            try:
+                assert it.stdout and it.stdout.readline()
+                for name, case in cases.items():
+                    begun, result = time.monotonic(), "passed"
+                    try:
+                        case()
+                    except (RuntimeError, AssertionError, LookupError, ValueError) as error:
+                        has_passed, result = False, f"FAILED: {error}"
+                    seconds = time.monotonic() - begun
+                    print(f"Python {version}, {name}, {seconds:.0f} s: {result}", flush=True)
+            finally:
+                it.terminate()
+        return has_passed
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("cluster", type=os.path.abspath, help="the path of the program")
+    parser.add_argument("--python", nargs="+", default=["3.10", "3.12", "3.13"])
+    parser.add_argument("--sdk", type=os.path.abspath, default=sys.executable)
+    parser.add_argument("--keep", type=Path, help="a folder that keeps the Pythons for later runs")
+    args = parser.parse_args()
+    results = []
+    for version in args.python:
+        with tempfile.TemporaryDirectory(prefix="cohort-pythons.") as folder:
+            prefix = (args.keep or Path(folder)).absolute() / version
+            if not prefix.exists():
+                create = [
+                    "micromamba",
+                    "create",
+                    "-y",
+                    "-q",
+                    "-c",
+                    "conda-forge",
+                    "-p",
+                    str(prefix),
+                ]
+                subprocess.run([*create, f"python={version}"], check=True)
+            host = Host(args.cluster, prefix / "bin/python3", Path(folder), args.sdk)
+            results.append(host.check(version))
+    sys.exit(not all(results))
+
+
+if __name__ == "__main__":
+    main()

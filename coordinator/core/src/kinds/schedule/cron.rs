@@ -1,0 +1,189 @@
+//! Cron expressions, as in a crontab or as at AWS. The library `croner` finds their times; the forms of AWS that it lacks are
+//! rewritten for it.
+
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use jiff::ZonedDateTime;
+
+const BYTES_MAX: usize = 1_000;
+const MONTHS: [&str; 12] =
+    ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"];
+/// The first and the last value of the minute, the hour, the day and the month.
+const LIMITS: [(u32, u32); 4] = [(0, 59), (0, 23), (1, 31), (1, 12)];
+const DAY: usize = 2;
+const WEEKDAY: usize = 4;
+const YEAR: usize = 5;
+
+/// A valid expression.
+#[derive(Debug)]
+pub(super) struct Cron {
+    pattern: croner::Cron,
+    /// The 3 of the day `L-3`. The pattern then has every day that this can be in some month.
+    before_last: Option<i8>,
+}
+
+impl Cron {
+    /// Five fields as in a crontab, or `cron(…)` as at AWS: with a year, and Sunday as day 1. Six bare fields are refused,
+    /// because programs disagree on whether they begin with seconds or end with a year.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let aws = text.trim().strip_prefix("cron(").and_then(|rest| rest.strip_suffix(')'));
+        let fields: Vec<&str> = aws.unwrap_or(text).split_whitespace().collect();
+        let wrong = |problem: String| {
+            let expected = match aws {
+                Some(_) => {
+                    "cron(MINUTE HOUR DAY MONTH WEEKDAY YEAR), such as `cron(30 2 ? * MON-FRI *)`"
+                }
+                None => "MINUTE HOUR DAY MONTH WEEKDAY, such as `30 2 * * mon-fri`",
+            };
+            format!("the cron expression `{text:.80}` {problem}: expected {expected}")
+        };
+        let rewritten = |at: usize| match aws {
+            Some(_) => of_aws(at, &fields[at].to_uppercase()),
+            None => fields[at].to_owned(),
+        };
+        let pattern = match (aws, fields.as_slice()) {
+            _ if text.len() > BYTES_MAX => return Err(wrong("is too long".into())),
+            (None, [name]) if name.starts_with('@') => (*name).to_owned(),
+            (None, [_, _, _, _, _]) | (Some(_), [_, _, _, _, _, _]) => {
+                format!("0 {}", Vec::from_iter((0..fields.len()).map(rewritten)).join(" "))
+            }
+            _ => return Err(wrong(format!("has {}", crate::text::count(fields.len(), "field")))),
+        };
+        let parser = CronParser::builder()
+            .seconds(Seconds::Optional)
+            .year(Year::Optional)
+            .alternative_weekdays(aws.is_some())
+            .sloppy_ranges(true)
+            .fixed_time_rule(FixedTimeRule::NoWildcard)
+            .build();
+        let weekdays = if aws.is_some() { "1 to 7 or SUN to SAT" } else { "0 to 7 or sun to sat" };
+        let ranges = [
+            ("minute", "0 to 59", 60),
+            ("hour", "0 to 23", 24),
+            ("day", "1 to 31", 31),
+            ("month", "1 to 12 or jan to dec", 12),
+            ("weekday", weekdays, 7),
+            ("year", "a year", u32::MAX),
+        ];
+        // Each field alone, so that the message can name it.
+        let each = fields.iter().zip(ranges).enumerate().filter(|_| fields.len() > 1);
+        for (at, (field, (name, range, step_max))) in each {
+            let mut alone = vec!["*".to_owned(); fields.len()];
+            alone[at] = rewritten(at);
+            let problem = |what| {
+                format!(
+                    "the cron expression `{text:.80}` is invalid: the {name} `{field:.40}` {what}"
+                )
+            };
+            if parser.parse(&format!("0 {}", alone.join(" "))).is_err() {
+                return Err(problem(format!("is not {range}, or a list, range or step of these")));
+            }
+            let steps =
+                field.split(',').filter_map(|part| part.split_once('/')?.1.parse::<u32>().ok());
+            if steps.max().is_some_and(|step| step > step_max) {
+                return Err(problem(format!("has a step beyond {range}: use a rate, such as 90m")));
+            }
+        }
+        let before_last = aws.and_then(|_| days_before_last(fields[DAY]));
+        if before_last.is_some() && !matches!(fields[WEEKDAY], "?" | "*") {
+            return Err(wrong("names both a day before the last one and a weekday".into()));
+        }
+        let pattern = parser.parse(&pattern).map_err(|_| wrong("is invalid".into()))?;
+        Ok(Self { pattern, before_last })
+    }
+
+    /// Its first time after `time`.
+    pub(super) fn after(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
+        let mut found = self.pattern.find_next_occurrence(time, false).ok()?;
+        while !self.has_day(&found) {
+            found = self.pattern.find_next_occurrence(&found.end_of_day().ok()?, false).ok()?;
+        }
+        Some(found)
+    }
+
+    /// Its last time up to `time`.
+    pub(super) fn at_or_before(&self, time: &ZonedDateTime) -> Option<ZonedDateTime> {
+        let mut found = self.pattern.find_previous_occurrence(time, true).ok()?;
+        while !self.has_day(&found) {
+            let midnight = found.start_of_day().ok()?;
+            found = self.pattern.find_previous_occurrence(&midnight, false).ok()?;
+        }
+        Some(found)
+    }
+
+    fn has_day(&self, time: &ZonedDateTime) -> bool {
+        self.before_last.is_none_or(|days| time.days_in_month() - time.day() == days)
+    }
+}
+
+fn days_before_last(day: &str) -> Option<i8> {
+    let days = day.strip_prefix(['L', 'l'])?.strip_prefix('-')?.parse::<i8>().ok()?;
+    (0..=30).contains(&days).then_some(days)
+}
+
+/// The field of AWS with this number, in a form that `croner` knows.
+fn of_aws(at: usize, field: &str) -> String {
+    if let Some(days) = days_before_last(field).filter(|_| at == DAY) {
+        return format!("{}-{}", (28 - days).max(1), 31 - days);
+    }
+    let part = |part: &str| match (at, part.strip_prefix("*/")) {
+        // The last day of the week.
+        (WEEKDAY, _) if part == "L" => "SAT".to_owned(),
+        (YEAR, Some(step)) => format!("1970/{step}"),
+        _ => split_range(at, part).unwrap_or_else(|| part.to_owned()),
+    };
+    Vec::from_iter(field.split(',').map(part)).join(",")
+}
+
+/// A range that wraps around as two ranges: the hours `22-5/3` are `22-23/3,1-5/3`.
+fn split_range(at: usize, part: &str) -> Option<String> {
+    let (low, high) = *LIMITS.get(at)?;
+    let value = |text: &str| {
+        let month = (1..).zip(MONTHS).find(|(_, name)| high == 12 && *name == text);
+        let number = month.map_or_else(|| text.parse::<u32>().ok(), |(number, _)| Some(number));
+        number.filter(|number| (low..=high).contains(number))
+    };
+    let (range, step) = part.split_once('/').unwrap_or((part, "1"));
+    let (first, last) = range.split_once('-')?;
+    let (first, last) = (value(first)?, value(last)?);
+    let step = step.parse::<u32>().ok().filter(|step| *step > 0 && first > last)?;
+    let again = low + (step - 1 - (high - first) % step);
+    let second = (again <= last).then(|| format!(",{again}-{last}/{step}"));
+    Some(format!("{first}-{high}/{step}{}", second.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_range_that_wraps_has_the_values_of_a_walk_around_the_clock() {
+        for (first, last) in (0..24).flat_map(|first| (0..first).map(move |last| (first, last))) {
+            for step in [1, 2, 5, 7, 24] {
+                let text = format!("cron(0 {first}-{last}/{step} * * ? *)");
+                let cron = Cron::parse(&text).expect("valid").pattern;
+                let found = (0..24).filter(|hour| cron.pattern.hour_match(*hour).expect("an hour"));
+                let mut expected: Vec<u32> =
+                    (first..=last + 24).step_by(step).map(|hour| hour % 24).collect();
+                expected.sort_unstable();
+                assert_eq!(Vec::from_iter(found), expected, "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_field_is_named_as_it_was_written() {
+        for (text, told) in [
+            ("cron(0 25-2 * * ? *)", "the hour `25-2` is not 0 to 23"),
+            ("cron(0 20-2/0 * * ? *)", "the hour `20-2/0`"),
+            ("cron(0 20-2/4294967295 * * ? *)", "the hour `20-2/4294967295`"),
+            ("cron(0 nov-feb * * ? *)", "the hour `nov-feb`"),
+            ("cron(0 9 L-31 * ? *)", "the day `L-31`"),
+            ("cron(0 9 L-3 * MON *)", "and a weekday"),
+            ("cron(0 9 * * ? 2030-2027)", "the year `2030-2027`"),
+            ("0 20-2 * * *", "the hour `20-2`"),
+        ] {
+            let found = Cron::parse(text).expect_err("invalid");
+            assert!(found.contains(told), "{found}");
+        }
+    }
+}

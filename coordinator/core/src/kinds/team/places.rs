@@ -1,0 +1,82 @@
+//! The places that are closed to all projects: backups and former stores, which have the data of all of them.
+
+use api::spec::buckets::{is_object, object_path};
+
+use super::{Roles, read};
+use crate::records::Records;
+use crate::text::quoted;
+
+/// Every request for an object is compared with all of them.
+const PLACES_MAX: usize = 5_000;
+
+/// The rest of an address, if it is this folder or below it.
+pub(crate) fn below<'a>(uri: &'a str, folder: &str) -> Option<&'a str> {
+    let rest = uri.strip_prefix(folder).filter(|_| !folder.is_empty())?;
+    rest.strip_prefix('/').or(rest.is_empty().then_some(rest))
+}
+
+/// An address without empty parts, which some servers drop, and without a slash at its end.
+pub fn plain(uri: &str) -> String {
+    let (scheme, path) = uri.split_once("://").unwrap_or_default();
+    let root = if scheme == "file" { "/" } else { "" };
+    let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
+    format!("{scheme}://{root}{}", Vec::from_iter(parts).join("/"))
+}
+
+/// All of them.
+pub fn all(records: &Records) -> Vec<String> {
+    read::<Roles>(records, Roles::ID).and_then(|found| found.spec.closed).unwrap_or_default()
+}
+
+/// Closes a place. One that is inside another needs no entry.
+pub fn close(places: &mut Vec<String>, uri: &str) {
+    let place = plain(uri);
+    if !places.iter().any(|known| below(&place, known).is_some()) {
+        places.retain(|known| below(known, &place).is_none());
+        places.push(place);
+    }
+}
+
+/// The error is a message for the user.
+pub(super) fn check(places: &[String]) -> Result<(), String> {
+    if places.len() > PLACES_MAX {
+        return Err(format!(
+            "{PLACES_MAX} places are closed already: close the folder that has them all with `cluster roles close`"
+        ));
+    }
+    let is_fit = |place: &&String| {
+        let path = object_path(place).or_else(|| place.strip_prefix("file:///"));
+        path.is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
+    };
+    places.iter().find(|place| !is_fit(place)).map_or(Ok(()), |place| {
+        let expected = "expected a folder, or a place in a bucket such as s3://backups/monday";
+        Err(format!("cannot close {}: {expected}", quoted(place)))
+    })
+}
+
+/// The closed place that has some of the objects which begin with an address.
+pub(crate) fn reached(records: &Records, uri: &str) -> Option<String> {
+    let roles = read::<Roles>(records, Roles::ID)?;
+    let (store, address) = (&roles.status, plain(uri));
+    // The key `mon` also selects `monday/`. The names of buckets and files are always whole.
+    let is_prefix = is_object(uri)
+        && !uri.ends_with('/')
+        && object_path(&address).is_some_and(|path| path.contains('/'));
+    let is_in_store = below(&address, store).is_some();
+    roles.spec.closed?.into_iter().find(|place| {
+        let overlaps = below(&address, place).is_some()
+            || below(place, &address).is_some()
+            || (is_prefix && place.starts_with(&address));
+        // The store has its own rules, also if it is inside a former one.
+        overlaps && !(is_in_store && below(store, place).is_some())
+    })
+}
+
+/// Why an address is refused, if it reaches a closed place.
+pub(crate) fn refusal(records: &Records, uri: &str) -> Option<String> {
+    let (uri, place) = (quoted(uri), quoted(&reached(records, uri)?));
+    Some(format!(
+        "{uri} reaches {place}, which is closed to all projects because it has a backup or a former store: name a \
+         place beside it"
+    ))
+}

@@ -1,0 +1,48 @@
+//! What is remembered of removed projects and of the buckets that projects have given up, so that nothing passes to the next
+//! holder of the name. These records stay in Raft.
+
+use serde::{Deserialize, Serialize};
+
+use crate::decision::Millis;
+use crate::draft::Draft;
+use crate::records::Records;
+use crate::transaction::RecordKey;
+
+/// Its ids are `KIND/NAME`.
+const KIND: &str = "removed";
+
+/// The last removal of a name.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Removed {
+    /// When it was.
+    pub(crate) ms: u64,
+    /// Records up to this version were written before it.
+    #[serde(skip)]
+    pub(crate) version: u64,
+}
+
+fn key(kind: &str, name: &str) -> RecordKey {
+    RecordKey::new(KIND, format!("{kind}/{name}"))
+}
+
+/// `None`: no record of this kind and name was removed.
+pub(crate) fn read(records: &Records, kind: &str, name: &str) -> Option<Removed> {
+    let found = records.get_live(KIND, &key(kind, name).id)?;
+    Some(Removed { version: found.version, ..serde_json::from_slice(&found.json).ok()? })
+}
+
+/// The removed names of a kind.
+pub(crate) fn names(records: &Records, kind: &str) -> Vec<String> {
+    let prefix = key(kind, "").id;
+    records.live(KIND, &prefix).map(|(key, _)| key.id[prefix.len()..].to_owned()).collect()
+}
+
+pub(super) fn note(draft: &mut Draft, kind: &str, name: &str, now: Millis) {
+    draft.put(key(kind, name), &Removed { ms: now.0, version: 0 });
+}
+
+pub(super) fn forget(draft: &mut Draft, records: &Records, kind: &str, name: &str) {
+    if read(records, kind, name).is_some() {
+        draft.delete(key(kind, name));
+    }
+}

@@ -1,0 +1,82 @@
+//! Examines this coordinator's host and those of its workers, for `cluster doctor`. The leader's decisions see nothing of it.
+//!
+//! The coordinator writes an object and each worker reads it. That shows that they have the same store, and may use it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use api::config::ClusterConfig;
+use api::diagnosis::host::{HostFacts, STORE_WAIT};
+use api::lock;
+use store::Store;
+use tokio::sync::{broadcast, mpsc};
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// Time for the workers to answer: longer than they wait for the store. Those of earlier releases never answer.
+const WORKERS_WAIT: Duration = Duration::from_secs(15);
+/// Questions that can wait for a session.
+const QUESTIONS_MAX: usize = 8;
+
+/// Asks the workers, and collects their answers.
+pub(crate) struct Hosts {
+    config: ClusterConfig,
+    store: Store,
+    /// The key of the object, for every session.
+    pub(super) questions: broadcast::Sender<String>,
+    /// By these keys.
+    waiting: Mutex<BTreeMap<String, mpsc::UnboundedSender<HostFacts>>>,
+}
+
+impl Hosts {
+    pub(super) fn new(config: &ClusterConfig, store: Store) -> Self {
+        let (questions, _) = broadcast::channel(QUESTIONS_MAX);
+        Self { config: config.clone(), store, questions, waiting: Mutex::default() }
+    }
+
+    /// The facts as JSON: first those of this coordinator.
+    pub(super) async fn examine(self: &Arc<Self>) -> Vec<Vec<u8>> {
+        // It cleans up also if the caller leaves.
+        let all = tokio::spawn(Arc::clone(self).ask()).await.unwrap_or_default();
+        all.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
+    }
+
+    async fn ask(self: Arc<Self>) -> Vec<HostFacts> {
+        let key = format!("probe/{}-doctor", store::nonce());
+        let written = timeout(STORE_WAIT, self.store.put(&key, key.clone().into())).await;
+        let error = match written {
+            Ok(written) => written.err().map(|error| error.to_string()),
+            Err(_) => Some(format!("no answer within {} s", STORE_WAIT.as_secs())),
+        };
+        let is_written = error.is_none();
+        let (sender, mut answers) = mpsc::unbounded_channel();
+        lock(&self.waiting).insert(key.clone(), sender);
+        let asked = self.questions.send(key.clone()).unwrap_or(0);
+        let (mut workers, deadline) = (Vec::new(), Instant::now() + WORKERS_WAIT);
+        while workers.len() < asked
+            && let Ok(Some(mut facts)) = timeout_at(deadline, answers.recv()).await
+        {
+            if !is_written {
+                // They had nothing to read.
+                (facts.store_uri, facts.store_error) = (String::new(), None);
+            }
+            workers.push(facts);
+        }
+        lock(&self.waiting).remove(&key);
+        if is_written && let Ok(Err(error)) = timeout(STORE_WAIT, self.store.delete(&key)).await {
+            tracing::warn!(%error, "cannot delete the object with which the store was tested");
+        }
+        let own = move || HostFacts::gather(&self.config, &self.config.store_uri(), error);
+        let own = tokio::task::spawn_blocking(own).await;
+        own.into_iter().chain(workers).collect()
+    }
+
+    /// Takes the answer of a worker, which it has sent at `time_ms` by its clock.
+    pub(super) fn answer(&self, key: &str, time_ms: u64, facts: HostFacts) {
+        let ahead_ms = time_ms.wrapping_sub(api::now_ms()).cast_signed();
+        if let Some(waiting) = lock(&self.waiting).get(key) {
+            // The time may be up.
+            let _ = waiting.send(HostFacts { ahead_ms, ..facts });
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! What a restore to another store does with the objects. `coordinator_core::moved` does the rest with the records.
+
+use std::collections::BTreeSet;
+
+use api::config::StoreSection;
+use coordinator_core::moved::{Move, files_key};
+use store::Store;
+use store::objects::Objects;
+
+use super::KEYS;
+use super::folder::{Folder, Manifest, copy_all, open_raw};
+use crate::error::{Context, Result};
+
+/// Between a folder and a bucket, the files of the projects get other keys. Copies those that are not `present`, and returns
+/// the former keys of all.
+pub(super) async fn copy_files(
+    section: &StoreSection,
+    moved: &Move,
+    folder: &Folder,
+    manifest: &Manifest,
+    present: &BTreeSet<String>,
+) -> Result<Vec<String>> {
+    let (former, new) = (files_key(&moved.from), files_key(&moved.to));
+    if former == new {
+        return Ok(Vec::new());
+    }
+    warn_of_buckets(moved, manifest);
+    let start = format!("{former}/");
+    let all = Vec::from_iter(manifest.objects.keys().filter(|key| key.starts_with(&start)).cloned());
+    let names = all.iter().map(|key| key[start.len()..].to_owned());
+    let missing = Vec::from_iter(names.filter(|name| !present.contains(&format!("{new}/{name}"))));
+    if missing.is_empty() {
+        return Ok(all);
+    }
+    let from = open_raw(section, &format!("{}/{former}", folder.objects_uri))?;
+    let to = open_raw(section, &format!("{}/{new}", moved.to))?;
+    if moved.from.starts_with("file://") && manifest.objects.contains_key(KEYS) {
+        decrypt(section, folder, &to, missing).await?;
+        return Ok(all);
+    }
+    for (name, found) in copy_all(&from, Some(&to), missing).await? {
+        let key = format!("{start}{name}");
+        folder.compare(&format!("store/{key}"), found.as_ref(), &manifest.objects[&key])?;
+    }
+    Ok(all)
+}
+
+/// A folder encrypts the files of the projects, and a server has them plain. Each passes through a temporary store.
+async fn decrypt(section: &StoreSection, folder: &Folder, to: &Store, names: Vec<String>) -> Result<()> {
+    let temporary = tempfile::tempdir().or_usage("cannot create a temporary folder")?;
+    let uri = format!("file://{}", temporary.path().display());
+    let (backup, between) = (open_raw(section, &folder.objects_uri)?, open_raw(section, &uri)?);
+    copy_all(&backup, Some(&between), vec![KEYS.to_owned()]).await?;
+    let files = files_key(&uri);
+    let objects = Objects::of(&StoreSection { uri, ..section.clone() });
+    for name in names {
+        let key = format!("{files}/{name}");
+        copy_all(&backup, Some(&between), vec![key.clone()]).await?;
+        let (bytes, content) = objects.open(&store::buckets::default_uri("", &name)).await?;
+        to.put_stream(&name, Some(bytes), content).await?;
+        between.delete(&key).await?;
+    }
+    Ok(())
+}
+
+/// The other buckets of a folder are part of its store, and those of a server are not.
+fn warn_of_buckets(moved: &Move, manifest: &Manifest) {
+    let of_key = |key: &String| Some(key.strip_prefix("buckets/")?.split_once('/')?.0.to_owned());
+    let mut buckets = BTreeSet::from_iter(manifest.objects.keys().filter_map(of_key));
+    buckets.retain(|name| name != "cohort" && !name.starts_with('.'));
+    for name in buckets.iter().filter(|_| moved.from.starts_with("file://")) {
+        eprintln!(
+            "warning: the bucket `{name}` was a folder of the former store, and s3://{name} now means one on the S3 server: \
+             create it there before you start the cluster, and copy its objects from a cluster that is restored to a folder"
+        );
+    }
+}
+
+/// Changes the objects that name the former store. `raw`: the new one, without its key.
+pub(super) async fn rewrite(section: &StoreSection, moved: &Move, raw: &Store) -> Result<()> {
+    let has = |key: &str, at: usize, name: &str| key.split('/').nth(at) == Some(name);
+    // A cached result names its files. The steps run once more instead.
+    for object in raw.list("pipelines").await?.iter().filter(|it| has(&it.key, 2, "cache")) {
+        raw.delete(&object.key).await?;
+    }
+    // An asynchronous request that has not ended knows where its result goes.
+    let mut open = raw.list("queues").await?;
+    open.retain(|it| has(&it.key, 3, "open"));
+    if open.is_empty() {
+        return Ok(());
+    }
+    let (store, mover) = (Store::open(section, &moved.to)?, moved.mover());
+    for object in open {
+        if let Some(json) = mover.document(&store.get(&object.key).await?) {
+            store.put(&object.key, json.into()).await?;
+        }
+    }
+    Ok(())
+}

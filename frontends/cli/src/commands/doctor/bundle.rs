@@ -1,0 +1,128 @@
+//! The file for a bug report, and what keeps secrets out of it.
+//!
+//! It has no logs, no records and no values of variables, where users may have put secrets. Messages of other programs can
+//! quote one, so every text also loses the known secrets and whatever looks like one.
+
+use std::fs;
+use std::path::Path;
+
+use api::config::ClusterConfig;
+use api::diagnosis::settings::{HIDDEN, Settings};
+use regex::Regex;
+use serde_json::{Value, json};
+
+use super::facts::Facts;
+use super::findings::judge;
+use crate::certificates::write_private;
+use crate::commands::check::anonymous;
+use crate::error::{CliError, Context, Result};
+
+/// What looks like a secret, after the first group, which is kept: the user of a URL with the password, its query, a user's
+/// key, an id of AWS, a line of a PEM file as numbers, and a long word.
+const PATTERNS: [&str; 6] = [
+    r"(://)[^\s`]*@",
+    r"(://[^\s`?]*\?)[^\s`]+",
+    r"(\bkey-\w+\.)[\w.-]+",
+    r"()\bA[KS]IA[A-Z0-9]{12,}",
+    r"()\[(?:\d+, ){8,}\d+\]",
+    r"()[A-Za-z0-9+=]{32,}",
+];
+/// A variable with one of these in its name holds a secret.
+const SECRET_WORDS: [&str; 5] = ["KEY", "TOKEN", "SECRET", "PASSWORD", "CONNECTION_STRING"];
+/// The bundle says which variables with one of these in their names are set.
+const LISTED_WORDS: [&str; 11] =
+    ["COHORT_", "AWS_", "AZURE_", "GOOGLE_", "HF_", "UV_", "PIP_", "CUDA_", "NCCL_", "SSL_", "_PROXY"];
+
+/// Takes secrets out of texts.
+pub(super) struct Secrets {
+    settings: Settings,
+    patterns: Vec<Regex>,
+}
+
+impl Secrets {
+    /// Those in the settings, in the token's file and in variables.
+    pub(super) fn of(config: &ClusterConfig) -> Result<Self> {
+        let mut settings = Settings::of(config);
+        let token = api::protocol::connect::read_token(&config.cluster.token_file);
+        settings.secrets.extend(token.ok().map(|token| token.reveal().to_owned()));
+        settings.secrets.extend(variables(&SECRET_WORDS).into_iter().map(|(_, value)| value));
+        let patterns = PATTERNS.into_iter().map(Regex::new).collect::<Result<Vec<_>, _>>();
+        Ok(Self { settings, patterns: patterns.or_internal("cannot look for secrets")? })
+    }
+
+    pub(super) fn hide(&self, text: &str) -> String {
+        let instead = format!("${{1}}{HIDDEN}");
+        let hide = |text: String, it: &Regex| it.replace_all(&text, instead.as_str()).into_owned();
+        self.patterns.iter().fold(self.settings.hide(text), hide)
+    }
+
+    /// Also takes the user's name out of paths.
+    fn hide_all(&self, value: &mut Value) {
+        match value {
+            Value::String(text) => *text = anonymous(&self.hide(text)),
+            Value::Array(items) => items.iter_mut().for_each(|it| self.hide_all(it)),
+            Value::Object(members) => members.values_mut().for_each(|it| self.hide_all(it)),
+            _ => {}
+        }
+    }
+}
+
+/// The names and the values of the variables with one of these words in their names.
+fn variables(words: &[&str]) -> Vec<(String, String)> {
+    let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
+    let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    all.filter(|(name, _)| words.iter().any(|word| name.to_uppercase().contains(word))).collect()
+}
+
+/// Writes the file. Only its owner can read it.
+pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<()> {
+    // The file is renamed into place, which would replace `/dev/stdout` itself.
+    if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
+        let text = format!("--bundle {}: found a folder, a link or a device", path.display());
+        return Err(CliError::usage(text).with_hint("name a file, such as cohort-doctor.json"));
+    }
+    // The secrets of a file that cannot be read are not known, and the error can quote any of its lines.
+    if let Some(error) = &mut facts.settings_error {
+        *error = "the settings or the token cannot be used; `cluster doctor` prints why".to_owned();
+    }
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let release = read("/etc/os-release");
+    let system = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    let mut bundle = json!({
+        "version": env!("COHORT_VERSION"),
+        "created_ms": api::now_ms(),
+        "system": {
+            "name": system.map(|name| name.trim_matches('"')),
+            "kernel": read("/proc/sys/kernel/osrelease").trim(),
+            "architecture": std::env::consts::ARCH,
+        },
+        "findings": judge(&facts),
+        "facts": facts,
+        "settings": secrets.settings.shown,
+        "variables": Vec::from_iter(variables(&LISTED_WORDS).into_iter().map(|(name, _)| name)),
+    });
+    secrets.hide_all(&mut bundle);
+    write_private(path, format!("{bundle:#}\n").as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_looks_like_a_secret_is_hidden_and_the_rest_stays() {
+        let secrets = Secrets::of(&ClusterConfig::default()).expect("patterns");
+        for (text, expected) in [
+            ("at `https://ann:p/w@d@s3.lab/a`: 403", "at `https://(hidden)s3.lab/a`: 403"),
+            ("GET https://a.lab/b?sv=1&sig=abc failed", "GET https://a.lab/b?(hidden) failed"),
+            ("with key-0a1b.c2-d3.e4 here", "with key-0a1b.(hidden) here"),
+            ("<Id>AKIAPLANTED012345678</Id>", "<Id>(hidden)</Id>"),
+            ("start: [45, 45, 45, 45, 45, 66, 69, 71, 73, 78]", "start: (hidden)"),
+            ("got 00112233445566778899aabbccddeeff.", "got (hidden)."),
+        ] {
+            assert_eq!(secrets.hide(text), expected);
+        }
+        let plain = "`/var/lib/cohort/worker-gpu-host-17/host.key` at https://c1:7080; is it running?";
+        assert_eq!(secrets.hide(plain), plain);
+    }
+}

@@ -1,0 +1,69 @@
+//! What the doctor has found out, before it is judged. Errors are messages for the user.
+
+use api::diagnosis::host::HostFacts;
+use api::records::WorkerView;
+use client::ClusterStatus;
+use serde::Serialize;
+
+/// All of it.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Facts {
+    /// Why the settings, the login or the token cannot be used.
+    pub(super) settings_error: Option<String>,
+    pub(super) scope: Scope,
+    /// This host.
+    pub(super) own: HostFacts,
+    pub(super) contacts: Vec<Contact>,
+    /// Absent: no coordinator has answered.
+    pub(super) status: Option<ClusterStatus>,
+    /// Absent: the leader has not answered.
+    pub(super) team: Option<Team>,
+    /// Why it has not, although there is one.
+    pub(super) team_error: Option<String>,
+}
+
+/// How much was looked at.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Scope {
+    /// This host, because no cluster is known.
+    #[default]
+    NoCluster,
+    /// This host, because its `cluster up` does not run.
+    Stopped,
+    /// This host, as the user has asked.
+    Host,
+    Cluster,
+}
+
+/// One address of a coordinator.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Contact {
+    pub(super) address: String,
+    /// Whether it is no loopback address.
+    pub(super) is_public: bool,
+    /// Why it has not answered.
+    pub(super) error: Option<String>,
+    /// Whether that is because of the credentials or a certificate.
+    pub(super) is_denied: bool,
+    /// 0: it has not answered.
+    pub(super) node: u64,
+    /// How far its clock is ahead of this host's; absent: it does not tell.
+    pub(super) ahead_ms: Option<i64>,
+    /// The URL of its HTTP port; absent: it has none.
+    pub(super) http: Option<String>,
+    pub(super) http_error: Option<String>,
+    /// Its own host, and those of its workers. Only administrators get them.
+    pub(super) hosts: Vec<HostFacts>,
+}
+
+/// What the leader knows.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Team {
+    pub(super) is_administrator: bool,
+    pub(super) are_roles_on: bool,
+    pub(super) are_roles_strict: bool,
+    /// The number of users.
+    pub(super) users: usize,
+    pub(super) workers: Vec<WorkerView>,
+}

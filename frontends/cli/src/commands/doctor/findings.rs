@@ -1,0 +1,355 @@
+//! Judges the facts. It is a pure function: no file, socket or clock is read here.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use api::ExitClass;
+use api::diagnosis::host::{Certificate, Disk, EXPIRY_DAYS, HostFacts};
+use api::records::{WorkerState, WorkerView};
+use api::shown::{bytes, span};
+use serde::Serialize;
+
+use self::State::{Failed, Passed, Skipped, Warning};
+use super::facts::{Contact, Facts, Scope, Team};
+
+/// With less space, a disk counts as full.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+/// With less, one environment of Python may not fit.
+const FREE_BYTES_LOW: u64 = 5 << 30;
+/// Clocks that differ more put logs and metrics out of order. Less could be the delay of the network.
+const SKEW_LOW_MS: u64 = 5_000;
+/// Then new certificates and signed requests are refused.
+const SKEW_MAX_MS: u64 = 300_000;
+const OWN: &str = "this host";
+
+/// What is checked. Causes come before their effects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Check {
+    Settings,
+    Certificates,
+    Secrets,
+    Addresses,
+    Store,
+    Clocks,
+    Disk,
+    Python,
+    Workers,
+    Buckets,
+}
+
+/// How a check has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum State {
+    Passed,
+    Skipped,
+    /// It works for now, or for most uses.
+    Warning,
+    Failed,
+}
+
+api::displayed_as_written!(Check);
+api::displayed_as_written!(State);
+
+impl Check {
+    /// The exit code if it is the first that fails.
+    pub(super) fn exit_class(self) -> ExitClass {
+        match self {
+            Self::Settings => ExitClass::Usage,
+            Self::Certificates => ExitClass::Denied,
+            Self::Addresses | Self::Store => ExitClass::Unavailable,
+            _ => ExitClass::Internal,
+        }
+    }
+}
+
+/// One line of the report.
+#[derive(Debug, Serialize)]
+pub(super) struct Finding {
+    pub(super) check: Check,
+    pub(super) state: State,
+    /// Where it holds; none: for the whole cluster.
+    pub(super) hosts: Vec<String>,
+    pub(super) detail: String,
+    /// What to do. Empty if it has passed.
+    pub(super) advice: String,
+}
+
+/// The findings, in the order of their checks.
+pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
+    let mut report = Report::default();
+    report.settings(facts);
+    report.host(OWN, &facts.own, true);
+    let mut seen = BTreeSet::new();
+    let answering = facts.contacts.iter().filter(|it| it.error.is_none() && seen.insert(it.node));
+    let answering = Vec::from_iter(answering);
+    for contact in &answering {
+        for host in &contact.hosts {
+            report.host(&name(contact, host), host, !host.worker.is_empty());
+        }
+        report.http(contact);
+    }
+    report.untested_store(facts);
+    report.coordinators(facts);
+    report.clocks(facts, &answering);
+    if let Some(team) = &facts.team {
+        report.workers(team, &answering);
+        report.buckets(team);
+    }
+    let mut all = report.0;
+    all.sort_by_key(|one| one.check);
+    all
+}
+
+fn coordinator(contact: &Contact) -> String {
+    format!("coordinator {}", contact.node)
+}
+
+fn name(contact: &Contact, host: &HostFacts) -> String {
+    if host.worker.is_empty() { coordinator(contact) } else { format!("worker {}", host.worker) }
+}
+
+#[derive(Default)]
+struct Report(Vec<Finding>);
+
+impl Report {
+    /// Hosts with the same finding share it. `host` is empty for the whole cluster.
+    fn add(&mut self, check: Check, state: State, host: &str, detail: &str, advice: &str) {
+        let hosts = Vec::from_iter((!host.is_empty()).then(|| host.to_owned()));
+        match self.0.iter_mut().find(|it| it.check == check && it.detail == detail) {
+            Some(same) => same.hosts.extend(hosts),
+            None => {
+                let (detail, advice) = (detail.to_owned(), advice.to_owned());
+                self.0.push(Finding { check, state, hosts, detail, advice });
+            }
+        }
+    }
+
+    fn settings(&mut self, facts: &Facts) {
+        let (state, detail, advice) = match (&facts.settings_error, facts.scope) {
+            (Some(error), _) => (
+                Failed,
+                error.as_str(),
+                "correct this, or choose the cluster with --config FILE or --dir FOLDER; no coordinator was asked",
+            ),
+            (None, Scope::NoCluster) => (
+                Skipped,
+                "no cluster is known here, so only this host is checked",
+                "start one with `cluster up`, or choose one with `cluster login`, --config FILE or --dir FOLDER",
+            ),
+            (None, Scope::Stopped) => (
+                Skipped,
+                "the cluster is stopped, so only this host is checked",
+                "start it with `cluster up`",
+            ),
+            (None, Scope::Host | Scope::Cluster) => (Passed, "valid", ""),
+        };
+        self.add(Check::Settings, state, OWN, detail, advice);
+        if facts.settings_error.is_none() && facts.scope == Scope::Host && facts.own.store_uri.is_empty() {
+            let detail = "this host has no store of its own, or its folder does not exist yet";
+            self.add(Check::Store, Skipped, OWN, detail, "check again without --host-only while the cluster runs");
+        }
+    }
+
+    /// A login has no store of its own, and only administrators hear of that of the hosts.
+    fn untested_store(&mut self, facts: &Facts) {
+        if facts.team.is_some() && self.0.iter().all(|one| one.check != Check::Store) {
+            let advice = "ask an administrator to run `cluster doctor`";
+            self.add(Check::Store, Skipped, "", "no host has tested it", advice);
+        }
+    }
+
+    fn host(&mut self, name: &str, host: &HostFacts, needs_python: bool) {
+        let renew = "give it a new one with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
+        match &host.certificate {
+            None => {}
+            Some(Certificate::Valid) => self.add(Check::Certificates, Passed, name, "valid", ""),
+            Some(Certificate::Expiring) => {
+                let detail = format!("its certificate expires within {EXPIRY_DAYS} days");
+                self.add(Check::Certificates, Warning, name, &detail, renew);
+            }
+            Some(Certificate::Invalid(why)) => {
+                let advice = format!("check the paths in [tls] and the clock; or {renew}");
+                self.add(Check::Certificates, Failed, name, why, &advice);
+            }
+        }
+        for file in &host.open_files {
+            let detail = format!("every user of the host can read `{}`", file.display());
+            self.add(Check::Secrets, Warning, name, &detail, "run `chmod 600` on it");
+        }
+        let uri = &host.store_uri;
+        match &host.store_error {
+            Some(why) => self.add(
+                Check::Store,
+                Failed,
+                name,
+                &format!("`{uri}` cannot be used: {why}"),
+                "give every host the same store.uri, credentials and encryption key; a folder must be shared by all",
+            ),
+            None if uri.is_empty() => {}
+            None => self.add(Check::Store, Passed, name, &format!("`{uri}` works"), ""),
+        }
+        let is_low = |disk: &&Disk| disk.free_bytes < FREE_BYTES_LOW;
+        for Disk { folder, free_bytes } in host.disks.iter().filter(is_low) {
+            let state = if *free_bytes < FREE_BYTES_MIN { Failed } else { Warning };
+            let detail = format!("`{}` has {} free", folder.display(), bytes(*free_bytes));
+            let advice = "free some space; `cluster cleanup` shows which old runs could be deleted";
+            self.add(Check::Disk, state, name, &detail, advice);
+        }
+        if !host.disks.is_empty() && !host.disks.iter().any(|disk| is_low(&disk)) {
+            let detail = format!("more than {} free", bytes(FREE_BYTES_LOW));
+            self.add(Check::Disk, Passed, name, &detail, "");
+        }
+        for problem in &host.python_problems {
+            let advice = "install that Python if you need these features; see docs/guides/python.md";
+            self.add(Check::Python, Warning, name, problem, advice);
+        }
+        if needs_python && host.python_problems.is_empty() {
+            self.add(Check::Python, Passed, name, "every feature has a Python that fits", "");
+        }
+    }
+
+    fn http(&mut self, contact: &Contact) {
+        let (state, detail, advice) = match (&contact.http, &contact.http_error) {
+            (None, _) => (
+                Warning,
+                "it has no HTTP port for the console, the APIs and endpoints",
+                "its log says why; set http.listen to a free port",
+            ),
+            (Some(url), _) if url.starts_with("http:") && contact.is_public => (
+                Warning,
+                "its HTTP port is on loopback, so browsers on other hosts cannot open the console or notebooks",
+                "set http.listen = \"0.0.0.0:7080\", or forward the port with ssh",
+            ),
+            (_, Some(why)) if why.contains("not valid for name") => (
+                Warning,
+                why.as_str(),
+                "browsers and boto3 refuse it: add this name to its certificate with `cluster certs --names`",
+            ),
+            (_, Some(why)) => (Warning, why.as_str(), "open this port in the firewall, or correct http.listen"),
+            (Some(_), None) => (Passed, "both ports answer", ""),
+        };
+        self.add(Check::Addresses, state, &coordinator(contact), detail, advice);
+    }
+
+    fn coordinators(&mut self, facts: &Facts) {
+        let works = facts.status.as_ref().is_some_and(|it| it.has_majority());
+        for Contact { address, error, is_denied, .. } in &facts.contacts {
+            let Some(why) = error else { continue };
+            let (check, advice) = match *is_denied || why.contains("certificate") {
+                true => (
+                    Check::Certificates,
+                    "use the ca.pem and the token of this cluster, or a key that has not expired",
+                ),
+                false => (
+                    Check::Addresses,
+                    "start it, and open its port in the firewall; if it is gone, use `cluster coordinator replace`",
+                ),
+            };
+            self.add(check, if works { Warning } else { Failed }, address, why, advice);
+        }
+        let has_answer = facts.contacts.iter().any(|it| it.error.is_none());
+        let why = match &facts.status {
+            Some(status) if !works => Some(status.to_string()),
+            None if has_answer => Some("the coordinators answer too slowly".to_owned()),
+            _ => facts.team_error.clone(),
+        };
+        if let Some(why) = why {
+            let advice = "`cluster status` shows which coordinators are down; their logs say why";
+            self.add(Check::Addresses, Failed, "", &why, advice);
+        }
+    }
+
+    /// The leader's clock counts: it stamps the records.
+    fn clocks(&mut self, facts: &Facts, answering: &[&Contact]) {
+        let leader = facts.status.as_ref().and_then(|it| it.leader).map(|node| node.0);
+        let first = answering.iter().find(|it| Some(it.node) == leader).or(answering.first());
+        let Some((first, base)) = first.and_then(|it| Some((coordinator(it), it.ahead_ms?))) else {
+            return;
+        };
+        let mut all = vec![(OWN.to_owned(), 0)];
+        for contact in answering {
+            let Some(ahead) = contact.ahead_ms else { continue };
+            all.push((coordinator(contact), ahead));
+            let workers = contact.hosts.iter().filter(|host| !host.worker.is_empty());
+            all.extend(workers.map(|it| (name(contact, it), ahead.saturating_add(it.ahead_ms))));
+        }
+        for (host, ahead) in all {
+            let skew = ahead.abs_diff(base);
+            if skew <= SKEW_LOW_MS {
+                let detail = format!("within {} s of {first}", SKEW_LOW_MS / 1_000);
+                self.add(Check::Clocks, Passed, &host, &detail, "");
+                continue;
+            }
+            let side = if ahead > base { "ahead of" } else { "behind" };
+            let detail = format!("its clock is {} {side} that of {first}", span(Duration::from_millis(skew)));
+            let state = if skew > SKEW_MAX_MS { Failed } else { Warning };
+            let advice = "synchronise both clocks, as with `timedatectl set-ntp true`";
+            self.add(Check::Clocks, state, &host, &detail, advice);
+        }
+    }
+
+    fn workers(&mut self, team: &Team, answering: &[&Contact]) {
+        if !team.is_administrator {
+            let detail = "the hosts of coordinators and workers are examined only for administrators";
+            self.add(Check::Workers, Skipped, "", detail, "ask one to run `cluster doctor`");
+        }
+        if team.workers.is_empty() {
+            let advice = "start one with `cluster worker` or `cluster join`";
+            self.add(Check::Workers, Warning, "", "there is no worker, so nothing can run", advice);
+        }
+        let hosts = BTreeSet::from_iter(team.workers.iter().map(|it| &it.host));
+        for WorkerView { name, state, reason, resources, .. } in &team.workers {
+            let shown = format!("worker {name}");
+            if hosts.len() > 1 && resources.address.is_some_and(|it| it.is_loopback()) {
+                let detail = "its ranks listen on loopback, where those on other hosts cannot reach them";
+                let advice = "set worker.data_address to an address that the other workers reach";
+                self.add(Check::Addresses, Warning, &shown, detail, advice);
+            }
+            let found = answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
+            let unhealthy = format!("it gets no work: {reason}");
+            let (state, detail, advice) = match (state, found) {
+                (WorkerState::Away, _) => {
+                    (Warning, "it is not connected", "start it, or read in its log why it cannot connect")
+                }
+                (WorkerState::Unhealthy, _) => {
+                    (Failed, unhealthy.as_str(), "mend this; the worker repeats its check by itself")
+                }
+                (_, None) if team.is_administrator => (
+                    Warning,
+                    "it has not reported on its host",
+                    "upgrade it and the coordinators, or run `cluster doctor --host-only` there",
+                ),
+                (_, Some(host)) if team.are_roles_on && !host.is_root => (
+                    Failed,
+                    "it is not root, so every job there can read the cluster's token and the files of other projects",
+                    "run the worker as root, which gives each project a user of its own",
+                ),
+                _ => (Passed, "connected", ""),
+            };
+            self.add(Check::Workers, state, &shown, detail, advice);
+        }
+    }
+
+    fn buckets(&mut self, team: &Team) {
+        let (state, detail, advice) = match (team.are_roles_on, team.are_roles_strict) {
+            (true, true) => (Passed, "a bucket that no project has claimed is closed", ""),
+            (true, false) => (
+                Warning,
+                "members of the project `default` can use every bucket that no project has claimed, also backups of earlier releases",
+                "claim those in use with `cluster project set NAME --bucket BUCKET`, then run `cluster roles on --strict`",
+            ),
+            (false, _) if team.users > 0 => (
+                Warning,
+                "there are users, but roles are off, so every job can use every bucket",
+                "run `cluster roles on --strict`",
+            ),
+            (false, _) => (Skipped, "roles are off, and there are no users", "for a team, run `cluster roles on --strict`"),
+        };
+        self.add(Check::Buckets, state, "", detail, advice);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! `cluster packages`: fills a folder with the Python packages that workers without the internet need.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use worker::Filled;
+
+use crate::args::Global;
+use crate::context::load_config;
+use crate::error::{CliError, Context, Result};
+use crate::output;
+
+/// The images of AWS that the folder has unless --only leaves them out.
+const IMAGES: [&str; 2] = ["sagemaker-scikit-learn:1.2-1", "sagemaker-xgboost:1.7-1"];
+
+/// `cluster packages`.
+#[derive(Debug, Args)]
+pub struct Packages {
+    /// The folder, for worker.packages. The files that it has stay.
+    folder: PathBuf,
+    /// The Python of the workers, such as 3.12. May be repeated [default: that of this machine].
+    #[arg(long, value_name = "VERSION")]
+    python: Vec<String>,
+    /// Of Cohort's own lists, take only this one, such as monitor or algorithms/xgboost, or `none`. May be repeated.
+    #[arg(long, value_name = "LIST")]
+    only: Vec<String>,
+    /// Add the packages of a requirements.txt, pyproject.toml or uv.lock. May be repeated.
+    #[arg(long, value_name = "FILE")]
+    requirements: Vec<PathBuf>,
+    /// Add the packages that replace an image of AWS, such as pytorch-training:2.6.0. May be repeated.
+    #[arg(long, value_name = "NAME:TAG")]
+    image: Vec<String>,
+    /// Only check that the packages have wheels for these Pythons.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Fills the folder, and fails if it lacks the packages of a list.
+pub fn fill(global: &Global, args: &Packages) -> Result<()> {
+    // If it says `offline`, only an index that the user has named is asked.
+    load_config(global)?;
+    let temporary = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
+    let lists = lists(args, temporary.path())?;
+    let folder = (!args.dry_run).then_some(args.folder.as_path());
+    let all = worker::fill_folder(folder, &lists, &args.python)
+        .or_usage(format!("cannot fill `{}`", args.folder.display()))?;
+    let row = |filled: &Filled| {
+        let state = match (&filled.problem, &filled.skipped) {
+            (Some(_), _) => "failed".to_owned(),
+            (None, Some(why)) => format!("left out: {why}"),
+            (None, None) => output::count(filled.packages.len(), "package"),
+        };
+        vec![filled.list.clone(), filled.python.clone(), state]
+    };
+    output::list(global, &all, &["list", "python", "result"], row, "");
+    let problems = Vec::from_iter(all.iter().filter_map(|Filled { list, python, problem, .. }| {
+        Some(format!("`{list}` with Python {python}: {}", problem.as_ref()?))
+    }));
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(CliError::usage(problems.join("\n"))),
+    }
+}
+
+/// Their names and their files. Those of Cohort and of images are written to the folder `to`.
+fn lists(args: &Packages, to: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let names = Vec::from_iter(python::lists().map(|(name, _)| name).chain(IMAGES));
+    if let Some(name) = args.only.iter().find(|it| *it != "none" && !names.contains(&it.as_str())) {
+        let expected = names.join(", ");
+        return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
+    }
+    let is_wanted = |name: &str| args.only.is_empty() || args.only.iter().any(|it| it == name);
+    let mut lists = Vec::new();
+    // All are written, because some include others.
+    for (name, path) in python::lists() {
+        let file = to.join(path);
+        fs::create_dir_all(file.with_file_name(""))
+            .and_then(|()| fs::write(&file, python::file(path).unwrap_or_default()))
+            .or_internal(format!("cannot write `{}`", file.display()))?;
+        lists.extend(is_wanted(name).then(|| (name.to_owned(), file)));
+    }
+    let images = IMAGES.into_iter().filter(|name| is_wanted(name));
+    for (number, name) in images.chain(args.image.iter().map(String::as_str)).enumerate() {
+        let file = sagemaker::write_image(name, &to.join(number.to_string()));
+        lists.push((name.to_owned(), file.or_usage(format!("image `{name}`"))?));
+    }
+    lists.extend(args.requirements.iter().map(|file| (file.display().to_string(), file.clone())));
+    Ok(lists)
+}

@@ -1,0 +1,232 @@
+//! Chooses the Python of an environment: one for which its packages have wheels, so that nothing is compiled.
+//!
+//! The host's usual Python comes first, then its others, and then one that uv downloads. A package that has no wheel for
+//! any Python is built from its source, as there is no other way to get what the list asks for.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+use std::{fs, io, thread};
+
+use super::list::{Line, List};
+use super::uv::{Package, Unresolved, Uv, arguments};
+use super::versions::{Python, Pythons};
+use super::{indexes, installed};
+use crate::exec::subprocess::run;
+
+/// With `1`, packages without a wheel for the host's usual Python are compiled.
+pub(crate) const COMPILE_VARIABLE: &str = "COHORT_COMPILE_PACKAGES";
+
+/// What the Python of an environment must fit.
+pub(super) struct Needs {
+    /// Those that the list names.
+    pub(super) pythons: Pythons,
+    /// Those with which an image has the versions of its name.
+    pub(super) preferred: Pythons,
+    /// The text of a `.python-version`. No other Python is used then.
+    pub(super) pinned: Option<String>,
+    /// Arguments of uv with the packages. The first that can be resolved count.
+    pub(super) alternatives: Vec<Vec<OsString>>,
+    /// The options of the lists, such as their indexes.
+    pub(super) options: List,
+}
+
+/// What installing with one Python would mean.
+pub(super) struct Trial {
+    pub(super) packages: Vec<Package>,
+    /// Those that would be compiled, although other Pythons have wheels, as `name==version`.
+    pub(super) avoidable: Vec<String>,
+}
+
+/// Asks uv what the packages would be for any version of Python. It needs only one interpreter for that.
+pub(super) struct Trials<'a> {
+    uv: &'a Uv<'a>,
+    environment: &'a Path,
+    needs: &'a Needs,
+    scratch: &'a Path,
+    /// Whether `name==version` has a wheel for some Python.
+    has_wheel: BTreeMap<String, bool>,
+}
+
+impl<'a> Trials<'a> {
+    pub(super) fn new(
+        uv: &'a Uv<'a>,
+        environment: &'a Path,
+        needs: &'a Needs,
+        scratch: &'a Path,
+    ) -> Self {
+        Self { uv, environment, needs, scratch, has_wheel: BTreeMap::new() }
+    }
+
+    /// `None` is the Python of the environment.
+    pub(super) fn with(&mut self, python: Option<Python>) -> Result<Trial, Unresolved> {
+        let mut resolved = Err(Unresolved::Failed(String::new()));
+        for what in &self.needs.alternatives {
+            resolved = self.uv.resolve(self.environment, python, what);
+            if !matches!(resolved, Err(Unresolved::Conflict(_))) {
+                break;
+            }
+        }
+        let packages = resolved?;
+        let is_asked = indexes::variable(COMPILE_VARIABLE).is_some_and(|value| value == "1");
+        let built = packages.iter().filter(|it| it.is_built() && !is_asked).map(Package::pin);
+        let avoidable = built.filter(|pin| self.has_some_wheel(pin)).collect();
+        Ok(Trial { packages, avoidable })
+    }
+
+    fn has_some_wheel(&mut self, pin: &str) -> bool {
+        let (uv, environment, scratch) = (self.uv, self.environment, self.scratch);
+        let mut list = self.needs.options.clone();
+        *self.has_wheel.entry(pin.to_owned()).or_insert_with(|| {
+            list.requirements.push(Line::Text(pin.to_owned()));
+            let Ok(mut what) = arguments(&list, &scratch.join("one")) else { return false };
+            what.push("--no-deps".into());
+            let has_wheel = |python: Python| {
+                let found = uv.resolve(environment, Some(python), &what);
+                found.is_ok_and(|found| !found.iter().any(Package::is_built))
+            };
+            // Each waits for the index.
+            thread::scope(|scope| {
+                let ask = |python| scope.spawn(move || has_wheel(python));
+                let asked = Vec::from_iter(Pythons::ANY.known().into_iter().map(ask));
+                asked.into_iter().any(|one| one.join().unwrap_or(false))
+            })
+        })
+    }
+}
+
+/// Makes an empty environment with a Python of this host, and returns its version. `request`: as for `uv venv --python`.
+pub(super) fn create_with(uv: &Uv, environment: &Path, request: Option<&str>) -> Option<Python> {
+    let _ = fs::remove_dir_all(environment);
+    let mut venv = uv.command(&["venv", "--quiet", "--no-python-downloads"]);
+    venv.arg(environment).args(request.iter().flat_map(|it| ["--python", *it]));
+    venv.output().ok().filter(|output| output.status.success())?;
+    installed::python_of(environment)
+}
+
+/// The same with a Python that uv downloads, if it may.
+fn fetch(uv: &Uv, environment: &Path, request: Option<&str>) -> Option<Python> {
+    if !indexes::may_fetch_python() {
+        return None;
+    }
+    eprintln!(
+        "cluster: no Python of this host fits, so uv downloads Python {}; {}=never prevents that",
+        request.unwrap_or("3"),
+        indexes::DOWNLOADS
+    );
+    let _ = fs::remove_dir_all(environment);
+    let mut venv = uv.command(&["venv", "--quiet"]);
+    venv.arg(environment).args(request.iter().flat_map(|it| ["--python", *it]));
+    run(venv).ok()?;
+    installed::python_of(environment)
+}
+
+/// Makes an empty environment whose Python fits. Returns the packages that it will get, as far as uv can tell.
+pub(super) fn create(
+    uv: &Uv,
+    environment: &Path,
+    needs: &Needs,
+    scratch: &Path,
+) -> io::Result<Vec<Package>> {
+    let own = create_first(uv, environment, needs)?;
+    let allowed = if needs.pinned.is_some() { Pythons::from_iter([own]) } else { needs.pythons };
+    let mut trials = Trials::new(uv, environment, needs, scratch);
+    let (mut fitting, mut avoidable) = (BTreeMap::<Python, Vec<Package>>::new(), Vec::new());
+    match allowed.contains(own).then(|| trials.with(None)) {
+        Some(Ok(trial)) if !trial.avoidable.is_empty() => avoidable = trial.avoidable,
+        Some(Ok(trial)) if needs.preferred.contains(own) => return Ok(trial.packages),
+        Some(Ok(trial)) => fitting.extend([(own, trial.packages)]),
+        // The installation says why.
+        Some(Err(Unresolved::Failed(_))) => return Ok(Vec::new()),
+        Some(Err(Unresolved::Conflict(_))) | None => {}
+    }
+    let others = if fitting.is_empty() { allowed } else { allowed.and(needs.preferred) };
+    for python in others.known().into_iter().filter(|python| *python != own) {
+        let trial = trials.with(Some(python)).ok().filter(|trial| trial.avoidable.is_empty());
+        fitting.extend(trial.map(|trial| (python, trial.packages)));
+    }
+    if fitting.is_empty() && avoidable.is_empty() {
+        // The fault is not Python's.
+        match allowed.contains(own) {
+            true => return Ok(Vec::new()),
+            false => fitting.extend(allowed.known().into_iter().map(|it| (it, Vec::new()))),
+        }
+    }
+    let order = in_order(fitting.keys().copied().collect(), own, needs.preferred);
+    let is_on_host = |python: &&Python| {
+        let with = |request: Option<&str>| create_with(uv, environment, request) == Some(**python);
+        // A host can have one version twice, and the usual one may not be the first with that number.
+        **python == own && with(needs.pinned.as_deref()) || with(Some(&python.to_string()))
+    };
+    let chosen = order.iter().find(is_on_host).copied();
+    let chosen = chosen.or_else(|| fetch(uv, environment, Some(&order.first()?.to_string())));
+    let chosen = chosen.ok_or_else(|| io::Error::other(refusal(&order, own, &avoidable)))?;
+    if chosen != own {
+        eprintln!("cluster: using Python {chosen}, which fits these packages better than {own}");
+    }
+    Ok(fitting.remove(&chosen).unwrap_or_default())
+}
+
+/// The same with the Python that uv would choose, or else any that the list allows.
+fn create_first(uv: &Uv, environment: &Path, needs: &Needs) -> io::Result<Python> {
+    let pinned = needs.pinned.as_deref();
+    let mut named = needs.pythons.known();
+    named.retain(|_| pinned.is_none() && needs.pythons != Pythons::ANY);
+    named.sort_by_key(|python| Reverse((needs.preferred.contains(*python), *python)));
+    let named = Vec::from_iter(named.iter().map(Python::to_string));
+    let best = pinned.or(named.first().map(String::as_str));
+    let found = create_with(uv, environment, pinned)
+        .or_else(|| named.iter().find_map(|it| create_with(uv, environment, Some(it))))
+        .or_else(|| fetch(uv, environment, best));
+    found.ok_or_else(|| {
+        let best = best.unwrap_or("3");
+        io::Error::other(format!("uv finds no Python {best} on this host: install Python {best}"))
+    })
+}
+
+/// The order in which the Pythons that fit are looked for.
+fn in_order(mut fitting: Vec<Python>, own: Python, preferred: Pythons) -> Vec<Python> {
+    fitting.sort_by_key(|python| Reverse((preferred.contains(*python), *python == own, *python)));
+    fitting
+}
+
+/// The one line that says what to do. `fitting`: the best first.
+fn refusal(fitting: &[Python], own: Python, avoidable: &[String]) -> String {
+    let lacking = format!("there is no wheel of {} for Python {own}", avoidable.join(", "));
+    let compile = format!("set {COMPILE_VARIABLE}=1 to compile");
+    let all = Pythons::from_iter(fitting.iter().copied());
+    match (fitting.first(), avoidable.is_empty()) {
+        (Some(best), true) => {
+            format!("it needs Python {all}, but this host has {own}: install Python {best}")
+        }
+        (Some(best), false) => format!("{lacking}: install Python {best}, or {compile}"),
+        (None, _) => format!("{lacking}: choose other versions or another Python, or {compile}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_versions_of_an_image_come_first_and_then_the_usual_python() {
+        let order = |preferred| in_order([10, 11, 12, 13].map(Python).into(), Python(12), preferred);
+        assert_eq!(order(Pythons::ANY), [12, 13, 11, 10].map(Python));
+        assert_eq!(order(Pythons::from_iter([10, 11].map(Python))), [11, 10, 12, 13].map(Python));
+    }
+
+    #[test]
+    fn a_refusal_names_one_python() {
+        let (fitting, lacking) = ([11, 10, 9].map(Python), ["a==1".to_owned()]);
+        assert_eq!(
+            refusal(&fitting, Python(13), &[]),
+            "it needs Python 3.9 to 3.11, but this host has 3.13: install Python 3.11"
+        );
+        assert_eq!(
+            refusal(&fitting, Python(13), &lacking),
+            "there is no wheel of a==1 for Python 3.13: install Python 3.11, or set COHORT_COMPILE_PACKAGES=1 to compile"
+        );
+        assert!(refusal(&[], Python(13), &lacking).contains("choose other versions"));
+    }
+}

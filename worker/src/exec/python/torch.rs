@@ -1,0 +1,66 @@
+//! Chooses the build of PyTorch that fits the host. PyPI has only one, for the newest CUDA; the others are in PyTorch's own
+//! index, which uv knows as `--torch-backend`.
+
+use std::fs;
+use std::process::Command;
+
+use api::outside::is_offline;
+
+use super::indexes;
+use crate::host::gpu_use::{has_driver, has_other_accelerators};
+
+/// The variable with which uv, and the user, choose a build.
+pub(super) const BACKEND: &str = "UV_TORCH_BACKEND";
+/// The first driver for CUDA 13.
+const DRIVER_FOR_13: u32 = 580;
+/// Builds after those for CUDA 12.6 have no kernels for older GPUs, such as the V100.
+const OLDEST_CAPABILITY: f32 = 7.5;
+
+/// The newest generation of CUDA that NVIDIA's driver runs, if the host has one.
+pub(super) fn cuda() -> Option<u32> {
+    has_driver().then(|| {
+        let version = fs::read_to_string("/sys/module/nvidia/version").unwrap_or_default();
+        let major = version.split('.').next().and_then(|it| it.parse::<u32>().ok());
+        if major.is_some_and(|major| major < DRIVER_FOR_13) { 12 } else { 13 }
+    })
+}
+
+/// Whether PyTorch's index may be asked. Who has named an index or a build gets that.
+pub(super) fn may_choose() -> bool {
+    let is_named = [BACKEND, "UV_INDEX", "UV_EXTRA_INDEX_URL"].map(indexes::variable);
+    let is_closed = is_offline() || indexes::package_folder().is_some();
+    !is_closed && is_named.iter().all(Option::is_none) && indexes::named().is_none()
+}
+
+/// The build for this host.
+pub(super) fn backend() -> &'static str {
+    let mut query = Command::new("nvidia-smi");
+    query.args(["--query-gpu=compute_cap", "--format=csv,noheader"]);
+    let told = has_driver().then(|| query.output().ok()).flatten();
+    let told = told.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+    choose(has_driver() || has_other_accelerators(), &told.unwrap_or_default())
+}
+
+/// `capabilities`: that of each GPU of NVIDIA, one in a line. With `auto`, uv looks at the driver.
+fn choose(has_accelerator: bool, capabilities: &str) -> &'static str {
+    let is_old = |line: &str| line.trim().parse::<f32>().is_ok_and(|it| it < OLDEST_CAPABILITY);
+    match has_accelerator {
+        false => "cpu",
+        true if capabilities.lines().any(is_old) => "cu126",
+        true => "auto",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_build_fits_the_oldest_gpu_or_the_processor() {
+        assert_eq!(choose(false, ""), "cpu");
+        assert_eq!(choose(true, "9.0\n7.0\n"), "cu126");
+        for capabilities in ["7.5\n12.0\n", "", "[N/A]\n"] {
+            assert_eq!(choose(true, capabilities), "auto", "{capabilities}");
+        }
+    }
+}
