@@ -1,5 +1,7 @@
 """Lists and opens users' files, and has words for what is wrong with them. `table.py` reads tables."""
 
+from __future__ import annotations
+
 import csv
 import gzip
 import io

@@ -95,7 +95,7 @@ def of_parquet(files: Sequence[Path], options: Mapping[str, Any]) -> Frame | Non
     amounts = {it["name"] for it in like["layout"]["columns"] if it.get("unit")} if like else ()
     numbers = [
         field.name
-        for field, column in zip(fields, first.columns, strict=False)
+        for field, column in zip(fields, first.columns)
         if STORED_NUMBERS.fullmatch(str(field.type))
         and column["type"] in NUMERIC[:2]
         and not column["is_index"]
@@ -127,7 +127,7 @@ def of_parquet(files: Sequence[Path], options: Mapping[str, Any]) -> Frame | Non
             # With the same paths, for the folders that are columns and for messages.
             copies = [Path(folder + os.path.abspath(it)) for it in files]
             root = options.get("root") and Path(folder + os.path.abspath(options["root"]))
-            for part, copy in zip(parts, copies, strict=True):
+            for part, copy in zip(parts, copies):
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 parquet.write_table(part.select(own), copy, compression="none")
             try:
@@ -137,7 +137,7 @@ def of_parquet(files: Sequence[Path], options: Mapping[str, Any]) -> Frame | Non
         if other.names != rest or len(other.cells) != len(whole):
             return None
         cells |= {name: other.cells[at] for at, name in enumerate(rest)}
-        columns |= dict(zip(rest, other.columns, strict=True))
+        columns |= dict(zip(rest, other.columns))
         notes = other.notes
     starts = list(itertools.accumulate(map(len, parts), initial=0))
 

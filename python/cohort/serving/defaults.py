@@ -162,8 +162,8 @@ class TensorFlow(Image):
         ):
             return super().encode(prediction, accept, model)
         if isinstance(prediction, dict):
-            rows = zip(*prediction.values(), strict=False)
-            prediction = [dict(zip(prediction, row, strict=True)) for row in rows]
+            rows = zip(*prediction.values())
+            prediction = [dict(zip(prediction, row)) for row in rows]
         return formats.write_json({"predictions": prediction}), JSON
 
 

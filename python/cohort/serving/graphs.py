@@ -108,7 +108,7 @@ class Graph:
 
 
 def fits(found: tuple[int, ...], shape: list[int | None]) -> bool:
-    pairs = zip(found, shape, strict=False)
+    pairs = zip(found, shape)
     return len(found) == len(shape) and all(size in (None, own) for own, size in pairs)
 
 
@@ -133,7 +133,7 @@ class Onnx(Graph):
         self.is_batching = self.is_batching and not mixes_rows(path)
 
     def run(self, arrays: dict[str, Any]) -> dict[str, Any]:
-        return dict(zip(self.outputs, self.session.run(None, arrays), strict=True))
+        return dict(zip(self.outputs, self.session.run(None, arrays)))
 
 
 class SavedModel(Graph):
