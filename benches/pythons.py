@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Runs Cohort on hosts that have one Python and no compiler: the churn example with its monitor, a
-flow, and SageMaker's estimators for scikit-learn and XGBoost, each to a prediction.
+flow, and SageMaker's estimators for scikit-learn and XGBoost, each to a prediction. `--case` also
+offers LightGBM, CatBoost, a notebook and the image classifier, which installs 5 GB.
 
 Needs micromamba, which installs conda-forge's Pythons, and the package index. `--sdk` names a
 Python with version 2 of SageMaker's SDK. Exits with 1 if something fails.
@@ -10,6 +11,7 @@ import argparse
 import json
 import os
 import shutil
+import struct
 import subprocess
 import sys
 import tempfile
@@ -18,6 +20,8 @@ from pathlib import Path
 
 # What such a host has besides Python.
 PROGRAMS = ("sh", "bash", "env", "cat", "uname", "dirname", "realpath")
+USUAL = ["churn", "monitor", "flow", "scikit-learn", "xgboost"]
+FURTHER = ["lightgbm", "catboost", "notebook", "images"]
 ESTIMATORS = """
 import csv, sys, sagemaker
 from sagemaker.inputs import TrainingInput
@@ -111,14 +115,59 @@ class Host:
             self.cluster("example sklearn")
         self.run("sh", "-c", 'eval "$(cluster env)" && "$@"', "-", self.sdk, "-c", ESTIMATORS, name)
 
-    def check(self, version: str) -> bool:
-        cases = {
-            "churn": self.churn,
-            "monitor": self.monitor,
-            "flow": self.flow,
-            "scikit-learn": lambda: self.estimator("scikit-learn"),
-            "XGBoost": lambda: self.estimator("xgboost"),
-        }
+    def algorithm(self, name: str, data: str, settings: str, request: str) -> str:
+        """Trains, and returns the answer to a request."""
+        (self.folder / "job.toml").write_text(
+            f'name = "{name}"\nalgorithm = "{name}"\nchannels.train.uri = "{data}"\n'
+            f"hyperparameters = {{ {settings} }}"
+        )
+        self.cluster("submit job.toml --follow")
+        self.cluster(f"deploy {name}")
+        answer = self.cluster(f"predict {name} --input {request}")
+        self.cluster(f"stop {name}")
+        return answer
+
+    def trees(self, name: str) -> None:
+        rows = (f"{it},{'abc'[it % 3]},{'late' if it > 99 else 'early'}\n" for it in range(200))
+        (self.folder / "days.csv").write_text("day,kind,when\n" + "".join(rows))
+        (self.folder / "day.csv").write_text("day,kind\n170,a\n")
+        answer = self.algorithm(name, "days.csv", 'label = "when"', "day.csv")
+        assert "late" in answer, answer
+
+    def images(self) -> None:
+        # Bitmaps of 32 by 32 pixels in one colour.
+        head = struct.pack("<2s3II2iHH6I", b"BM", 3126, 0, 54, 40, 32, 32, 1, 24, *[0] * 6)
+        for level in range(200, 216):
+            for name, pixel in {"blue": [level, 0, 0], "red": [0, 0, level]}.items():
+                path = self.folder / f"colours/{name}/{level}.bmp"
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(head + bytes(pixel) * 1024)
+        settings = 'num_layers = 18, image_shape = "3,32,32", epochs = 8, mini_batch_size = 8'
+        settings += ', pretrained_model = "", use_pretrained_model = 0'
+        answer = self.algorithm("image-classification", "colours/", settings, "colours/red/200.bmp")
+        assert any(it.isdigit() for it in answer), answer
+
+    def notebook(self) -> None:
+        code = "import six; print(six.__version__)"
+        cell = {"cell_type": "code", "source": code, "metadata": {}, "outputs": []}
+        cells = [cell | {"execution_count": None}]
+        notebook = {"cells": cells, "metadata": {}, "nbformat": 4, "nbformat_minor": 4}
+        (self.folder / "book").mkdir()
+        (self.folder / "book/six.ipynb").write_text(json.dumps(notebook))
+        (self.folder / "book/requirements.txt").write_text("six==1.16.0")
+        assert "1.16.0" in self.cluster("run --requirements requirements.txt six.ipynb", "book")
+        assert "http://" in self.cluster("notebook lab --print")
+        self.cluster("stop lab")
+
+    def case(self, name: str) -> None:
+        if name in ("scikit-learn", "xgboost"):
+            self.estimator(name)
+        elif name in ("lightgbm", "catboost"):
+            self.trees(name)
+        else:
+            getattr(self, name)()
+
+    def check(self, version: str, cases: list[str]) -> bool:
         up = [self.program, "up", "--port", "0", "--slots", "6"]
         has_passed = True
         with subprocess.Popen(
@@ -126,10 +175,10 @@ class Host:
         ) as it:
             try:
                 assert it.stdout and it.stdout.readline()
-                for name, case in cases.items():
+                for name in cases:
                     begun, result = time.monotonic(), "passed"
                     try:
-                        case()
+                        self.case(name)
                     except (RuntimeError, AssertionError, LookupError, ValueError) as error:
                         has_passed, result = False, f"FAILED: {error}"
                     seconds = time.monotonic() - begun
@@ -143,6 +192,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=os.path.abspath, help="the path of the program")
     parser.add_argument("--python", nargs="+", default=["3.10", "3.12", "3.13"])
+    parser.add_argument("--case", nargs="+", default=USUAL, choices=USUAL + FURTHER)
     parser.add_argument("--sdk", type=os.path.abspath, default=sys.executable)
     parser.add_argument("--keep", type=Path, help="a folder that keeps the Pythons for later runs")
     args = parser.parse_args()
@@ -163,7 +213,7 @@ def main() -> None:
                 ]
                 subprocess.run([*create, f"python={version}"], check=True)
             host = Host(args.cluster, prefix / "bin/python3", Path(folder), args.sdk)
-            results.append(host.check(version))
+            results.append(host.check(version, args.case))
     sys.exit(not all(results))
 
 
