@@ -63,8 +63,19 @@ impl Buckets {
         }
     }
 
+    /// An object at Google or Azure must not seem to be missing from the folders.
+    fn check_service(&self, uri: &str) -> Result<(), StoreError> {
+        match self {
+            Self::Folder(_) if is_outside_s3(uri) => Err(StoreError::Address(format!(
+                "{uri}: the store is a folder, so only the cluster's own buckets can be used here: copy it to s3://{OWN}/"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// The object at an address, and those below it.
     pub async fn objects(&self, uri: &str) -> Result<Vec<Object>, StoreError> {
+        self.check_service(uri)?;
         match (self, split(uri)) {
             (_, None) => Ok(Vec::new()),
             (Self::Server(section), Some((name, key))) => {
@@ -82,6 +93,7 @@ impl Buckets {
     /// An object, or a folder of objects, as a file or a folder of this host. `copy`: an empty folder, in case it must be
     /// copied.
     pub async fn read(&self, uri: &str, copy: &Path) -> Result<Option<PathBuf>, StoreError> {
+        self.check_service(uri)?;
         let section = match self {
             Self::Folder(folder) => {
                 let found = path_of(folder, uri).filter(|path| path.is_file() || has_files(path));
@@ -183,7 +195,8 @@ pub fn has_files(folder: &Path) -> bool {
 
 /// The path of an object or of a folder of objects. `None` if the address is not for S3, or the bucket is not here.
 pub fn path_of(buckets: &Path, uri: &str) -> Option<PathBuf> {
-    let (bucket, key) = split(uri).filter(|(bucket, _)| !bucket.starts_with('.') && !is_outside_s3(uri))?;
+    let (bucket, key) =
+        split(uri).filter(|(bucket, _)| !bucket.starts_with('.') && !is_outside_s3(uri))?;
     buckets.join(bucket).is_dir().then(|| buckets.join(bucket).join(key))
 }
 

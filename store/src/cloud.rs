@@ -8,7 +8,7 @@ mod google;
 
 use std::sync::Arc;
 
-use api::config::StoreSection;
+use api::config::{AzureSection, GcsSection, StoreSection};
 use api::protocol::tenant::is_plain_bucket;
 use api::spec::buckets::{Service, bucket_and_key, is_outside_s3, object_path};
 use object_store::ObjectStore;
@@ -80,6 +80,34 @@ impl Cloud {
     }
 }
 
+/// Whether the settings name Google, and whether they name Azure.
+fn named_clouds(section: &StoreSection) -> (bool, bool) {
+    let service = Service::of(&section.uri);
+    (
+        service == Some(Service::Google) || section.gcs != GcsSection::default(),
+        service == Some(Service::Azure) || section.azure != AzureSection::default(),
+    )
+}
+
+/// The variables with the cluster's credentials for Google and Azure, which programs must not inherit. Those of a cloud
+/// that the settings do not name are there for the programs.
+pub fn cloud_secret_variables(section: &StoreSection) -> Vec<&'static str> {
+    let (has_google, has_azure) = named_clouds(section);
+    let of_azure = azure::SECRET_VARIABLES.into_iter().filter(|_| has_azure);
+    of_azure.chain(has_google.then_some(google::FILE_VARIABLE)).collect()
+}
+
+/// Copies what these variables say into the settings, for the processes that do not get them.
+pub fn add_cloud_secrets(section: &mut StoreSection) {
+    let (has_google, has_azure) = named_clouds(section);
+    if has_google && section.gcs.credentials_file.as_os_str().is_empty() {
+        section.gcs.credentials_file = variable(google::FILE_VARIABLE).unwrap_or_default().into();
+    }
+    if has_azure {
+        section.azure = azure::settled(&section.azure, &variable);
+    }
+}
+
 /// Offline, a metadata service is only asked if `variable` has named it.
 fn check_offline(host: &str, table: &str, variable: &str) -> Result<(), StoreError> {
     let remedy = format!("set credentials under [store.{table}], or name it with {variable}");
@@ -89,6 +117,22 @@ fn check_offline(host: &str, table: &str, variable: &str) -> Result<(), StoreErr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn programs_keep_the_variables_of_a_cloud_that_the_settings_do_not_name() {
+        let withheld = |uri: &str, account: &str| {
+            let azure = AzureSection { account: account.into(), ..AzureSection::default() };
+            cloud_secret_variables(&StoreSection {
+                uri: uri.into(),
+                azure,
+                ..StoreSection::default()
+            })
+        };
+        assert!(withheld("s3://box", "").is_empty());
+        assert_eq!(withheld("gs://box", ""), [google::FILE_VARIABLE]);
+        assert_eq!(withheld("az://box", ""), azure::SECRET_VARIABLES);
+        assert_eq!(withheld("file:///store", "one"), azure::SECRET_VARIABLES);
+    }
 
     #[test]
     fn the_bucket_of_the_cluster_is_a_folder_of_its_store() {

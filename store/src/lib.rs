@@ -42,6 +42,7 @@ pub use channels::download::Progress;
 pub use channels::files::{Inputs, Outputs};
 pub use channels::gather::gather;
 pub use channels::select::{check_selection, decrypted, fetch_selection};
+pub use cloud::{add_cloud_secrets, cloud_secret_variables};
 pub use encryption::bucket_files;
 pub use encryption::credentials::Credential;
 pub use encryption::identity::Identity;

@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
 
 use crate::encryption::keyring::{FORMER_MAX, Keyring, MARK, Mark};
 use crate::encryption::sealing::SealError;
@@ -13,10 +16,12 @@ use crate::local;
 use crate::nonce::nonce;
 use crate::store::{Store, retry, with_retries};
 
-/// Races per test, which run at once. More races find more of the stores where two writers succeed only now and then.
-const RACES: usize = 12;
-/// Writers per race. Few, because SeaweedFS lets in only one of them per second.
-const CONTENDERS: usize = 3;
+/// Races per test. More races find more of the stores where two writers succeed only now and then.
+const RACES: usize = 3;
+/// Writers per race.
+const CONTENDERS: usize = 12;
+/// The next race begins after this time, even if writers still wait: SeaweedFS answers only one of them per second.
+const HEAD_START: Duration = Duration::from_secs(1);
 /// A test that takes longer says what it waits for.
 const QUIET: Duration = Duration::from_secs(5);
 
@@ -110,26 +115,42 @@ impl Store {
                 tracing::warn!(%error, "cleaning the store was interrupted");
             }
         }
-        let races = join_all((0..RACES).map(|race| async move {
-            let key = format!("probe/{}-{race}", nonce());
-            let raced = self.race(&key).await;
-            let cleaned = match &raced {
-                Err(error) if error.has_no_side_effects() => Ok(()),
-                _ => self.delete(&key).await,
-            };
-            raced.and(cleaned)
-        }));
-        let mut races = Box::pin(races);
-        let outcomes = match tokio::time::timeout(QUIET, &mut races).await {
-            Ok(outcomes) => outcomes,
+        let mut races = Box::pin(self.races());
+        match timeout(QUIET, &mut races).await {
+            Ok(outcome) => outcome?,
             Err(_) => {
                 let place = self.place();
-                tracing::warn!("{place} is slow or does not answer; still testing whether it can hold checkpoints");
-                races.await
+                tracing::warn!(
+                    "{place} is slow or does not answer; still testing whether it can hold checkpoints"
+                );
+                races.await?;
             }
-        };
-        outcomes.into_iter().collect::<Result<(), StoreError>>()?;
+        }
         self.check_key().await
+    }
+
+    /// One after another, because writers that reuse connections arrive closer together. Each that has begun also ends.
+    async fn races(&self) -> Result<(), StoreError> {
+        let (mut running, mut outcome) = (FuturesUnordered::new(), Ok(()));
+        for race in 0..RACES {
+            running.push(async move {
+                let key = format!("probe/{}-{race}", nonce());
+                let raced = self.race(&key).await;
+                let cleaned = match &raced {
+                    Err(error) if error.has_no_side_effects() => Ok(()),
+                    _ => self.delete(&key).await,
+                };
+                raced.and(cleaned)
+            });
+            if let Ok(Some(Err(error))) = timeout(HEAD_START, running.next()).await {
+                outcome = Err(error);
+                break;
+            }
+        }
+        while let Some(ended) = running.next().await {
+            outcome = outcome.and(ended);
+        }
+        outcome
     }
 
     async fn race(&self, key: &str) -> Result<(), StoreError> {

@@ -124,6 +124,9 @@ pub struct AzureSection {
     /// Shared access signature, in place of the key; without this line: AZURE_STORAGE_SAS_TOKEN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sas_token: Option<Secret>,
+    /// Secret of the service principal in AZURE_CLIENT_ID; without this line: AZURE_CLIENT_SECRET.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_secret: Option<Secret>,
     /// Address of the account; empty: https://ACCOUNT.blob.core.windows.net.
     pub endpoint: String,
     /// Allow a server on another host without TLS.

@@ -70,8 +70,9 @@ impl HostFacts {
     /// What follows from the settings and the files. It blocks. `store_error`: the result of the caller's test of the store.
     pub fn gather(config: &ClusterConfig, store_uri: &str, store_error: Option<String>) -> Self {
         let store = store_uri.strip_prefix("file://").map(Path::new);
-        let mut disks =
-            Vec::from_iter([Some(config.cluster.dir.as_path()), store].into_iter().flatten().filter_map(disk));
+        let mut disks = Vec::from_iter(
+            [Some(config.cluster.dir.as_path()), store].into_iter().flatten().filter_map(disk),
+        );
         disks.dedup_by_key(|(device, _)| *device);
         let secrets = [
             config.cluster.token_file.as_path(),
@@ -98,6 +99,7 @@ impl HostFacts {
             &s3.secret_access_key,
             &azure.access_key,
             &azure.sas_token,
+            &azure.client_secret,
             &config.openid.client_secret,
             &config.features.valkey,
         ];
@@ -151,8 +153,10 @@ mod tests {
         config.cluster.token_file = folder.path().join("token");
         config.cluster.dir = folder.path().join("not/yet");
         fs::write(&config.cluster.token_file, "a").expect("written");
-        for (of_folder, of_file, count) in [(0o755, 0o644, 1), (0o700, 0o644, 0), (0o755, 0o640, 0)] {
-            for (path, mode) in [(folder.path(), of_folder), (&*config.cluster.token_file, of_file)] {
+        for (of_folder, of_file, count) in [(0o755, 0o644, 1), (0o700, 0o644, 0), (0o755, 0o640, 0)]
+        {
+            for (path, mode) in [(folder.path(), of_folder), (&*config.cluster.token_file, of_file)]
+            {
                 fs::set_permissions(path, Permissions::from_mode(mode)).expect("changed");
             }
             let mut found = HostFacts::gather(&config, &config.store_uri(), None);

@@ -46,7 +46,7 @@ fn a_model_is_read_again_if_its_upload_is_repeated() {
 #[test]
 fn a_store_where_two_writers_can_create_an_object_is_refused() {
     for (failure, part) in [
-        (Failure::CreateReplaces, "3 of 3 writers"),
+        (Failure::CreateReplaces, "12 of 12 writers"),
         (Failure::CreateIsNotAtomic, "writers that created one object at once"),
         (Failure::CreateIsRefused, "only if absent"),
     ] {

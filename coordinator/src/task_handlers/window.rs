@@ -220,7 +220,7 @@ async fn batches(
         for name in &entries[1..] {
             let file = format!("{prefix}{}", name.as_str().unwrap_or_default());
             let (of, key) =
-                split(&file).ok_or_else(|| wrong("it names a file that is not in S3"))?;
+                split(&file).ok_or_else(|| wrong("it names a file that is not in a bucket"))?;
             if bucket.get_or_insert_with(|| of.to_owned()) != of {
                 return Err(wrong(
                     "its files are in another bucket than those of other transforms",

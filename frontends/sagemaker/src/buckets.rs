@@ -9,6 +9,7 @@ mod front;
 mod layout;
 mod listing;
 mod objects;
+pub(crate) mod outside;
 mod received;
 mod server;
 mod stored;

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use gateway::RequestId;
 use serde_json::Value;
 
-use crate::buckets::S3Front;
+use crate::buckets::{S3Front, outside};
 use crate::context::{Api, ApiOptions, Asks, Call, Caller};
 use crate::endpoints::asynchronous;
 use crate::error::{ApiError, Result};
@@ -82,6 +82,9 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         match scope.service {
             "sagemaker" => {
                 let (operation, mut request) = parse(&head.headers, &body)?;
+                if operation == outside::OPERATION {
+                    return outside::answer(&api.options.store, &pass, &request).await;
+                }
                 operations::check(&api, &operation, &mut request)?;
                 rights::allow_addresses(&api.options, &pass, &operation, &request).await?;
                 let call = Call::new(&api, &caller, &operation, &request);

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use api::ids::Name;
 use api::protocol::events::ModelFact;
 use api::protocol::offload::TaskError;
+use api::spec::buckets::is_object;
 use api::spec::command::CommandSpec;
 use api::spec::model::{Chain, Member};
 use coordinator_core::kinds::model::{Files, Import, Imported, Source};
@@ -121,7 +122,7 @@ fn check_many(container: &Value) -> Result<()> {
 fn sources(container: &Value) -> [Option<&str>; 2] {
     let data = if prefix(container).is_some() { "" } else { data_uri(container) };
     let code = text(&container["Environment"], SOURCE_VARIABLE);
-    [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| uri.starts_with("s3://"))]
+    [Some(data).filter(|uri| !uri.is_empty()), Some(code).filter(|uri| is_object(uri))]
 }
 
 async fn import(options: &ApiOptions, Import { source, key }: Import) -> Result<Imported> {

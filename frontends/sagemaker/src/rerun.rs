@@ -1,6 +1,7 @@
 //! Changes a training or processing job for `cluster rerun`, together with the request that describes it.
 
 use api::spec::Requested;
+use api::spec::buckets::is_object;
 use api::spec::command::CommandSpec;
 use api::{JobSpec, Name};
 use serde_json::{Value, json};
@@ -37,7 +38,7 @@ pub fn renamed(mut spec: CommandSpec, name: Name) -> CommandSpec {
     set_hyperparameter(&mut spec, &format!("{OWN}job_name"), &new);
     // The SDK tells the scripts of TensorFlow where to write in S3.
     let folder = spec.hyperparameters.as_ref().and_then(|all| all.get("model_dir"));
-    let folder = folder.map(|uri| uri.trim_matches('"')).filter(|uri| uri.starts_with("s3://"));
+    let folder = folder.map(|uri| uri.trim_matches('"')).filter(|uri| is_object(uri));
     if let Some(folder) = folder.map(|uri| moved(uri, former, &new)) {
         set_hyperparameter(&mut spec, "model_dir", &folder);
     }

@@ -40,12 +40,14 @@ class Api:
             connection.close()
 
     def call(self, operation: str, request: Json) -> Json:
+        return dict(json.loads(self.post(operation, operation, request) or b"{}"))
+
+    def post(self, what: str, operation: str, request: Json) -> bytes:
         headers = {
             "content-type": "application/x-amz-json-1.1",
             "x-amz-target": f"SageMaker.{operation}",
         }
-        body, _ = self.send(operation, "sagemaker", "/", headers, json.dumps(request).encode())
-        return dict(json.loads(body or b"{}"))
+        return self.send(what, "sagemaker", "/", headers, json.dumps(request).encode())[0]
 
     def invoke(self, endpoint: str, headers: dict[str, str], body: bytes) -> tuple[bytes, str]:
         path = f"/endpoints/{quote(endpoint, safe='')}/invocations"
@@ -63,8 +65,10 @@ class Api:
         return found if isinstance(found, dict) and "layout" in found else None
 
     def download(self, uri: str) -> bytes:
-        path = "/" + quote(uri.removeprefix("s3://"))
-        return self.send(f"the download of {shown(uri, 200)}", "s3", path, {}, None)[0]
+        what = f"the download of {shown(uri, 200)}"
+        if not uri.startswith("s3://"):
+            return self.post(what, "GetOutsideObject", {"Uri": uri})
+        return self.send(what, "s3", "/" + quote(uri.removeprefix("s3://")), {}, None)[0]
 
     def send(
         self, what: str, service: str, path: str, headers: dict[str, str], body: bytes | None

@@ -61,9 +61,7 @@ def detect(files: Sequence[Path]) -> str:
 
 def local(job: Job, uri: str, is_patient: bool = True) -> Path:
     """A file that a setting names."""
-    if uri.startswith(("gs://", "az://")):
-        raise Refusal(f"found {shown(uri, 200)} in a setting, expected a path or an s3:// address")
-    if not uri.startswith("s3://"):
+    if not uri.startswith(("s3://", "gs://", "az://")):
         return Path(uri.removeprefix("file://"))
     file = job.database.new_file("data")
     with closing(Api(job.settings, is_patient)) as api:

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use crate::buckets::{Buckets, find_keys, has_files, is_path, located, path_of};
+use crate::buckets::{Buckets, find_keys, folder_of, has_files, is_path, located, path_of};
 use crate::channels::bucket::{Bucket, Object};
 use crate::channels::copies::{Copies, keep_for_life};
 use crate::channels::download::{Copy, Progress, content_id, folder_name, version_name};
@@ -179,8 +179,7 @@ pub(super) fn select<'a>(
     enough: usize,
 ) -> BoxFuture<'a, Result<Selected, StoreError>> {
     Box::pin(async move {
-        let open = |uri: &str| Source::open(uri, selection.buckets.as_deref(), store);
-        let (source, key) = open(uri)?;
+        let (source, key) = Source::open(uri, selection.buckets.as_deref(), store)?;
         let selected = match selection.rule {
             Rule::Prefix => by_prefix(uri, source, key, enough).await?,
             Rule::Object | Rule::Augmented => {
@@ -192,7 +191,13 @@ pub(super) fn select<'a>(
                 let wrong = |problem| StoreError::Address(format!("the manifest {uri}: {problem}"));
                 let (prefix, mut names) = manifest(&source, &key).await?.map_err(wrong)?;
                 names.truncate(enough);
-                let ((source, key), (bucket, _)) = (open(&prefix)?, bucket_and_key(&prefix)?);
+                // A manifest at Google or Azure can name objects in the cluster's own buckets.
+                let buckets = match is_outside_s3(uri) {
+                    true => folder_of(&prefix, store),
+                    false => selection.buckets.clone(),
+                };
+                let (source, key) = Source::open(&prefix, buckets.as_deref(), store)?;
+                let (bucket, _) = bucket_and_key(&prefix)?;
                 let find = async |name: &String| {
                     let (place, key) = (name.trim_start_matches('/'), format!("{key}{name}"));
                     // The prefix can be a bucket without a slash.

@@ -21,8 +21,8 @@ use object_store::list::PaginatedListOptions;
 use object_store::multipart::PartId;
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, Error, GetOptions, GetRange, ObjectMeta, ObjectStoreExt, PutMode,
-    PutOptions, PutPayload,
+    Attribute, Attributes, Error, GetOptions, GetRange, GetResult, ObjectMeta, ObjectStoreExt,
+    PutMode, PutOptions, PutPayload,
 };
 use percent_encoding::percent_decode_str;
 use quick_xml::escape::escape;
@@ -51,6 +51,9 @@ const ATTRIBUTES: [(&str, Attribute); 5] = [
     ("content-type", Attribute::ContentType),
 ];
 const METADATA: &str = "x-amz-meta-";
+/// Azure shows a folder as an empty object with this metadata, if the account has a hierarchical namespace. Hadoop and
+/// BlobFuse write such objects in other accounts, too.
+const FOLDER_MARK: &str = "hdi_isfolder";
 const COPY_SOURCE: &str = "x-amz-copy-source";
 /// Parameters that change the meaning of a request in a way that is not supported.
 const UNSUPPORTED: [&str; 3] = ["delete", "versionId", "versions"];
@@ -234,7 +237,8 @@ impl AsS3 {
         let is_read = matches!(method, "GET" | "HEAD");
         let path = self.path(&asked.key).ok_or(if is_read { NO_KEY } else { INVALID })?;
         let store = &self.cloud.store;
-        let is_conditional = ["if-match", "if-none-match"].iter().any(|it| asked.header(it).is_some());
+        let is_conditional =
+            ["if-match", "if-none-match"].iter().any(|it| asked.header(it).is_some());
         let upload = asked.parameter("uploadId");
         let upload = upload.map(|id| id.strip_prefix(UPLOAD).unwrap_or(id).to_owned());
         match (method, upload) {
@@ -282,13 +286,16 @@ impl AsS3 {
         let mut options = asked.options("").with_head(is_head);
         options.range = match options.range.take().filter(|_| !is_head) {
             // Azure does not count from the end.
-            Some(GetRange::Suffix(bytes)) => {
-                Some(GetRange::Offset(self.cloud.store.head(path).await?.size.saturating_sub(bytes)))
-            }
+            Some(GetRange::Suffix(bytes)) => Some(GetRange::Offset(
+                self.cloud.store.head(path).await?.size.saturating_sub(bytes),
+            )),
             range => range,
         };
         let is_part = options.range.is_some();
         let found = self.cloud.store.get_opts(path, options).await?;
+        if is_marked_folder(&found) {
+            return Err(NO_KEY);
+        }
         let (meta, range) = (&found.meta, &found.range);
         let bytes = if is_part { range.end - range.start } else { meta.size };
         let time = meta.last_modified.format("%a, %d %b %Y %H:%M:%S GMT").to_string();
@@ -299,7 +306,8 @@ impl AsS3 {
             ("last-modified".to_owned(), time),
         ];
         if is_part {
-            let part = format!("bytes {}-{}/{}", range.start, range.end.saturating_sub(1), meta.size);
+            let part =
+                format!("bytes {}-{}/{}", range.start, range.end.saturating_sub(1), meta.size);
             headers.push(("content-range".to_owned(), part));
         }
         for (attribute, value) in &found.attributes {
@@ -364,7 +372,8 @@ impl AsS3 {
             let part = store.put_part(path, &id, index, asked.body.clone()).await?;
             return Ok(with_etag(Some(part.content_id.as_str())));
         }
-        let found = store.get_opts(&self.source(asked)?, asked.options("x-amz-copy-source-")).await?;
+        let found =
+            store.get_opts(&self.source(asked)?, asked.options("x-amz-copy-source-")).await?;
         if found.range.end - found.range.start > COPY_BYTES_MAX {
             return Err(TOO_LARGE);
         }
@@ -474,7 +483,9 @@ impl AsS3 {
         let named: Vec<_> = stream::iter(named).buffered(LOOK_UPS_AT_ONCE).try_collect().await?;
         let folders = page.result.common_prefixes.iter().map(|it| (format!("{it}/"), None));
         for (key, meta) in named.into_iter().chain(folders) {
-            let key = key.strip_prefix(&self.root).filter(|key| key.starts_with(prefix));
+            let key = key
+                .strip_prefix(&self.root)
+                .filter(|key| key.starts_with(prefix) && !key.is_empty());
             entries.extend(key.map(|key| (key.to_owned(), meta)));
         }
         Ok(page.page_token)
@@ -488,11 +499,16 @@ impl AsS3 {
     }
 
     async fn find(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
-        match self.cloud.store.head(path).await {
+        match self.cloud.store.get_opts(path, GetOptions::new().with_head(true)).await {
             Err(Error::NotFound { .. }) => Ok(None),
-            found => found.map(Some),
+            found => found.map(|found| (!is_marked_folder(&found)).then_some(found.meta)),
         }
     }
+}
+
+fn is_marked_folder(found: &GetResult) -> bool {
+    let mark = found.attributes.get(&Attribute::Metadata(FOLDER_MARK.into()));
+    found.meta.size == 0 && mark.is_some_and(|it| it.eq_ignore_ascii_case("true"))
 }
 
 /// The range in a header. As in S3, one that cannot be read means everything.

@@ -13,6 +13,14 @@ use crate::transport::{self, Authorities};
 
 /// Names the service of managed identities.
 const IDENTITY_VARIABLE: &str = "IDENTITY_ENDPOINT";
+/// The variables with secrets, which [`settled`] moves into the settings.
+pub(super) const SECRET_VARIABLES: [&str; 5] = [
+    "AZURE_CLIENT_SECRET",
+    "AZURE_STORAGE_ACCOUNT_KEY",
+    "AZURE_STORAGE_CONNECTION_STRING",
+    "AZURE_STORAGE_KEY",
+    "AZURE_STORAGE_SAS_TOKEN",
+];
 /// Variables that describe a service principal, a workload identity or a managed identity.
 const IDENTITY: [(&str, Key); 6] = [
     ("AZURE_CLIENT_ID", Key::ClientId),
@@ -38,7 +46,8 @@ pub(super) fn open(
     name: &str,
     variable: Variables<'_>,
 ) -> Result<(Arc<dyn Backend>, String), StoreError> {
-    let Settings { account, server, credentials, asks_instance } = resolve(section, name, variable)?;
+    let Settings { account, server, credentials, asks_instance } =
+        resolve(section, name, variable)?;
     if asks_instance {
         check_offline("Azure's metadata service", "azure", IDENTITY_VARIABLE)?;
     }
@@ -53,6 +62,23 @@ pub(super) fn open(
     let store = builder.build().map_err(|error| unusable(&place(name, &server), &error))?;
     let store: Arc<dyn Backend> = Arc::new(store);
     Ok((store, server))
+}
+
+/// The settings with which a process that lacks [`SECRET_VARIABLES`] finds the same account and credentials.
+pub(super) fn settled(section: &AzureSection, variable: Variables<'_>) -> AzureSection {
+    let Ok(Settings { account, server, credentials, .. }) = resolve(section, "", variable) else {
+        return section.clone();
+    };
+    let secret =
+        |key: Key| credentials.iter().find(|it| it.0 == key).map(|it| Secret::new(it.1.clone()));
+    AzureSection {
+        account,
+        access_key: secret(Key::AccessKey),
+        sas_token: secret(Key::SasKey),
+        client_secret: secret(Key::ClientSecret),
+        endpoint: server,
+        allow_http: section.allow_http,
+    }
 }
 
 fn place(name: &str, server: &str) -> Place {
@@ -78,7 +104,8 @@ fn resolve(
     });
     let field = |name: &str| field(connection.as_deref()?, name);
     let endpoint = given(&section.endpoint).or_else(|| field("BlobEndpoint"));
-    let in_endpoint = || Some(endpoint.as_ref()?.split_once("://")?.1.split_once(".blob.")?.0.to_owned());
+    let in_endpoint =
+        || Some(endpoint.as_ref()?.split_once("://")?.1.split_once(".blob.")?.0.to_owned());
     let account = given(&section.account)
         .or_else(|| field("AccountName"))
         .or_else(in_endpoint)
@@ -108,8 +135,9 @@ fn resolve(
     if let Some(found) = keys.into_iter().find_map(|(key, value)| Some((key, value?))) {
         return Ok(Settings { account, server, credentials: vec![found], asks_instance: false });
     }
-    let credentials: Vec<(Key, String)> =
-        IDENTITY.into_iter().filter_map(|(name, key)| Some((key, variable(name)?))).collect();
+    let own = |key: Key| revealed(&section.client_secret).filter(|_| key == Key::ClientSecret);
+    let found = |(name, key): (&str, Key)| Some((key, own(key).or_else(|| variable(name))?));
+    let credentials: Vec<(Key, String)> = IDENTITY.into_iter().filter_map(found).collect();
     let has = |key: Key| credentials.iter().any(|it| it.0 == key);
     let is_principal = has(Key::ClientId)
         && has(Key::AuthorityId)
@@ -144,11 +172,32 @@ mod tests {
         assert_eq!(found.server, "https://two.blob.core.windows.net");
         assert!(found.credentials.is_empty() && found.asks_instance);
 
-        let text = "BlobEndpoint=https://three.blob.core.windows.net/;SharedAccessSignature=sv=1&sig=x";
+        let text =
+            "BlobEndpoint=https://three.blob.core.windows.net/;SharedAccessSignature=sv=1&sig=x";
         let connection = [("AZURE_STORAGE_CONNECTION_STRING", text)];
         let found = resolved(&AzureSection::default(), &connection).expect("resolves");
         assert_eq!(found.account, "three");
         assert_eq!(found.credentials, [(Key::SasKey, "sv=1&sig=x".to_owned())]);
+    }
+
+    #[test]
+    fn settled_settings_mean_the_same_without_the_secret_variables() {
+        let account = ("AZURE_STORAGE_ACCOUNT", "one");
+        let principal = [("AZURE_CLIENT_ID", "id"), ("AZURE_TENANT_ID", "tenant"), account];
+        let connection = "AccountName=two;AccountKey=hidden;BlobEndpoint=https://lan/two";
+        for secret in SECRET_VARIABLES {
+            let value = if secret.ends_with("STRING") { connection } else { "hidden" };
+            let all = [&principal[..], &[(secret, value)]].concat();
+            let find = |name: &str| all.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+            let own = resolved(&AzureSection::default(), &all).expect("resolves");
+            let child =
+                resolved(&settled(&AzureSection::default(), &find), &principal).expect("resolves");
+            assert!(own.credentials.iter().any(|it| it.1 == "hidden"), "{secret}");
+            assert_eq!(
+                (child.account, child.server, child.credentials),
+                (own.account, own.server, own.credentials)
+            );
+        }
     }
 
     #[test]

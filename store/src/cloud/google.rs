@@ -14,6 +14,8 @@ use crate::transport::{self, Authorities};
 const SERVER: &str = "https://storage.googleapis.com";
 /// Where `gcloud auth application-default login` leaves its credentials, below the home folder.
 const LOGIN: &str = ".config/gcloud/application_default_credentials.json";
+/// Names a file with credentials.
+pub(super) const FILE_VARIABLE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
 /// Names the metadata server. The library reads it.
 const METADATA_VARIABLE: &str = "GCE_METADATA_HOST";
 
@@ -75,13 +77,17 @@ fn resolve(
     let emulator = emulator.map(|it| if it.contains("://") { it } else { format!("http://{it}") });
     let server = given(&section.endpoint).or(emulator.clone());
     let server = server.as_deref().unwrap_or(SERVER).trim_end_matches('/').to_owned();
-    check_endpoint(("Google Cloud Storage", "gcs"), &server, section.allow_http || emulator.is_some())?;
+    check_endpoint(
+        ("Google Cloud Storage", "gcs"),
+        &server,
+        section.allow_http || emulator.is_some(),
+    )?;
     if emulator.is_some() {
         return Ok((server, Credentials::Anonymous));
     }
     let login = variable("HOME").map(|home| format!("{home}/{LOGIN}"));
     let file = given(&section.credentials_file.to_string_lossy())
-        .or_else(|| variable("GOOGLE_APPLICATION_CREDENTIALS"))
+        .or_else(|| variable(FILE_VARIABLE))
         .or_else(|| login.filter(|file| Path::new(file).is_file()));
     // Other servers have no metadata server, and asking for it would take long.
     let has_service = variable(METADATA_VARIABLE).is_some()
@@ -117,7 +123,8 @@ mod tests {
         assert_eq!(emulated, Ok(("http://lan:4443".into(), Credentials::Anonymous)));
 
         resolved(&plain, &[("NO_GCE_CHECK", "True")]).expect_err("no credentials");
-        for (endpoint, words) in [("https://lan", "credentials_file"), ("http://lan", "allow_http")] {
+        for (endpoint, words) in [("https://lan", "credentials_file"), ("http://lan", "allow_http")]
+        {
             let other = GcsSection { endpoint: endpoint.into(), ..plain.clone() };
             let text = resolved(&other, &[]).expect_err("refused").to_string();
             assert!(text.contains(words) && text.contains("[store.gcs]"), "{text}");

@@ -41,7 +41,7 @@ pub(crate) struct Launch {
     pub(crate) folder: Option<PathBuf>,
     pub(crate) environment: BTreeMap<String, String>,
     /// Variables of the worker that the process does not inherit.
-    pub(crate) without: &'static [&'static str],
+    pub(crate) without: Vec<&'static str>,
     /// Whether its standard input is a control socket.
     pub(crate) is_controlled: bool,
     /// Otherwise, the content of its standard input.
@@ -110,10 +110,11 @@ fn start(launch: &Launch) -> io::Result<Started> {
     if let Some(folder) = &launch.folder {
         command.current_dir(folder);
     }
-    for name in launch.without {
+    for name in &launch.without {
         command.env_remove(name);
     }
-    let has = |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
+    let has =
+        |name: &str| launch.environment.contains_key(name) || std::env::var_os(name).is_some();
     command.envs(&launch.environment).envs(api::outside::variables(has));
     let mut child = command.spawn().map_err(|error| {
         io::Error::new(error.kind(), format!("{}: {error}", launch.program.display()))

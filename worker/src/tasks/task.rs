@@ -71,8 +71,8 @@ const ROOM_POLL: Duration = Duration::from_secs(1);
 const MESSAGE_CHARS_MAX: usize = 1_024;
 /// Credentials that are removed from the environment, because ranks get them through the socket.
 const SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
-/// The same for an app, in which `cluster` must not find the worker's own settings.
-const NOT_FOR_APPS: [&str; 3] = [SECRET_VARIABLES[0], SECRET_VARIABLES[1], "COHORT_CONFIG"];
+/// In an app, `cluster` must not find the worker's own settings either.
+const NOT_FOR_APPS: &str = "COHORT_CONFIG";
 /// With roles on, these are the only variables of a program that a process with the worker's rights gets. The user chooses
 /// the others, and one such as `LD_PRELOAD` would run its code there.
 const HARMLESS: [&str; 5] =
@@ -112,6 +112,7 @@ pub(crate) struct Task {
 /// worker's environment.
 pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSection {
     store.uri = uri;
+    store::add_cloud_secrets(&mut store);
     // A rank may have another current folder.
     let files =
         [&mut store.encryption.key_file, &mut store.s3.ca_bundle, &mut store.gcs.credentials_file];
@@ -579,13 +580,16 @@ impl Task {
         let devices =
             device_environment(&self.shared.resources, gpus.as_ref().unwrap_or(&self.granted.gpus));
         environment.extend(devices.into_iter().map(|(key, value)| (key.into(), value)));
+        let mut without = store::cloud_secret_variables(&self.shared.store);
+        without.extend(SECRET_VARIABLES);
+        without.extend(self.program.app.is_some().then_some(NOT_FOR_APPS));
         Launch {
             task: self.id.clone(),
             program: path.clone(),
             arguments: arguments.clone(),
             folder: folder.clone().filter(|_| !is_confined),
             environment,
-            without: if self.program.app.is_some() { &NOT_FOR_APPS } else { &SECRET_VARIABLES },
+            without,
             is_controlled: control.is_socket(),
             input: input.clone(),
             limits,

@@ -8,6 +8,7 @@ mod reconcile;
 mod record;
 
 use api::records::{KIND_ENDPOINT, Phase};
+use api::spec::buckets::object_path;
 use api::spec::command::SourceId;
 use serde_json::json;
 
@@ -145,7 +146,7 @@ fn check(spec: &MonitorSpec) -> Result<(), String> {
         Input::Endpoint(_) => None,
     };
     for uri in [&spec.output].into_iter().chain(&spec.labels).chain(batches) {
-        let path = uri.strip_prefix("s3://").unwrap_or_default().trim_end_matches('/');
+        let path = object_path(uri).unwrap_or_default().trim_end_matches('/');
         if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(format!("found {}, expected s3://BUCKET/PREFIX", quoted(uri)));
         }

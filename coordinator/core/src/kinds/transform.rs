@@ -145,13 +145,12 @@ impl TransformSpec {
         let is_plain = |text: &String| text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         // In a folder, the answers lie beside the data.
         let is_same = data == output && !output.ends_with('/');
-        let is_in_buckets =
-            [data, output].into_iter().chain(&self.capture).all(|it| it.starts_with("s3://"));
+        let is_in_buckets = [data, output].into_iter().chain(&self.capture).all(|it| is_object(it));
         let can_capture = is_in_buckets && self.batch.rule != Some(Rule::Manifest);
         let problems = [
             (
                 self.capture.is_some() && !can_capture,
-                "a capture needs s3:// for itself, the data and the output, and no manifest",
+                "a capture needs a bucket for itself, the data and the output, and no manifest",
             ),
             (is_same, "the output would replace the data: choose another address"),
             (instances.min() > instances.max(), "the range of instances is empty"),

@@ -5,6 +5,7 @@ use api::ids::Name;
 use api::protocol::command::{Apply, Command};
 use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::spec::Spec;
+use api::spec::buckets::bucket_uri;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, Log};
 
@@ -213,7 +214,7 @@ fn check_unused(records: &Records, project: &str, bucket: &str) -> Result<(), Re
     if removed::read(records, Bucket::NAME, bucket).is_none() {
         return Ok(());
     }
-    let addresses = [format!("s3://{bucket}/"), format!("s3://{bucket}\"")];
+    let addresses = ['/', '"'].map(|end| format!("{}{end}", bucket_uri(bucket)));
     let is_used = KINDS.iter().any(|kind| {
         records.live(kind.name(), "").any(|(_, found)| {
             let text = String::from_utf8_lossy(&found.json);

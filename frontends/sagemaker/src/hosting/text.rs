@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 
 use api::ids::Name;
 use api::protocol::events::ModelFact;
+use api::spec::buckets::is_object;
 use coordinator_core::kinds::model::Files;
 use serde_json::Value;
 use store::keys;
@@ -188,7 +189,7 @@ pub(crate) fn check_added(container: &Value, name: &str, value: &str) -> Result<
 /// The address of the model, if a variable names one in S3.
 pub(super) fn in_s3(container: &Value) -> Option<&str> {
     let (name, _) = Settings::of(container)?.find(&MODEL)?;
-    Some(text(&container["Environment"], name).trim()).filter(|uri| uri.starts_with("s3://"))
+    Some(text(&container["Environment"], name).trim()).filter(|uri| is_object(uri))
 }
 
 /// Converts the model, and copies it to the folder `key` of the store. `data`: the unpacked model data.
@@ -216,7 +217,7 @@ pub(super) async fn import(
     let [fetched, to] = ["fetched", "converted"].map(|name| work.path().join(name));
     [&fetched, &to].into_iter().try_for_each(fs::create_dir)?;
     let id = settings.value(&MODEL).unwrap_or(MODEL_FOLDER.into());
-    let source = if id.starts_with("s3://") {
+    let source = if is_object(&id) {
         // The cluster reads buckets with its own rights, and has checked only the addresses in the request.
         if requested.as_ref() != Some(&id) {
             return Err(ApiError::validation(format!(

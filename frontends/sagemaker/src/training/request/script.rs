@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use api::spec::buckets::is_object;
 use serde_json::Value;
 
 use crate::context::Api;
@@ -35,7 +36,7 @@ pub(super) async fn unpack(
         return Ok(None);
     };
     let uri = in_channel(request, &uri).unwrap_or(uri);
-    if !uri.starts_with("s3://") && !is_of_aws {
+    if !is_object(&uri) && !is_of_aws {
         // The script is a part of the image, whose toolkit runs it.
         return Ok(None);
     }
