@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the commands of docs/guides/set-up.md, from empty hosts to a member's first job, and counts them. Then it uploads with
-`aws`, and cuts the leader off while a job runs.
+"""Runs the commands of docs/guides/set-up.md, from empty hosts to a member's first job, and counts them. Then it asks
+`cluster doctor` about planted faults, gives the coordinators one name, uploads with `aws`, and cuts the leader off while a job runs.
 
 Usage: benches/first_job.py CLUSTER
-CLUSTER is the path of the binary `cluster`. Needs root, iproute2, sshd, `aws`, and moto's server in COHORT_MOTO_SERVER.
+CLUSTER is the path of the binary `cluster`. Needs root, iproute2, sshd, `aws`, `faketime`, and moto's server in COHORT_MOTO_SERVER.
 
 Each host is a network namespace with its own name, home folder and sshd. None has a way out of their network. A short script
 stands in for systemd, and moto for S3, so the first command also gets AWS_ENDPOINT_URL.
@@ -29,13 +29,20 @@ HOSTS = [*SERVERS, "admin", "laptop", "s3"]
 ADDRESSES = {host: f"10.52.0.{number}" for number, host in enumerate(HOSTS, 1)}
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 FILES = "s3://example-store/cohort/files/projects/vision"
+ADMIN = "export COHORT_CONFIG=$PWD/.cohort/ssh/cluster.toml; cluster"
+NAME = "ml.example.org"
 SYSTEMCTL = """#!/bin/bash
 [ "$2" = restart ] || exit 0
 cd ~/cohort
 for service in "${@:3}"; do
+    if [ -e ~/$service.pid ]; then
+        kill "$(<~/$service.pid)"
+        while grep -qs '^State:.[^Z]' "/proc/$(<~/$service.pid)/status"; do sleep 0.1; done
+    fi
     line=$(sed -n 's/^ExecStart=//p' /etc/systemd/system/cohort@.service)
     line=${line//%h/$HOME}
-    setsid ${line//%i/${service#cohort@}} </dev/null &>"$HOME/$service.log" &
+    setsid ${line//%i/${service#cohort@}} </dev/null &>>"$HOME/$service.log" &
+    echo $! >~/$service.pid
 done
 """
 TRAIN = """import os, socket
@@ -75,6 +82,7 @@ class Network:
         for name in ("host-key", "user-key"):
             call("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / name)
         lines = [f"{address} {host}\n" for host, address in ADDRESSES.items()]
+        lines += [f"{ADDRESSES[host]} {NAME}\n" for host in SERVERS[:3]]
         (folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
         (folder / "ssh_config").write_text(
             f"IdentityFile {folder}/user-key\nStrictHostKeyChecking no\nLogLevel ERROR\n"
@@ -179,6 +187,57 @@ def follow_guide(network: Network) -> None:
     print(f"== {count} commands, {time.monotonic() - begun:.0f} s to the end of the first job")
 
 
+def findings(network: Network, host: str, cluster: str = ADMIN) -> list[str]:
+    """The warnings and failures of the doctor, each as one line. Disks and Pythons are those of this machine."""
+    report = json.loads(network.ask(host, f"{cluster} --json doctor || true"))
+    lines = [
+        "{state} {check} {hosts}: {detail}".format(**one)
+        for one in report["findings"]
+        if one["state"] in ("warning", "failed") and one["check"] not in ("disk", "python")
+    ]
+    print(*lines, sep="\n", flush=True)
+    return lines
+
+
+def ask_doctor(network: Network) -> None:
+    network.run("admin", f"{ADMIN} doctor")
+    assert not findings(network, "admin") and not findings(network, "laptop", "cluster")
+    (found,) = findings(network, "laptop", "faketime -f -1m cluster")
+    assert found.startswith("warning clocks ['this host']") and "behind" in found
+
+    restart = f"{network.folder}/servers/systemctl --system restart cohort@worker"
+    library = network.ask("w2", "faketime -f +0 printenv LD_PRELOAD").strip()
+    late = f"LD_PRELOAD='{library}' FAKETIME=+10m FAKETIME_DONT_FAKE_MONOTONIC=1"
+    network.run("w1", f"sed -i.right s,store/cohort,store/other, cohort/host.toml; {restart}")
+    network.run("w2", f"{late} {restart}")
+    network.run(
+        "admin",
+        f"""AWS_ACCESS_KEY_ID=KEY_ID AWS_SECRET_ACCESS_KEY=SECRET_KEY aws s3 mb s3://stray \\
+            --endpoint-url http://s3:9000
+        {ADMIN} roles off; cluster roles on""",
+    )
+    wait("the workers", lambda: "workers" not in "".join(findings(network, "admin")))
+    store, clock, buckets = findings(network, "admin")
+    assert store.startswith("failed store ['worker w1']") and "another store" in store
+    assert clock.startswith("failed clocks ['worker w2']") and "ahead of" in clock
+    assert buckets.startswith("warning buckets") and "s3://stray" in buckets
+    network.run("admin", f"{ADMIN} roles on --strict")
+    print("== the doctor finds a worker with another store, two wrong clocks and an open bucket")
+
+
+def give_one_name(network: Network) -> None:
+    """This also mends the two workers."""
+    launch = next(line for line in GUIDE.read_text().splitlines() if "launch ssh --apply" in line)
+    network.run("admin", f"COHORT_NAMES={NAME} {launch}")
+    wait("a healthy cluster", lambda: not findings(network, "admin"))
+    network.run(
+        "laptop",
+        f"""cluster --dir named login {NAME}:7070 --ca ca.pem <ann.key
+        cluster --dir named env >named.env; grep -x 'export AWS_ENDPOINT_URL=.*{NAME}.*' named.env""",
+    )
+    print(f"== after a second launch, `cluster env` prints {NAME}")
+
+
 def lose_leader(network: Network) -> None:
     (network.home("laptop") / "code/reads.sh").write_text(READS)
     network.run(
@@ -189,10 +248,9 @@ def lose_leader(network: Network) -> None:
         aws s3 cp {FILES}/large - | cmp - large""",
     )
     print("== `aws` uploads over TLS, also in parts")
-    admin = "export COHORT_CONFIG=.cohort/ssh/cluster.toml; cluster"
-    leader = f"c{json.loads(network.ask('admin', f'{admin} --json status'))['leader']}"
+    leader = f"c{json.loads(network.ask('admin', f'{ADMIN} --json status'))['leader']}"
     # The job must not be lost with that host.
-    network.run("admin", f"{admin} drain {leader}")
+    network.run("admin", f"{ADMIN} drain {leader}")
     small = f"{FILES}/small".removeprefix("s3://")
     network.run("laptop", f"cd code; cluster run --name reads --detach -- sh reads.sh {small}")
     wait("the job", lambda: "of-ann" in network.ask("laptop", "cluster logs reads"))
@@ -203,8 +261,10 @@ def lose_leader(network: Network) -> None:
         "laptop",
         f"""cd code; echo changed >new; cluster run --name after -- cat new
         cluster follow reads
-        eval "$(cluster --dir ~/.config/cohort env)"; aws s3 cp {FILES}/small -""",
+        eval "$(cluster --dir ~/.config/cohort env)"; aws s3 cp {FILES}/small -
+        . ~/named.env; aws --cli-connect-timeout 3 s3 cp {FILES}/small -""",
     )
+    assert any(f"{leader}:7070" in line for line in findings(network, "admin"))
     assert network.ask("laptop", "cluster logs reads").count("of-ann") == 2
     seconds = time.monotonic() - begun
     print(f"== without {leader}, the login, a running job and `cluster env` work ({seconds:.0f} s)")
@@ -212,7 +272,7 @@ def lose_leader(network: Network) -> None:
 
 def main() -> None:
     aws, moto = shutil.which("aws"), os.environ.get("COHORT_MOTO_SERVER")
-    if len(sys.argv) != 2 or os.geteuid() or not aws or not moto:
+    if len(sys.argv) != 2 or os.geteuid() or not (aws and moto and shutil.which("faketime")):
         sys.exit(__doc__)
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cohort-")))
@@ -223,6 +283,8 @@ def main() -> None:
         subprocess.Popen(network.shell("s3", f"exec {moto} -H s3 -p 9000 &>/dev/null"))
         wait("S3", lambda: network.ask("admin", "exec 3</dev/tcp/s3/9000; echo open"))
         follow_guide(network)
+        ask_doctor(network)
+        give_one_name(network)
         lose_leader(network)
 
 
