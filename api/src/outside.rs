@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub const OFFLINE_VARIABLE: &str = "COHORT_OFFLINE";
 
 /// These switch off the reports and the checks for new versions of libraries that programs often use.
-pub const NO_TELEMETRY: [(&str, &str); 8] = [
+pub const NO_TELEMETRY: [(&str, &str); 9] = [
+    // transformers would ask a service of Hugging Face to convert a model that it has loaded.
+    ("DISABLE_SAFETENSORS_CONVERSION", "true"),
     ("DO_NOT_TRACK", "1"),
     ("HF_HUB_DISABLE_TELEMETRY", "1"),
     ("HF_HUB_DISABLE_UPDATE_CHECK", "1"),
@@ -70,10 +72,7 @@ pub fn variables(has: impl Fn(&str) -> bool) -> Vec<(&'static str, &'static str)
     variables_if(is_offline(), &has)
 }
 
-fn variables_if(
-    is_offline: bool,
-    has: &dyn Fn(&str) -> bool,
-) -> Vec<(&'static str, &'static str)> {
+fn variables_if(is_offline: bool, has: &dyn Fn(&str) -> bool) -> Vec<(&'static str, &'static str)> {
     let mut all = Vec::from_iter(NO_TELEMETRY.into_iter().filter(|(name, _)| !has(name)));
     if is_offline {
         all.push((OFFLINE_VARIABLE, "1"));
@@ -117,7 +116,7 @@ mod tests {
 
     #[test]
     fn telemetry_is_off_unless_the_user_has_chosen() {
-        let online = variables_of_program_if(false, &|name| name == "DO_NOT_TRACK");
+        let online = variables_of_program_if(false, &|name| name == NO_TELEMETRY[0].0);
         assert_eq!(online, NO_TELEMETRY[1..]);
     }
 

@@ -72,7 +72,7 @@ async fn answer(
     request: Request,
 ) -> Result<pb::ExecuteReply, Status> {
     match leadership.features.answer(group, request).await {
-        Ok(json) => Ok(pb::ExecuteReply { json: json.into_bytes() }),
+        Ok(json) => Ok(pb::ExecuteReply { json: json.into_bytes(), notices: Vec::new() }),
         Err(Error::Invalid(text)) => Err(Status::invalid_argument(text)),
         Err(Error::NotFound(text)) => Err(Status::not_found(text)),
         Err(Error::Conflict(text) | Error::Broken(text)) => Err(Status::failed_precondition(text)),

@@ -8,17 +8,14 @@ use std::sync::Mutex;
 
 use api::config::StoreSection;
 use api::document::nearest;
-use api::outside;
+use api::outside::{self, Forbidden};
 use serde_json::Value;
 
 use crate::error::StoreError;
 use crate::own_bucket::OWN;
 use crate::{reach, s3};
 
-/// How the keys begin that `cluster env` gives to a shell.
-const CLUSTER_KEY: &str = "COHORT";
-
-/// The buckets that this process has told of.
+/// What this process has printed.
 static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Call this before a request to a cloud's own servers. `bucket`: `NAME` in S3, or `gs://NAME`.
@@ -27,61 +24,60 @@ static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 /// If no setting names the bucket, and this process is offline.
 pub(crate) fn check(section: &StoreSection, bucket: &str) -> Result<(), StoreError> {
     let uri = if bucket.contains("://") { bucket.to_owned() } else { format!("s3://{bucket}") };
+    let told = notice(section, &uri, &|own| reach::check_named(own).is_ok());
+    if let Some(text) = told.map_err(|error| StoreError::Settings(error.to_string()))? {
+        tell(&text);
+    }
+    Ok(())
+}
+
+/// What to say about a bucket. `may_read` keeps the names of other projects' buckets out of it.
+fn notice(
+    section: &StoreSection,
+    uri: &str,
+    may_read: &dyn Fn(&str) -> bool,
+) -> Result<Option<String>, Forbidden> {
     let named = named(section);
-    if named.contains(&uri) {
-        return Ok(());
+    if named.contains(uri) {
+        return Ok(None);
     }
     let cloud = if uri.starts_with("s3://") { "AWS" } else { "Google Cloud" };
     let mut own = in_store(section);
     own.extend(named);
-    // A job must not learn the names of other projects' buckets.
-    own.retain(|own| reach::check_named(&format!("{own}/")).is_ok());
-    let meant = near_miss(&uri, &own);
-    let question = meant.map(|meant| format!("did you mean `{meant}`? Otherwise ")).unwrap_or_default();
+    own.retain(|own| may_read(&format!("{own}/")));
+    let meant = near_miss(uri, &own);
+    let question =
+        meant.map(|meant| format!("did you mean `{meant}`? Otherwise ")).unwrap_or_default();
     let remedy = format!("{question}add \"{uri}\" to store.cloud_buckets if it is yours");
-    outside::check(&format!("the bucket `{uri}` at {cloud}"), &remedy)
-        .map_err(|error| StoreError::Settings(error.to_string()))?;
+    outside::check(&format!("the bucket `{uri}` at {cloud}"), &remedy)?;
     let level = if meant.is_some() { "warning" } else { "note" };
-    tell(
-        &uri,
-        &format!(
-            "{level}: no setting names the bucket `{uri}`, so it is looked for at {cloud}, where anybody can own \
-             that name: {remedy}"
-        ),
-    );
-    Ok(())
+    Ok(Some(format!(
+        "{level}: no setting names the bucket `{uri}`, so it is looked for at {cloud}, where anybody can own \
+         that name: {remedy}"
+    )))
 }
 
-/// Tells of the buckets in a request that the cluster's hosts will look for in a cloud. It refuses none, because not every
-/// address in a request is used.
-pub fn announce(section: &StoreSection, request: &Value) {
+/// What the leader tells a client of the buckets in a request that the hosts will look for in a cloud. It refuses none,
+/// because not every address in a request is used. `may_read`: whether the caller may read an address.
+pub fn notices(
+    section: &StoreSection,
+    json: &[u8],
+    may_read: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
     let mut buckets = BTreeSet::new();
-    find_buckets(request, &mut buckets);
-    // Without the store, a client cannot know which buckets the cluster has.
-    let is_known = match section.uri.strip_prefix("file://") {
-        Some(folder) => Path::new(folder).is_dir(),
-        None => !section.uri.is_empty(),
-    };
-    if buckets.is_empty() || !is_known {
-        return;
-    }
-    // After `cluster env`, the endpoint of this shell is the cluster, and not that of its hosts.
-    let key = std::env::var("AWS_ACCESS_KEY_ID").unwrap_or_default();
-    let is_redirected = key.starts_with(CLUSTER_KEY) && section.s3.endpoint.is_empty();
-    let is_at_aws = is_redirected || s3::is_at_aws(&section.s3);
-    let is_at_google =
-        section.gcs.endpoint.is_empty() && s3::variable("STORAGE_EMULATOR_HOST").is_none();
-    buckets.retain(|uri| if uri.starts_with("s3://") { is_at_aws } else { is_at_google });
-    let own = in_store(section);
-    for uri in buckets.difference(&own) {
-        if let Err(error) = check(section, uri) {
-            tell(uri, &format!("warning: {error}"));
-        }
-    }
+    find_buckets(&serde_json::from_slice(json).unwrap_or_default(), &mut buckets);
+    buckets.retain(|uri| match uri.starts_with("s3://") {
+        true => s3::is_at_aws(&section.s3),
+        false => section.gcs.endpoint.is_empty() && s3::variable("STORAGE_EMULATOR_HOST").is_none(),
+    });
+    let unknown = buckets.iter().filter(|uri| !in_store(section).contains(*uri));
+    let told = unknown.map(|uri| notice(section, uri, may_read));
+    told.filter_map(|told| told.unwrap_or_else(|error| Some(format!("warning: {error}")))).collect()
 }
 
-fn tell(uri: &str, text: &str) {
-    if api::lock(&TOLD).insert(uri.to_owned()) {
+/// Prints a notice, unless this process has done so before.
+pub fn tell(text: &str) {
+    if api::lock(&TOLD).insert(text.to_owned()) {
         // A closed terminal must not stop the work.
         let _ = std::io::stderr().write_all(format!("{text}\n").as_bytes());
     }
@@ -128,7 +124,8 @@ fn find_buckets(value: &Value, found: &mut BTreeSet<String>) {
         Value::Array(all) => all.iter().for_each(|one| find_buckets(one, found)),
         Value::Object(members) => {
             // What a program does with its arguments and variables is its own matter.
-            let used = members.iter().filter(|(key, _)| !["argv", "environment"].contains(&key.as_str()));
+            let used =
+                members.iter().filter(|(key, _)| !["argv", "environment"].contains(&key.as_str()));
             used.for_each(|(_, one)| find_buckets(one, found));
         }
         _ => {}
@@ -164,8 +161,11 @@ mod tests {
     #[test]
     fn the_store_and_the_list_name_buckets() {
         let cloud_buckets = vec!["s3://data/".into(), "gs://more".into()];
-        let section =
-            StoreSection { uri: "s3://main/store".into(), cloud_buckets, ..StoreSection::default() };
+        let section = StoreSection {
+            uri: "s3://main/store".into(),
+            cloud_buckets,
+            ..StoreSection::default()
+        };
         assert_eq!(named(&section), set(&["s3://data", "gs://more", "s3://main"]));
         assert_eq!(in_store(&section), set(&[]), "in S3, `cohort` may be a stranger's");
     }

@@ -32,6 +32,8 @@ struct State {
     breaks: bool,
     /// Until then, every request is refused as one too many.
     limited_until: Option<Instant>,
+    /// The requests with this text in their head are refused for a minute, again and again.
+    limited: Option<&'static str>,
 }
 
 struct Hub {
@@ -92,8 +94,12 @@ fn answer(state: &mut State, elsewhere: &str, mut stream: TcpStream) {
         let sent = if head.starts_with("HEAD") { 0 } else { sent.min(length) };
         stream.write_all(&[top.as_bytes(), &body[..sent]].concat()).ok();
     };
-    if let Some(left) = state.limited_until.and_then(|it| it.checked_duration_since(Instant::now())) {
+    if let Some(left) = state.limited_until.and_then(|it| it.checked_duration_since(Instant::now()))
+    {
         return send(429, &format!("ratelimit: \"api\";r=0;t={}\r\n", left.as_secs()), b"", 0);
+    }
+    if state.limited.is_some_and(|text| head.contains(text)) {
+        return send(429, "retry-after: 60\r\n", b"", 0);
     }
     let path = head.split(' ').nth(1).unwrap_or_default();
     let is_large = path.starts_with("/large");
@@ -246,6 +252,13 @@ fn import_from_the_hub(with_sdk: bool) {
     flip_a_byte(&snapshot.join(SHARDS[0]));
     assert_eq!(ask(&["import", "hf://org/Tiny"]).expect_code(0).last_json()["version"], 1);
     assert_eq!(hub.asked().matches("GET /large").count(), 1, "only the damaged file");
+    // The hub has one limit for lists, and another for files.
+    for limited in ["/revision/", "/resolve/"] {
+        hub.state.lock().expect("no panic").limited = Some(limited);
+        let cached = ask(&["import", "hf://org/Tiny"]).expect_code(0);
+        assert!(!cached.stderr.contains("waiting") && hub.asked().contains(limited), "{cached:?}");
+    }
+    hub.state.lock().expect("no panic").limited = None;
     let args = ["import", "hf://org/Tiny", "--weights", "int4", "--name", "small"];
     let offline = || run(with(&args).env("HF_HUB_OFFLINE", "1")).expect_code(0).stderr;
     assert!(!offline().contains("the cache lacks"));

@@ -685,8 +685,12 @@ from sagemaker.remote_function import remote
 image = "x/sagemaker-base-python-{}{}:1.0".format(*sys.version_info)
 @remote(image_uri=image, instance_type="ml.m5.large", dependencies=sys.argv[1])
 def divide(x, y):
-    import six
-    raise ValueError(f"{x / y} {six.__version__}")
+    import requests, sagemaker, six
+    from sagemaker.telemetry.telemetry_logging import _send_telemetry_request
+    reports = []
+    requests.get = lambda url, *rest: reports.append(url)
+    _send_telemetry_request(1, [1], None)
+    raise ValueError(f"{x / y} {six.__version__} {reports} {sagemaker.Session().default_bucket()}")
 try: divide(3, 2)
 except ValueError as error: print("raised", error)
 "#;
@@ -702,7 +706,7 @@ fn a_function_runs_as_a_job() {
     fs::write(&packages, "dependencies:\n  - libgcc-ng\n  - six=1.16\n").expect("written");
     let [script, packages] = [&script, &packages].map(|path| path.to_str().expect("UTF-8"));
     let told = client(&python, &dir, &[script, packages]).expect_code(0).stdout;
-    assert!(told.contains("raised 1.5 1.16.0"), "{told}");
+    assert!(told.contains("raised 1.5 1.16.0 [] cohort"), "{told}");
 }
 
 #[test]

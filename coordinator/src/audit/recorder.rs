@@ -83,7 +83,7 @@ impl AuditRecorder {
         let id = crate::leader::commands::request_id(command.name(), &id)?;
         let here = async |leadership: Leadership, _| {
             let answer = leadership.request(Caller::token(""), command, id).await;
-            answer.map(|json| pb::ExecuteReply { json })
+            answer.map(|json| pb::ExecuteReply { json, notices: Vec::new() })
         };
         self.forwarder
             .answer(request, here, async |mut rpc, r| rpc.execute(r).await)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use api::audit::Who;
 use api::caller::{Caller, Proof, Role};
+use api::config::StoreSection;
 use api::protocol::command::{COMMAND_BYTES_MAX, Command};
 use api::protocol::query::{Condition, Operator, Page, Query, Wanted};
 use api::records::{JobRecord, KIND_JOB, KIND_WORKLOAD};
@@ -43,6 +44,7 @@ pub(crate) struct Commands {
     pub(crate) validate: Validate,
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
+    pub(crate) store: StoreSection,
 }
 
 impl Commands {
@@ -146,8 +148,16 @@ impl Commands {
             _ => {}
         }
         let makes_key = matches!(&command, Command::Apply(apply) if apply.kind == Key::NAME);
+        let notices = match command {
+            Command::Submit { .. } | Command::Apply(_) | Command::Resume { .. } => {
+                let may_read =
+                    |uri: &str| rights.allow(&records, Action::Address(Role::Viewer, uri)).is_ok();
+                store::unnamed::notices(&self.store, &request.command_json, &may_read)
+            }
+            _ => Vec::new(),
+        };
         let answer = leadership.request(rights.caller.clone(), command, request_id).await?;
-        reply(entrance.answer(&rights, what, makes_key, answer))
+        Ok(pb::ExecuteReply { json: entrance.answer(&rights, what, makes_key, answer)?, notices })
     }
 
     /// Only the index knows whether archived records belong to a project.
@@ -238,7 +248,7 @@ fn find_job(records: &Records, name: &str) -> Result<JobRecord, Status> {
 }
 
 fn reply(json: Result<Vec<u8>, Status>) -> Result<pb::ExecuteReply, Status> {
-    json.map(|json| pb::ExecuteReply { json })
+    json.map(|json| pb::ExecuteReply { json, notices: Vec::new() })
 }
 
 fn parse(json: &[u8]) -> Result<Command, Status> {

@@ -46,7 +46,10 @@ pub(crate) async fn translate(
         Value::Array(all) => all.into_iter().filter_map(translate).collect(),
         one => translate(one).ok_or_else(|| Status::not_found("the model is not ready"))?,
     };
-    Ok(Response::new(pb::ExecuteReply { json: answer.to_string().into_bytes() }))
+    Ok(Response::new(pb::ExecuteReply {
+        json: answer.to_string().into_bytes(),
+        notices: Vec::new(),
+    }))
 }
 
 /// The service, with the caller of a method.

@@ -120,6 +120,10 @@ impl Services {
                 validate: self.validate,
                 audit_log: self.audit_log,
                 audit_recorder: self.audit_recorder,
+                store: api::config::StoreSection {
+                    uri: config.store_uri(),
+                    ..config.store.clone()
+                },
             },
             logs: self.logs,
             hosts,

@@ -260,10 +260,7 @@ impl Access {
         let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
         let client =
             if self.is_here() { client } else { client.following_members(self.book.clone()) };
-        let client = match self.store_section() {
-            Ok(store) => client.announcing_buckets(store),
-            Err(_) => client,
-        };
+        let client = client.printing_notices();
         // A cluster that the run has started itself sees its files.
         let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
         let client = match std::env::var_os(api::protocol::environment::APART_VARIABLE) {

@@ -120,13 +120,15 @@ impl Hub {
         let commit = match (&self.client, known) {
             _ if is_commit(&revision) => revision,
             (Err(why), known) => known.ok_or_else(|| self.not_cached(&address, why))?,
-            (Ok(client), known) => match (client.list(&repository, &revision).await, known) {
-                (Err(error), Some(known)) if error.class() == ExitClass::Unavailable => {
-                    eprintln!("warning: {}; using the commit {known}", error.message());
-                    known
+            (Ok(client), known) => {
+                match (client.list(&repository, &revision, known.is_some()).await, known) {
+                    (Err(error), Some(known)) if error.class() == ExitClass::Unavailable => {
+                        eprintln!("warning: {}; using the commit {known}", error.message());
+                        known
+                    }
+                    (listed, _) => listed?.commit,
                 }
-                (listed, _) => listed?.commit,
-            },
+            }
         };
         Ok(Pinned { address, source: Source { repository, commit, file } })
     }
@@ -145,10 +147,15 @@ impl Hub {
         // As in `huggingface_hub`, an empty file here says that the commit has none of this name.
         let absent = place.join(".no_exist").join(&source.commit);
         let is_cached = path.is_file() || [WEIGHTS, INDEX].iter().any(|it| path.join(it).exists());
+        // A download that has stopped between two shards must go on.
+        let shards_of = || shards(address, &read_json(&path.join(INDEX)).ok()?).ok();
+        let is_whole =
+            is_cached && shards_of().into_iter().flatten().all(|it| path.join(it).exists());
         let listed = match &self.client {
-            Ok(client) => {
-                client.list(&source.repository, &source.commit).await.map(|it| (client, it))
-            }
+            Ok(client) => client
+                .list(&source.repository, &source.commit, is_whole)
+                .await
+                .map(|it| (client, it)),
             Err(why) => Err(self.not_cached(address, why)),
         };
         let (client, files) = match listed {

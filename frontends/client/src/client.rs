@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use api::config::{StoreSection, TlsSection};
+use api::config::TlsSection;
 use api::diagnosis::finding::FlightReport;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
@@ -38,8 +38,8 @@ pub struct ClusterClient {
     pub(crate) coordinators: Coordinators,
     pub(crate) outbox: Arc<Mutex<Outbox>>,
     apart: Option<Arc<Apart>>,
-    /// The settings of the cluster's store, if the user is told of buckets that they do not name.
-    announced: Option<Arc<StoreSection>>,
+    /// Whether it prints the notices of the leader.
+    prints_notices: bool,
 }
 
 impl std::fmt::Debug for ClusterClient {
@@ -66,7 +66,8 @@ impl ClusterClient {
     /// If the addresses, the certificates or the token cannot be used.
     pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
         let coordinators = Coordinators::new(addresses, tls, token)?;
-        let client = Self { coordinators, outbox: Arc::default(), apart: None, announced: None };
+        let client =
+            Self { coordinators, outbox: Arc::default(), apart: None, prints_notices: false };
         Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
             Some(key) => key.caller(),
             None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
@@ -96,7 +97,11 @@ impl ClusterClient {
                 user: Some(self.caller().user.clone()),
             };
             let ask = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
-            Ok(self.coordinators.call(request, ask).await?.json)
+            let reply: pb::ExecuteReply = self.coordinators.call(request, ask).await?;
+            if self.prints_notices {
+                reply.notices.iter().for_each(|notice| store::unnamed::tell(notice));
+            }
+            Ok(reply.json)
         })
     }
 
@@ -341,19 +346,14 @@ impl ClusterClient {
         Self { apart: Apart::at(own).map(Arc::new), ..self }
     }
 
-    /// The same client that prints a notice before it sends work that names an unknown bucket of AWS.
+    /// The same client that prints the notices of the leader, such as that work names an unknown bucket of AWS.
     #[must_use]
-    pub fn announcing_buckets(self, store: StoreSection) -> Self {
-        Self { announced: Some(Arc::new(store)), ..self }
+    pub fn printing_notices(self) -> Self {
+        Self { prints_notices: true, ..self }
     }
 
     /// The record that a command has changed.
     pub(crate) async fn change<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
-        if let Some(section) = &self.announced
-            && matches!(command, Command::Submit { .. } | Command::Apply(_) | Command::Resume { .. })
-        {
-            store::unnamed::announce(section, &serde_json::to_value(command).unwrap_or_default());
-        }
         let adapted = self.apart.as_ref().map_or(Ok(None), |apart| apart.adapt(command));
         let adapted = adapted.map_err(|error| ClientError::Invalid(error.to_string()))?;
         Ok(self.execute::<Recorded<T>>(adapted.as_ref().unwrap_or(command)).await?.record)

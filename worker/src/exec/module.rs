@@ -54,12 +54,16 @@ pub(super) fn write_site(folder: &Path) -> bool {
     let write = |name: &str, text: &str| {
         fs::write(&new, text).and_then(|()| fs::rename(&new, folder.join(name)))
     };
-    let written = fs::create_dir_all(folder)
+    let fits = std::env::join_paths([folder]).map_err(std::io::Error::other);
+    let written = fits
+        .and_then(|_| fs::create_dir_all(folder))
         .and_then(|()| write("cohort_sdk.py", python::script("sdk.py")))
-        .and_then(|()| write("sitecustomize.py", python::file("local_rank.py").unwrap_or_default()));
+        .and_then(|()| {
+            write("sitecustomize.py", python::file("local_rank.py").unwrap_or_default())
+        });
     if let Err(error) = &written {
         eprintln!(
-            "cluster: Lightning may hang, and SageMaker's SDK may call AWS: cannot write to `{}`: {error}",
+            "cluster: Lightning may hang, and SageMaker's SDK may call AWS: cannot put `{}` on PYTHONPATH: {error}",
             folder.display()
         );
     }

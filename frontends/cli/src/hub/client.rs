@@ -110,11 +110,16 @@ impl Client {
         })
     }
 
-    /// The commit that a revision means, and its files.
-    pub(super) async fn list(&self, repository: &str, revision: &str) -> Result<Listed> {
+    /// The commit that a revision means, and its files. `is_cached`: as for [`ask`](Self::ask).
+    pub(super) async fn list(
+        &self,
+        repository: &str,
+        revision: &str,
+        is_cached: bool,
+    ) -> Result<Listed> {
         let path = ["api", "models"].into_iter().chain(repository.split('/'));
         let url = self.url(path.chain(["revision", revision]));
-        let response = self.ask(Method::GET, url, repository).await?;
+        let response = self.ask(Method::GET, url, repository, is_cached).await?;
         let body = response.bytes().await.map_err(|error| self.unreachable(error))?;
         let about: Value = serde_json::from_slice(&body).unwrap_or_default();
         let commit = about["sha"].as_str().filter(|commit| is_commit(commit));
@@ -132,12 +137,20 @@ impl Client {
         url
     }
 
-    /// Sends a request until it is answered.
-    pub(super) async fn ask(&self, method: Method, url: Url, repository: &str) -> Result<Response> {
+    /// Sends a request until it is answered. If the cache can do without the answer, it does not wait for the hub's limits.
+    pub(super) async fn ask(
+        &self,
+        method: Method,
+        url: Url,
+        repository: &str,
+        is_cached: bool,
+    ) -> Result<Response> {
+        self.waits.store(if is_cached { WAITS_MAX } else { 0 }, Ordering::Relaxed);
         let mut attempts = Attempts::default();
         loop {
             match self.send(method.clone(), url.clone(), 0, repository).await {
                 Ok(response) => return Ok(response),
+                Err(error) if self.waits.load(Ordering::Relaxed) > WAITS_MAX => return Err(error),
                 Err(error) => attempts.failed(error).await?,
             }
         }
@@ -205,7 +218,9 @@ impl Client {
         let advice = match (is_limited, &self.token) {
             (false, _) => "",
             (true, Some(_)) => " (the account of HF_TOKEN has reached its limit)",
-            (true, None) => " (all users of this address share a limit; with HF_TOKEN you have your own)",
+            (true, None) => {
+                " (all users of this address share a limit; with HF_TOKEN you have your own)"
+            }
         };
         format!("answers {status}{wait}{advice}")
     }

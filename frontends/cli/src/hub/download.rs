@@ -32,7 +32,19 @@ pub(super) async fn file(
     let Source { repository, commit, .. } = source;
     let path = repository.split('/').chain(["resolve", commit]).chain(name.split('/'));
     let url = client.url(path);
-    let head = client.ask(Method::HEAD, url.clone(), repository).await?;
+    let link = place.join("snapshots").join(commit).join(&name);
+    // A blob is named after its hash.
+    let known =
+        fs::read_link(&link).ok().and_then(|blob| Some(blob.file_name()?.to_str()?.to_owned()));
+    let head = match client.ask(Method::HEAD, url.clone(), repository, known.is_some()).await {
+        Err(error)
+            if error.class() == ExitClass::Unavailable
+                && known.as_ref().is_some_and(|hash| has_hash(&link, hash)) =>
+        {
+            return Ok(());
+        }
+        head => head?,
+    };
     let hash = header(&head, LINKED_ETAG).or(header(&head, "etag")).unwrap_or_default();
     let hash = hash.trim_start_matches("W/").trim_matches('"').to_lowercase();
     if ![GIT_DIGITS, 64].contains(&hash.len()) || !hash.bytes().all(|it| it.is_ascii_hexdigit()) {
@@ -40,8 +52,7 @@ pub(super) async fn file(
         return Err(CliError::usage(text).with_hint("check HF_ENDPOINT and HTTPS_PROXY"));
     }
     let unwritable = format!("cannot write to `{}` (HF_HOME chooses the folder)", place.display());
-    let (blob, link) =
-        (place.join("blobs").join(&hash), place.join("snapshots").join(commit).join(&name));
+    let blob = place.join("blobs").join(&hash);
     // Without links, `huggingface_hub` has the file itself there.
     if has_hash(&link, &hash) {
         return Ok(());
