@@ -30,6 +30,7 @@ use tonic::{Code, Status};
 
 use self::append::Append;
 pub(crate) use self::objects::{name, name_folder};
+pub(crate) use self::pending::HELD_MS;
 use self::pending::Pending;
 use crate::leader::leadership::Leadership;
 use crate::raft_node::RaftHandle;

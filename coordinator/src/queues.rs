@@ -1,26 +1,26 @@
 //! Tells the queues of asynchronous endpoints what the records say, and passes on what they report.
 
+mod backlog;
 pub(crate) mod reporters;
 pub(crate) mod reports;
 
 use std::sync::Arc;
 
 use api::config::{ClusterConfig, StoreSection};
-use api::pb;
 use api::records::{Desired, KIND_ENDPOINT, KIND_REPLICAS, ReplicasRecord};
 use api::spec::serving::Demand;
 use coordinator_core::kinds::endpoint::{EndpointRecord, Variant, VariantState};
 use coordinator_core::kinds::trigger::{DELIVER, Delivery, Source, Target, Trigger};
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::{Input, Records, find};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use queue::{Cluster, Endpoint, Figures, Known, Leader, Storage, Subscriber};
 use serde::de::DeserializeOwned;
-use store::{StoreError, keys};
+use store::{Store, StoreError, keys};
 use tokio::sync::watch;
-use tracing::warn;
 
 use crate::journal;
+use crate::leader::attempts::retry;
 use crate::leader::leadership::{LeaderInput, Leadership};
 use crate::raft_node::RaftHandle;
 use crate::task_handlers::TaskHandlers;
@@ -50,17 +50,42 @@ impl Queues {
         queue::routes(Arc::new(self.view(raft)), self.storage.clone())
     }
 
+    /// Restores the zeros that former leaders have held; see `backlog.rs`.
+    pub(crate) fn restore(
+        &self,
+        raft: RaftHandle,
+        leadership: Leadership,
+        store: Store,
+    ) -> BoxFuture<'static, ()> {
+        let (view, storage) = (self.view(watch::channel(raft).1), self.storage.clone());
+        Box::pin(async move {
+            let Some(all) = view.folder() else { return };
+            let (journal, over, store) = (&*leadership.journal, &leadership.over, &store);
+            let mut restores = Vec::new();
+            for endpoint in view.asynchronous() {
+                let queue = storage.queue(endpoint.folder(&all));
+                let what = format!("restore the metrics of the idle queue of `{}`", endpoint.name);
+                restores.push(async move {
+                    let attempt = || backlog::restore(journal, store, &endpoint, &queue);
+                    // The reason is logged.
+                    let _ = retry(&what, over, attempt).await;
+                });
+            }
+            join_all(restores).await;
+        })
+    }
+
     /// Serves the queues until the term ends.
     pub(crate) fn lead(&self, raft: RaftHandle, leadership: Leadership, handlers: TaskHandlers) {
         let (over, view) = (leadership.over.clone(), self.view(watch::channel(raft).1));
-        let term = Arc::new(Term { view, leadership, handlers });
+        let term = Arc::new(Term { view, leadership, handlers, idle: backlog::Idle::default() });
         let (tls, drain) = (self.config.tls.clone(), self.config.serve.drain_timeout.0);
-        tokio::spawn(over.run_until_cancelled_owned(queue::lead(
-            term,
-            self.storage.clone(),
-            tls,
-            drain,
-        )));
+        let storage = self.storage.clone();
+        tokio::spawn(over.run_until_cancelled_owned(async move {
+            // `restore` is done by then. If the store is slow, requests do not wait for it.
+            let _ = term.leadership.journal.replayed().await;
+            queue::lead(term, storage, tls, drain).await;
+        }));
     }
 }
 
@@ -72,6 +97,13 @@ struct View {
 impl View {
     fn records(&self) -> Arc<Records> {
         self.raft.borrow().records()
+    }
+
+    fn asynchronous(&self) -> Vec<Endpoint> {
+        let records = self.records();
+        let all = with_word(&records, KIND_ENDPOINT, ASYNCHRONOUS).into_iter();
+        let all = all.filter_map(|record| self.endpoint_of(&records, record));
+        all.filter(|endpoint| endpoint.settings.is_some()).collect()
     }
 
     fn endpoint_of(&self, records: &Records, record: EndpointRecord) -> Option<Endpoint> {
@@ -144,6 +176,7 @@ struct Term {
     view: View,
     leadership: Leadership,
     handlers: TaskHandlers,
+    idle: backlog::Idle,
 }
 
 impl Cluster for Term {
@@ -163,10 +196,7 @@ impl Leader for Term {
     }
 
     fn asynchronous(&self) -> Vec<Endpoint> {
-        let records = self.view.records();
-        let all = with_word(&records, KIND_ENDPOINT, ASYNCHRONOUS).into_iter();
-        let all = all.filter_map(|record| self.view.endpoint_of(&records, record));
-        all.filter(|endpoint| endpoint.settings.is_some()).collect()
+        self.view.asynchronous()
     }
 
     fn hears_all(&self) -> bool {
@@ -186,39 +216,7 @@ impl Leader for Term {
     }
 
     fn measure<'a>(&'a self, endpoint: &'a Endpoint, figures: Figures) -> BoxFuture<'a, ()> {
-        Box::pin(async move {
-            // The variants share one queue, so the first one has its points.
-            let Some(workload) = endpoint.variants.iter().find_map(|it| it.id.as_ref()) else {
-                return;
-            };
-            let replicas: usize =
-                endpoint.variants.iter().map(|variant| variant.replicas.len()).sum();
-            let (now, size) = (api::now_ms(), figures.size as f64);
-            let values = [
-                ("backlog:size", size),
-                ("backlog:per_replica", size / replicas.max(1) as f64),
-                ("backlog:without_capacity", f64::from(figures.size > 0 && replicas == 0)),
-                ("backlog:age", now.saturating_sub(figures.oldest_ms.unwrap_or(now)) as f64 / 1e3),
-                ("backlog:expired", figures.expired as f64),
-            ];
-            let time_ms = now.cast_signed();
-            let point = |(metric, value): (&str, f64)| pb::LoggedPoint {
-                metric: metric.into(),
-                step: time_ms / 1000,
-                time_ms,
-                value_bits: value.to_bits(),
-            };
-            let run = pb::RunPoints { run: workload.to_string(), points: values.map(point).into() };
-            // The zeros of an idle queue are not worth a write of their own.
-            if figures == Figures::default() {
-                return self.leadership.journal.hold(run);
-            }
-            let runs = vec![run];
-            if let Err(status) = self.leadership.journal.append(pb::LogPointsRequest { runs }).await
-            {
-                warn!(endpoint = %endpoint.name, "cannot store the metrics of a backlog: {}", status.message());
-            }
-        })
+        Box::pin(self.idle.measure(&self.leadership.journal, endpoint, figures))
     }
 
     fn subscribers(&self, topic: &str) -> Vec<Subscriber> {

@@ -48,9 +48,8 @@ fn an_idle_queue_hears_of_requests_at_any_coordinator_and_has_its_metrics() {
     ask_json(&client, &["run", "--name", "web", "--", "sh", "-c", DOUBLES]).expect_code(0);
     ask_json(&client, &["deploy", "web", "--async"]).expect_code(0);
 
-    // The worker has stopped to upload these by then, and the leader has never stored those of the queue.
+    // The worker has stopped to upload these by then.
     eventually("the points of an idle replica", || (points(&client, "requests") > 5).then_some(()));
-    eventually("those of its queue", || (points(&client, "backlog:size") > 0).then_some(()));
 
     let doubles = |front: u16| {
         let (address, path) = (format!("127.0.0.1:{front}"), "/endpoints/web/async-invocations");
@@ -62,7 +61,16 @@ fn an_idle_queue_hears_of_requests_at_any_coordinator_and_has_its_metrics() {
         assert_eq!(eventually("the output", result), (200, "42".to_owned()));
     };
     fronts.iter().copied().for_each(doubles);
+
+    // The leader holds the last of these in its memory.
+    let zeros = points(&client, "backlog:size") + 3;
+    eventually("the points of its queue", || {
+        (points(&client, "backlog:size") >= zeros).then_some(())
+    });
     coordinators[leader - 1].kill();
+    let asks = || (ask_json(&client, &["metrics", "web", "--endpoint"]).code == 0).then_some(());
+    eventually("a new leader", asks);
+    assert!(points(&client, "backlog:size") >= zeros, "the new leader lacks points");
     doubles(fronts[leader % 3]);
     doubles(fronts[(leader + 1) % 3]);
 }

@@ -234,6 +234,7 @@ impl Session {
             return match decode(&frame)? {
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
+                    self.ledger.set_leader_is_current(frame.reads_merged_logs);
                     Ok((channel, inbound, heartbeat.0.max(HEARTBEAT_MIN)))
                 }
                 _ => Err(Ended::Lost("its first message has the wrong type".into())),

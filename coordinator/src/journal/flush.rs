@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::Name;
 use api::lock;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use history::metrics::logged;
 use store::{ObjectInfo, keys};
@@ -27,7 +28,12 @@ const STORE_WAIT: Duration = Duration::from_secs(60);
 const AT_ONCE: usize = 16;
 
 /// Runs for ever; see [`crate::journal::tasks::start`].
-pub(super) async fn run(leadership: Leadership, flushes: bool, has_peers: bool) {
+pub(super) async fn run(
+    leadership: Leadership,
+    restore: BoxFuture<'static, ()>,
+    flushes: bool,
+    has_peers: bool,
+) {
     let journal = &*leadership.journal;
     let mut reported = String::new();
     let mut report = |failure: String| {
@@ -41,6 +47,7 @@ pub(super) async fn run(leadership: Leadership, flushes: bool, has_peers: bool) 
         report(error.to_string());
         sleep(RETRY).await;
     }
+    restore.await;
     journal.replayed.send_replace(Some(Ok(())));
     if !flushes {
         return;

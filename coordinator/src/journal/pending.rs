@@ -11,15 +11,17 @@ use super::Latest;
 /// What an object costs besides its content.
 const OBJECT_BYTES: usize = 256;
 /// How long points are held that are in no object.
-pub(super) const HELD_MS: u64 = 3_600_000;
+pub(crate) const HELD_MS: u64 = 3_600_000;
+/// They are written earlier if no more come for this long, because their endpoint has stopped.
+pub(super) const QUIET_MS: u64 = 15_000;
 
 /// An object may be deleted when everything that was here after its [`Pending::add`] is written and committed.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     /// New points are appended, so those that were written are at the beginning.
     points: BTreeMap<Name, Points>,
-    /// The runs whose points are in no object and may wait, and since when.
-    held: BTreeMap<Name, u64>,
+    /// The runs whose points are in no object and may wait, and when the first and the last of them came.
+    held: BTreeMap<Name, (u64, u64)>,
     latest: BTreeMap<Name, Latest>,
     /// The keys of the objects, and their sizes.
     objects: BTreeMap<String, usize>,
@@ -51,8 +53,9 @@ impl Pending {
     pub(super) fn hold(&mut self, pb::RunPoints { run, points: new }: pb::RunPoints, now_ms: u64) {
         let Ok(run) = run.parse::<Name>() else { return };
         if !self.points.contains_key(&run) {
-            self.held.insert(run.clone(), now_ms);
+            self.held.insert(run.clone(), (now_ms, now_ms));
         }
+        self.held.entry(run.clone()).and_modify(|times| times.1 = now_ms);
         let points = self.points.entry(run).or_default();
         for pb::LoggedPoint { metric, step, time_ms, value_bits } in new {
             let value = Number(f64::from_bits(value_bits));
@@ -62,7 +65,9 @@ impl Pending {
 
     /// Makes the points due that were held for long enough.
     pub(super) fn release(&mut self, now_ms: u64) {
-        self.held.retain(|_, since_ms| now_ms.abs_diff(*since_ms) < HELD_MS);
+        self.held.retain(|_, (first_ms, last_ms)| {
+            now_ms.abs_diff(*first_ms) < HELD_MS && now_ms.abs_diff(*last_ms) < QUIET_MS
+        });
     }
 
     /// The size of the objects. The memory for their points is proportional to it.

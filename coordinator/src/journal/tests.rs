@@ -4,7 +4,7 @@ use api::tracking::METRICS_MAX;
 use api::{Name, pb};
 use serde_json::{Value, json};
 
-use super::pending::{HELD_MS, Pending, raise};
+use super::pending::{HELD_MS, Pending, QUIET_MS, raise};
 use super::runs::{Admission, with_latest};
 use super::*;
 
@@ -189,6 +189,12 @@ fn held_points_are_read_at_once_and_written_late_or_with_others() {
     pending.release(HELD_MS);
     assert_eq!(pending.due().1.first(), Some(&run));
     pending.written(&run, &[("size".to_owned(), 2)].into());
+
+    // Its endpoint stops.
+    pending.hold(points(3), HELD_MS);
+    pending.release(HELD_MS + QUIET_MS);
+    assert_eq!(pending.due().1.first(), Some(&run));
+    pending.written(&run, &[("size".to_owned(), 1)].into());
 
     pending.hold(points(3), HELD_MS);
     assert!(pending.due().1.is_empty());

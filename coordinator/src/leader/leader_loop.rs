@@ -87,7 +87,9 @@ impl LeaderLoop {
             Ok(term) => term,
             Err(ended) => return Some(ended),
         };
-        tasks::start(&leadership, appends, *is_active, has_peers);
+        let zeros =
+            self.queues.restore(raft.clone(), leadership.clone(), flight_logs.store.clone());
+        tasks::start(&leadership, appends, zeros, *is_active, has_peers);
         if *is_active {
             leadership.features.open_all();
             let cleanup = crate::cleanup::run(raft.clone(), leadership.clone(), self.store.clone());

@@ -54,7 +54,7 @@ impl Log {
 
     async fn merge(&self, (generation, rank): Task, has_ended: bool) {
         let folder = keys::logs(&self.job, Generation(generation), Rank(rank));
-        history::logs::merge(&self.store, &folder, has_ended).await.expect("merged");
+        history::logs::merge(&self.store, &folder, u64::MAX, has_ended).await.expect("merged");
     }
 
     async fn read(&self, request: &pb::LogsRequest) -> Vec<pb::LogLine> {

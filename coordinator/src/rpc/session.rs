@@ -69,7 +69,8 @@ impl WorkerSession for SessionService {
         let Some(leadership) = leadership else {
             return Err(not_leading(self.peers.leader_address().as_ref()));
         };
-        let (members, examine) = (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
+        let (members, examine) =
+            (self.peers.raft.watch_members(), self.hosts.questions.subscribe());
         let (handle, writer) = open_session(&leadership.over, members, examine);
         let session = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let reader = Reader { session, service: self.clone(), leadership, handle };
@@ -140,8 +141,13 @@ impl Writer {
         let frame = match json {
             Some(Ok(json)) => {
                 let acknowledged = *self.acknowledged.borrow_and_update();
-                let mut frame =
-                    CoordinatorFrame { acknowledged, json, examine, ..CoordinatorFrame::default() };
+                let mut frame = CoordinatorFrame {
+                    acknowledged,
+                    json,
+                    examine,
+                    reads_merged_logs: true,
+                    ..CoordinatorFrame::default()
+                };
                 if are_news {
                     let members = self.members.borrow();
                     frame.coordinators =

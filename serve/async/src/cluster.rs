@@ -102,7 +102,7 @@ pub struct Subscriber {
 
 impl Endpoint {
     /// The folder of its queue. `all`: that of the cluster's queues.
-    pub(crate) fn folder(&self, all: &str) -> String {
+    pub fn folder(&self, all: &str) -> String {
         format!("{all}/{}-{}", self.name, self.created_ms)
     }
 

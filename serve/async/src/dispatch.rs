@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// How often requests expire, and the autoscaler is told.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the backlog becomes points.
-const MEASURE: Duration = Duration::from_secs(10);
+pub const MEASURE: Duration = Duration::from_secs(10);
 /// Coordinators may take requests for so long after a change of the endpoint. A later one starts the dispatcher again.
 const LINGER: Duration = Duration::from_secs(5);
 /// No attempt takes longer, with the time for the payloads.

@@ -20,7 +20,7 @@ mod term;
 mod ticket;
 
 pub use cluster::{Cluster, Endpoint, Figures, Known, Leader, Subscriber, Variant, filled};
-pub use dispatch::{ORDER_PATH, Order};
+pub use dispatch::{MEASURE, ORDER_PATH, Order};
 pub use intake::Region;
 pub use news::News;
 pub use payload::{PAYLOAD_BYTES_MAX, Unsaved};

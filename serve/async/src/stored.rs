@@ -102,6 +102,11 @@ impl Queue {
         Ok(open)
     }
 
+    /// When the oldest request came that has not ended.
+    pub async fn oldest_ms(&self) -> Result<Option<u64>, StoreError> {
+        Ok(self.list().await?.requests.into_iter().map(Id::received_ms).min())
+    }
+
     pub(crate) async fn put(&self, key: &str, document: &impl Serialize) -> Result<(), StoreError> {
         self.store().put(key, json!(document).to_string().into()).await
     }

@@ -2,7 +2,8 @@
 //! this host or the leader has been lost. While the store is down, they wait on disk.
 //!
 //! The name of each object begins with the number of its first line or point. After a crash, a chunk may be uploaded
-//! again, perhaps with more in it. Readers skip what they have. Small objects are merged.
+//! again, perhaps with more in it. Readers skip what they have. Small objects are merged in the background,
+//! so an upload never waits for a listing.
 //!
 //! The points of an idle replica are uploaded only rarely, or when the leader wants to read them.
 
@@ -15,29 +16,32 @@ use std::time::{Duration, SystemTime};
 use api::lock;
 use api::{Generation, Name, Rank, TaskId};
 use bytes::Bytes;
-use history::logs::{File, Listing, MERGED_CHUNKS_MIN, merge};
+use history::logs::{MERGED_CHUNKS_MIN, merge};
 use history::metrics::{MERGED_SEGMENTS_MIN, compact};
 use store::{Store, keys};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use crate::host::folder::log_folder;
 use crate::output::metrics::Recorder;
 use crate::output::spool::Stream;
-use crate::output::tail::Tail;
+use crate::output::tail::{Tail, allow_merge};
 
 /// Longest time between uploads while the store answers.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// An upload that takes this much longer than on a slow link is tried again.
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 const SLOW_BYTES_PER_SECOND: u64 = 8 << 10;
-/// A merge of lines is cut off after this time. The next one continues with what is left.
+/// A merge is cut off after this time. The next one continues with what is left.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Fewest chunks since the last merge for another one when their task has ended.
+const MERGES_AT_ONCE: usize = 4;
+/// Longest time that a flush waits for the merges of tasks that have ended. Their workloads may be deleted right after it.
+const LAST_MERGES_WAIT: Duration = Duration::from_secs(3);
+/// Fewest chunks for a merge when their task has ended.
 const LAST_CHUNKS_MIN: usize = 3;
-/// A log with more files is one of an earlier release. Its merge would delay the uploads of other tasks for minutes.
-const RESUMED_FILES_MAX: usize = 1_000;
 /// Longest pause between two attempts while the store is down.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Orders that can wait during an upload.
@@ -76,7 +80,13 @@ impl Archive {
             ended: VecDeque::new(),
             is_down: false,
             has_more: false,
+            merges: Merges {
+                slots: Arc::new(Semaphore::new(MERGES_AT_ONCE)),
+                last: TaskTracker::new(),
+            },
         };
+        // Only then does a wait for them end.
+        uploader.merges.last.close();
         tokio::spawn(uploader.run(inbox, grown));
         Self { orders }
     }
@@ -113,16 +123,68 @@ enum Failure {
     Store(String),
 }
 
+/// The lines or the points of a task.
+struct Upload {
+    tail: Arc<std::sync::Mutex<Tail>>,
+    /// Objects since the last merge began.
+    unmerged: usize,
+    /// That merge, unless it was the last one.
+    merge: Option<JoinHandle<()>>,
+}
+
+impl Upload {
+    /// `least`: the fewest objects for a merge while the task runs, and at its end.
+    fn needs_merge(&self, is_last: bool, least: (usize, usize)) -> bool {
+        match is_last {
+            true => self.merge.is_some() || self.unmerged >= least.1,
+            false => {
+                self.unmerged >= least.0 && self.merge.as_ref().is_none_or(JoinHandle::is_finished)
+            }
+        }
+    }
+}
+
+/// The merges of all tasks. If one fails, nothing is lost, and the next one includes its objects.
+struct Merges {
+    slots: Arc<Semaphore>,
+    /// Those of tasks that have ended.
+    last: TaskTracker,
+}
+
+impl Merges {
+    /// Runs a merge after the former one of its stream.
+    fn start(
+        &self,
+        task: &TaskId,
+        upload: &mut Upload,
+        is_last: bool,
+        merge: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) {
+        let (task, former, slots) = (task.clone(), upload.merge.take(), Arc::clone(&self.slots));
+        let run = async move {
+            if let Some(former) = former {
+                let _ = former.await;
+            }
+            let _slot = slots.acquire().await;
+            let late = |_| Err(format!("it took more than {} s", MERGE_TIMEOUT.as_secs()));
+            if let Err(error) = timeout(MERGE_TIMEOUT, merge).await.unwrap_or_else(late) {
+                warn!(%task, error, "cannot merge the output or the metrics of a task in the store");
+            }
+        };
+        upload.unmerged = 0;
+        match is_last {
+            true => drop(self.last.spawn(run)),
+            false => upload.merge = Some(tokio::spawn(run)),
+        }
+    }
+}
+
 /// The streams of a task.
 struct Tails {
-    lines: Arc<std::sync::Mutex<Tail>>,
-    points: Arc<std::sync::Mutex<Tail>>,
-    /// Segments of points since the last merge.
-    unmerged: usize,
-    /// The same for chunks of lines.
-    chunks: usize,
-    /// Whether its lines are merged. Absent: that depends on what the worker before has stored.
-    merges: Option<bool>,
+    /// Where its lines are on disk.
+    folder: PathBuf,
+    lines: Upload,
+    points: Upload,
     /// Absent: it is a task of the worker before.
     recorder: Option<Recorder>,
     /// When the last complete upload of points began. Absent: the next one must not wait.
@@ -145,6 +207,7 @@ struct Uploader {
     is_down: bool,
     /// Some tasks have more lines than were uploaded in their turn.
     has_more: bool,
+    merges: Merges,
 }
 
 impl Uploader {
@@ -156,7 +219,7 @@ impl Uploader {
         let mut pause = INTERVAL;
         let mut next = Instant::now();
         loop {
-            let mut flushed = None;
+            let (mut flushed, mut released) = (None, None);
             let (mut has_ended, mut is_due) = (false, false);
             tokio::select! {
                 order = inbox.recv() => match order {
@@ -181,7 +244,7 @@ impl Uploader {
                             let _ = done.send(());
                             continue;
                         }
-                        flushed = Some(done);
+                        released = Some(done);
                     }
                 },
                 () = grown.notified() => {}
@@ -196,20 +259,26 @@ impl Uploader {
             if has_ended {
                 self.let_go().await;
             }
-            if let Some(done) = flushed {
+            if let Some(done) = released {
                 let _ = done.send(());
+            }
+            if let Some(done) = flushed {
+                let last = self.merges.last.clone();
+                tokio::spawn(async move {
+                    let _ = timeout(LAST_MERGES_WAIT, last.wait()).await;
+                    let _ = done.send(());
+                });
             }
         }
     }
 
     fn follow(&mut self, task: TaskId, recorder: Option<Recorder>) {
         let [lines, points] = [Stream::Lines, Stream::Points].map(|stream| {
-            Arc::new(std::sync::Mutex::new(Tail::open(stream.folder(&self.logs, &task), stream)))
+            let tail = Tail::open(stream.folder(&self.logs, &task), stream);
+            Upload { tail: Arc::new(std::sync::Mutex::new(tail)), unmerged: 0, merge: None }
         });
-        let merges = recorder.is_some().then_some(true);
-        let tails =
-            Tails { lines, points, unmerged: 0, chunks: 0, merges, recorder, uploaded: None };
-        self.tails.insert(task, tails);
+        let folder = log_folder(&self.logs, &task);
+        self.tails.insert(task, Tails { folder, lines, points, recorder, uploaded: None });
     }
 
     /// Makes the next upload include the points of a workload, or of all. Returns whether some have waited for long.
@@ -232,7 +301,8 @@ impl Uploader {
         self.has_more = false;
         let (mut done, mut has_more) = (Vec::new(), false);
         for (task, tails) in &mut self.tails {
-            match upload_task(&self.store, task, tails, self.ended.contains(task)).await {
+            let has_ended = self.ended.contains(task);
+            match upload_task(&self.store, &self.merges, task, tails, has_ended).await {
                 Ok(true) => done.push(task.clone()),
                 Ok(false) => has_more = true,
                 Err(Failure::Disk(error)) => {
@@ -278,24 +348,27 @@ impl Uploader {
 /// Returns whether nothing is left.
 async fn upload_task(
     store: &Store,
+    merges: &Merges,
     task: &TaskId,
     tails: &mut Tails,
     has_ended: bool,
 ) -> Result<bool, Failure> {
     let TaskId { workload, generation, rank } = task;
     let folder = keys::logs(workload, *generation, *rank);
-    if tails.merges.is_none() {
-        resume(store, &folder, tails).await?;
-    }
-    let lines = upload_stream(store, &folder, &tails.lines, |_| tails.chunks += 1).await?;
+    let count = |_| tails.lines.unmerged += 1;
+    let lines = upload_stream(store, &folder, &tails.lines.tail, count).await?;
     let is_last = has_ended && lines;
-    let least = if is_last { LAST_CHUNKS_MIN } else { MERGED_CHUNKS_MIN };
-    if tails.merges == Some(true) && tails.chunks >= least {
-        // The merged ones count, so that there is a last merge.
-        tails.chunks = if is_last { 0 } else { LAST_CHUNKS_MIN - 1 };
-        if let Ok(Err(error)) = timeout(MERGE_TIMEOUT, merge(store, &folder, is_last)).await {
-            warn!(%task, %error, "cannot merge the files of a task's output");
-        }
+    // What the worker before has left stays as it is. An earlier release can have left more than a listing may have.
+    if tails.lines.needs_merge(is_last, (MERGED_CHUNKS_MIN, LAST_CHUNKS_MIN))
+        && tails.recorder.as_ref().is_some_and(Recorder::can_merge)
+    {
+        let (store, end, on_disk) =
+            (store.clone(), lock(&tails.lines.tail).end(), tails.folder.clone());
+        merges.start(task, &mut tails.lines, is_last, async move {
+            let allowed = tokio::task::spawn_blocking(move || allow_merge(&on_disk, end)).await;
+            allowed.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            merge(&store, &folder, end, is_last).await.map_err(|error| error.to_string())
+        });
     }
     if !has_ended && tails.holds_points() {
         return Ok(lines);
@@ -303,46 +376,17 @@ async fn upload_task(
     let begun = Instant::now();
     let folder = keys::metrics_of_task(workload, *generation, *rank);
     // The first segment alone needs no merge.
-    let count = |first| tails.unmerged += usize::from(first > 0);
-    let points = upload_stream(store, &folder, &tails.points, count).await?;
+    let count = |first| tails.points.unmerged += usize::from(first > 0);
+    let points = upload_stream(store, &folder, &tails.points.tail, count).await?;
     tails.uploaded = points.then_some(begun);
     let is_last = has_ended && points;
-    if tails.unmerged >= if is_last { 1 } else { MERGED_SEGMENTS_MIN } {
-        // The merged one counts, so that the last merge deletes its parts.
-        tails.unmerged = usize::from(!is_last);
-        // Nothing is lost, and the next merge includes these segments.
-        if let Ok(Err(error)) = timeout(PUT_TIMEOUT, compact(store, task, is_last)).await {
-            warn!(%task, %error, "cannot merge the segments of a task's metrics");
-        }
+    if tails.points.needs_merge(is_last, (MERGED_SEGMENTS_MIN, 1)) {
+        let (store, end, own) = (store.clone(), lock(&tails.points.tail).end(), task.clone());
+        merges.start(task, &mut tails.points, is_last, async move {
+            compact(&store, &own, end, is_last).await.map_err(|error| error.to_string())
+        });
     }
     Ok(lines && points)
-}
-
-/// Prepares the lines that the worker before has left. Its cursor may be behind the store, and a chunk that begins within a
-/// merged file would be ignored.
-async fn resume(store: &Store, folder: &str, tails: &mut Tails) -> Result<(), Failure> {
-    if on_tail(&tails.lines, |tail| tail.next_chunk()).await?.is_none() {
-        return Ok(());
-    }
-    let files = match timeout(PUT_TIMEOUT, Listing::read(store, folder)).await {
-        Ok(Ok(listing)) => listing.files,
-        Ok(Err(error)) if error.is_retryable() => return Err(Failure::Store(error.to_string())),
-        // If the store answers otherwise, the log is too long to list. Then it has never been merged.
-        Ok(Err(_)) | Err(_) => {
-            let key = File { first: 0, merged: None }.key(folder);
-            return match timeout(PUT_TIMEOUT, store.size(&key)).await {
-                Ok(Err(error)) if !error.is_not_found() => Err(Failure::Store(error.to_string())),
-                Ok(_) => {
-                    tails.merges = Some(false);
-                    Ok(())
-                }
-                Err(_) => Err(Failure::Store("no answer to a listing".into())),
-            };
-        }
-    };
-    lock(&tails.lines).skip_to(files.last().map_or(0, |newest| newest.first));
-    (tails.chunks, tails.merges) = (files.len(), Some(files.len() <= RESUMED_FILES_MAX));
-    Ok(())
 }
 
 /// Returns whether nothing is left. `uploaded` gets the first number of each chunk.
@@ -429,6 +473,8 @@ fn prune(logs: &Path, live: &[TaskId]) {
 mod tests {
     use api::config::StoreSection;
     use api::protocol::session::{LogLine, LogStream, RankLine, RankReport};
+    use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
 
     use super::*;
     use crate::output::spool::Spooler;
@@ -446,62 +492,117 @@ mod tests {
         spooler.settle(task, true).await;
     }
 
-    fn recorder(spooler: &Spooler) -> Recorder {
-        Recorder::new(task(1), spooler.clone(), Arc::new(Ledger::new()))
+    fn recorder(spooler: &Spooler, leader_is_current: bool) -> Recorder {
+        let ledger = Ledger::new();
+        ledger.set_leader_is_current(leader_is_current);
+        Recorder::new(task(1), spooler.clone(), Arc::new(ledger))
     }
 
-    async fn following(folder: &Path) -> (Store, Spooler, Recorder, Archive) {
-        let uri = format!("file://{}/store", folder.display());
-        let store = Store::open(&StoreSection::default(), &uri).expect("opens");
-        let spooler = Spooler::start(folder.join("logs"), 1 << 20).expect("starts");
-        let archive = Archive::start(store.clone(), folder.join("logs"), Arc::default());
-        let recorder = recorder(&spooler);
-        archive.follow(&task(1), recorder.clone()).await;
-        // Now it has looked for the tasks of an earlier worker.
-        archive.flush(true).await;
-        (store, spooler, recorder, archive)
+    /// A worker with one task.
+    struct Host {
+        folder: tempfile::TempDir,
+        store: Store,
+        spooler: Spooler,
+        recorder: Recorder,
+        archive: Archive,
+    }
+
+    impl Host {
+        /// `listing`: how long each listing of the worker takes.
+        async fn start(leader_is_current: bool, listing: Duration) -> Self {
+            let folder = tempfile::tempdir().expect("a folder");
+            let (objects, logs) = (Arc::new(InMemory::new()), folder.path().to_owned());
+            let slow = ThrottleConfig { wait_list_per_call: listing, ..ThrottleConfig::default() };
+            let slow = Arc::new(ThrottledStore::new(Arc::clone(&objects), slow));
+            let spooler = Spooler::start(logs.clone(), 1 << 20).expect("starts");
+            let archive = Archive::start(Store::with_inner(slow, "slow"), logs, Arc::default());
+            let recorder = recorder(&spooler, leader_is_current);
+            archive.follow(&task(1), recorder.clone()).await;
+            // Now it has looked for the tasks of an earlier worker.
+            archive.flush(true).await;
+            Self { folder, store: Store::with_inner(objects, "store"), spooler, recorder, archive }
+        }
+
+        /// Writes a line and a point to the disk.
+        async fn write(&self, sequence: u64, requests: f64) {
+            let (stream, text) = (LogStream::Stdout, "a line".to_owned());
+            assert!(
+                self.spooler.offer(&task(1), vec![LogLine { sequence, time_ms: 1, stream, text }])
+            );
+            let report = RankReport::Measured { metrics: [("requests".into(), requests)].into() };
+            self.recorder.record_report(&RankLine { generation: Generation(1), report });
+            self.recorder.flush();
+            self.spooler.settle(&task(1), false).await;
+        }
+
+        /// The number of lines in each file of the store.
+        async fn lines(&self) -> Vec<usize> {
+            let mut lines = Vec::new();
+            for object in self.store.list("jobs/job/logs").await.expect("listed") {
+                let text = zstd::decode_all(&*self.store.get(&object.key).await.expect("read"));
+                lines.push(String::from_utf8_lossy(&text.expect("zstd")).lines().count());
+            }
+            lines
+        }
+
+        async fn points(&self) -> usize {
+            let run = history::metrics::read(&self.store, &task(1).workload, &|_| true).await;
+            run.expect("read").series[0].values.len()
+        }
     }
 
     #[tokio::test]
     async fn chunks_are_merged_and_a_worker_without_its_cursor_loses_no_line() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (store, spooler, _, archive) = following(folder.path()).await;
-        let batch = |sequence| {
-            let (stream, text) = (LogStream::Stdout, "a line".to_owned());
-            vec![LogLine { sequence, time_ms: 1, stream, text }]
-        };
+        let host = Host::start(true, Duration::ZERO).await;
         for sequence in 0..14 {
-            assert!(spooler.offer(&task(1), batch(sequence)));
-            spooler.settle(&task(1), false).await;
-            archive.flush(true).await;
+            host.write(sequence, 1.0).await;
+            host.archive.flush(true).await;
         }
-        let stored = async || {
-            let listed = store.list("jobs/job/logs").await.expect("listed");
-            let mut lines = Vec::new();
-            for object in listed {
-                let text = zstd::decode_all(&*store.get(&object.key).await.expect("read"));
-                lines.push(String::from_utf8_lossy(&text.expect("zstd")).lines().count());
-            }
-            lines
-        };
-        assert_eq!(stored().await, [11, 1, 1, 1]);
+        host.archive.ended(&task(1)).await;
+        host.archive.flush(true).await;
+        while host.lines().await != [13, 1] {
+            host.archive.flush(true).await;
+        }
 
-        // The host has lost its power.
-        drop(archive);
-        assert!(spooler.offer(&task(1), batch(14)));
-        spooler.settle(&task(1), true).await;
-        let logs = folder.path().join("logs");
+        // The host has lost its power, and the next worker finds a line that is not in the store.
+        host.write(14, 1.0).await;
+        let logs = host.folder.path().to_owned();
         fs::remove_file(log_folder(&logs, &task(1)).join("cursor.json")).expect("removes");
-        Archive::start(store.clone(), logs, Arc::new(Notify::new())).flush(true).await;
-        assert_eq!(stored().await, [13, 2]);
+        Archive::start(host.store.clone(), logs, Arc::default()).flush(true).await;
+        assert_eq!(host.lines().await, [13, 1, 1]);
+    }
+
+    #[tokio::test]
+    async fn uploads_go_on_while_listings_hang() {
+        let host = Host::start(true, Duration::from_secs(3_600)).await;
+        let uploads = async {
+            for sequence in 0..30 {
+                host.write(sequence, 1.0).await;
+                host.archive.flush(true).await;
+            }
+        };
+        timeout(PUT_TIMEOUT, uploads).await.expect("no upload waits for a merge");
+        assert_eq!((host.lines().await, host.points().await), (vec![1; 30], 30));
+    }
+
+    #[tokio::test]
+    async fn a_leader_of_an_earlier_release_finds_all_lines_and_points() {
+        let host = Host::start(false, Duration::ZERO).await;
+        for sequence in 0..14 {
+            host.write(sequence, 0.0).await;
+            host.archive.flush(false).await;
+        }
+        assert_eq!(host.points().await, 14);
+        host.archive.ended(&task(1)).await;
+        host.archive.flush(true).await;
+        assert_eq!(host.lines().await, [1; 14]);
     }
 
     #[tokio::test]
     async fn the_points_of_an_idle_replica_wait_until_it_has_a_request() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (store, spooler, recorder, archive) = following(folder.path()).await;
+        let host = Host::start(true, Duration::ZERO).await;
         // With whether the flush is forced, and the points in the store afterwards.
-        for (requests, is_forced, expected) in [
+        let steps = [
             (1.0, false, 1),
             (0.0, false, 2),
             (0.0, false, 2),
@@ -510,14 +611,11 @@ mod tests {
             (0.0, false, 6),
             (0.0, false, 6),
             (0.0, true, 8),
-        ] {
-            let report = RankReport::Measured { metrics: [("requests".into(), requests)].into() };
-            recorder.record_report(&RankLine { generation: Generation(1), report });
-            recorder.flush();
-            spooler.settle(&task(1), false).await;
-            archive.flush(is_forced).await;
-            let run = history::metrics::read(&store, &task(1).workload, &|_| true).await;
-            assert_eq!(run.expect("read").series[0].values.len(), expected);
+        ];
+        for (sequence, (requests, is_forced, expected)) in (0..).zip(steps) {
+            host.write(sequence, requests).await;
+            host.archive.flush(is_forced).await;
+            assert_eq!(host.points().await, expected);
         }
     }
 
@@ -530,7 +628,7 @@ mod tests {
         let store = Store::open(&StoreSection::default(), &uri).expect("opens");
         let spooler = Spooler::start(logs.clone(), 1 << 20).expect("starts");
         let archive = Archive::start(store.clone(), logs.clone(), spooler.grown.clone());
-        archive.follow(&task(1), recorder(&spooler)).await;
+        archive.follow(&task(1), recorder(&spooler, true)).await;
         // With a file in place of the store's folder, every write fails.
         fs::remove_dir_all(&place).expect("removes");
         fs::write(&place, "").expect("writes");

@@ -1,7 +1,7 @@
 //! Reads the files of a spool again, for the upload to the object store.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use api::protocol::session::{LOG_LINE_BYTES_MAX, LogLine, LogStream};
@@ -16,6 +16,8 @@ const ENCODED_LINE_BYTES_MAX: usize = LOG_LINE_BYTES_MAX * 6 + 256;
 /// More than the largest batch of points has.
 const POINTS_READ_BYTES: usize = 2 << 20;
 const CURSOR_FILE: &str = "cursor.json";
+/// Has a number before which all lines are in the store, and may have been merged.
+const MERGED_FILE: &str = "merged.json";
 /// A larger file is not a cursor.
 const CURSOR_BYTES_MAX: u64 = 4 << 10;
 
@@ -50,11 +52,16 @@ pub(crate) struct Chunk {
 impl Tail {
     /// Continues after the last upload, also if another worker process has made it.
     pub(crate) fn open(folder: PathBuf, stream: Stream) -> Self {
-        let path = folder.join(CURSOR_FILE);
-        let small = fs::metadata(&path).is_ok_and(|file| file.len() <= CURSOR_BYTES_MAX);
-        // Without a cursor everything is uploaded again, with the same names and contents.
-        let bytes = if small { fs::read(&path).unwrap_or_default() } else { Vec::new() };
-        Self { folder, stream, cursor: serde_json::from_slice(&bytes).unwrap_or_default() }
+        let read = |name: &str| {
+            let path = folder.join(name);
+            let small = fs::metadata(&path).is_ok_and(|file| file.len() <= CURSOR_BYTES_MAX);
+            if small { fs::read(&path).unwrap_or_default() } else { Vec::new() }
+        };
+        // Without a cursor, everything since the last merge is uploaded again.
+        let mut cursor: Cursor = serde_json::from_slice(&read(CURSOR_FILE)).unwrap_or_default();
+        let merged: u64 = serde_json::from_slice(&read(MERGED_FILE)).unwrap_or_default();
+        cursor.next_sequence = cursor.next_sequence.max(merged);
+        Self { folder, stream, cursor }
     }
 
     /// The next lines or points. `None` if there is nothing new.
@@ -89,9 +96,9 @@ impl Tail {
         Ok(None)
     }
 
-    /// Leaves out the lines before this number.
-    pub(crate) fn skip_to(&mut self, number: u64) {
-        self.cursor.next_sequence = self.cursor.next_sequence.max(number);
+    /// The number after that of the last line or point that was uploaded.
+    pub(crate) fn end(&self) -> u64 {
+        self.cursor.next_sequence
     }
 
     /// Stores that the chunk has been uploaded.
@@ -101,6 +108,17 @@ impl Tail {
         fs::write(&temporary, serde_json::to_vec(&self.cursor)?)?;
         fs::rename(temporary, self.folder.join(CURSOR_FILE))
     }
+}
+
+/// Makes sure that the lines before `end` are never uploaded again, because readers ignore a chunk that begins within a
+/// merged file. Unlike the cursor, this survives a power failure. It blocks.
+pub(crate) fn allow_merge(folder: &Path, end: u64) -> io::Result<()> {
+    let temporary = folder.join("merged.tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(end.to_string().as_bytes())?;
+    file.sync_all()?;
+    fs::rename(temporary, folder.join(MERGED_FILE))?;
+    File::open(folder)?.sync_all()
 }
 
 fn read_at(path: &Path, offset: u64, limit: usize) -> io::Result<Vec<u8>> {

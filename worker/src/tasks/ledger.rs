@@ -116,6 +116,8 @@ struct Inner {
     /// Why this host must pass a check before it gets tasks.
     unhealthy: Option<String>,
     attached: bool,
+    /// See [`Ledger::leader_is_current`].
+    leader_is_current: bool,
 }
 
 /// Whether the leader knows that this worker is leaving or staying.
@@ -305,6 +307,15 @@ impl Inner {
 impl Ledger {
     pub(crate) fn new() -> Self {
         Self { inner: Mutex::default(), changes: watch::Sender::new(0) }
+    }
+
+    /// Whether the last leader reads merged logs, and asks for the points of idle replicas.
+    pub(crate) fn leader_is_current(&self) -> bool {
+        lock(&self.inner).leader_is_current
+    }
+
+    pub(crate) fn set_leader_is_current(&self, is_current: bool) {
+        lock(&self.inner).leader_is_current = is_current;
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

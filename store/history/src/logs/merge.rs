@@ -21,14 +21,17 @@ pub(super) const FULL_BYTES: u64 = 4 << 20;
 const FRAME_BYTES: usize = 256 << 10;
 const READS_AT_ONCE: usize = 16;
 
-/// Merges the newest files in the folder of a task. Only the task's worker may call this.
+/// Merges the newest files in the folder of a task. Only the task's worker may call this. It must have uploaded all lines
+/// before the number `end`, and may upload later ones meanwhile.
 pub fn merge<'a>(
     store: &'a Store,
     folder: &'a str,
+    end: u64,
     has_ended: bool,
 ) -> BoxFuture<'a, Result<(), StoreError>> {
     Box::pin(async move {
-        let Listing { files, mut replaced } = Listing::read(store, folder).await?;
+        let Listing { mut files, mut replaced } = Listing::read(store, folder).await?;
+        files.retain(|file| file.first < end);
         let read = move |file: File| {
             let key = file.key(folder);
             async move { (file, store.get_bounded(&key, FILE_BYTES_MAX).await) }
@@ -37,19 +40,23 @@ pub fn merge<'a>(
         let mut reads = stream::iter(chosen).map(read).buffered(READS_AT_ONCE).boxed();
         let mut group = Group::default();
         while let Some((file, bytes)) = reads.next().await {
-            // Files can overlap after a crash. One that the group's name would cover must be in it.
-            if group.text.len() as u64 >= FULL_BYTES && file.first >= group.end {
+            // Readers ignore what the group's name covers. So a file within its range must be in it, and the range has no room
+            // for a file that the listing has missed.
+            let (overlaps, is_full) =
+                (file.first < group.end, group.text.len() as u64 >= FULL_BYTES);
+            if file.first > group.end || (is_full && !overlaps) {
                 replaced.extend(std::mem::take(&mut group).write(store, folder).await?);
                 delete(store, folder, std::mem::take(&mut replaced)).await?;
             }
+            // A damaged file stays, so that readers can name it.
             let is_added = match bytes {
                 Ok(bytes) => group.add(file, &bytes).is_some(),
-                Err(error) if error.is_retryable() || file.first < group.end => return Err(error),
+                // If it is gone, the log is being deleted, and must not get a new file.
+                Err(error) if error.is_retryable() || error.is_not_found() => return Err(error),
                 Err(_) => false,
             };
-            // A damaged file stays, so that readers can name it.
-            if !is_added {
-                replaced.extend(std::mem::take(&mut group).write(store, folder).await?);
+            if overlaps && !is_added {
+                group = Group::default();
             }
         }
         if files.last().is_some_and(|newest| newest.first >= group.end) {

@@ -57,14 +57,14 @@ async fn a_merge_that_is_cut_off_loses_and_repeats_no_line() {
         for object in store.list(FOLDER).await.expect("listed") {
             former.push((store.get(&object.key).await.expect("read"), object.key));
         }
-        merge(&store, FOLDER, false).await.expect("merged");
+        merge(&store, FOLDER, u64::MAX, false).await.expect("merged");
         // As if their deletion had not happened, or their write had arrived late.
         for (bytes, key) in former.iter().filter(|_| rng.next_u32() % 10 == 0) {
             store.put(key, bytes.clone()).await.expect("written");
         }
         assert_eq!(stored(&store).await.0, Vec::from_iter(0..end));
     }
-    merge(&store, FOLDER, true).await.expect("merged");
+    merge(&store, FOLDER, u64::MAX, true).await.expect("merged");
     assert_eq!(stored(&store).await, (Vec::from_iter(0..end), 2));
 }
 
@@ -78,10 +78,23 @@ async fn overlaps_are_removed_and_a_damaged_chunk_stays() {
     let damaged = File { first: 7, merged: None }.key(FOLDER);
     store.put(&damaged, "no zstd".into()).await.expect("written");
     for _ in 0..2 {
-        merge(&store, FOLDER, true).await.expect("merged");
+        merge(&store, FOLDER, u64::MAX, true).await.expect("merged");
         assert_eq!(stored(&store).await, (Vec::from_iter((0..7).chain(8..11)), 4));
     }
     assert_eq!(store.get(&damaged).await.expect("it is there"), "no zstd");
+}
+
+#[tokio::test]
+async fn a_merged_file_hides_no_chunk_that_it_lacks() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let store = open(&folder);
+    for first in (0..10).filter(|first| *first != 3) {
+        upload(&store, first..first + 1, 10).await;
+    }
+    // The listing has missed one, and the last three were uploaded after the merge had begun.
+    merge(&store, FOLDER, 7, false).await.expect("merged");
+    upload(&store, 3..4, 10).await;
+    assert_eq!(stored(&store).await, (Vec::from_iter(0..10), 7));
 }
 
 #[tokio::test]
@@ -91,7 +104,7 @@ async fn a_large_log_becomes_files_of_limited_size() {
     for chunk in 0..20 {
         upload(&store, 32 * chunk..32 * (chunk + 1), 8 << 10).await;
     }
-    merge(&store, FOLDER, true).await.expect("merged");
+    merge(&store, FOLDER, u64::MAX, true).await.expect("merged");
     assert_eq!(stored(&store).await, (Vec::from_iter(0..640), 3));
     let full = Listing::read(&store, FOLDER).await.expect("listed").files[0];
     let bytes = store.get(&full.key(FOLDER)).await.expect("read");

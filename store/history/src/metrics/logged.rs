@@ -10,7 +10,7 @@ use api::{Generation, Name, Rank, TaskId};
 use futures::future::try_join_all;
 use store::{ObjectInfo, Store, StoreError, keys};
 
-use super::read::SegmentKey;
+use super::read::{SegmentKey, read_listed};
 use super::segment::{Label, Point, SEGMENT_POINTS_MAX, SUFFIX, Segment, Series};
 
 /// The generation of logged points. No process has it.
@@ -60,6 +60,18 @@ pub async fn write(store: &Store, run: &Name, mut points: Points) -> Result<(), 
         store.put(&key, bytes.into()).await?;
     }
     store.delete_all(replaced).await
+}
+
+/// The point of a metric with the largest step, among those in the segments of a run.
+pub async fn last(store: &Store, run: &Name, metric: &str) -> Result<Option<Point>, StoreError> {
+    let listed = store.list(&keys::logged_metrics(run)).await?;
+    let segments: Vec<_> = listed.iter().filter_map(|object| parse(run, object)).collect();
+    let (mut points, wanted) = (Vec::new(), label(metric));
+    for segment in segments {
+        let summaries = read_listed(store, &[segment], &|_| false, 0).await?.summaries;
+        points.extend(summaries.into_iter().find(|it| it.label == wanted).map(|it| it.last));
+    }
+    Ok(points.into_iter().max_by_key(|point| (point.step.cast_signed(), point.time_ms)))
 }
 
 /// The segment that an object is, if it has logged points.

@@ -16,10 +16,17 @@ pub const MERGED_SEGMENTS_MIN: usize = 12;
 /// Most segments that are read at once.
 const MERGED_SEGMENTS_MAX: usize = 64;
 
-/// Merges the newest segments of a task, if that is worth it. Only the writer of the stream may call this.
-pub async fn compact(store: &Store, task: &TaskId, has_ended: bool) -> Result<(), StoreError> {
+/// Merges the newest segments of a task, if that is worth it. Only the writer of the stream may call this. It must have
+/// uploaded all points before the number `end`, and may upload later ones meanwhile.
+pub async fn compact(
+    store: &Store,
+    task: &TaskId,
+    end: u64,
+    has_ended: bool,
+) -> Result<(), StoreError> {
     let folder = keys::metrics_of_task(&task.workload, task.generation, task.rank);
-    let (current, mut replaced) = of_streams(&task.workload, store.list(&folder).await?);
+    let (mut current, mut replaced) = of_streams(&task.workload, store.list(&folder).await?);
+    current.retain(|segment| segment.points.end <= end);
     let chosen = &current[current.len() - count(&current, has_ended)..];
     let objects =
         try_join_all(chosen.iter().map(|it| store.get_bounded(&it.key, it.bytes))).await?;

@@ -114,7 +114,7 @@ async fn what_is_missing_is_stated_also_after_a_merge() {
     assert_eq!(run.open, [Open { task: task(), place: (Generation(1), Rank(0)), last_ms: 69 }]);
 
     put(&store, &Segment { first: 70, end: 71, is_last: true, ..Segment::default() }).await;
-    compact(&store, &task(), true).await.expect("merged");
+    compact(&store, &task(), u64::MAX, true).await.expect("merged");
     assert_eq!(all(&store).await, Run { open: Vec::new(), ..run });
     assert_eq!(store.list("jobs").await.expect("listed").len(), 3);
 }
@@ -126,8 +126,37 @@ async fn points_in_segments_that_overlap_count_once() {
     put(&store, &numbered(0, 30)).await;
     put(&store, &numbered(20, 40)).await;
     assert_eq!(all(&store).await.series, numbered(0, 40).series);
-    compact(&store, &task(), true).await.expect("merged");
+    compact(&store, &task(), u64::MAX, true).await.expect("merged");
     assert_eq!(all(&store).await.series, numbered(0, 40).series);
+}
+
+#[tokio::test]
+async fn a_merge_leaves_the_segments_that_are_uploaded_meanwhile() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let store = open(&folder);
+    for first in [0, 10, 30] {
+        put(&store, &numbered(first, first + 10)).await;
+    }
+    compact(&store, &task(), 20, true).await.expect("merged");
+    // The listing has missed it.
+    put(&store, &numbered(20, 30)).await;
+    assert_eq!(all(&store).await.series, numbered(0, 40).series);
+}
+
+#[tokio::test]
+async fn the_last_logged_point_is_found_in_any_segment() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (store, run) = (open(&folder), task().workload);
+    for (times, expected) in [(0..0, None), (0..20, Some(19)), (20..22, Some(21))] {
+        let value = api::tracking::Number(0.0);
+        let points = times.map(|time_ms| api::tracking::Measured { step: time_ms, time_ms, value });
+        logged::write(&store, &run, [("size".into(), points.collect())].into())
+            .await
+            .expect("written");
+        let last = logged::last(&store, &run, "size").await.expect("read");
+        assert_eq!(last.map(|point| point.time_ms), expected);
+    }
+    assert_eq!(logged::last(&store, &run, "other").await, Ok(None));
 }
 
 #[tokio::test]
@@ -151,7 +180,7 @@ async fn a_long_stream_has_few_segments_and_all_its_points() {
             put(&store, &segment).await;
             next = segment.end;
         }
-        compact(&store, &task(), false).await.expect("merged");
+        compact(&store, &task(), u64::MAX, false).await.expect("merged");
         assert!(list(&store, &task().workload).await.expect("listed").len() <= 5);
         let stored = store.list("jobs").await.expect("listed").len();
         assert!((MERGED_SEGMENTS_MIN..=MERGED_SEGMENTS_MIN + 6).contains(&stored), "{stored}");

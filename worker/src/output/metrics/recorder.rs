@@ -179,11 +179,17 @@ impl Recorder {
         }
     }
 
+    /// Whether the leader could read the task's lines after a merge.
+    pub(crate) fn can_merge(&self) -> bool {
+        self.lock().ledger.leader_is_current()
+    }
+
     /// Whether the points since the upload at this time can stay on the disk, because they are those of an idle replica.
     pub(crate) fn can_wait(&self, uploaded: Instant) -> bool {
         let inner = self.lock();
         let room = Duration::from_secs(inner.spooler.bytes_max >> 10);
-        inner.idle_since.is_some_and(|since| since <= uploaded)
+        inner.ledger.leader_is_current()
+            && inner.idle_since.is_some_and(|since| since <= uploaded)
             && uploaded.elapsed() < IDLE_WAIT.min(room)
     }
 
