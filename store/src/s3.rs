@@ -7,6 +7,7 @@ mod batches;
 pub(crate) mod coordinator;
 mod credentials;
 mod link;
+mod names;
 mod profile;
 pub(crate) mod relay;
 
@@ -132,7 +133,9 @@ pub(crate) fn is_at_aws(section: &S3Section) -> bool {
 
 fn is_aws(endpoint: Option<&str>) -> bool {
     let is_host = |host: &str| host.strip_suffix(".cn").unwrap_or(host).ends_with(".amazonaws.com");
-    endpoint.is_none_or(|it| reqwest::Url::parse(it).is_ok_and(|url| url.host_str().is_some_and(is_host)))
+    endpoint.is_none_or(|it| {
+        reqwest::Url::parse(it).is_ok_and(|url| url.host_str().is_some_and(is_host))
+    })
 }
 
 /// Opens a bucket of S3 for such requests.
@@ -148,7 +151,9 @@ pub(crate) fn signed(store: &StoreSection, bucket: &str) -> Result<Access, Store
     install_crypto();
     let authorities = authorities(section, &settings)?;
     let (client, server) = match &section.coordinator {
-        Some(tls) => coordinator::client(tls, &server).map(|(own, at)| (Transport::through(own), at))?,
+        Some(tls) => {
+            coordinator::client(tls, &server).map(|(own, at)| (Transport::through(own), at))?
+        }
         None => (authorities.connect(&transport::options(&server)).map_err(unusable)?, server),
     };
     let keys = keys(&settings, bucket, authorities).map_err(unusable)?;
@@ -280,15 +285,19 @@ fn resolve(
     };
     let is_virtual = match section.addressing_style {
         _ if section.coordinator.is_some() => false,
-        AddressingStyle::Auto => profile.get("s3.addressing_style").is_some_and(|it| it == "virtual"),
+        AddressingStyle::Auto => {
+            profile.get("s3.addressing_style").is_some_and(|it| it == "virtual")
+        }
         style => style == AddressingStyle::Virtual,
     };
-    let ca_bundle = Some(section.ca_bundle.clone())
-        .filter(|file| !file.as_os_str().is_empty())
-        .or_else(|| variable("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle")).map(PathBuf::from));
+    let ca_bundle =
+        Some(section.ca_bundle.clone()).filter(|file| !file.as_os_str().is_empty()).or_else(|| {
+            variable("AWS_CA_BUNDLE").or_else(|| profile.get("ca_bundle")).map(PathBuf::from)
+        });
     let settings = Settings { endpoint, region, credentials, is_virtual, ca_bundle };
     // Other servers have no metadata service, and asking for it would take long.
-    let has_service = (is_aws(settings.endpoint.as_deref()) || variable(METADATA_VARIABLE).is_some())
+    let has_service = (is_aws(settings.endpoint.as_deref())
+        || variable(METADATA_VARIABLE).is_some())
         && !is_true(variable("AWS_EC2_METADATA_DISABLED"));
     if settings.credentials == Credentials::Instance && !has_service {
         let place = place(&settings, bucket);
@@ -427,11 +436,12 @@ fn keys(settings: &Settings, bucket: &str, authorities: Authorities) -> object_s
         (AmazonS3ConfigKey::MetadataEndpoint, METADATA_VARIABLE),
         (AmazonS3ConfigKey::StsEndpoint, STS_VARIABLE),
     ];
-    let hosts = hosts.into_iter().filter_map(|(key, name)| {
-        Some((key, variable(name)?.trim_end_matches('/').to_owned()))
-    });
+    let hosts = hosts
+        .into_iter()
+        .filter_map(|(key, name)| Some((key, variable(name)?.trim_end_matches('/').to_owned())));
     let start = builder(bucket).with_region(&settings.region).with_http_connector(authorities);
-    let store = role.into_iter().chain(hosts).fold(start, |all, (key, value)| all.with_config(key, value));
+    let store =
+        role.into_iter().chain(hosts).fold(start, |all, (key, value)| all.with_config(key, value));
     Ok(Keys::Role(store.build()?.credentials().clone()))
 }
 

@@ -176,10 +176,7 @@ impl Tenancy {
         shared: &Surroundings,
         secrets: &mut BTreeMap<String, String>,
     ) {
-        let of_store = shared.store.s3.secret_access_key.as_ref().map(Secret::reveal);
-        let is_former = secrets.get(SECRET_KEY).is_some_and(|key| Some(key.as_str()) == of_store)
-            || secrets.get(KEY_ID).is_some_and(|id| id.starts_with("COHORT"));
-        if is_former {
+        if has_keys_of_cluster(secrets, shared) {
             secrets.retain(|name, _| !FORMER_SECRETS.contains(&name.as_str()));
         }
         let is_set =
@@ -199,6 +196,28 @@ impl Tenancy {
         ];
         let all = own.into_iter().chain(region).chain(settings);
         secrets.extend(all.map(|(name, value)| (name.to_owned(), value)));
+    }
+}
+
+/// Whether these are the keys for AWS that the cluster gives out while roles are off.
+fn has_keys_of_cluster(secrets: &BTreeMap<String, String>, shared: &Surroundings) -> bool {
+    let of_store = shared.store.s3.secret_access_key.as_ref().map(Secret::reveal);
+    secrets.get(SECRET_KEY).is_some_and(|key| Some(key.as_str()) == of_store)
+        || secrets.get(KEY_ID).is_some_and(|id| id.starts_with("COHORT"))
+}
+
+/// While roles are off, SageMaker's API and analyses give a job the address of one coordinator. The tunnel takes its place,
+/// which leads to any. An address that a user has given stays.
+pub(crate) fn use_tunnel(
+    spec: &CommandSpec,
+    shared: &Surroundings,
+    secrets: &mut BTreeMap<String, String>,
+) {
+    let is_analysis = spec.module().is_some_and(|it| it.starts_with("monitor."));
+    if (spec.request.is_some() || (is_analysis && has_keys_of_cluster(secrets, shared)))
+        && let (Some(url), Some(tunnel)) = (secrets.get_mut(ENDPOINT), &shared.access.tunnel)
+    {
+        url.clone_from(&tunnel.url);
     }
 }
 

@@ -67,7 +67,11 @@ struct Shared {
 
 /// The gate of one coordinator; cheap to clone.
 #[derive(Clone)]
-pub struct Gate(Arc<Shared>);
+pub struct Gate(Arc<Shared>, Option<KeysOnly>);
+
+/// An extension of a request that needs the key of a user or the credentials of a job. No other proof is admitted.
+#[derive(Clone, Copy, Debug)]
+pub struct KeysOnly;
 
 /// Where a request comes from.
 pub fn address(extensions: &Extensions) -> Option<IpAddr> {
@@ -88,7 +92,7 @@ pub(crate) fn project_of_target(records: &Records, target: &str) -> Option<Strin
 impl Gate {
     /// `token`: that of the cluster.
     pub fn new(token: Secret, audit: Sink, source: impl Source + 'static) -> Self {
-        Self(Arc::new(Shared {
+        let shared = Shared {
             token,
             audit,
             source: Box::new(source),
@@ -96,7 +100,8 @@ impl Gate {
             is_ready: AtomicBool::new(false),
             known: Mutex::default(),
             rates: Mutex::default(),
-        }))
+        };
+        Self(Arc::new(shared), None)
     }
 
     /// The gate of a request.
@@ -104,7 +109,8 @@ impl Gate {
     /// # Errors
     /// If the request has not come through a coordinator.
     pub fn of(extensions: &Extensions) -> Result<Self, Refused> {
-        let gate = extensions.get::<Self>().cloned();
+        let gate =
+            extensions.get::<Self>().map(|it| Self(Arc::clone(&it.0), extensions.get().copied()));
         gate.ok_or_else(|| Refused::unavailable("this port cannot check rights"))
     }
 
@@ -129,6 +135,11 @@ impl Gate {
     /// # Errors
     /// If its credentials no longer hold, or it has exceeded its rate.
     pub async fn admit(&self, caller: Caller, what: &str) -> Result<Pass, Refused> {
+        if self.1.is_some() && !matches!(caller.proof, Proof::Key(_) | Proof::Job(_)) {
+            let text = "this port takes only the key of a user: get one with `cluster key create`, or use the port of \
+                        http.listen";
+            return Err(self.refuse(&caller, what, text));
+        }
         if caller.proof != Proof::Token {
             self.ready().await?;
         }

@@ -11,6 +11,6 @@ mod pass;
 mod rates;
 mod refused;
 
-pub use self::gate::{Gate, Source, address};
+pub use self::gate::{Gate, KeysOnly, Source, address};
 pub use self::pass::Pass;
 pub use self::refused::Refused;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use api::caller::Proof;
 use api::config::TlsSection;
-use api::protocol::connect::CERTIFICATE_NAME;
+use api::protocol::connect::{CERTIFICATE_NAME, HTTP_PROBE_PATH};
 use api::protocol::tenant::http_url;
 use api::protocol::tls::Certificates;
 use api::{Address, ExitClass, Secret};
 use client::{ClusterClient, CoordinatorView};
-use reqwest::{Client, ClientBuilder, RequestBuilder, Url};
+use reqwest::{Client, ClientBuilder, RequestBuilder, StatusCode, Url};
 
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
@@ -43,13 +43,18 @@ pub async fn url_for_programs(access: &Access, client: &ClusterClient) -> Result
     if matches!(proof, Some(Proof::Job(_))) && !access.http.is_empty() {
         return Ok(Some(access.http.clone()));
     }
-    let has_key = proof.is_some() && access.tls.is_enabled();
-    Ok(find(access, client).await?.map(|(listen, reached)| {
-        match has_key && is_closed(listen, &reached) {
-            true => format!("https://{reached}"),
-            false => url_with_warning(listen, &reached),
+    let Some((listen, reached)) = find(access, client).await? else { return Ok(None) };
+    if proof.is_some() && access.tls.is_enabled() && is_closed(listen, &reached) {
+        // It is of no use if the coordinator is of an earlier release, or its certificate lacks this name.
+        let (own, asking) = (format!("https://{reached}"), member(&access.tls)?);
+        let asking =
+            asking.timeout(CHECK_TIMEOUT).build().map_err(|error| no_answer(&own, &error))?;
+        let answer = asking.get(format!("{own}{HTTP_PROBE_PATH}")).send().await;
+        if answer.is_ok_and(|it| it.status() == StatusCode::NO_CONTENT) {
+            return Ok(Some(own));
         }
-    }))
+    }
+    Ok(Some(url_with_warning(listen, &reached)))
 }
 
 /// Where a coordinator that answers listens for HTTP, and the address at which it has answered.

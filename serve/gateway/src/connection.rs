@@ -181,6 +181,10 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 #[derive(Clone, Copy, Debug)]
 pub struct Certified;
 
+/// An extension of a request that has come over TLS.
+#[derive(Clone, Copy, Debug)]
+pub struct Encrypted;
+
 struct Connection {
     stream: TcpStream,
     peer: SocketAddr,
@@ -206,9 +210,13 @@ impl Connection {
         };
         let is_certified =
             matches!(&stream, Either::Right(tls) if tls.get_ref().1.peer_certificates().is_some());
+        let is_encrypted = matches!(&stream, Either::Right(_));
         let own_place = place.clone();
         let answer = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(ConnectInfo(peer));
+            if is_encrypted {
+                request.extensions_mut().insert(Encrypted);
+            }
             if is_certified {
                 request.extensions_mut().insert(Certified);
             }

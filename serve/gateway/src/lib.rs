@@ -33,7 +33,7 @@ pub use access::{MayProbe, PROBE_HEADER, Shown, Trusted, bearer, drop_sessions, 
 pub use api::protocol::tls::TlsError;
 pub use body::{HeldBody, Intake, Unread};
 pub use breaks::explain_breaks;
-pub use connection::{Certified, ConnectionLimits, serve};
+pub use connection::{Certified, ConnectionLimits, Encrypted, serve};
 pub use demand::Demands;
 pub use directory::{Choice, Completion, Directory, Lookup, Replica, Scaled, Shadow};
 pub use forward::{CONTAINER_HEADER, ENDPOINT_HEADER, Failure, ask_replica, drop_hop_headers};

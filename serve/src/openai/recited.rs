@@ -113,7 +113,17 @@ fn seen(thought: &str, text: &str, calls: &[[&str; 2]], end: &str) -> Seen {
 
 impl Model {
     /// Its prompts end with `opening`.
-    fn new([open, key, close]: Form, has_special_tags: bool, opening: &str) -> Self {
+    fn new(form: Form, has_special_tags: bool, opening: &str) -> Self {
+        Self::showing("{{ m.content }}", form, has_special_tags, opening)
+    }
+
+    /// `text`: what its template writes before the calls of a message `m`.
+    fn showing(
+        text: &str,
+        [open, key, close]: Form,
+        has_special_tags: bool,
+        opening: &str,
+    ) -> Self {
         let letters = (0..=u8::MAX).map(|letter| char::from(letter).to_string());
         let tokens = letters.chain(WORDS.map(String::from));
         let vocabulary: Map<String, Value> = tokens.zip((0..).map(Value::from)).collect();
@@ -126,7 +136,9 @@ impl Model {
             "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
         });
         let template = [
-            "{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% for c in m.tool_calls %}",
+            "{{ tools | tojson }}{% for m in messages %}",
+            text,
+            "{% for c in m.tool_calls %}",
             open,
             r#"{"name": "{{ c.function.name }}", ""#,
             key,
@@ -426,6 +438,32 @@ fn a_special_token_can_be_a_stop() {
     ] {
         let settings = format!(r#""stop": "{stop}""#);
         assert_eq!(model.ask("a<user>b</think>c", &settings), seen("", expected, &[], "stop"));
+    }
+}
+
+#[test]
+fn text_beside_a_call_is_accepted_and_named_if_the_template_drops_it() {
+    let messages = r#""messages": [{"role": "user", "content": "Q"},
+        {"role": "assistant", "content": "Let me look.",
+         "tool_calls": [{"id": "c1", "type": "function", "function": {"name": "wait", "arguments": "{}"}}]},
+        {"role": "tool", "tool_call_id": "c1", "content": "R"}]"#;
+    let drops = "{% if not m.tool_calls %}{{ m.content }}{% endif %}";
+    for form in [HERMES, LLAMA, MISTRAL] {
+        for (text, expected) in [("{{ m.content }}", None), (drops, Some("messages[1].content"))] {
+            let mut model = Model::showing(text, form, false, "");
+            let settings =
+                Settings::read("the body", &format!("{{{TOOLS}, {messages}}}")).expect("JSON");
+            let Order { mut inputs, mut reply, .. } =
+                chat::read(settings, Some(model.writer.reader())).expect("accepted");
+            let headers = reply.headers();
+            let named = headers.get("x-cohort-left-out").map(|it| it.to_str().expect("a text"));
+            assert_eq!(named, expected, "{form:?}");
+            model.learn("Done.");
+            let request = Request::Generate(inputs.remove(0));
+            let answer = model.writer.write(vec![request], &mut |_| ()).remove(0);
+            let Ok(Response::Text(written)) = answer else { panic!("{form:?}: {answer:?}") };
+            assert_eq!(reply.whole(vec![written])["choices"][0]["message"]["content"], "Done.");
+        }
     }
 }
 

@@ -29,6 +29,7 @@ pub async fn open(global: &Global, args: &Console) -> Result<()> {
         "{url}{}",
         ::console::sign_in_path(&access.token()?, client.caller(), api::now_ms())
     );
+    output::keep_private();
     let is_opened = !args.print
         && !global.json
         && browse(global, "console.html", ::console::forwarding_page(&link).as_bytes())?;

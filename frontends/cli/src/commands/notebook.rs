@@ -130,6 +130,7 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
         "{url}{}",
         store::app_link(&access.token()?, name.as_str(), client.caller(), until_ms)
     );
+    output::keep_private();
     let is_opened = !(args.print || args.detach || global.json)
         && browse(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
     let how = if is_opened { "if no browser shows it, open" } else { "open" };

@@ -32,7 +32,7 @@ use crate::tasks::app::App;
 use crate::tasks::run_folder::{ENVIRONMENT, Layout, RunFolders, STORED};
 use crate::tasks::surroundings::Surroundings;
 use crate::tenant::jail::Jail;
-use crate::tenant::{Tenancy, is_replaced, open_for};
+use crate::tenant::{Tenancy, is_replaced, open_for, use_tunnel};
 use crate::working::Working;
 
 /// `replica`: its assignment as a replica, if it serves a model.
@@ -91,7 +91,8 @@ pub(super) fn program(
     }
     environment.extend(spec.environment.clone());
     let packages = package_folder();
-    environment.extend(packages.iter().map(|it| (FOLDER_VARIABLE.into(), it.display().to_string())));
+    environment
+        .extend(packages.iter().map(|it| (FOLDER_VARIABLE.into(), it.display().to_string())));
     let app = spec.app.then_some(App(own_folder));
     if let Some(app) = &app {
         app.describe(&spec.name, &identity.user, &mut environment);
@@ -358,8 +359,9 @@ impl Site<'_> {
             let secret = app_secret(&shared.token, &task.workload, generation);
             secrets.insert(SECRET_VARIABLE.to_owned(), secret.reveal().to_owned());
         }
-        if let (Some(tenancy), Some(client)) = (tenancy, client) {
-            tenancy.add_credentials(spec, client, shared, &mut secrets);
+        match tenancy.zip(client) {
+            Some((tenancy, client)) => tenancy.add_credentials(spec, client, shared, &mut secrets),
+            None => use_tunnel(spec, shared, &mut secrets),
         }
         Ok(secrets)
     }

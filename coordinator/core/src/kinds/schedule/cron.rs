@@ -11,7 +11,6 @@ const MONTHS: [&str; 12] =
 const LIMITS: [(u32, u32); 4] = [(0, 59), (0, 23), (1, 31), (1, 12)];
 const DAY: usize = 2;
 const WEEKDAY: usize = 4;
-const YEAR: usize = 5;
 
 /// A valid expression.
 #[derive(Debug)]
@@ -31,6 +30,12 @@ impl Cron {
             let expected = match aws {
                 Some(_) => {
                     "cron(MINUTE HOUR DAY MONTH WEEKDAY YEAR), such as `cron(30 2 ? * MON-FRI *)`"
+                }
+                None if text.starts_with("rate(") || text.starts_with("at(") => {
+                    "MINUTE HOUR DAY MONTH WEEKDAY; a rate belongs in --every, and one time in --at"
+                }
+                None if text.contains('?') => {
+                    "MINUTE HOUR DAY MONTH WEEKDAY, or AWS's form inside cron(…), such as `cron(0 12 * * ? *)`"
                 }
                 None => "MINUTE HOUR DAY MONTH WEEKDAY, such as `30 2 * * mon-fri`",
             };
@@ -125,10 +130,9 @@ fn of_aws(at: usize, field: &str) -> String {
     if let Some(days) = days_before_last(field).filter(|_| at == DAY) {
         return format!("{}-{}", (28 - days).max(1), 31 - days);
     }
-    let part = |part: &str| match (at, part.strip_prefix("*/")) {
+    let part = |part: &str| match (at, part) {
         // The last day of the week.
-        (WEEKDAY, _) if part == "L" => "SAT".to_owned(),
-        (YEAR, Some(step)) => format!("1970/{step}"),
+        (WEEKDAY, "L") => "SAT".to_owned(),
         _ => split_range(at, part).unwrap_or_else(|| part.to_owned()),
     };
     Vec::from_iter(field.split(',').map(part)).join(",")
@@ -181,6 +185,8 @@ mod tests {
             ("cron(0 9 L-3 * MON *)", "and a weekday"),
             ("cron(0 9 * * ? 2030-2027)", "the year `2030-2027`"),
             ("0 20-2 * * *", "the hour `20-2`"),
+            ("0 12 * * ? *", "inside cron(…)"),
+            ("rate(5 minutes)", "--every"),
         ] {
             let found = Cron::parse(text).expect_err("invalid");
             assert!(found.contains(told), "{found}");

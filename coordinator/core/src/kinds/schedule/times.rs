@@ -216,7 +216,7 @@ mod tests {
             ("0 9 LW * ? *", "01-30T09:00 02-27T09:00 03-31T09:00"),
             ("0 9 L-2 * ? *", "01-29T09:00 02-26T09:00 03-29T09:00"),
             ("0,30 9 L-30 * ? *", "03-01T09:00 03-01T09:30 05-01T09:00"),
-            ("1/20 9 * * ? */4", "01-03T09:01 01-03T09:21 01-03T09:41"),
+            ("1/20 9 * * ? */2", "01-03T09:01 01-03T09:21 01-03T09:41"),
         ] {
             let (times, all) = first(&format!("cron({cron})"), "UTC", "2026-01-02T23:10Z", 3);
             let shown: Vec<String> =
@@ -224,6 +224,19 @@ mod tests {
             assert_eq!(shown.join(" "), expected, "{cron}");
             assert!(times.show(all[0]).starts_with("2026"), "{cron}");
             assert!(times.back(all[0], all[2]).eq(all.iter().copied().rev()), "{cron}");
+        }
+    }
+
+    /// AWS does not say where they begin, and stored schedules must keep their times.
+    #[test]
+    fn steps_of_years_without_a_start_are_the_multiples() {
+        for (years, expected) in
+            [("*/4", "2028 2032"), ("*/3", "2028 2031"), ("2027/4", "2027 2031")]
+        {
+            let (times, all) =
+                first(&format!("cron(0 9 1 1 ? {years})"), "UTC", "2026-01-02T00:00Z", 2);
+            let shown: Vec<String> = all.iter().map(|time| times.show(*time)[..4].into()).collect();
+            assert_eq!(shown.join(" "), expected, "{years}");
         }
     }
 
