@@ -1,7 +1,8 @@
 """Writes a small package to a folder.
 
 Usage: pythons.py FOLDER NAME VERSION TAG, where TAG is that of a wheel, or `source`. Building a
-source creates the file that the variable BUILT names. It needs no other package.
+source creates the file that the variable BUILT names. It needs no other package, but if the name
+begins with `c`, it calls the compiler.
 """
 
 import io
@@ -10,11 +11,13 @@ import tarfile
 import zipfile
 
 BACKEND = """
-import os, pathlib, shutil
+import os, pathlib, shutil, subprocess
 
 def build_wheel(folder, *_, **__):
-    pathlib.Path(os.environ["BUILT"]).touch()
     wheel = next(pathlib.Path().glob("*.whl"))
+    if wheel.name.startswith("c"):
+        subprocess.run([os.environ.get("CC", "cc"), "--version"], check=True)
+    pathlib.Path(os.environ["BUILT"]).touch()
     shutil.copy(wheel, folder)
     return wheel.name
 """

@@ -60,30 +60,61 @@ impl Host {
     }
 }
 
-#[test]
-fn a_package_is_only_compiled_if_no_python_has_a_wheel_or_the_user_asks() {
-    let folder = scratch();
-    let host = Host::start(&folder, path_with_uv());
-    let has_it = Command::new("python3.8").arg("-V").output().is_ok_and(|it| it.status.success());
-    for package in ["old 1 cp38-none-any", "old 1 source", "plain 1 source"] {
-        host.add_package(package);
-    }
-    let old = host.python(&[], "old\n", "import sys, old; print(sys.version[:3])");
-    let line = "install Python 3.8, or set COHORT_COMPILE_PACKAGES=1 to compile";
-    assert!(if has_it { old.stdout == "3.8" } else { old.stderr.contains(line) }, "{old:?}");
-    assert!(!host.has_built());
-    // uv keeps what it has built, so only the first of the two leaves a trace.
-    host.python(&["--env", "COHORT_COMPILE_PACKAGES=1"], "old==1\n", "import old").expect_code(0);
-    assert!(host.has_built());
-    host.python(&[], "--no-binary old\nold\n", "import old").expect_code(0);
+/// A folder for `PATH` with uv and the usual Python, but no other one and no compiler.
+fn bare_path(folder: &Path) -> PathBuf {
+    let bin = folder.join("bin");
+    fs::create_dir_all(&bin).expect("created");
+    let link = "import os, shutil, sys\n\
+        os.symlink(os.path.realpath(sys.executable), 'python3')\n\
+        for name in sys.argv[1:]: shutil.which(name) and os.symlink(shutil.which(name), name)";
+    let mut python = Command::new("python3");
+    python.args(["-c", link, "uv", "sh", "true", "false"]).env("PATH", path_with_uv());
+    run(python.current_dir(&bin)).expect_code(0);
+    bin
+}
 
-    let is_compiled = "import importlib.util as it, os; print(os.path.exists(it.find_spec('plain').cached))";
+#[test]
+fn a_package_is_only_compiled_as_the_last_resort() {
+    let folder = scratch();
+    let bin = bare_path(&folder);
+    let host = Host::start(&folder, bin.clone().into());
+    for name in ["c1", "c2", "optional"] {
+        // No host of the tests has this Python.
+        host.add_package(&format!("{name} 1 cp315-none-any"));
+        host.add_package(&format!("{name} 1 source"));
+    }
+    host.add_package("plain 1 source");
+    let refused = |options: &[&str], list: &str, line: &str| {
+        let ended = host.python(options, list, "pass").expect_code(1);
+        assert!(ended.stderr.contains(line) && !host.has_built(), "{ended:?}");
+        ended.stderr
+    };
+    let log = refused(&[], "c1\n", "and this host has no compiler: install Python 3.15");
+    assert!(!log.contains("Traceback"), "{log}");
+    let optional = host.python(&[], "optional\n", "import optional").expect_code(0);
+    assert!(optional.stderr.contains("without a compiler") && host.has_built(), "{optional:?}");
+
+    fs::copy(bin.join("true"), bin.join("cc")).expect("copied");
+    let line = "install Python 3.15, or set COHORT_COMPILE_PACKAGES=1 to compile";
+    refused(&["--env", "COHORT_COMPILE_PACKAGES=0"], "c1==1\n", line);
+    refused(&["--env", "CC=false"], "c2\n", "and compiling has failed: install Python 3.15");
+    let compiled = host.python(&[], "c1>0\n", "import c1").expect_code(0);
+    assert!(compiled.stderr.contains("no wheel of c1==1") && host.has_built(), "{compiled:?}");
+
+    let is_compiled =
+        "import importlib.util as it, os; print(os.path.exists(it.find_spec('plain').cached))";
     let plain = host.python(&["--env", "PYTHONPYCACHEPREFIX="], "plain\n", is_compiled);
-    assert!(plain.stderr.contains("plain==1 is built from its source code"), "{plain:?}");
+    assert!(plain.stderr.contains("no wheel of plain==1"), "{plain:?}");
     assert_eq!(plain.expect_code(0).stdout, "True");
 
     let later = host.python(&[], "# requires-python = \">=3.40\"\nplain\n", "pass").expect_code(1);
     assert!(later.stderr.contains("install Python 3.40"), "{later:?}");
+    fs::create_dir(folder.join("work/sub")).expect("created");
+    let project = "[project]\nname = 'a'\nversion = '1'\nrequires-python = '>=3.40'\ndependencies = ['plain']";
+    fs::write(folder.join("work/sub/pyproject.toml"), project).expect("written");
+    let line = "run --requirements sub/pyproject.toml -- python -m plain";
+    let ignored = host.ask(&Vec::from_iter(line.split(' '))).expect_code(0);
+    assert!(ignored.stderr.contains("warning: the project is for Python 3.40"), "{ignored:?}");
     // The index has it.
     let missing = host.python(&[], "six\n", "pass").expect_code(1);
     assert!(missing.stderr.contains("this worker installs only from"), "{missing:?}");
@@ -102,8 +133,10 @@ fn a_model_gets_the_library_that_has_pickled_it() {
     let answer = |pickled: &str| {
         let model = folder.join("work").join(pickled);
         fs::create_dir_all(model.join("code")).expect("created");
-        let pickle = [&b"\x80\x04\x8c\x10_sklearn_version\x94\x8c\x05"[..], pickled.as_bytes()];
-        fs::write(model.join("model.pkl"), pickle.concat()).expect("written");
+        for version in pickled.split('-') {
+            let pickle = [&b"\x80\x04\x8c\x10_sklearn_version\x94\x8c\x05"[..], version.as_bytes()];
+            fs::write(model.join(format!("{version}.pkl")), pickle.concat()).expect("written");
+        }
         fs::write(model.join("requirements.txt"), "scikit-learn\n").expect("written");
         fs::write(model.join("code/inference.py"), serve).expect("written");
         let name = format!("m{}", pickled.replace('.', "-"));
@@ -116,6 +149,8 @@ fn a_model_gets_the_library_that_has_pickled_it() {
     let (used, log) = answer("1.6.1");
     assert_eq!(used, "1.7.0");
     assert!(log.contains("pickled with scikit-learn 1.6.1, but runs with 1.7.0"), "{log}");
+    let (used, log) = answer("1.5.2-1.7.0");
+    assert!(used == "1.7.0" && log.contains("scikit-learn 1.5.2 and 1.7.0"), "{used}: {log}");
 }
 
 #[test]
@@ -145,12 +180,16 @@ fn every_list_has_wheels_for_every_python_that_it_names() {
     };
     let printed = [10, 11, 12, 13, 14].map(start).map(|it| it.finish().expect_code(0).stdout);
     let printed = printed.join("\n");
-    let all: Vec<Value> = printed.lines().map(|it| serde_json::from_str(it).expect("JSON")).collect();
+    let all: Vec<Value> =
+        printed.lines().map(|it| serde_json::from_str(it).expect("JSON")).collect();
     assert!(all.len() > 80, "{printed}");
     for one in all {
         let (list, python) = (one["list"].as_str().expect("a name"), &one["python"]);
         let is_editor = ["labeling/editor", "labeling/learning"].contains(&list);
-        assert!(one["skipped"].is_null() || list.starts_with("labeling/") && python == "3.14", "{one}");
+        assert!(
+            one["skipped"].is_null() || list.starts_with("labeling/") && python == "3.14",
+            "{one}"
+        );
         // Only the toolkits of AWS, whose C code is left out, and some pure Python of Label Studio have no wheels.
         let mut sources = one["sources"].as_array().expect("a list").iter();
         let is_toolkit = |it: &Value| it.as_str().is_some_and(|it| it.starts_with("sagemaker-"));

@@ -212,7 +212,9 @@ fn listed(image: &str) -> Option<Environment> {
             };
             packages.extend(lines(&filled, hole, versions));
             if let Some((_, used)) = versions.first().filter(|(_, used)| used != asked) {
-                notes.push(format!("{name} {asked} is too old for this version of Python: using {used}"));
+                notes.push(format!(
+                    "{name} {asked} is too old for this version of Python: using {used}"
+                ));
             }
             if let Some((Some(python), _)) = versions.get(1) {
                 changing.extend(package.split(['{', '=']).next());
@@ -303,7 +305,8 @@ mod tests {
             "scikit-learn==1.7.*; python_version>='3.14'",
         ];
         assert_eq!(packages[..4], versions);
-        let remarks = ["# preferred-python = \">=3.10,<3.12\"", "# preferred-for = \"scikit-learn\""];
+        let remarks =
+            ["# preferred-python = \">=3.8,<3.12\"", "# preferred-for = \"scikit-learn\""];
         assert_eq!(packages[packages.len() - 2..], remarks);
         let new = find("x/sagemaker-scikit-learn:1.7-1").expect("known");
         assert_eq!((&*new.packages[0], new.note), ("scikit-learn==1.7.*", None));

@@ -35,7 +35,7 @@ pub(super) use indexes::installer_variables;
 pub(crate) use indexes::{FOLDER_VARIABLE, package_folder, use_package_folder};
 pub(super) use installed::of_program;
 pub(crate) use interpreter::COMPILE_VARIABLE;
-use interpreter::Needs;
+use interpreter::{Choice, Compiling, Needs};
 pub(crate) use keep::keep_requirements;
 use list::{Line, List, Places};
 pub use support::{PythonSupport, python_support};
@@ -48,6 +48,9 @@ const REQUIRES: &str = "requires-python";
 const MODEL_FOLDER: &str = "/opt/ml/model";
 /// The files beside the requirements that uv reads, too.
 const SETTINGS: [&str; 3] = [".python-version", "pyproject.toml", "uv.toml"];
+
+/// The file of an environment with what the log of each job says about its Python.
+const NOTE: &str = "cohort-note.txt";
 
 /// What the log of a rerun says before it installs earlier versions, and if that fails.
 const RESTORING: &str = "cluster: installing the versions that the original run had";
@@ -108,8 +111,12 @@ impl Located {
         let wanted = Wanted::read(requirements, &self.places).map_err(failed)?;
         let install =
             |folder: &Path| wanted.install(&Uv::find(cache, git)?, folder).map_err(failed);
-        let name = self.hash(&wanted);
+        let mut name = self.hash(&wanted);
         let mut folder = cache.hold(&name, has_python, install)?;
+        if torch::is_for_other_host(&folder) {
+            name = format!("{name}-{}", torch::kind_of_host());
+            folder = cache.hold(&name, has_python, install)?;
+        }
         let found = former.map(|former| (former, installed::of_environment(&folder)));
         if let Some((former, _)) = found.filter(|(a, b)| !installed::missing(a, b).is_empty()) {
             let restore = |folder: &Path| {
@@ -125,6 +132,9 @@ impl Located {
         match self.for_pickles(&wanted, &name, &folder, git) {
             Some(fitting) => folder = fitting,
             None => wanted.print_note(&folder),
+        }
+        if let Ok(note) = fs::read_to_string(folder.join(NOTE)) {
+            eprintln!("cluster: {note}");
         }
         let before = |path: PathBuf, name: &str| {
             let mut all = OsString::from(path);
@@ -164,14 +174,26 @@ impl Located {
     ) -> Option<PathBuf> {
         let (_, model) = self.places.mounts.iter().find(|(at, _)| at == Path::new(MODEL_FOLDER))?;
         let has = installed::of_environment(usual).remove(pickles::LIBRARY)?;
-        let made = pickles::version(model).filter(|it| pickles::series(it) != pickles::series(&has))?;
+        let all = pickles::versions(model);
+        let fact = format!("the model was pickled with {} {}", pickles::LIBRARY, all.join(" and "));
+        let made = match &all[..] {
+            [made] if pickles::series(made) != pickles::series(&has) => made,
+            [] | [_] => return None,
+            _ => {
+                // One of the files may be a leftover.
+                eprintln!(
+                    "cluster: warning: {fact}, and runs with {has}, so its answers may be wrong"
+                );
+                return None;
+            }
+        };
         let cache = &self.of.cache;
-        let fitting = pickles::requirements(&made).and_then(|lines| wanted.with(lines)).map(|all| {
+        let fitting = pickles::requirements(made).and_then(|lines| wanted.with(lines)).map(|all| {
             cache.hold(&format!("{name}-{made}"), has_python, |folder| {
-                all.install(&Uv::find(cache, git)?, folder).map_err(|it| self.failed(it.to_string()))
+                all.install(&Uv::find(cache, git)?, folder)
+                    .map_err(|it| self.failed(it.to_string()))
             })
         });
-        let fact = format!("the model was pickled with {} {made}", pickles::LIBRARY);
         let why = match fitting {
             Some(Ok(folder)) => {
                 eprintln!("cluster: {fact}, so it gets that version instead of {has}");
@@ -180,7 +202,9 @@ impl Located {
             Some(Err(error)) => error.to_string(),
             None => "train it again, or name that version in its requirements".to_owned(),
         };
-        eprintln!("cluster: warning: {fact}, but runs with {has}, so its answers may be wrong: {why}");
+        eprintln!(
+            "cluster: warning: {fact}, but runs with {has}, so its answers may be wrong: {why}"
+        );
         None
     }
 
@@ -241,10 +265,12 @@ impl Located {
         let mut hash = Sha256::new();
         for (path, text) in wanted.files() {
             let name = path.file_name().unwrap_or_default().display();
-            hash.update(format!("{name}\n{}\0", list::expand(text)));
+            match wanted.image.is_some() && path.ends_with(aws::IMPORTS) {
+                // So the environments of stored models keep their names.
+                true => hash.update(text),
+                false => hash.update(format!("{name}\n{}\0", list::expand(text))),
+            }
         }
-        // The build of PyTorch depends on it, and hosts can share a home folder.
-        hash.update(torch::cuda().map(|cuda| format!("cuda {cuda}\0")).unwrap_or_default());
         if self.of.is_fresh || wanted.has_local_packages() {
             hash.update(format!("{}\0{}", self.of.command, self.places.folder.display()));
         }
@@ -268,6 +294,8 @@ struct Wanted {
     image: Option<AwsImage>,
     /// Those that the file names.
     pythons: Pythons,
+    /// Whether Cohort has chosen the versions, and not the user.
+    is_of_cohort: bool,
 }
 
 impl Wanted {
@@ -282,9 +310,18 @@ impl Wanted {
         let beside = beside.filter(|path| path.exists() && path != file).map(with_text);
         let own = file.parent().filter(|folder| folder.ends_with(OWN_FOLDER));
         let image = own.map(|folder| AwsImage::read(folder, list.clone(), places)).transpose()?;
-        let pythons = list.files.first().and_then(|(_, text)| Pythons::named(text, REQUIRES));
-        let (beside, pythons) = (beside.collect::<io::Result<_>>()?, pythons.unwrap_or(Pythons::ANY));
-        Ok(Self { file: file.to_owned(), list, beside, image, pythons })
+        let text = list.files.first().map_or("", |(_, text)| text.as_str());
+        let counts = |line: &&str| is_list(file) || !line.trim_start().starts_with('#');
+        let pythons = text.lines().filter(counts).find_map(|line| Pythons::named(line, REQUIRES));
+        // The images that earlier releases have stored name no Pythons. They may have been compiled.
+        let is_of_cohort = pythons.is_some()
+            && match &image {
+                Some(image) => image.user.lines().next().is_none(),
+                None => python::lists().any(|(_, path)| python::file(path) == Some(text)),
+            };
+        let (beside, pythons) =
+            (beside.collect::<io::Result<_>>()?, pythons.unwrap_or(Pythons::ANY));
+        Ok(Self { file: file.to_owned(), list, beside, image, pythons, is_of_cohort })
     }
 
     fn lists(&self) -> impl Iterator<Item = &List> {
@@ -305,12 +342,18 @@ impl Wanted {
         is_program || self.files().flat_map(|(_, text)| text.lines()).any(is_local)
     }
 
-    /// The same with further packages, for Cohort's server of models. A project cannot get any.
+    /// The same with other versions of the library that has pickled a model. A project cannot get any, and the version
+    /// that a user has pinned stays.
     fn with(&self, lines: Vec<String>) -> Option<Self> {
-        let mut all = Self { pythons: self.pythons.and(Pythons::OF_COHORT), ..self.clone() };
+        let pythons = self.pythons.and(Pythons::OF_SERVER);
+        let mut all = Self { pythons, is_of_cohort: true, ..self.clone() };
         let list = all.image.as_mut().map_or(&mut all.list, |image| &mut image.user);
+        let is_pinned = list.lines().any(|line| {
+            let is_exact = line.text().split(';').next().is_some_and(|it| it.contains("=="));
+            is_exact && line.name().as_deref() == Some(pickles::LIBRARY)
+        });
         list.requirements.extend(lines.into_iter().map(Line::Text));
-        is_list(&self.file).then_some(all)
+        (is_list(&self.file) && !is_pinned).then_some(all)
     }
 
     /// The options of the lists, without their packages.
@@ -367,10 +410,12 @@ impl Wanted {
         let pinned = pinned.and_then(|(_, text)| text.lines().map(str::trim).find(is_version));
         Ok(Needs {
             pythons: self.pythons,
+            is_binding: !self.file.ends_with("pyproject.toml"),
             preferred: self.image.as_ref().map_or(Pythons::ANY, AwsImage::preferred),
             pinned: pinned.map(str::to_owned),
             alternatives,
             options: self.options(),
+            compiling: Compiling::of(self.is_of_cohort),
         })
     }
 
@@ -382,18 +427,56 @@ impl Wanted {
         eprintln!("cluster: installing the packages of {}", self.file.display());
         // It is deleted, because the variables in the lists may be secrets.
         let scratch = tempfile::tempdir_in(environment.with_file_name(""))?;
-        let mut uv = self.installer(uv);
-        let needs = self.needs(&uv, scratch.path())?;
-        let packages = interpreter::create(&uv, environment, &needs, scratch.path())?;
-        for package in packages.iter().filter(|package| package.is_built()) {
-            eprintln!("cluster: {} is built from its source code", package.pin());
+        let (uv, scratch) = (self.installer(uv), scratch.path());
+        let mut needs = self.needs(&uv, scratch)?;
+        let mut choice = interpreter::create(&uv, environment, &needs, scratch)?;
+        let mut result = self.install_choice(&uv, environment, &needs, &choice, scratch);
+        if result.is_err() && choice.is_last_resort {
+            // An old Python may have wheels. Otherwise this says which one to install.
+            needs.compiling = Compiling::Failed;
+            choice = interpreter::create(&uv, environment, &needs, scratch)?;
+            result = self.install_choice(&uv, environment, &needs, &choice, scratch);
         }
-        if packages.iter().any(|package| package.name == "torch") {
-            uv = self.for_torch(uv, environment, &needs, &packages);
-        }
-        self.install_packages(&uv, environment, &needs, scratch.path())
-            .map_err(|error| io::Error::other(indexes::explained(error)))?;
+        result.map_err(|error| io::Error::other(indexes::explained(error)))?;
         compile_bytecode(environment);
+        choice.note.map_or(Ok(()), |note| fs::write(environment.join(NOTE), note))
+    }
+
+    fn install_choice(
+        &self,
+        uv: &Uv,
+        environment: &Path,
+        needs: &Needs,
+        choice: &Choice,
+        scratch: &Path,
+    ) -> io::Result<()> {
+        let mut uv = uv.clone();
+        if choice.packages.iter().any(|package| package.name == "torch") {
+            uv = self.for_torch(uv, environment, needs, &choice.packages)?;
+        }
+        let built = choice.packages.iter().filter(|package| package.is_built());
+        let built = Vec::from_iter(built.map(Package::pin)).join(", ");
+        let is_forbidden = needs.compiling == Compiling::Never;
+        if is_forbidden {
+            // Packages of pure Python can still be built.
+            uv.variables.extend(["CC", "CXX"].map(|name| (name, OsString::from("false"))));
+        }
+        // Some packages do without their C code. For the others, one line says more than the output of their builds.
+        uv.is_quiet = choice.is_last_resort && !interpreter::has_compiler();
+        let line = format!("cluster: there is no wheel of {built} here: building from source code");
+        match is_forbidden {
+            _ if built.is_empty() || uv.is_quiet => {}
+            true => eprintln!("{line}, without a compiler"),
+            false => eprintln!("{line}; {COMPILE_VARIABLE}=0 forbids compiling"),
+        }
+        match self.install_packages(&uv, environment, needs, scratch) {
+            Ok(()) if uv.is_quiet => eprintln!("{line} has worked without a compiler"),
+            Err(error) if is_forbidden && !built.is_empty() => {
+                let advice = format!("if {built} needs a compiler, set {COMPILE_VARIABLE}=1");
+                return Err(io::Error::other(format!("{error} ({advice})")));
+            }
+            result => return result,
+        }
         Ok(())
     }
 
@@ -420,7 +503,7 @@ impl Wanted {
         }
         let has_flag = command.get_args().any(|word| word == "--refresh");
         command.args((self.has_local_packages() && !has_flag).then_some("--refresh"));
-        run(command).map_err(io::Error::other)
+        uv.run(command)
     }
 
     /// Whether nothing in the files says where PyTorch comes from.
@@ -436,14 +519,14 @@ impl Wanted {
         environment: &Path,
         needs: &Needs,
         usual: &[Package],
-    ) -> Uv<'a> {
+    ) -> io::Result<Uv<'a>> {
         if self.leaves_torch_open() {
             let (backend, mut fitting) = (torch::backend(), uv.clone());
             eprintln!("cluster: asking download.pytorch.org for the build `{backend}` of PyTorch");
             fitting.variables.insert(torch::BACKEND, backend.into());
             let mut all = needs.alternatives.iter().take(2);
             if all.any(|what| fitting.resolve(environment, None, what).is_ok()) {
-                return fitting;
+                return torch::mark(environment).map(|()| fitting);
             }
             eprintln!("cluster: that has failed, so PyTorch comes from PyPI");
         }
@@ -453,7 +536,7 @@ impl Wanted {
                  install driver 580, or provide its build `cu126`"
             );
         }
-        uv
+        Ok(uv)
     }
 
     /// Says so if the environment of an image has other versions than the image.
@@ -493,16 +576,14 @@ impl Wanted {
     }
 }
 
-/// Programs cannot write to a shared environment, so each of them would compile the modules that it imports. uv would also
-/// compile the tests of the packages, which takes as long again.
+/// Programs cannot write to a shared environment, so each of them would compile the modules that it imports.
 fn compile_bytecode(environment: &Path) {
-    if indexes::variable("UV_COMPILE_BYTECODE").is_some() {
-        return;
+    if indexes::variable("UV_COMPILE_BYTECODE").is_none() {
+        let mut compile = Command::new(environment.join("bin/python"));
+        compile.args(["-I", "-S", "-c", python::file("bytecode.py").unwrap_or_default()]);
+        // Programs also run without it.
+        let _ = compile.arg(environment).output();
     }
-    let mut compile = Command::new(environment.join("bin/python"));
-    compile.args(["-I", "-m", "compileall", "-qq", "-j0", "-x", "/site-packages/.*/tests/"]);
-    // Some packages contain files that are no valid Python.
-    let _ = compile.arg(environment.join("lib")).output();
 }
 
 /// Whether a file is a requirements.txt, which describes no project.

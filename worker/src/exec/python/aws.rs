@@ -6,6 +6,7 @@
 //! toolkits.txt      AWS's toolkits, which are installed without their dependencies
 //! site/             modules that take the place of further libraries of AWS
 //! bin/              programs
+//! imports.py        only from earlier releases; it is a part of the environment's name, so stored models keep theirs
 //! ```
 //!
 //! Only the first file is always there. Its comments can name the Pythons with which the image has the versions of its name
@@ -27,6 +28,7 @@ use crate::exec::subprocess::run;
 /// The name of the folder.
 pub(super) const OWN_FOLDER: &str = ".cluster";
 const SITE: &str = "site";
+pub(super) const IMPORTS: &str = "imports.py";
 /// Lets Python find the folder $1 after all packages, and load its module for the SageMaker SDK.
 const ADD_SITE: &str = "import pathlib, shutil, sys, sysconfig
 packages = pathlib.Path(sysconfig.get_path('purelib'))
@@ -53,7 +55,9 @@ impl AwsImage {
         let toolkits = toolkits.map(|path| List::read(&path, places)).transpose()?;
         let toolkits = toolkits.unwrap_or_default();
         let mut files = toolkits.files.clone();
-        add_files(&folder.join(SITE), &mut files)?;
+        for name in [IMPORTS, SITE] {
+            add_files(&folder.join(name), &mut files)?;
+        }
         let mut user = read_user(folder, places)?;
         // The image has these, so pip would not install them.
         let is_provided = |name: String| folder.join(SITE).join(name.replace('-', "_")).is_dir();
@@ -83,19 +87,29 @@ impl AwsImage {
         Ok(())
     }
 
+    /// The packages whose versions depend on the Python, except those that the user chooses.
+    fn changing(&self) -> impl Iterator<Item = &str> {
+        let names = setting(self.text(), "preferred-for").into_iter().flat_map(|it| it.split(", "));
+        names.filter(|name| self.user.lines().all(|it| it.name().as_deref() != Some(*name)))
+    }
+
     /// The Pythons with which the image has the versions of its name.
     pub(super) fn preferred(&self) -> Pythons {
-        Pythons::named(self.text(), "preferred-python").unwrap_or(Pythons::ANY)
+        let named =
+            self.changing().next().and_then(|_| Pythons::named(self.text(), "preferred-python"));
+        named.unwrap_or(Pythons::ANY)
     }
 
     /// What the log says about an environment that has other versions.
     pub(super) fn note(&self, python: Python, installed: &Packages) -> Option<String> {
-        let names = setting(self.text(), "preferred-for")?.split(", ");
-        let names = names.filter(|name| self.user.lines().all(|it| it.name().as_deref() != Some(*name)));
-        let used = names.filter_map(|name| Some(format!("{name} {}", installed.get(name)?)));
+        let used =
+            self.changing().filter_map(|name| Some(format!("{name} {}", installed.get(name)?)));
         let (used, preferred) = (Vec::from_iter(used).join(", "), self.preferred());
         (!used.is_empty() && !preferred.contains(python)).then(|| {
-            format!("the versions of this image need Python {preferred}; with {python}, it has {used}")
+            let preferred = preferred.and(Pythons::OF_COHORT);
+            format!(
+                "the versions of this image need Python {preferred}; with {python}, it has {used}"
+            )
         })
     }
 
@@ -118,8 +132,7 @@ impl AwsImage {
     /// On SageMaker, pip installs the user's packages in the finished image. That is the last resort here, because it
     /// can download large packages twice, and leave versions that do not fit together.
     fn install_packages(&self, uv: &Uv, environment: &Path, scratch: &Path) -> io::Result<()> {
-        let install =
-            |what: &[OsString]| run(uv.install(environment, what)).map_err(io::Error::other);
+        let install = |what: &[OsString]| uv.run(uv.install(environment, what));
         let image = arguments(&self.packages, &scratch.join("image"))?;
         let alternatives = self.alternatives(scratch)?;
         let Some((user, together)) = alternatives.split_last().filter(|it| !it.1.is_empty()) else {

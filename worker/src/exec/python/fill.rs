@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use serde::Serialize;
 
-use super::interpreter::{Trials, create_with};
+use super::interpreter::{COMPILE_VARIABLE, Trials, create_with};
 use super::list::Places;
 use super::uv::{self, Package, Uv};
 use super::versions::Python;
@@ -47,7 +47,8 @@ pub fn fill_folder(
     pythons: &[String],
 ) -> io::Result<Vec<Filled>> {
     let parse = |text: &String| {
-        let wrong = || io::Error::other(format!("Python `{text}`: expected a version such as 3.12"));
+        let wrong =
+            || io::Error::other(format!("Python `{text}`: expected a version such as 3.12"));
         Python::parse(text).map(Some).ok_or_else(wrong)
     };
     let mut pythons = pythons.iter().map(parse).collect::<io::Result<Vec<_>>>()?;
@@ -110,7 +111,7 @@ impl Filler<'_> {
             match trial.avoidable.is_empty() {
                 true => Ok(trial.packages),
                 false => Err(io::Error::other(format!(
-                    "there is no wheel of {} for Python {python}: choose another Python",
+                    "there is no wheel of {} for Python {python}: choose another Python, or set {COMPILE_VARIABLE}=1 to compile",
                     trial.avoidable.join(", ")
                 ))),
             }

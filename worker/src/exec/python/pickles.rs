@@ -22,8 +22,8 @@ static VERSION: LazyLock<Regex> = LazyLock::new(|| {
         .expect("a test uses it")
 });
 
-/// The version in the first pickle of a model's folder that has one.
-pub(super) fn version(model: &Path) -> Option<String> {
+/// The versions in the pickles of a model's folder, one of each [`series`], the oldest first.
+pub(super) fn versions(model: &Path) -> Vec<String> {
     let (mut files, mut folders) = (Vec::new(), vec![model.to_owned()]);
     for _ in 0..=DEPTH_MAX {
         let entries = folders.iter().flat_map(fs::read_dir).flatten().flatten();
@@ -32,7 +32,10 @@ pub(super) fn version(model: &Path) -> Option<String> {
         files.extend(paths.iter().filter(|path| path.is_file()).cloned());
         folders = paths.into_iter().filter(|path| path.is_dir()).collect();
     }
-    files.iter().take(FILES_MAX).find_map(|file| in_file(file))
+    let mut found = Vec::from_iter(files.iter().take(FILES_MAX).filter_map(|file| in_file(file)));
+    found.sort_by_key(|version| series(version));
+    found.dedup_by_key(|version| series(version));
+    found
 }
 
 fn in_file(path: &Path) -> Option<String> {
@@ -91,8 +94,13 @@ mod tests {
             let folder = tempfile::tempdir().expect("a folder");
             fs::create_dir_all(folder.path().join("a/b")).expect("created");
             fs::write(folder.path().join(name), bytes).expect("written");
-            assert_eq!(version(folder.path()).as_deref(), expected, "{name}");
+            assert_eq!(versions(folder.path()), Vec::from_iter(expected), "{name}");
         }
+        let folder = tempfile::tempdir().expect("a folder");
+        for (name, bytes) in [("a", new), ("b", old), ("c", new)] {
+            fs::write(folder.path().join(name), bytes).expect("written");
+        }
+        assert_eq!(versions(folder.path()), ["0.23.2", "1.5.2"]);
         assert_eq!(requirements("0.23.2"), None);
         assert_eq!(requirements("1.2.1").expect("known"), ["scikit-learn==1.2.1", "numpy<2"]);
         assert_eq!(requirements("1.10.0").expect("known"), ["scikit-learn==1.10.0"]);

@@ -73,8 +73,8 @@ mod tests {
             let named = Pythons::named(python::file(path).expect("listed"), REQUIRES).expect(name);
             assert_eq!(named.and(Pythons::OF_COHORT), named, "{name}");
         }
-        for minor in 10..=13 {
-            assert!(problems(&[Python(minor)]).is_empty(), "3.{minor}");
+        for python in Pythons::OF_ALL_LISTS.known() {
+            assert!(problems(&[python]).is_empty(), "{python}");
         }
         let line = problems(&[Python(9)]).concat();
         assert!(line.contains("flows") && line.ends_with("install Python 3.10 to 3.13"), "{line}");

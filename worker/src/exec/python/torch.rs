@@ -1,8 +1,9 @@
 //! Chooses the build of PyTorch that fits the host. PyPI has only one, for the newest CUDA; the others are in PyTorch's own
 //! index, which uv knows as `--torch-backend`.
 
-use std::fs;
+use std::path::Path;
 use std::process::Command;
+use std::{fs, io};
 
 use api::outside::is_offline;
 
@@ -16,6 +17,9 @@ const DRIVER_FOR_13: u32 = 580;
 /// Builds after those for CUDA 12.6 have no kernels for older GPUs, such as the V100.
 const OLDEST_CAPABILITY: f32 = 7.5;
 
+/// The file of an environment that says for which [`kind_of_host`] its build was chosen.
+const CHOSEN_FOR: &str = "cohort-torch.txt";
+
 /// The newest generation of CUDA that NVIDIA's driver runs, if the host has one.
 pub(super) fn cuda() -> Option<u32> {
     has_driver().then(|| {
@@ -23,6 +27,20 @@ pub(super) fn cuda() -> Option<u32> {
         let major = version.split('.').next().and_then(|it| it.parse::<u32>().ok());
         if major.is_some_and(|major| major < DRIVER_FOR_13) { 12 } else { 13 }
     })
+}
+
+pub(super) fn kind_of_host() -> String {
+    cuda().map_or("cpu".into(), |cuda| format!("cuda{cuda}"))
+}
+
+/// Records that an environment has the build for this host.
+pub(super) fn mark(environment: &Path) -> io::Result<()> {
+    fs::write(environment.join(CHOSEN_FOR), kind_of_host())
+}
+
+/// Hosts can share a home folder, and get another driver.
+pub(super) fn is_for_other_host(environment: &Path) -> bool {
+    fs::read_to_string(environment.join(CHOSEN_FOR)).is_ok_and(|kind| kind != kind_of_host())
 }
 
 /// Whether PyTorch's index may be asked. Who has named an index or a build gets that.

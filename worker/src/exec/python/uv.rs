@@ -39,6 +39,8 @@ pub(super) struct Uv<'a> {
     folder: Option<PathBuf>,
     /// What it gets besides the variables of this process.
     pub(super) variables: BTreeMap<&'static str, OsString>,
+    /// Whether [`run`](Self::run) keeps its output out of the log.
+    pub(super) is_quiet: bool,
 }
 
 /// A package of a resolved list.
@@ -100,7 +102,8 @@ impl<'a> Uv<'a> {
     /// The host's uv, or else the [`PINNED`] one.
     pub(super) fn find(cache: &HostCache, git: &'a [(String, String)]) -> Result<Self, ExecError> {
         let (folder, variables) = (indexes::package_folder(), indexes::installer_variables());
-        let mut uv = Self { program: UV.into(), git, folder, variables: variables.into_iter().collect() };
+        let variables = variables.into_iter().collect();
+        let mut uv = Self { program: UV.into(), git, folder, variables, is_quiet: false };
         let own = Command::new(UV).arg("--version").output().ok().map(|output| {
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             Vec::from_iter(text.split([' ', '.']).filter_map(|it| it.parse::<u32>().ok()).take(2))
@@ -150,7 +153,8 @@ impl<'a> Uv<'a> {
     pub(super) fn command(&self, words: &[&str]) -> Command {
         let own = std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
         let mut command = Command::new(&self.program);
-        let (name, options) = words.split_at(words.iter().take_while(|it| !it.starts_with('-')).count());
+        let (name, options) =
+            words.split_at(words.iter().take_while(|it| !it.starts_with('-')).count());
         command.args(name).envs(git_settings(self.git, own.unwrap_or(0))).envs(&self.variables);
         let needs_packages = !matches!(name, ["venv"] | ["pip", "uninstall"]);
         if let Some(folder) = self.folder.as_ref().filter(|_| needs_packages) {
@@ -197,6 +201,15 @@ impl<'a> Uv<'a> {
         let mut command = self.command(&["pip", "install", "--python"]);
         command.arg(environment).args(arguments);
         command
+    }
+
+    /// Runs one of its commands.
+    pub(super) fn run(&self, mut command: Command) -> io::Result<()> {
+        if !self.is_quiet {
+            return run(command).map_err(io::Error::other);
+        }
+        let status = command.stdin(Stdio::null()).output()?.status;
+        status.success().then_some(()).ok_or_else(|| io::Error::other(format!("uv: {status}")))
     }
 
     /// Whether these packages can be installed together.

@@ -32,8 +32,12 @@ pub(super) struct Pythons(u64);
 
 impl Pythons {
     pub(super) const ANY: Self = Self(u64::MAX);
-    /// Those with which Cohort's own Python code runs.
+    /// Those with which all of Cohort's own Python code runs.
     pub(super) const OF_COHORT: Self = Self(u64::MAX << 10);
+    /// Those with which its server of models does.
+    pub(super) const OF_SERVER: Self = Self(u64::MAX << 9);
+    /// Those that every list of Cohort fits.
+    pub(super) const OF_ALL_LISTS: Self = Self(0b1111 << 10);
 
     /// The value of `key = ">=3.10,<3.15"` in a pyproject.toml, a uv.lock or a comment of a requirements.txt.
     pub(super) fn named(text: &str, key: &str) -> Option<Self> {
