@@ -1,10 +1,8 @@
-"""Lets a process have `LOCAL_RANK=0` although no launcher has started it. Python loads this file as `sitecustomize`.
+"""Lets a process have `LOCAL_RANK=0` although no launcher has started it. The worker's `sitecustomize` imports this file.
 
 Scripts for torchrun read the variable. But Lightning, accelerate and Hugging Face's Trainer take it as a sign that a launcher
 has started a process for each device: Lightning would wait for processes that nobody starts, and Trainer would use one GPU.
 So when these packages ask whether it is set, the answer is no, until somebody has started further processes.
-
-It also loads `cohort_sdk`, which keeps SageMaker's SDK from calling AWS.
 
 It runs in any Python 3 of the user, so it needs no newer syntax and imports little.
 """
@@ -41,23 +39,5 @@ class Environment(type(os.environ)):  # type: ignore[misc]
         return default if key == "LOCAL_RANK" and _is_hidden() else super().get(key, default)
 
 
-def _load_next() -> None:
-    """Python loads only one `sitecustomize`, and the user or the distribution may have one."""
-    here = os.path.dirname(os.path.abspath(__file__))
-    sys.path[:] = [folder for folder in sys.path if os.path.abspath(folder) != here]
-    own = sys.modules.pop(__name__)
-    try:
-        __import__(__name__)
-    except ImportError as error:
-        if error.name != __name__:
-            raise
-    finally:
-        sys.modules.setdefault(__name__, own)
-
-
-if __name__ == "sitecustomize":
-    if "COHORT_UNLAUNCHED" in os.environ:
-        os.environ.__class__ = Environment
-    if os.path.exists(os.path.join(os.path.dirname(__file__), "cohort_sdk.py")):
-        __import__("cohort_sdk")
-    _load_next()
+if "COHORT_UNLAUNCHED" in os.environ:
+    os.environ.__class__ = Environment

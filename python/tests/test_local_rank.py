@@ -14,8 +14,8 @@ SINGLE = {"LOCAL_RANK": "0", "WORLD_SIZE": "1", "COHORT_UNLAUNCHED": "1"}
 
 def printed(folder, code, **variables):
     (folder / "hook").mkdir()
-    shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "hook/sitecustomize.py")
-    shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", folder / "hook/cohort_sdk.py")
+    shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "hook/cohort_local_rank.py")
+    shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", folder / "hook/sitecustomize.py")
     for name in ("lightning", "mine"):
         (folder / f"{name}.py").write_text(ASKS)
     variables = SINGLE | variables | {"PYTHONPATH": f"{folder}/hook:{folder}"}
@@ -33,10 +33,3 @@ def test_only_a_framework_does_not_find_it(tmp_path):
 @pytest.mark.parametrize("set", [{"WORLD_SIZE": "2"}, {"TORCHELASTIC_RUN_ID": "a"}])
 def test_it_finds_that_of_a_launcher(tmp_path, set):
     assert printed(tmp_path, "import lightning", **set) == ["True 0 0"]
-
-
-def test_another_sitecustomize_is_loaded_too(tmp_path):
-    # It looks for a further one itself, as after `cluster env`.
-    shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", tmp_path / "sitecustomize.py")
-    code = "import lightning, sitecustomize; print(sitecustomize.MODULE)"
-    assert printed(tmp_path, code) == ["False - 0", "botocore.session"]

@@ -4,9 +4,11 @@ Usage: offline.py CLUSTER FOLDER CASE [PYTHON]
 """
 
 import json
+import re
 import runpy
 import sys
 from pathlib import Path
+from typing import Any
 
 bench = runpy.run_path(str(Path(__file__).parents[2] / "benches/offline.py"))
 bench["isolate"](sys.argv[1:])
@@ -15,16 +17,18 @@ OFFLINE = "[cluster]\noffline = true\n"
 ROLE = "arn:aws:iam::000000000000:role/cohort"
 ASKS_ROLE = """
 try:
-    from sagemaker import get_execution_role
+    from sagemaker import Session, get_execution_role
     from sagemaker.telemetry import telemetry_logging
 except ImportError:
-    from sagemaker.core.helper.session_helper import get_execution_role
+    from sagemaker.core.helper.session_helper import Session, get_execution_role
     from sagemaker.core.telemetry import telemetry_logging
-import pickle
+import os, pickle
 assert pickle.loads(pickle.dumps(get_execution_role)) is get_execution_role
 thread = telemetry_logging._send_telemetry_request(1, [1], None)
 thread and thread.join()
 print("role:", get_execution_role())
+if "AWS_ENDPOINT_URL" in os.environ:
+    print("caller:", Session().get_caller_identity_arn())
 """
 
 
@@ -65,9 +69,9 @@ def notices() -> None:
         own.mkdir(parents=True)
         (own / "a").write_text("1")
 
-        def submit(bucket: str) -> str:
+        def submit(bucket: str, client: Any = cluster) -> str:
             words = ("run", "--detach", f"--name={bucket}", f"--data=a=s3://{bucket}/a", "true")
-            return str(cluster.ask(*words))
+            return str(client.ask(*words))
 
         has(submit("trainig-data"), "warning: no setting", "did you mean `s3://training-data`?")
         has(submit("elsewhere"), "note: no setting names the bucket `s3://elsewhere`")
@@ -77,17 +81,35 @@ def notices() -> None:
         cluster.ask("follow", "elsewhere", succeeds=False)
         has(cluster.ask("logs", "elsewhere"), "no setting names the bucket `s3://elsewhere`")
 
+        # A login knows neither the settings nor the buckets, and must not learn those of other projects.
+        (own.parent / "salaries").mkdir()
+        cluster.ask("project", "add", "staff", "--bucket=salaries")
+        cluster.ask("user", "add", "ada", "--administrator")
+        cluster.ask("user", "add", "ann", "--role=default=member")
+        key = re.search(r"key-\w+\.\S+", cluster.ask("key", "create", "--user=ann"))
+        assert key
+        cluster.ask("roles", "on")
+        access = json.loads((folder / ".cohort/client.json").read_text())
+        laptop = bench["Cluster"](program, folder / "laptop", "")
+        laptop.variables |= {"COHORT_KEY": key[0], "COHORT_DIR": "login"}
+        laptop.ask("login", access["coordinators"][0], f"--ca={access['tls']['ca']}")
+        has(submit("training-dta", laptop), "did you mean `s3://training-data`?")
+        said = submit("salarie", laptop)
+        assert "note: no setting" in said and "salaries" not in said, said
+
 
 def sdk() -> None:
-    cluster = bench["Cluster"](program, folder, OFFLINE)
+    # This also holds for a cluster that is not offline.
+    cluster = bench["Cluster"](program, folder, "")
     asks = ("--", sys.argv[4], "-c", ASKS_ROLE)
     with cluster.up():
-        has(cluster.ask("run", *asks), f"role: {ROLE}", "asks nobody")
+        own = ("--env=AWS_ACCESS_KEY_ID=a", "--env=AWS_SECRET_ACCESS_KEY=b")
+        has(cluster.ask("run", *own, *asks), f"role: {ROLE}", "asks nobody")
         given = json.loads(cluster.ask("--json", "env"))
         keys = {name: value for name, value in given.items() if name.startswith("AWS_")}
         cluster.variables |= keys
         said = cluster.ask("run", "--ranks=2", *(f"--secret={name}" for name in keys), *asks)
-        assert said.count(f"role: {ROLE}") == 2, said
+        assert said.count(f"role: {ROLE}") == said.count(f"caller: {ROLE}") == 2, said
         assert "asks nobody" not in said, said
 
 

@@ -1,16 +1,29 @@
 """The SageMaker SDK asks AWS itself who the caller is, whatever AWS_ENDPOINT_URL says, and reports to AWS how it is used. This
-module sends the questions to the cluster, and the reports nowhere. Python loads it at its start: as `sitecustomize` after
-`cluster env`, and as `cohort_sdk` in a job."""
+module sends the questions to the cluster, and the reports nowhere. Python loads it at its start: as `sitecustomize` in a job
+and after `cluster env`, and as `cohort_sdk` in an environment that takes the place of an image of AWS.
+
+Every Python of the user gets it, even Python 2. So it needs no newer syntax, and imports little."""
 
 import os
 import sys
 
-MODULE = "botocore.session"
 ROLE = "arn:aws:iam::000000000000:role/cohort"
+HERE = os.path.dirname(os.path.abspath(__file__))
+SETTINGS = os.path.join(HERE, "sagemaker.yaml")
+# A worker puts `local_rank.py` beside this file.
+LOCAL_RANK = "cohort_local_rank"
+IS_OF_WORKER = os.path.exists(os.path.join(HERE, LOCAL_RANK + ".py"))
 
 
 def endpoint():
-    return os.environ.get("AWS_ENDPOINT_URL_STS") or os.environ.get("AWS_ENDPOINT_URL")
+    address = os.environ.get("AWS_ENDPOINT_URL", "")
+    return "" if ".amazonaws." in address else address
+
+
+def is_from_sdk(frame):
+    package = frame.f_globals.get("__name__", "").partition(".")[0] if frame else ""
+    is_between = package in ("boto3", "botocore", "cohort_sdk", "sitecustomize")
+    return is_from_sdk(frame.f_back) if is_between else package in ("sagemaker", "sagemaker_core")
 
 
 def ask_the_cluster(module):
@@ -18,7 +31,9 @@ def ask_the_cluster(module):
 
     def create_client(self, service_name, *arguments, **options):
         if service_name == "sts" and endpoint() and ".amazonaws." in str(options.get("endpoint_url")):
-            options["endpoint_url"] = endpoint()
+            # A job that names AWS itself means it.
+            if not IS_OF_WORKER or is_from_sdk(sys._getframe()):
+                options["endpoint_url"] = endpoint()
         return create(self, service_name, *arguments, **options)
 
     module.Session.create_client = create_client
@@ -27,24 +42,21 @@ def ask_the_cluster(module):
 def know_the_role(module):
     import functools
 
-    ask = getattr(module, "get_execution_role", None)
+    if not hasattr(module, "get_execution_role"):
+        return
 
     # With the original's name, `@remote` can pickle a function that calls it.
-    @functools.wraps(ask)
+    @functools.wraps(module.get_execution_role)
     def get_execution_role(*arguments, **options):
-        # Who gives a program keys for AWS means a role there.
-        has_keys = os.environ.get("AWS_SECRET_ACCESS_KEY") or os.environ.get("AWS_PROFILE")
-        is_online = os.environ.get("COHORT_OFFLINE", "").strip().lower() in ("", "0", "false", "no", "off")
-        if endpoint():
-            return ask(*arguments, **options)
-        if has_keys and is_online:
-            sys.stderr.write("cluster: this program has keys for AWS and no AWS_ENDPOINT_URL, so get_execution_role() asks AWS\n")
-            return ask(*arguments, **options)
-        sys.stderr.write("cluster: AWS_ENDPOINT_URL is not set, so get_execution_role() asks nobody and returns " + ROLE + "\n")
+        # The cluster has only this role. To ask for it, the SDK would need a region and keys, and would look for these at AWS.
+        if not endpoint():
+            sys.stderr.write(
+                "cluster: get_execution_role() asks nobody and returns the cluster's role, " + ROLE + "; "
+                "for a role at AWS, name it, or call Session().get_caller_identity_arn()\n"
+            )
         return ROLE
 
-    if ask:
-        module.get_execution_role = get_execution_role
+    module.get_execution_role = get_execution_role
 
 
 def send_no_reports(module):
@@ -55,7 +67,7 @@ def send_no_reports(module):
 
 # The modules of versions 2 and 3.
 CHANGES = {
-    MODULE: ask_the_cluster,
+    "botocore.session": ask_the_cluster,
     "sagemaker.session": know_the_role,
     "sagemaker_core.helper.session_helper": know_the_role,
     "sagemaker.core.helper.session_helper": know_the_role,
@@ -92,18 +104,25 @@ class Finder:
         return spec
 
 
-sys.meta_path.insert(0, Finder())
+def load_next():
+    """Python loads only one `sitecustomize`, and the user or the distribution may have one."""
+    sys.path[:] = [folder for folder in sys.path if os.path.abspath(folder) != HERE]
+    own = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        if getattr(error, "name", __name__) != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, own)
 
-here = os.path.dirname(os.path.abspath(__file__))
-settings = os.path.join(here, "sagemaker.yaml")
+
+if sys.version_info >= (3, 4):
+    sys.meta_path.insert(0, Finder())
+    if IS_OF_WORKER and "COHORT_UNLAUNCHED" in os.environ:
+        __import__(LOCAL_RANK)
+
 if __name__ == "sitecustomize":
-    import importlib.machinery
-    import importlib.util
-
-    # Python loads only one file of this name. So this one loads the next.
-    others = [folder for folder in sys.path if os.path.abspath(folder or ".") != here]
-    spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
-    if spec and spec.loader:
-        spec.loader.exec_module(importlib.util.module_from_spec(spec))
-elif os.path.exists(settings) and not os.path.exists("/etc/xdg/sagemaker/config.yaml"):
-    os.environ.setdefault("SAGEMAKER_ADMIN_CONFIG_OVERRIDE", settings)
+    load_next()
+elif os.path.exists(SETTINGS) and not os.path.exists("/etc/xdg/sagemaker/config.yaml"):
+    os.environ.setdefault("SAGEMAKER_ADMIN_CONFIG_OVERRIDE", SETTINGS)

@@ -46,7 +46,7 @@ pub(super) fn search_first(folder: &Path, variables: &mut BTreeMap<String, OsStr
     variables.insert(PATH.into(), all);
 }
 
-/// Puts `local_rank.py` into a folder as `sitecustomize.py`, and beside it the module for SageMaker's SDK, which it loads.
+/// Puts the module for SageMaker's SDK into a folder as `sitecustomize.py`, and beside it `local_rank.py`, which it loads.
 /// Most programs need neither, so a full disk does not stop them.
 pub(super) fn write_site(folder: &Path) -> bool {
     // The processes of a replica share the folder.
@@ -57,10 +57,10 @@ pub(super) fn write_site(folder: &Path) -> bool {
     let fits = std::env::join_paths([folder]).map_err(std::io::Error::other);
     let written = fits
         .and_then(|_| fs::create_dir_all(folder))
-        .and_then(|()| write("cohort_sdk.py", python::script("sdk.py")))
         .and_then(|()| {
-            write("sitecustomize.py", python::file("local_rank.py").unwrap_or_default())
-        });
+            write("cohort_local_rank.py", python::file("local_rank.py").unwrap_or_default())
+        })
+        .and_then(|()| write("sitecustomize.py", python::script("sdk.py")));
     if let Err(error) = &written {
         eprintln!(
             "cluster: Lightning may hang, and SageMaker's SDK may call AWS: cannot put `{}` on PYTHONPATH: {error}",

@@ -1,0 +1,82 @@
+"""The `sitecustomize` of jobs and of `cluster env`, with stand-ins for botocore and SageMaker's SDK."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+ROLE = "arn:aws:iam::000000000000:role/cohort"
+CLUSTER, AWS = "http://127.0.0.1:1", "https://sts.amazonaws.com"
+STS = f"botocore.session.Session().create_client('sts', endpoint_url={AWS!r})"
+LIBRARIES = {
+    "botocore/__init__.py": "",
+    "botocore/session.py": "class Session:\n def create_client(self, _, endpoint_url): return endpoint_url",
+    "sagemaker/__init__.py": "",
+    "sagemaker/session.py": f"import botocore.session\ndef sts(): return {STS}\ndef get_execution_role(): 1/0",
+}
+
+
+def run(folder, hooks, code, *options, own=None, **variables):
+    """`hooks`: folders on PYTHONPATH before the user's. `job` is that of a worker."""
+    for name in hooks:
+        (folder / name).mkdir()
+        shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", folder / name / "sitecustomize.py")
+    if "job" in hooks:
+        shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "job/cohort_local_rank.py")
+    for path, text in (LIBRARIES | ({"sitecustomize.py": own} if own else {})).items():
+        (folder / "user" / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / "user" / path).write_text(text)
+    variables["PYTHONPATH"] = ":".join(str(folder / name) for name in [*hooks, "user"])
+    words = [sys.executable, *options, "-c", code]
+    ended = subprocess.run(words, env=variables, capture_output=True, text=True, check=True)
+    return ended.stdout.split(), ended.stderr
+
+
+@pytest.mark.parametrize("hooks", [["job"], ["shell"], ["shell", "job"], ["job", "one", "two"]])
+def test_the_users_own_is_loaded_once_and_keeps_its_name(tmp_path, hooks):
+    code = "import sitecustomize; print(sitecustomize.NAME)"
+    own = "NAME = 'mine'; print('loaded')"
+    assert run(tmp_path, hooks, code, own=own) == (["loaded", "mine"], "")
+
+
+def test_an_error_in_the_users_own_is_reported(tmp_path):
+    assert "'absent'" in run(tmp_path, ["job"], "", own="import absent")[1]
+
+
+@pytest.mark.parametrize("option", ["-I", "-E", "-S", "-Werror"])
+def test_python_starts_with_any_option(tmp_path, option):
+    assert run(tmp_path, ["job"], "print(1)", option, COHORT_UNLAUNCHED="1") == (["1"], "")
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {},
+        {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"},
+        {"AWS_PROFILE": "own"},
+        {"AWS_ENDPOINT_URL_STS": CLUSTER},
+        {"AWS_ENDPOINT_URL": "https://s3.amazonaws.com"},
+        {"AWS_ENDPOINT_URL": CLUSTER},
+    ],
+)
+def test_nobody_is_asked_for_the_role_and_a_guess_is_told(tmp_path, variables):
+    code = "import sagemaker.session as it; print(it.get_execution_role())"
+    printed, told = run(tmp_path, ["job"], code, **variables)
+    assert printed == [ROLE]
+    assert ("asks nobody" in told) == (variables.get("AWS_ENDPOINT_URL") != CLUSTER)
+
+
+@pytest.mark.parametrize(
+    ("hooks", "endpoint", "expected"),
+    [
+        (["job"], CLUSTER, [CLUSTER, AWS]),
+        (["job"], "", [AWS, AWS]),
+        (["shell", "job"], CLUSTER, [CLUSTER, CLUSTER]),
+    ],
+)
+def test_a_job_keeps_the_server_that_it_names_itself(tmp_path, hooks, endpoint, expected):
+    code = f"import botocore.session, sagemaker.session as it; print(it.sts(), {STS})"
+    assert run(tmp_path, hooks, code, AWS_ENDPOINT_URL=endpoint) == (expected, "")
