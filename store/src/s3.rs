@@ -23,7 +23,7 @@ use object_store::client::{HttpClient, HttpConnector};
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 
 use crate::error::{Place, StoreError};
-use crate::transport::{self, Authorities, Transport};
+use crate::transport::{self, Authorities};
 use batches::Batches;
 use credentials::{KEY_ID, Keys, Source};
 use link::{Connected, Link};
@@ -151,9 +151,7 @@ pub(crate) fn signed(store: &StoreSection, bucket: &str) -> Result<Access, Store
     install_crypto();
     let authorities = authorities(section, &settings)?;
     let (client, server) = match &section.coordinator {
-        Some(tls) => {
-            coordinator::client(tls, &server).map(|(own, at)| (Transport::through(own), at))?
-        }
+        Some(tls) => coordinator::client(tls, &server)?,
         None => (authorities.connect(&transport::options(&server)).map_err(unusable)?, server),
     };
     let keys = keys(&settings, bucket, authorities).map_err(unusable)?;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::common::roles::{make_certificates, start_coordinator, start_worker, write_config};
 use crate::common::{
-    Finished, ask, ask_json, command, free_ports, run, scratch, start, wait_for_workers,
+    Finished, Running, ask, ask_json, command, free_ports, run, scratch, start, wait_for_workers,
 };
 
 /// The hosts for which a check has ended in this state.
@@ -31,8 +31,7 @@ fn edit(file: &Path, old: &str, new: &str) {
 fn every_host_of_a_cluster_is_examined_and_one_with_another_store_is_found() {
     let (folder, ports) = (&*scratch(), free_ports(1));
     make_certificates(folder);
-    let write =
-        |name, more| write_config(folder, name, 1, ("127.0.0.1", ports.as_slice()), more);
+    let write = |name, more| write_config(folder, name, 1, ("127.0.0.1", ports.as_slice()), more);
     let config = write("c1", "[http]\nlisten = \"127.0.0.1:0\"\n");
     let before = ask_json(&config, &["doctor", "--host-only"]).expect_code(0);
     assert_eq!(hosts(&before, "certificates", "passed"), ["this host"]);
@@ -66,6 +65,21 @@ fn every_host_of_a_cluster_is_examined_and_one_with_another_store_is_found() {
     assert_eq!(hosts(&member, "store", "passed"), ["this host"]);
     assert!(member.stdout.contains("cluster roles on --strict"), "{member:?}");
 
+    for bucket in ["backups", "closed", "cohort", "of-vision", "stray"] {
+        fs::create_dir_all(folder.join("store/buckets").join(bucket)).expect("a bucket");
+    }
+    for line in [
+        "user add ada --administrator",
+        "project add vision --bucket of-vision",
+        "roles on",
+        "roles close s3://closed",
+        "roles close s3://backups/monday",
+    ] {
+        ask(&config, &Vec::from_iter(line.split(' '))).expect_code(0);
+    }
+    let told = ask(&config, &["doctor"]).expect_code(5).stdout;
+    assert!(told.contains("; found s3://backups (except monday/), s3://stray\n"), "{told}");
+
     // The certificate of another authority.
     fs::create_dir(folder.join("other")).expect("a folder");
     make_certificates(&folder.join("other"));
@@ -73,6 +87,24 @@ fn every_host_of_a_cluster_is_examined_and_one_with_another_store_is_found() {
     edit(&stranger, "/tls/host.", "/other/tls/host.");
     let refused = ask(&stranger, &["doctor", "--host-only"]).expect_code(6).stdout;
     assert!(refused.contains("to do: check the paths in [tls]"), "{refused}");
+}
+
+#[test]
+fn the_file_of_cluster_up_can_be_checked_before_and_while_it_runs() {
+    let folder = &*scratch();
+    fs::write(folder.join("up.toml"), "[http]\nlisten = \"127.0.0.1:0\"\n").expect("written");
+    let with_file = |args: &[&str]| {
+        let mut line = command(Path::new("up.toml"), args);
+        line.current_dir(folder);
+        line
+    };
+    let before = run(&mut with_file(&["--json", "doctor", "--host-only"])).expect_code(0);
+    assert_eq!(hosts(&before, "settings", "warning"), ["this host"]);
+    let mut cluster = Running::start(&mut with_file(&["--json", "up", "--port", "0"]));
+    cluster.wait_for("up", |event| event["event"] == "up");
+    let found = run(&mut with_file(&["--json", "doctor"])).expect_code(0);
+    assert_eq!(hosts(&found, "addresses", "passed"), ["coordinator 1"]);
+    cluster.stop();
 }
 
 #[test]
@@ -119,6 +151,11 @@ fn a_bundle_has_none_of_the_secrets_of_its_host() {
     assert_eq!(found["settings"]["store"]["s3"]["region"], "far-away");
     assert!(found["facts"]["own"]["store_error"].is_string(), "{found}");
     assert!(found["variables"].as_array().expect("names").contains(&"HF_TOKEN".into()));
+
+    // A slip for `--bundle --config FILE`.
+    let settings = fs::read(&config).expect("settings");
+    run(command(&config, &["doctor", "--host-only", "--bundle"]).arg(&config)).expect_code(2);
+    assert_eq!(fs::read(&config).expect("settings"), settings);
 
     // Errors quote what they cannot read.
     fs::write(folder.join("tls/host.key"), key.replace('\n', " ")).expect("written");

@@ -205,10 +205,13 @@ impl Cluster for ClusterService {
         // Clients connect with this, also to a coordinator that does not know the projects yet.
         let caller = Caller { project: String::new(), ..caller(&request)? };
         let rights = self.entrance.rights(&caller, "status")?;
-        let hosts_json = match request.get_ref().ask_hosts && rights.is_administrator {
-            true => self.hosts.examine().await,
-            false => Vec::new(),
-        };
+        let (mut hosts_json, mut open_buckets, mut buckets_error) =
+            (Vec::new(), Vec::new(), String::new());
+        if request.get_ref().ask_hosts && rights.is_administrator {
+            let records = self.entrance.raft.records();
+            (hosts_json, (open_buckets, buckets_error)) =
+                tokio::join!(self.hosts.examine(), self.hosts.open_buckets(records));
+        }
         let peers: &Arc<_> = &self.forwarder.peers;
         let answering = match request.get_ref().ask_members {
             true => peers.answering().await,
@@ -236,6 +239,8 @@ impl Cluster for ClusterService {
             has_archive: self.commands.index.position() >= needed,
             time_ms: api::now_ms(),
             hosts_json,
+            open_buckets,
+            buckets_error,
         }))
     }
 

@@ -6,10 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use api::config::ClusterConfig;
+use api::config::{ClusterConfig, StoreSection};
 use api::diagnosis::host::{HostFacts, STORE_WAIT};
+use api::diagnosis::settings::Settings;
 use api::lock;
-use store::Store;
+use coordinator_core::Records;
+use coordinator_core::kinds::Kind;
+use coordinator_core::kinds::team::{self, Bucket, places};
+use store::{Buckets, Store};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -69,6 +73,46 @@ impl Hosts {
         let own = move || HostFacts::gather(&self.config, &self.config.store_uri(), error);
         let own = tokio::task::spawn_blocking(own).await;
         own.into_iter().chain(workers).collect()
+    }
+
+    /// The addresses of the buckets that the default project can use without a claim, or of all while roles are off. Then why
+    /// some may be missing, or nothing.
+    pub(super) async fn open_buckets(&self, records: Arc<Records>) -> (Vec<String>, String) {
+        if team::is_strict(&records) {
+            return Default::default();
+        }
+        let store = StoreSection { uri: self.config.store_uri(), ..self.config.store.clone() };
+        let (mut names, error) = match timeout(STORE_WAIT, Buckets::of(&store).names()).await {
+            Ok(Ok(names)) => (names, String::new()),
+            Ok(Err(error)) => {
+                (Default::default(), Settings::of(&self.config).hide(&error.to_string()))
+            }
+            Err(_) => (Default::default(), format!("no answer within {} s", STORE_WAIT.as_secs())),
+        };
+        let named = store.cloud_buckets.iter().chain([&store.uri]);
+        let named = named.filter_map(|uri| uri.strip_prefix("s3://")?.split('/').next());
+        names.extend(named.map(str::to_owned));
+        let mut closed = places::all(&records);
+        closed.push(places::plain(&store.uri));
+        let shown = |name: String| {
+            let uri = format!("s3://{name}");
+            if !team::are_on(&records) {
+                return Some(uri);
+            }
+            let is_claimed = records.get_live(Bucket::NAME, &name).is_some();
+            if is_claimed || !team::is_open(&records, &name) || closed.contains(&uri) {
+                return None;
+            }
+            let inside = format!("{uri}/");
+            Some(
+                match Vec::from_iter(closed.iter().filter_map(|it| it.strip_prefix(&inside)))[..] {
+                    [] => uri,
+                    [one] => format!("{uri} (except {one}/)"),
+                    ref all => format!("{uri} (except {} closed places)", all.len()),
+                },
+            )
+        };
+        (names.into_iter().filter_map(shown).collect(), error)
     }
 
     /// Takes the answer of a worker, which it has sent at `time_ms` by its clock.

@@ -14,11 +14,11 @@ use api::protocol::connect::{ConnectError, HTTP_PROBE_PATH};
 use api::protocol::session::MESSAGE_BYTES_MAX;
 use axum::Router;
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use gate::Gate;
-use gateway::{Certified, ConnectionLimits, bearer, coordinator_tls, is_for_aws};
+use gate::{Gate, KeysOnly};
+use gateway::{Certified, ConnectionLimits, Encrypted, bearer, coordinator_tls, is_for_aws};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -157,15 +157,29 @@ impl Services {
 
 /// Answers as the HTTP port does, but only requests that are for AWS or have a key: that port also trusts callers on
 /// loopback. So logins and jobs need no other addresses than those of the coordinators, whatever `http.listen` is.
+///
+/// Nobody gains anything by it. Keys and jobs can use this port anyway. The keys that only name a user, and those of the
+/// store, count only from the cluster's hosts, which have the token.
 async fn answer_keys(
     axum::extract::State((gate, routes)): axum::extract::State<(Gate, HttpRoutes)>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
+    let is_http2 = request.version() == Version::HTTP_2;
+    let extensions = request.extensions_mut();
+    let is_stranger =
+        extensions.get::<Encrypted>().is_some() && extensions.get::<Certified>().is_none();
+    // It can be the tunnel of a worker, which every program of that host can use.
+    if !is_http2 {
+        extensions.remove::<Certified>();
+    }
     let is_probe = request.uri().path() == HTTP_PROBE_PATH && !is_for_aws(&request);
     let has_key = bearer(request.headers()).is_some_and(|text| gate.identify(text).is_some());
     if !(is_probe || has_key || is_for_aws(&request)) {
         return next.run(request).await;
+    }
+    if is_stranger {
+        request.extensions_mut().insert(KeysOnly);
     }
     match routes.get().cloned() {
         Some(_) if is_probe => StatusCode::NO_CONTENT.into_response(),

@@ -117,8 +117,20 @@ pub async fn connect(global: &Global) -> Result<ClusterClient> {
 impl Access {
     /// Finds the cluster that the command line names.
     pub fn find(global: &Global) -> Result<(Self, StoreSection)> {
+        let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
         if let Some(path) = &global.config {
             let config = read_config(path)?;
+            // `cluster up` has added its own certificates to this file.
+            let real = |file: &Path| file.canonicalize().ok();
+            if !config.tls.is_enabled()
+                && let Ok(access) = Self::read(&dir)
+                && access.is_here()
+                && !access.is_stopped(global)
+                && access.config.as_deref().and_then(real) == real(path)
+            {
+                let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
+                return Ok((access.chosen(global)?, store));
+            }
             let access = Self {
                 coordinators: config.coordinator.addresses(),
                 tls: config.tls.clone(),
@@ -133,7 +145,6 @@ impl Access {
             let store = StoreSection { uri: access.store_uri.clone(), ..config.store };
             return Ok((access, store));
         }
-        let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
         let is_unknown = global.dir.is_none() && !dir.join(CLIENT_FILE).exists();
         let logins = [Some(dir.clone()), login_folder().filter(|_| is_unknown)];
         let access = match logins.into_iter().flatten().find(|it| it.join(LOGIN_FILE).exists()) {

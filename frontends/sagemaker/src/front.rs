@@ -5,7 +5,7 @@ use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, header};
 use axum::response::{IntoResponse, Response};
-use gateway::RequestId;
+use gateway::{Encrypted, RequestId};
 use serde_json::Value;
 
 use crate::buckets::{S3Front, outside};
@@ -51,7 +51,8 @@ async fn answer(State((api, s3)): State<Services>, request: Request) -> Response
         let (api, user) = (api.with_pass(&pass), pass.caller().user.clone());
         let region = scope.region.to_owned();
         let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let url = format!("http://{}", host.unwrap_or_default());
+        let scheme = head.extensions.get::<Encrypted>().map_or("http", |_| "https");
+        let url = format!("{scheme}://{}", host.unwrap_or_default());
         let caller = Caller { user, region, url, asks: asks(&head.headers) };
         if let Some(endpoint) = runtime::endpoint_of(head.uri.path()) {
             let endpoint = endpoint.to_owned();

@@ -1,6 +1,7 @@
 //! A coordinator as the S3 server, for those who have a key of the cluster and none of its store.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,9 @@ use api::protocol::tls::Certificates;
 use api::{Address, lock};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use object_store::client::{
+    HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, ClientBuilder, StatusCode};
 use rustls::ClientConfig;
@@ -17,7 +21,7 @@ use tokio::net::lookup_host;
 
 use crate::Credential;
 use crate::error::{Place, StoreError};
-use crate::transport::{CONNECT_TIMEOUT, SILENCE_MAX};
+use crate::transport::{CONNECT_TIMEOUT, SILENCE_MAX, Transport, unknown};
 
 /// The bucket in which coordinators offer parts of the store itself.
 pub const STORE_BUCKET: &str = "cohort-own-store";
@@ -63,7 +67,7 @@ fn scheme(has_tls: bool) -> &'static str {
 pub(super) fn client(
     (coordinators, tls): &(Vec<Address>, TlsSection),
     server: &str,
-) -> Result<(Client, String), StoreError> {
+) -> Result<(HttpClient, String), StoreError> {
     let unusable = |problem: String| {
         StoreError::Settings(format!("cannot reach the cluster's store at `{server}`: {problem}"))
     };
@@ -78,9 +82,48 @@ pub(super) fn client(
         config,
         last: Arc::default(),
     };
+    let build = |builder: ClientBuilder| {
+        builder.build().map(Transport::through).map_err(|error| unusable(error.to_string()))
+    };
     let (builder, url) = (search.builder(), search.url.clone());
-    let client = builder.dns_resolver(Arc::new(search)).build();
-    Ok((client.map_err(|error| unusable(error.to_string()))?, url))
+    let own = build(builder.dns_resolver(Arc::new(search.clone())))?;
+    if search.former.is_some() {
+        return Ok((own, url));
+    }
+    let (plain, former) = (build(search.builder())?, server.to_owned());
+    Ok((HttpClient::new(OrPlain { own, plain, former, is_plain: AtomicBool::new(false) }), url))
+}
+
+/// For a cluster with TLS whose HTTP port is on loopback, where it has none. The coordinators of earlier releases offer the
+/// store only there.
+#[derive(Debug)]
+struct OrPlain {
+    own: HttpClient,
+    plain: HttpClient,
+    /// The URL of that port.
+    former: String,
+    /// Whether it has answered the last request.
+    is_plain: AtomicBool,
+}
+
+#[async_trait::async_trait]
+impl HttpService for OrPlain {
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let mut first_error = None;
+        if !self.is_plain.load(Ordering::Relaxed) {
+            match self.own.execute(request.clone()).await {
+                Err(error) if error.kind() == HttpErrorKind::Connect => first_error = Some(error),
+                answer => return answer,
+            }
+        }
+        // The signed header `host` stays.
+        let path = request.uri().path_and_query().map_or("", |it| it.as_str());
+        let address = format!("{}{path}", self.former);
+        *request.uri_mut() = address.parse().map_err(unknown)?;
+        let answer = self.plain.execute(request).await;
+        self.is_plain.store(answer.is_ok(), Ordering::Relaxed);
+        answer.map_err(|error| first_error.unwrap_or(error))
+    }
 }
 
 /// Finds a coordinator that answers.

@@ -30,8 +30,10 @@ const PATTERNS: [&str; 6] = [
 /// A variable with one of these in its name holds a secret.
 const SECRET_WORDS: [&str; 5] = ["KEY", "TOKEN", "SECRET", "PASSWORD", "CONNECTION_STRING"];
 /// The bundle says which variables with one of these in their names are set.
-const LISTED_WORDS: [&str; 11] =
-    ["COHORT_", "AWS_", "AZURE_", "GOOGLE_", "HF_", "UV_", "PIP_", "CUDA_", "NCCL_", "SSL_", "_PROXY"];
+const LISTED_WORDS: [&str; 11] = [
+    "COHORT_", "AWS_", "AZURE_", "GOOGLE_", "HF_", "UV_", "PIP_", "CUDA_", "NCCL_", "SSL_",
+    "_PROXY",
+];
 
 /// Takes secrets out of texts.
 pub(super) struct Secrets {
@@ -81,6 +83,13 @@ pub(super) fn write(path: &Path, mut facts: Facts, secrets: &Secrets) -> Result<
         let text = format!("--bundle {}: found a folder, a link or a device", path.display());
         return Err(CliError::usage(text).with_hint("name a file, such as cohort-doctor.json"));
     }
+    let is_bundle = |text: &[u8]| {
+        serde_json::from_slice::<Value>(text).is_ok_and(|it| it["findings"].is_array())
+    };
+    if fs::read(path).is_ok_and(|found| !found.is_empty() && !is_bundle(&found)) {
+        let text = format!("--bundle {}: this file exists, and is no bundle", path.display());
+        return Err(CliError::usage(text).with_hint("name a new file, such as cohort-doctor.json"));
+    }
     // The secrets of a file that cannot be read are not known, and the error can quote any of its lines.
     if let Some(error) = &mut facts.settings_error {
         *error = "the settings or the token cannot be used; `cluster doctor` prints why".to_owned();
@@ -122,7 +131,8 @@ mod tests {
         ] {
             assert_eq!(secrets.hide(text), expected);
         }
-        let plain = "`/var/lib/cohort/worker-gpu-host-17/host.key` at https://c1:7080; is it running?";
+        let plain =
+            "`/var/lib/cohort/worker-gpu-host-17/host.key` at https://c1:7080; is it running?";
         assert_eq!(secrets.hide(plain), plain);
     }
 }

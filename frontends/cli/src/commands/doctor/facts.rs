@@ -10,6 +10,8 @@ use serde::Serialize;
 pub(super) struct Facts {
     /// Why the settings, the login or the token cannot be used.
     pub(super) settings_error: Option<String>,
+    /// Whether the token's file is yet to be created, which `cluster up` does.
+    pub(super) lacks_token: bool,
     pub(super) scope: Scope,
     /// This host.
     pub(super) own: HostFacts,
@@ -55,6 +57,10 @@ pub(super) struct Contact {
     pub(super) http_error: Option<String>,
     /// Its own host, and those of its workers. Only administrators get them.
     pub(super) hosts: Vec<HostFacts>,
+    /// The same for the buckets that are open without a claim.
+    pub(super) open_buckets: Vec<String>,
+    /// Why some may be missing; empty: none is.
+    pub(super) buckets_error: String,
 }
 
 /// What the leader knows.

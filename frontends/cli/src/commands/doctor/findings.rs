@@ -20,6 +20,8 @@ const FREE_BYTES_LOW: u64 = 5 << 30;
 const SKEW_LOW_MS: u64 = 5_000;
 /// Then new certificates and signed requests are refused.
 const SKEW_MAX_MS: u64 = 300_000;
+/// So many open buckets are named. The bundle has all.
+const BUCKETS_MAX: usize = 50;
 const OWN: &str = "this host";
 
 /// What is checked. Causes come before their effects.
@@ -80,13 +82,20 @@ pub(super) struct Finding {
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut report = Report::default();
     report.settings(facts);
-    report.host(OWN, &facts.own, true);
+    let mut hosts = facts.contacts.iter().flat_map(|it| &it.hosts).chain([&facts.own]);
+    let store_advice = match hosts.any(|it| !it.store_uri.is_empty() && it.store_error.is_none()) {
+        true => {
+            "give this host the store.uri, the credentials and the encryption key of those where it works; a folder must be shared by all"
+        }
+        false => "correct what this names, or [store] in cluster.toml; see docs/guides/storage.md",
+    };
+    report.host(OWN, &facts.own, true, store_advice);
     let mut seen = BTreeSet::new();
     let answering = facts.contacts.iter().filter(|it| it.error.is_none() && seen.insert(it.node));
     let answering = Vec::from_iter(answering);
     for contact in &answering {
         for host in &contact.hosts {
-            report.host(&name(contact, host), host, !host.worker.is_empty());
+            report.host(&name(contact, host), host, !host.worker.is_empty(), store_advice);
         }
         report.http(contact);
     }
@@ -95,7 +104,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     report.clocks(facts, &answering);
     if let Some(team) = &facts.team {
         report.workers(team, &answering);
-        report.buckets(team);
+        report.buckets(team, &answering);
     }
     let mut all = report.0;
     all.sort_by_key(|one| one.check);
@@ -133,6 +142,11 @@ impl Report {
                 error.as_str(),
                 "correct this, or choose the cluster with --config FILE or --dir FOLDER; no coordinator was asked",
             ),
+            (None, _) if facts.lacks_token => (
+                Warning,
+                "the file of cluster.token_file does not exist yet",
+                "`cluster up` creates it; for `cluster coordinator` and `cluster worker`, use `cluster certs`",
+            ),
             (None, Scope::NoCluster) => (
                 Skipped,
                 "no cluster is known here, so only this host is checked",
@@ -146,9 +160,18 @@ impl Report {
             (None, Scope::Host | Scope::Cluster) => (Passed, "valid", ""),
         };
         self.add(Check::Settings, state, OWN, detail, advice);
-        if facts.settings_error.is_none() && facts.scope == Scope::Host && facts.own.store_uri.is_empty() {
+        if facts.settings_error.is_none()
+            && facts.scope == Scope::Host
+            && facts.own.store_uri.is_empty()
+        {
             let detail = "this host has no store of its own, or its folder does not exist yet";
-            self.add(Check::Store, Skipped, OWN, detail, "check again without --host-only while the cluster runs");
+            self.add(
+                Check::Store,
+                Skipped,
+                OWN,
+                detail,
+                "check again without --host-only while the cluster runs",
+            );
         }
     }
 
@@ -160,8 +183,9 @@ impl Report {
         }
     }
 
-    fn host(&mut self, name: &str, host: &HostFacts, needs_python: bool) {
-        let renew = "give it a new one with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
+    fn host(&mut self, name: &str, host: &HostFacts, needs_python: bool, store_advice: &str) {
+        let renew =
+            "give it a new one with `cluster certs --renew --hosts NAME`, and copy ca.pem with it";
         match &host.certificate {
             None => {}
             Some(Certificate::Valid) => self.add(Check::Certificates, Passed, name, "valid", ""),
@@ -185,7 +209,7 @@ impl Report {
                 Failed,
                 name,
                 &format!("`{uri}` cannot be used: {why}"),
-                "give every host the same store.uri, credentials and encryption key; a folder must be shared by all",
+                store_advice,
             ),
             None if uri.is_empty() => {}
             None => self.add(Check::Store, Passed, name, &format!("`{uri}` works"), ""),
@@ -202,7 +226,8 @@ impl Report {
             self.add(Check::Disk, Passed, name, &detail, "");
         }
         for problem in &host.python_problems {
-            let advice = "install that Python if you need these features; see docs/guides/python.md";
+            let advice =
+                "install that Python if you need these features; see docs/guides/python.md";
             self.add(Check::Python, Warning, name, problem, advice);
         }
         if needs_python && host.python_problems.is_empty() {
@@ -227,7 +252,9 @@ impl Report {
                 why.as_str(),
                 "browsers and boto3 refuse it: add this name to its certificate with `cluster certs --names`",
             ),
-            (_, Some(why)) => (Warning, why.as_str(), "open this port in the firewall, or correct http.listen"),
+            (_, Some(why)) => {
+                (Warning, why.as_str(), "open this port in the firewall, or correct http.listen")
+            }
             (Some(_), None) => (Passed, "both ports answer", ""),
         };
         self.add(Check::Addresses, state, &coordinator(contact), detail, advice);
@@ -283,7 +310,10 @@ impl Report {
                 continue;
             }
             let side = if ahead > base { "ahead of" } else { "behind" };
-            let detail = format!("its clock is {} {side} that of {first}", span(Duration::from_millis(skew)));
+            let detail = format!(
+                "its clock is {} {side} that of {first}",
+                span(Duration::from_millis(skew))
+            );
             let state = if skew > SKEW_MAX_MS { Failed } else { Warning };
             let advice = "synchronise both clocks, as with `timedatectl set-ntp true`";
             self.add(Check::Clocks, state, &host, &detail, advice);
@@ -292,7 +322,8 @@ impl Report {
 
     fn workers(&mut self, team: &Team, answering: &[&Contact]) {
         if !team.is_administrator {
-            let detail = "the hosts of coordinators and workers are examined only for administrators";
+            let detail =
+                "the hosts of coordinators and workers are examined only for administrators";
             self.add(Check::Workers, Skipped, "", detail, "ask one to run `cluster doctor`");
         }
         if team.workers.is_empty() {
@@ -303,23 +334,29 @@ impl Report {
         for WorkerView { name, state, reason, resources, .. } in &team.workers {
             let shown = format!("worker {name}");
             if hosts.len() > 1 && resources.address.is_some_and(|it| it.is_loopback()) {
-                let detail = "its ranks listen on loopback, where those on other hosts cannot reach them";
+                let detail =
+                    "its ranks listen on loopback, where those on other hosts cannot reach them";
                 let advice = "set worker.data_address to an address that the other workers reach";
                 self.add(Check::Addresses, Warning, &shown, detail, advice);
             }
-            let found = answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
+            let found =
+                answering.iter().flat_map(|it| &it.hosts).find(|it| it.worker == name.as_str());
             let unhealthy = format!("it gets no work: {reason}");
             let (state, detail, advice) = match (state, found) {
-                (WorkerState::Away, _) => {
-                    (Warning, "it is not connected", "start it, or read in its log why it cannot connect")
-                }
-                (WorkerState::Unhealthy, _) => {
-                    (Failed, unhealthy.as_str(), "mend this; the worker repeats its check by itself")
-                }
+                (WorkerState::Away, _) => (
+                    Warning,
+                    "it is not connected",
+                    "start it, or read in its log why it cannot connect",
+                ),
+                (WorkerState::Unhealthy, _) => (
+                    Failed,
+                    unhealthy.as_str(),
+                    "mend this; the worker repeats its check by itself",
+                ),
                 (_, None) if team.is_administrator => (
                     Warning,
                     "it has not reported on its host",
-                    "upgrade it and the coordinators, or run `cluster doctor --host-only` there",
+                    "try again, as it may be busy; else upgrade it and the coordinators, or run `cluster doctor --host-only` there",
                 ),
                 (_, Some(host)) if team.are_roles_on && !host.is_root => (
                     Failed,
@@ -332,22 +369,46 @@ impl Report {
         }
     }
 
-    fn buckets(&mut self, team: &Team) {
+    fn buckets(&mut self, team: &Team, answering: &[&Contact]) {
+        let open = BTreeSet::from_iter(answering.iter().flat_map(|it| &it.open_buckets));
+        let mut names = Vec::from_iter(open.iter().take(BUCKETS_MAX).map(|it| (*it).clone()));
+        names.extend(
+            (open.len() > BUCKETS_MAX).then(|| format!("{} more", open.len() - BUCKETS_MAX)),
+        );
+        let mut found = match (team.is_administrator, names.is_empty()) {
+            (false, _) => "an administrator's doctor names them".to_owned(),
+            (true, true) => "found none".to_owned(),
+            (true, false) => format!("found {}", names.join(", ")),
+        };
+        if let Some(contact) = answering.iter().find(|it| !it.buckets_error.is_empty()) {
+            found += &format!(", but cannot list the others: {}", contact.buckets_error);
+        }
         let (state, detail, advice) = match (team.are_roles_on, team.are_roles_strict) {
-            (true, true) => (Passed, "a bucket that no project has claimed is closed", ""),
+            (true, true) => {
+                (Passed, "a bucket that no project has claimed is closed".to_owned(), "")
+            }
             (true, false) => (
                 Warning,
-                "members of the project `default` can use every bucket that no project has claimed, also backups of earlier releases",
-                "claim those in use with `cluster project set NAME --bucket BUCKET`, then run `cluster roles on --strict`",
+                format!(
+                    "members of the project `default` can use every bucket that no project has claimed; {found}"
+                ),
+                "claim those in use with `cluster project set NAME --bucket BUCKET`, close backups of earlier releases with \
+                 `cluster roles close ADDRESS`, then run `cluster roles on --strict`",
             ),
             (false, _) if team.users > 0 => (
                 Warning,
-                "there are users, but roles are off, so every job can use every bucket",
+                format!(
+                    "there are users, but roles are off, so every job can use every bucket; {found}"
+                ),
                 "run `cluster roles on --strict`",
             ),
-            (false, _) => (Skipped, "roles are off, and there are no users", "for a team, run `cluster roles on --strict`"),
+            (false, _) => (
+                Skipped,
+                "roles are off, and there are no users".to_owned(),
+                "for a team, run `cluster roles on --strict`",
+            ),
         };
-        self.add(Check::Buckets, state, "", detail, advice);
+        self.add(Check::Buckets, state, "", &detail, advice);
     }
 }
 

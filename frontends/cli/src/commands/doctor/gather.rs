@@ -32,7 +32,10 @@ pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts
         Err(error) => facts.settings_error = Some(error.message().to_owned()),
         Ok((access, found)) => {
             (config, file) = (found, access.config.clone());
-            facts.settings_error = access.token().err().map(|error| error.message().to_owned());
+            facts.lacks_token =
+                is_host_only && !access.tls.is_enabled() && !access.token_file.exists();
+            let error = access.token().err().filter(|_| !facts.lacks_token);
+            facts.settings_error = error.map(|error| error.message().to_owned());
             facts.scope = match (is_host_only, access.is_stopped(global)) {
                 (true, _) => Scope::Host,
                 (false, true) => Scope::Stopped,
@@ -57,11 +60,15 @@ pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts
 }
 
 /// The cluster.toml, if there is one, with what `cluster up` or the login have put in its place.
-fn settings(global: &Global, access: Access, store: StoreSection) -> Result<(Access, ClusterConfig)> {
+fn settings(
+    global: &Global,
+    access: Access,
+    store: StoreSection,
+) -> Result<(Access, ClusterConfig)> {
     let file = access.config.as_deref().map(ClusterConfig::load).transpose()?;
     let mut config = ClusterConfig { tls: access.tls.clone(), store, ..file.unwrap_or_default() };
     config.cluster.token_file.clone_from(&access.token_file);
-    if global.config.is_none() {
+    if global.config.is_none() || access.is_here() {
         config.cluster.dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     }
     Ok((access, config))
@@ -131,9 +138,11 @@ async fn contact(access: Access, address: Address) -> Contact {
         }
     };
     found.node = reply.node;
+    (found.open_buckets, found.buckets_error) = (reply.open_buckets, reply.buckets_error);
     found.ahead_ms =
         (reply.time_ms > 0).then(|| reply.time_ms.wrapping_sub(api::now_ms()).cast_signed());
-    found.hosts = reply.hosts_json.iter().filter_map(|it| serde_json::from_slice(it).ok()).collect();
+    found.hosts =
+        reply.hosts_json.iter().filter_map(|it| serde_json::from_slice(it).ok()).collect();
     found.http = reply.http.parse().ok().map(|listen| http_url(listen, &address));
     // The loopback of another host is not this one's.
     if let Some(url) = found.http.as_deref().filter(|url| url.starts_with("https:") || !is_public) {

@@ -124,7 +124,9 @@ fn the_faults_of_a_host_name_it() {
 fn clocks_are_compared_with_that_of_the_leader() {
     gives("", "", |it| second(it).ahead_ms = -5_000);
     gives("warning clocks [worker b]", "behind", |it| second(it).ahead_ms = -5_001);
-    gives("failed clocks [coordinator 3]", "ahead of", |it| it.contacts[2].ahead_ms = Some(400_000));
+    gives("failed clocks [coordinator 3]", "ahead of", |it| {
+        it.contacts[2].ahead_ms = Some(400_000)
+    });
     // Only this host is wrong.
     gives("failed clocks [this host]", "behind", |it| {
         it.contacts.iter_mut().for_each(|it| it.ahead_ms = Some(3_600_000));
@@ -168,16 +170,47 @@ fn roles_need_root_and_should_be_strict() {
 }
 
 #[test]
+fn open_buckets_are_named_and_a_listing_that_fails_is_no_empty_one() {
+    for (open, error, told) in [
+        ("s3://b s3://a", "", "; found s3://a, s3://b claim"),
+        ("", "", "; found none claim"),
+        ("s3://a", "AccessDenied", "; found s3://a, but cannot list the others: AccessDenied"),
+    ] {
+        gives("warning buckets []", told, |it| {
+            team(it).are_roles_strict = false;
+            for contact in &mut it.contacts {
+                contact.open_buckets = open.split_whitespace().map(str::to_owned).collect();
+                contact.buckets_error = error.into();
+            }
+        });
+    }
+}
+
+#[test]
 fn what_was_not_examined_does_not_pass_in_silence() {
     gives("warning workers [worker b]", "upgrade", |it| it.contacts[0].hosts.truncate(2));
     gives("warning workers []", "no worker", |it| team(it).workers.clear());
-    gives("warning workers [worker a]", "connect", |it| team(it).workers[0].state = WorkerState::Away);
+    gives("warning workers [worker a]", "connect", |it| {
+        team(it).workers[0].state = WorkerState::Away
+    });
     gives("failed workers [worker a]", "no work", |it| {
         team(it).workers[0].state = WorkerState::Unhealthy;
     });
     gives("skipped workers []", "administrators", |it| {
         team(it).is_administrator = false;
         it.contacts.iter_mut().for_each(|it| it.hosts.clear());
+    });
+    gives(
+        "warning settings [this host]; failed store [this host]",
+        "`cluster up` creates it",
+        |it| {
+            let own = HostFacts { store_error: Some("403".into()), ..host("") };
+            *it = Facts { lacks_token: true, scope: Scope::Host, own, ..Facts::default() };
+        },
+    );
+    gives("failed store [this host]", "403 correct what this names", |it| {
+        let own = HostFacts { store_error: Some("403".into()), ..host("") };
+        *it = Facts { scope: Scope::Host, own, ..Facts::default() };
     });
     gives("skipped settings [this host]", "cluster up", |it| *it = Facts::default());
     gives("failed addresses []", "no leader", |it| {
