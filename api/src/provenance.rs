@@ -137,13 +137,18 @@ impl Dataset {
     pub fn change_since(&self, original: &Repeated) -> Option<String> {
         let (run, name, digest) = (&original.run, &self.name, &self.digest);
         let former = original.data.get(name).filter(|it| *it != digest || it.is_empty())?;
-        self.digest_of()?;
+        let doubt = match self.digest_of()? {
+            DigestOf::Content | DigestOf::Nothing => "",
+            DigestOf::Times | DigestOf::EntityTags => {
+                "; a copy of the same bytes, as after a restore, can also have another digest"
+            }
+        };
         Some(match digest.is_empty() || former.is_empty() {
             true => {
                 format!("the data of channel `{name}` could not be compared with those of `{run}`")
             }
             false => format!(
-                "the data of channel `{name}` have changed since `{run}`: their digest was {former:.12}, and is {digest:.12}"
+                "the data of channel `{name}` have changed since `{run}`: their digest was {former:.12}, and is {digest:.12}{doubt}"
             ),
         })
     }

@@ -20,6 +20,7 @@ mod index;
 mod journal;
 mod leader;
 mod logs;
+mod moving;
 mod prometheus;
 mod queues;
 mod raft_node;
@@ -30,6 +31,7 @@ pub use coordinator::{Coordinator, CoordinatorHandle, CoordinatorOptions};
 pub use coordinator_error::CoordinatorError;
 pub use leader::commands::Validate;
 pub use leader::tasks::finish_publishing;
+pub use moving::rewrite_objects;
 pub use raft_node::{
     FolderError, ProposeError, RaftHandle, RaftNode, RaftOptions, RaftService, RaftStatus,
     StartError, StopReason, check_format, unpack_records,

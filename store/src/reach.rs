@@ -5,9 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use api::spec::buckets::{bucket_uri, is_object};
 use api::protocol::tenant::{Reach, Tenant};
 use api::records::DEFAULT_PROJECT;
+use api::spec::buckets::{bucket_uri, is_object};
 
 use crate::error::StoreError;
 use crate::own_bucket::default_uri;
@@ -38,7 +38,13 @@ pub fn of(tenant: &Tenant, store: &str, secrets: &[PathBuf]) -> Reach {
         None => format!("{place}/"),
     }));
     if !default_uri(store, "").starts_with("s3://cohort/") {
-        denied.push("s3://cohort/".to_owned());
+        // Beside a store in S3, it is a bucket of the server. The files of a removed project are still in it.
+        let is_claimed =
+            tenant.buckets.iter().chain(&tenant.other_buckets).any(|it| it == "cohort");
+        if tenant.removed_ms == 0 && (is_claimed || !tenant.is_strict) {
+            allowed.push(format!("s3://cohort/projects/{}/", tenant.project));
+        }
+        denied.push("s3://cohort/projects/".to_owned());
     }
     Reach { project: tenant.project.clone(), allowed, denied }
 }

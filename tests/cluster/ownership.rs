@@ -1,8 +1,10 @@
-//! Data stay with their project when a cluster is backed up or restored to another store, and when a name is used again.
+//! Data stay with their project when a cluster is backed up or gets another store, and when a name is used again.
 //! `coordinator/core/tests/decisions/scripts/team_{places,names}.txt` have the details.
 
 use std::fs;
 use std::path::Path;
+
+use serde_json::{Value, json};
 
 use crate::common::moto::{self, Moto};
 use crate::common::{Finished, Running, command, eventually, http, run, scratch, up};
@@ -77,7 +79,10 @@ fn backups_are_closed_and_a_removed_project_leaves_nothing_to_the_next() {
     let left = Vec::from_iter(fs::read_dir(&projects).expect("a folder").flatten());
     let [aside] = &left[..] else { panic!("{left:?}") };
     let name = aside.file_name().display().to_string();
-    assert!(name.starts_with("speech.removed-") && aside.path().join("rows.csv").exists(), "{name}");
+    assert!(
+        name.starts_with("speech.removed-") && aside.path().join("rows.csv").exists(),
+        "{name}"
+    );
     assert!(!sent.join("speech/rows.csv").exists() && sent.join("vision/rows.csv").exists());
     for project in ["speech", "default"] {
         watch(project, "aside", &format!("s3://cohort/projects/{name}/")).expect_code(DENIED);
@@ -85,32 +90,99 @@ fn backups_are_closed_and_a_removed_project_leaves_nothing_to_the_next() {
     cluster.stop();
 }
 
+fn wait_for_file(folder: &Path, is_it: impl Fn(&Path) -> bool) {
+    eventually("a file", || {
+        let top = Vec::from_iter(fs::read_dir(folder).ok()?.flatten().map(|it| it.path()));
+        let below = top.iter().flat_map(fs::read_dir).flatten().flatten().map(|it| it.path());
+        below.chain(top.clone()).find(|path| is_it(path))
+    });
+}
+
 #[test]
-fn a_restore_mends_a_cluster_with_roles_whose_store_was_moved_by_hand() {
+fn addresses_follow_a_store_that_is_moved_by_hand_but_not_one_that_is_named_by_mistake() {
     let folder = &*scratch();
     let ask = |dir: &str, words: &str| run(&mut line(folder, dir, words));
-    let rows = |dir: &str| folder.join(dir).join("store/buckets/cohort/projects/vision/rows.csv");
+    let store = |dir: &str| format!("file://{}", folder.join(dir).join("store").display());
+    let rows = |dir: &str| format!("{}/buckets/cohort/projects/vision/rows.csv", store(dir));
+    let named = |dir: &str, job: &str| {
+        let found = eventually("the job", || {
+            Some(ask(dir, &format!("job {job}"))).filter(|it| it.code == 0)
+        });
+        found.last_json()["spec"]["environment"]["ROWS"].clone()
+    };
+    let reads = |job: &str| {
+        let words =
+            format!("--project vision run --name {job} --env ROWS={} -- true", rows("first"));
+        ask("first", &words).expect_code(0);
+    };
+    let config = folder.join("cluster.toml");
+    fs::write(&config, ARCHIVES_AT_ONCE).expect("written");
+    let (cluster, _) = up_with(folder, "first", &config);
+    ask("first", "project add vision").expect_code(0);
+    reads("archived");
+    wait_for_file(&folder.join("first/store/records"), |it| {
+        it.extension().is_some_and(|end| end == "zst")
+    });
+    wait_for_file(&folder.join("first/store/clusters"), |_| true);
+    cluster.stop();
     let cluster = up(&folder.join("first"), &[]);
-    for words in ["user add ada --administrator", "project add vision", "roles on"] {
-        ask("first", words).expect_code(0);
+    reads("live");
+    cluster.stop();
+
+    fs::write(&config, format!("[store]\nuri = '{}'\n", store("mistake"))).expect("written");
+    let (cluster, _) = up_with(folder, "first", &config);
+    assert_eq!(named("first", "live"), rows("first"));
+    assert_eq!(ask("first", "roles show").last_json()["closed"], json!([store("first")]));
+    cluster.stop();
+
+    // With roles off, and then with roles on.
+    for (former, dir) in [("first", "second"), ("second", "third")] {
+        fs::rename(folder.join(former), folder.join(dir)).expect("moved");
+        let cluster = up(&folder.join(dir), &[]);
+        assert_eq!([named(dir, "live"), named(dir, "archived")], [rows(dir), rows(dir)]);
+        for words in ["user add ada --administrator", "roles on"].iter().filter(|_| dir == "second")
+        {
+            ask(dir, words).expect_code(0);
+        }
+        ask(dir, "--project vision rerun archived").expect_code(0);
+        let words = format!("--project vision run --env ROWS={} -- true", rows(former));
+        assert_says(&ask(dir, &words).expect_code(DENIED), "former store");
+        cluster.stop();
+        assert!(!folder.join(former).exists());
     }
-    let named = format!("file://{}", rows("first").display());
-    ask("first", &format!("--project vision run --name reads --env ROWS={named} -- true")).expect_code(0);
-    cluster.stop();
+}
 
-    fs::rename(folder.join("first"), folder.join("second")).expect("moved");
+#[test]
+fn a_restore_moves_open_requests_and_the_addresses_of_a_store_that_it_is_told_of() {
+    let folder = &*scratch();
+    let ask = |dir: &str, words: &str| run(&mut line(folder, dir, words)).expect_code(0);
+    let result =
+        |dir: &str| format!("file://{}/store/buckets/cohort/result", folder.join(dir).display());
+    let ticket = |dir: &str| folder.join(dir).join("store/queues/cluster/endpoint-1/open/id");
     let cluster = up(&folder.join("second"), &[]);
-    assert_says(&ask("second", "--project vision rerun reads").expect_code(DENIED), "former store");
-    let backup = folder.join("backup").display().to_string();
-    assert_eq!(ask("second", &format!("backup {backup}")).expect_code(0).last_json()["closed"], true);
+    ask("second", &format!("run --name reads --env OUT={} -- true", result("first")));
     cluster.stop();
+    fs::create_dir_all(ticket("second").parent().expect("a folder")).expect("a folder");
+    let request = json!({ "output": result("second"), "failure": result("first") });
+    fs::write(ticket("second"), request.to_string()).expect("written");
+    let backup = folder.join("backup").display().to_string();
+    assert_eq!(ask("second", &format!("backup {backup}")).last_json()["closed"], true);
 
-    let former = format!("file://{}", folder.join("first/store").display());
-    ask("third", &format!("restore {backup} --former-store {former}")).expect_code(0);
+    ask(
+        "third",
+        &format!("restore {backup} --former-store file://{}/first/store", folder.display()),
+    );
+    let moved: Value =
+        serde_json::from_slice(&fs::read(ticket("third")).expect("read")).expect("JSON");
+    assert_eq!(moved, json!({ "output": result("third"), "failure": result("third") }));
+    fs::remove_file(ticket("third")).expect("removed");
     let cluster = up(&folder.join("third"), &[]);
-    let job = ask("third", "job reads").expect_code(0).last_json();
-    assert_eq!(job["spec"]["environment"]["ROWS"], format!("file://{}", rows("third").display()));
-    ask("third", "--project vision rerun reads").expect_code(0);
+    assert_eq!(
+        ask("third", "job reads").last_json()["spec"]["environment"]["OUT"],
+        result("third")
+    );
+    // A coordinator of an earlier release would take a changed record of the roles for "on".
+    run(&mut line(folder, "third", "get roles cluster")).expect_code(3);
     cluster.stop();
 }
 
@@ -121,28 +193,32 @@ fn a_cluster_that_moves_from_a_folder_through_two_buckets_uses_only_the_last() {
     let ask = |dir: &str, words: &str| run(&mut line(folder, dir, words)).expect_code(0);
     let keys = |bucket: &str| {
         let (_, list) = http(&server.address, &format!("GET /{bucket}?list-type=2"), SIGNED, b"");
-        Vec::from_iter(list.split("<Key>").skip(1).filter_map(|it| Some(it.split_once('<')?.0.to_owned())))
+        Vec::from_iter(
+            list.split("<Key>").skip(1).filter_map(|it| Some(it.split_once('<')?.0.to_owned())),
+        )
     };
     let write_features = |dir: &str, address: &str, id: u32| {
         let token = fs::read_to_string(folder.join(dir).join("token")).expect("a token");
-        let json = &format!("content-type: application/json\r\nauthorization: Bearer {}\r\n", token.trim());
+        let json = &format!(
+            "content-type: application/json\r\nauthorization: Bearer {}\r\n",
+            token.trim()
+        );
         let put = format!(r#"{{"put":[{{"id":"{id}","at":1}}]}}"#);
         let write = || http(address, "PUT /features/people/records", json, put.as_bytes()).0;
         eventually("a write", || (write() == 200).then_some(()));
         assert_eq!(http(address, "POST /features/people/flush", json, b"{}").0, 200);
     };
     fs::write(folder.join("key"), "11".repeat(32)).expect("written");
-    let more = format!("{ARCHIVES_AT_ONCE}[store.encryption]\nkey_file = '{}/key'\n", folder.display());
+    let more =
+        format!("{ARCHIVES_AT_ONCE}[store.encryption]\nkey_file = '{}/key'\n", folder.display());
     let config = folder.join("cluster.toml");
     fs::write(&config, &more).expect("written");
     let (mut cluster, address) = up_with(folder, "first", &config);
     ask("first", "features create people --id id --time at --feature id:string --feature at:float");
     write_features("first", &address, 0);
     ask("first", "run --name ended --env OUT=s3://cohort/results -- true");
-    eventually("a segment", || {
-        let clusters = fs::read_dir(folder.join("first/store/records")).ok()?.flatten();
-        let mut objects = clusters.flat_map(|it| fs::read_dir(it.path())).flatten().flatten();
-        objects.find(|it| it.path().extension().is_some_and(|end| end == "zst"))
+    wait_for_file(&folder.join("first/store/records"), |it| {
+        it.extension().is_some_and(|end| end == "zst")
     });
 
     ["one", "two"].iter().for_each(|bucket| server.make_bucket(bucket));
@@ -150,9 +226,16 @@ fn a_cluster_that_moves_from_a_folder_through_two_buckets_uses_only_the_last() {
     for (number, bucket) in [(1, "one"), (2, "two")] {
         let backup = folder.join(format!("backup-{number}")).display().to_string();
         ask(former.0, &format!("backup {backup}"));
+        if bucket == "two" {
+            let words = format!("--config {} restore {backup}", config.display());
+            let refused = run(&mut line(folder, "beside", &words));
+            assert!(refused.code != 0 && !folder.join("beside").exists());
+            assert_says(&refused, "may still run");
+        }
         cluster.stop();
         former.1 = keys("one");
-        let store = fs::read_to_string(moto::config(folder, &server.address, bucket)).expect("read");
+        let store =
+            fs::read_to_string(moto::config(folder, &server.address, bucket)).expect("read");
         fs::write(&config, store + &more).expect("written");
         ask(bucket, &format!("--config {} restore {backup}", config.display()));
         let (started, address) = up_with(folder, bucket, &config);

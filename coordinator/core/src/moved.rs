@@ -1,18 +1,20 @@
-//! Makes addresses follow the store, when a cluster is restored to another one.
+//! Makes addresses follow the store, when a cluster is restored to another one or its store is moved by hand.
 //!
-//! An address in the store means a key there. Records have it in full, as programs read it, and as all releases have written
-//! it. So a restore rewrites the live records, and notes the move in each segment of the archive, whose records are rewritten
-//! when they are read. Every text is looked at, whatever its key is, so that no new field is forgotten.
+//! An address in the store means a key there. Records have it in full, as programs read it and as all releases have written it,
+//! and the [`Base`] says to which store it is relative. For another store, the live records are rewritten, and the move is noted in
+//! each segment of the archive, whose records are rewritten when they are read. Every text is looked at, whatever its key is, so
+//! that no new field is forgotten.
 
 use std::cmp::Reverse;
 
 use api::records::Record;
 use api::spec::buckets::bucket_and_key;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::kinds::team::{self, OWN_BUCKET, Roles, RolesSpec, places};
+use crate::kinds::team::{self, OWN_BUCKET, Places, PlacesSpec, Roles, places};
 use crate::kinds::trigger::Trigger;
-use crate::kinds::{self, Kind, RecordOf};
+use crate::kinds::{self, Kind};
 pub use crate::records::Move;
 use crate::records::{HEAD, Head, KIND_ARCHIVE, Records};
 use crate::transaction::{RecordKey, Transaction, Write};
@@ -22,6 +24,45 @@ const NOTES: [&str; 2] = ["description", "tags"];
 /// What can stand before and after an address in a longer text, besides spaces.
 const BEFORE: &str = "\"'`=:,;([{<>|";
 const AFTER: &str = "/\"'`\\:,;)]}<>|";
+
+/// The one record that names the store to which the addresses in all others belong.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Base {
+    /// Its address, without a slash at the end.
+    pub uri: String,
+    /// Random. The store has an object of this name, so its copies can be told from a `store.uri` that is a mistake.
+    pub mark: String,
+}
+
+impl Base {
+    const KIND: &str = "store";
+    const ID: &str = "base";
+
+    /// `None`: no leader of this release has written it yet.
+    pub fn of(records: &Records) -> Option<Self> {
+        serde_json::from_slice(&records.get_live(Self::KIND, Self::ID)?.json).ok()
+    }
+
+    /// That of a cluster which has none. Earlier releases have noted their store only with the roles.
+    pub fn first(records: &Records, store: &str, mark: String) -> Self {
+        let noted = Some(team::store(records)).filter(|it| !it.is_empty());
+        Self { uri: noted.unwrap_or_else(|| store.trim_end_matches('/').to_owned()), mark }
+    }
+
+    /// The key of the mark in the store.
+    pub fn mark_key(&self) -> String {
+        format!("clusters/{}", self.mark)
+    }
+
+    /// Sets it.
+    pub fn write(&self) -> Write {
+        put(Self::KIND, Self::ID, self)
+    }
+}
+
+fn put(kind: &str, id: &str, record: &impl Serialize) -> Write {
+    Write::Put { key: RecordKey::new(kind, id), json: json!(record).to_string().into_bytes() }
+}
 
 /// The folder in a store with the files for which users name no place.
 pub fn files_key(store: &str) -> &'static str {
@@ -47,11 +88,6 @@ impl Move {
     pub fn between(from: &str, to: &str) -> Option<Self> {
         let [from, to] = [from, to].map(|uri| uri.trim_end_matches('/').to_owned());
         (!from.is_empty() && from != to).then_some(Self { from, to })
-    }
-
-    /// The former store, unless its address now means the files of the projects.
-    fn closed(&self) -> Option<&str> {
-        Some(self.from.as_str()).filter(|from| places::below(from, &files_uri(&self.to)).is_none())
     }
 
     /// What carries it out.
@@ -114,7 +150,10 @@ impl Mover {
             Value::Object(members) => {
                 let member = |(key, one): (&String, &Value)| {
                     let is_gone = key == "buckets"
-                        && self.buckets.as_ref().is_some_and(|it| one.as_str() == Some(it.as_str()));
+                        && self
+                            .buckets
+                            .as_ref()
+                            .is_some_and(|it| one.as_str() == Some(it.as_str()));
                     let is_note = NOTES.contains(&key.as_str());
                     let one = if is_note { one.clone() } else { self.value(one) };
                     (!is_gone).then(|| (self.text(key), one))
@@ -156,60 +195,93 @@ fn restart_trigger(former: &[u8], moved: &[u8]) -> Option<Vec<u8>> {
     Some(moved.to_string().into_bytes())
 }
 
-/// The record of the roles, with these places closed, too.
-fn closing(records: &Records, closed: &[&str], store: Option<&str>) -> Option<Write> {
-    let mut roles: RecordOf<Roles> = match records.read(Roles::NAME, Roles::ID).ok()? {
-        Some((_, roles)) => roles,
-        None => {
-            let (id, name) = (Roles::ID.to_owned(), Roles::ID.parse().ok()?);
-            Record { revision: 1, ..Record::of(id, name, RolesSpec::default(), String::new()) }
+/// What leaves `store` as the only open one: it closes the stores that the records name, and the `other` place.
+pub fn close_others(records: &Records, store: &str, other: Option<&str>) -> Vec<Write> {
+    let store = store.trim_end_matches('/');
+    let mut record = team::read::<Places>(records, Places::ID).unwrap_or_else(|| {
+        let name = Places::ID.parse().expect("a plain word");
+        Record::of(Places::ID.to_owned(), name, PlacesSpec::default(), ())
+    });
+    let (closed, noted) = (&mut record.spec.closed, team::store(records));
+    let before = closed.clone();
+    let base = Base::of(records).map(|base| base.uri).unwrap_or_default();
+    for uri in [other.unwrap_or_default(), base.as_str(), noted.as_str()] {
+        // The address of a former store may now mean the files of the projects.
+        if !uri.is_empty() && uri != store && places::below(uri, &files_uri(store)).is_none() {
+            places::close(closed, uri);
         }
-    };
-    closed.iter().for_each(|uri| places::close(roles.spec.closed.get_or_insert_default(), uri));
-    if let Some(store) = store {
+    }
+    closed.retain(|place| *place != places::plain(store));
+    let mut writes = Vec::new();
+    if *closed != before {
+        record.revision += 1;
+        writes.push(put(Places::NAME, Places::ID, &record));
+    }
+    if let Some(mut roles) = team::read::<Roles>(records, Roles::ID).filter(|_| noted != store) {
         store.clone_into(&mut roles.status);
+        writes.push(put(Roles::NAME, Roles::ID, &roles));
     }
-    let json = json!(roles).to_string().into_bytes();
-    Some(Write::Put { key: RecordKey::new(Roles::NAME, Roles::ID), json })
+    writes
 }
 
-/// If `store.uri` was changed without a restore: the former store, and the write that closes it. Addresses stay, because
-/// the change may be a mistake.
-pub fn left_behind(records: &Records, store: &str) -> Option<(String, Write)> {
-    let moved = Move::between(&team::read::<Roles>(records, Roles::ID)?.status, store)?;
-    let write = closing(records, &Vec::from_iter(moved.closed()), Some(&moved.to))?;
-    Some((moved.from, write))
+/// How the records follow the store.
+#[derive(Debug, Default)]
+pub struct Steps {
+    /// In this order. Until the last one is committed, a leader can begin again.
+    pub transactions: Vec<Transaction>,
+    /// What users must be told.
+    pub warnings: Vec<String>,
 }
 
-/// Brings the records of a backup to their new store, and closes the former one and the place of the `backup`. Returns the
-/// triggers that begin again.
-pub fn restore(records: &mut Records, moved: Option<&Move>, backup: Option<&str>) -> Vec<String> {
-    let (mut writes, mut restarted, mut closed) = (Vec::new(), Vec::new(), Vec::from_iter(backup));
-    if let Some(moved) = moved {
-        let mover = moved.mover();
-        for (key, found) in records.entries() {
-            let Some(mut json) = mover.record(&key.kind, &found.json) else { continue };
-            if key.kind == Trigger::NAME
-                && let Some(again) = restart_trigger(&found.json, &json)
-            {
-                json = again;
-                restarted.push(key.id.clone());
-            }
-            writes.push(Write::Put { key: key.clone(), json });
+/// Brings the records to the new store, and closes the former one.
+pub fn follow(records: &Records, moved: &Move) -> Steps {
+    let (mut steps, mover) = (Steps::default(), moved.mover());
+    let transaction = |writes| Transaction { writes, ..Transaction::default() };
+    for (key, found) in records.entries() {
+        let Some(mut json) = mover.record(&key.kind, &found.json) else { continue };
+        if key.kind == Trigger::NAME
+            && let Some(again) = restart_trigger(&found.json, &json)
+        {
+            json = again;
+            steps.warnings.push(format!(
+                "the objects that trigger `{}` waits for have moved with the store, so it begins with those that arrive \
+                 from now on: start its run yourself for any that it had not seen yet",
+                key.id
+            ));
         }
-        let mut head = Head::clone(records.head());
-        if !head.segments.is_empty() {
-            head.segments.iter_mut().for_each(|segment| segment.moves.push(moved.clone()));
-            let json = json!(head).to_string().into_bytes();
-            writes.push(Write::Put { key: RecordKey::new(KIND_ARCHIVE, HEAD), json });
-        }
-        closed.extend(moved.closed());
+        steps.transactions.push(transaction(vec![Write::Put { key: key.clone(), json }]));
     }
-    if moved.is_some() || !closed.is_empty() {
-        writes.extend(closing(records, &closed, moved.map(|it| it.to.as_str())));
+    let mut last = close_others(records, &moved.to, Some(&moved.from));
+    let mut head = Head::clone(records.head());
+    if !head.segments.is_empty() {
+        head.segments.iter_mut().for_each(|segment| segment.moves.push(moved.clone()));
+        head.moved += 1;
+        last.push(put(KIND_ARCHIVE, HEAD, &head));
     }
-    records.apply(records.applied() + 1, &Transaction { writes, ..Transaction::default() });
-    restarted
+    last.extend(Base::of(records).map(|base| Base { uri: moved.to.clone(), ..base }.write()));
+    steps.transactions.push(transaction(last));
+    steps
+}
+
+/// The same for the records of a backup, which no log has yet. It closes the place of the `backup`, too. Returns the warnings.
+pub fn restore(
+    records: &mut Records,
+    store: &str,
+    moves: &[Move],
+    backup: Option<&str>,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let apply = |records: &mut Records, writes: Vec<Write>| {
+        records.apply(records.applied() + 1, &Transaction { writes, ..Transaction::default() });
+    };
+    for moved in moves {
+        let steps = follow(records, moved);
+        warnings.extend(steps.warnings);
+        apply(records, steps.transactions.into_iter().flat_map(|it| it.writes).collect());
+    }
+    let writes = close_others(records, store, backup);
+    apply(records, writes);
+    warnings
 }
 
 #[cfg(test)]
@@ -239,7 +311,8 @@ mod tests {
             ("az://a", "s3://b", "s3://cohort/x az://a/jobs", "s3://b/files/x s3://b/jobs"),
             ("gs://a", "az://a", "s3://cohort/x gs://a/jobs", "s3://cohort/x az://a/jobs"),
         ] {
-            let (mover, expected) = (mover(from, to), if expected.is_empty() { text } else { expected });
+            let (mover, expected) =
+                (mover(from, to), if expected.is_empty() { text } else { expected });
             assert_eq!(mover.text(text), expected, "from {from} to {to}");
             // Each coordinator's restore rewrites the open requests in the store.
             assert_eq!(mover.text(expected), expected, "again from {from} to {to}");
@@ -259,39 +332,57 @@ mod tests {
 
     #[test]
     fn a_restore_moves_live_and_archived_records_and_closes_what_it_leaves() {
-        let put = |kind: &str, id: &str, document: Value| Write::Put {
-            key: RecordKey::new(kind, id),
-            json: document.to_string().into_bytes(),
-        };
         let (nonce, mark, moves) = Default::default();
         let segments = vec![Segment { last: 1, nonce, mark, bytes: 0, deleted_ms: None, moves }];
         let selection = json!({ "rule": "prefix", "buckets": "/a/buckets" });
-        let command = json!({ "tags": { "was": "s3://cohort/x" }, "spec": ["s3://cohort/x", selection] });
+        let command =
+            json!({ "tags": { "was": "s3://cohort/x" }, "spec": ["s3://cohort/x", selection] });
         let objects = json!({ "objects": { "uri": "s3://cohort/in/", "existing": true } });
         let writes = vec![
-            put(KIND_ARCHIVE, HEAD, json!(Head { segments, ..Head::default() })),
-            put("command", "c", command),
-            put("trigger", "t", json!({ "spec": { "source": objects }, "status": { "seen": "k" } })),
+            put(KIND_ARCHIVE, HEAD, &Head { segments, ..Head::default() }),
+            Base { uri: "file:///a".into(), mark: "m".into() }.write(),
+            put("command", "c", &command),
+            put(
+                "trigger",
+                "t",
+                &json!({ "spec": { "source": objects }, "status": { "seen": "k" } }),
+            ),
         ];
         let mut records = Records::default();
         records.apply(1, &Transaction { writes, ..Transaction::default() });
 
         let moved = Move::between("file:///a", "s3://b/c").expect("two stores");
-        assert_eq!(restore(&mut records, Some(&moved), Some("gs://kept/monday/")), ["t"]);
+        let moves = [moved];
+        let warnings = restore(&mut records, "s3://b/c", &moves, Some("gs://kept/monday/"));
+        assert!(matches!(&warnings[..], [one] if one.contains("trigger `t`")), "{warnings:?}");
         let read = |kind, id| records.read::<Value>(kind, id).expect("JSON").expect("a record").1;
         let spec = json!(["s3://b/c/files/x", { "rule": "prefix" }]);
-        assert_eq!(read("command", "c"), json!({ "tags": { "was": "s3://cohort/x" }, "spec": spec }));
+        assert_eq!(
+            read("command", "c"),
+            json!({ "tags": { "was": "s3://cohort/x" }, "spec": spec })
+        );
         let objects = json!({ "objects": { "uri": "s3://b/c/files/in/", "existing": false } });
         let trigger = json!({ "spec": { "source": objects }, "status": { "seen": null } });
         assert_eq!(read("trigger", "t"), trigger);
-        assert_eq!(records.head().segments[0].moves, [moved]);
-        assert_eq!(places::all(&records), ["gs://kept/monday", "file:///a"]);
-        assert!(!team::are_on(&records));
+        assert_eq!((&records.head().segments[0].moves[..], records.head().moved), (&moves[..], 1));
+        assert_eq!(places::all(&records), ["file:///a", "gs://kept/monday"]);
+        assert_eq!(Base::of(&records), Some(Base { uri: "s3://b/c".into(), mark: "m".into() }));
+        // An earlier release would take a record that it cannot read for "on".
+        assert_eq!(records.count(Roles::NAME), 0);
+    }
 
-        assert!(left_behind(&records, "s3://b/c/").is_none());
-        let (former, write) = left_behind(&records, "s3://d").expect("another store");
-        records.apply(9, &Transaction { writes: vec![write], ..Transaction::default() });
-        assert_eq!((former.as_str(), places::all(&records).last()), ("s3://b/c", Some(&former)));
-        assert!(left_behind(&records, "s3://d").is_none());
+    #[test]
+    fn a_store_that_was_named_by_mistake_closes_the_right_one_only_until_it_is_back() {
+        let mut records = Records::default();
+        let mut commit = |decide: &dyn Fn(&Records) -> Vec<Write>| {
+            let transaction = Transaction { writes: decide(&records), ..Transaction::default() };
+            records.apply(records.applied() + 1, &transaction);
+            (transaction.writes.len(), places::all(&records).join(" "))
+        };
+        commit(&|records| vec![Base::first(records, "s3://a/", "m".into()).write()]);
+        assert_eq!(commit(&|records| close_others(records, "s3://a/", None)), (0, String::new()));
+        assert_eq!(commit(&|records| close_others(records, "s3://b", None)), (1, "s3://a".into()));
+        assert_eq!(commit(&|records| close_others(records, "s3://b", None)), (0, "s3://a".into()));
+        assert_eq!(commit(&|records| close_others(records, "s3://a", None)), (1, String::new()));
     }
 }

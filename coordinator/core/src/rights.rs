@@ -26,7 +26,7 @@ pub(crate) use self::references::{check_references, confine};
 pub use crate::decision::Denied;
 use crate::decision::Millis;
 pub use crate::kinds::team::are_on;
-use crate::kinds::team::{self, Key, Project, Roles, User, UserSpec, places};
+use crate::kinds::team::{self, Key, Places, Project, Roles, User, UserSpec};
 use crate::kinds::{self, Kind};
 use crate::records::{Belongs, Records};
 use crate::text::quoted;
@@ -163,7 +163,8 @@ impl Rights {
         if let Some(endpoint) = key.endpoint {
             // While there is no such endpoint, there is nothing to call.
             if let Some(found) = records.get_live(KIND_ENDPOINT, endpoint.as_str()) {
-                let is_of = |own: &str| Belongs::of(&found.json).is_some_and(|it| it.project() == own);
+                let is_of =
+                    |own: &str| Belongs::of(&found.json).is_some_and(|it| it.project() == own);
                 if key.project.is_some_and(|own| !is_of(&own)) {
                     return Err(Denied::because(format!(
                         "this key is for an endpoint `{endpoint}` of another project than the one that has this name now"
@@ -243,7 +244,7 @@ impl Rights {
             }
             Action::Address(role, uri) => self
                 .need(role, &project_of_address(records, uri))
-                .map_err(|denied| places::refusal(records, uri).map_or(denied, Denied::because)),
+                .map_err(|denied| address::explain(records, uri, self.project(), denied)),
             Action::Workload(role, id) => self
                 .need(role, &project_of_workload(records, id).ok_or_else(|| missing("run", id))?),
             Action::Record(role, kind, id) => {
@@ -268,7 +269,7 @@ impl Rights {
             }
             (User::NAME, _) if reads && self.user() == Some(record.id.as_str()) => Ok(()),
             (Key::NAME, _) if self.user() == Some(record.owner.as_str()) => Ok(()),
-            (Roles::NAME, _) if reads => Ok(()),
+            (Roles::NAME | Places::NAME, _) if reads => Ok(()),
             (KIND_EXPERIMENT, _) if reads && record.id == DEFAULT_EXPERIMENT => Ok(()),
             (User::NAME | Key::NAME, _) | (_, None) => self.need(Role::Administrator, ""),
             (_, Some(known)) if !reads && known.is_for_administrators() => {

@@ -29,6 +29,9 @@ struct Loaded {
     mark: String,
     /// That of the head at that time.
     purged: u64,
+    /// The same.
+    #[serde(default)]
+    moved: u64,
 }
 
 /// One coordinator's copy of the archive.
@@ -116,22 +119,23 @@ impl Loader {
             return Ok(false);
         };
         let entries = self.segments.read(head, segment).await?;
-        let (this, segment, purged) = (Arc::clone(self), segment.clone(), head.purged);
-        blocking(move || this.load(from, segment, purged, entries)).await?.map(|()| true)
+        let (this, segment, head) = (Arc::clone(self), segment.clone(), Arc::clone(head));
+        blocking(move || this.load(from, segment, &head, entries)).await?.map(|()| true)
     }
 
     fn load(
         &self,
         from: u64,
         Segment { last, mark, .. }: Segment,
-        purged: u64,
+        &Head { purged, moved, .. }: &Head,
         entries: Vec<Entry>,
     ) -> Result<(), ArchiveError> {
         // It would keep records whose tombstones are gone.
         if (1..purged).contains(&from) && self.loaded().is_none_or(|it| it.purged != purged) {
             return self.index.clear().map_err(ArchiveError::other);
         }
-        let json = serde_json::to_vec(&Loaded { mark, purged }).map_err(ArchiveError::other)?;
+        let json =
+            serde_json::to_vec(&Loaded { mark, purged, moved }).map_err(ArchiveError::other)?;
         let loaded = Versioned { version: last, json: json.into() };
         let entries = entries.into_iter().map(|Entry { kind, id, version, record }| {
             let record = record.map(|it| Versioned { version, json: it.get().as_bytes().into() });
@@ -152,6 +156,10 @@ impl Loader {
         head: &Arc<Head>,
         is_newest: bool,
     ) -> Result<bool, ArchiveError> {
+        if head.moved > 0 {
+            let (this, moved) = (Arc::clone(self), head.moved);
+            blocking(move || this.forget_former_addresses(moved)).await??;
+        }
         if self.is_checked.try_lock().is_ok_and(|is_checked| *is_checked) {
             return Ok(true);
         }
@@ -171,6 +179,14 @@ impl Loader {
             Ok(true)
         };
         blocking(check).await?
+    }
+
+    fn forget_former_addresses(&self, moved: u64) -> Result<(), ArchiveError> {
+        if self.loaded().is_some_and(|loaded| loaded.moved < moved) {
+            info!("the store has moved, so the index is built again");
+            self.index.clear().map_err(ArchiveError::other)?;
+        }
+        Ok(())
     }
 
     pub(super) fn has_failed(&self) -> bool {

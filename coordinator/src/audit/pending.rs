@@ -16,7 +16,7 @@ const KIND: &str = "audit";
 /// While the store fails, so many events stay in Raft.
 const PENDING_MAX: u64 = 200_000;
 /// The kinds that give rights. Their specifications have no secrets, and are part of the entry.
-const OF_TEAM: [&str; 5] = ["user", "key", "project", "bucket", "roles"];
+const OF_TEAM: [&str; 6] = ["user", "key", "project", "bucket", "roles", "places"];
 
 /// The records with their events, the oldest first.
 pub(super) fn read(
@@ -193,7 +193,7 @@ fn project(records: &Records, transaction: &Transaction, subject: &RecordKey) ->
     }
     match subject.kind.as_str() {
         "project" => return Some(subject.id.clone()),
-        "user" | "key" | "roles" | api::records::KIND_WORKER => return None,
+        "user" | "key" | "roles" | "places" | api::records::KIND_WORKER => return None,
         _ => {}
     }
     let written = transaction.writes.iter().find_map(|write| match write {

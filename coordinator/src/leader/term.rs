@@ -25,6 +25,7 @@ use coordinator_core::flight::{evidence, suspect};
 use coordinator_core::kinds::experiment;
 use coordinator_core::members::Members;
 use coordinator_core::migrate::migrate;
+use coordinator_core::moved::Base;
 use coordinator_core::restored::Restored;
 use coordinator_core::{
     Decision, Effect, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
@@ -61,6 +62,9 @@ const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE < PROPOSALS_MAX);
 /// A leader that has read no messages for this long was paused. It reads none while a commit is that slow.
 const AWAY: Duration = Duration::from_millis(500);
 
+/// Pause before the next term, if a store that may have moved does not answer.
+const STORE_PAUSE: Duration = Duration::from_secs(1);
+
 /// Why a leader epoch ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TermEnded {
@@ -76,6 +80,8 @@ pub(crate) enum TermEnded {
     Unreadable(String),
     #[error(transparent)]
     Misled(#[from] coordinator_core::Unavailable),
+    #[error("`store.uri` has changed, and the new store cannot be used: {0}")]
+    Store(String),
     #[error("Raft has stopped")]
     RaftStopped,
     #[error(transparent)]
@@ -174,8 +180,7 @@ impl Term {
         let status = options.raft.watch_status();
         let raft_term = status.borrow().term;
         let mut records = begin_epoch(&options.raft, &epoch).await?;
-        let checked = options.archiver.loader.check(records.head(), true).await;
-        checked.map_err(|error| coordinator_core::Unavailable(error.to_string()))?;
+        check_index(&options, &records).await?;
         let migrated = migrate(&records).map_err(|error| TermEnded::Unreadable(error.to_string()));
         let default = experiment::create_default(&records, Millis(api::now_ms()));
         for transaction in migrated?.0.into_iter().chain(default) {
@@ -190,14 +195,8 @@ impl Term {
                 prepare(&options.raft, &mut records, transaction).await?;
             }
         }
-        let left = coordinator_core::moved::left_behind(&records, &options.leader.store_uri);
-        if let Some((former, write)) = left.filter(|_| options.is_active) {
-            warn!(
-                "the store was `{former}`, which is now closed to all projects; records may still name it: make a backup, \
-                 and restore it with `--former-store {former}`"
-            );
-            let transaction = Transaction { writes: vec![write], ..Transaction::default() };
-            prepare(&options.raft, &mut records, transaction).await?;
+        if options.is_active {
+            follow_store(&options, &leadership, &mut records).await?;
         }
         let clock = Clock::start();
         let now = clock.now();
@@ -667,6 +666,41 @@ async fn prepare(
     committed(records.apply(records.applied() + 1, &transaction))?;
     let applied = raft.begin(&transaction)?.await;
     committed(applied.unwrap_or(Err(ProposeError::Stopped))?)
+}
+
+async fn check_index(options: &TermOptions, records: &Records) -> Result<(), TermEnded> {
+    let checked = options.archiver.loader.check(records.head(), true).await;
+    Ok(checked.map(drop).map_err(|error| coordinator_core::Unavailable(error.to_string()))?)
+}
+
+/// Before any decision, so that none uses a former store.
+async fn follow_store(
+    options: &TermOptions,
+    leadership: &Leadership,
+    records: &mut Records,
+) -> Result<(), TermEnded> {
+    let (store, uri) = (&options.flight_logs.store, options.leader.store_uri.as_str());
+    let base = match Base::of(records) {
+        Some(base) => base,
+        None => {
+            let base = Base::first(records, uri, store::nonce());
+            let transaction = Transaction { writes: vec![base.write()], ..Transaction::default() };
+            prepare(&options.raft, records, transaction).await?;
+            base
+        }
+    };
+    let transactions =
+        match crate::moving::follow(records, base, (store, uri), &leadership.over).await {
+            Ok(transactions) => transactions,
+            Err(error) => {
+                tokio::time::sleep(STORE_PAUSE).await;
+                return Err(TermEnded::Store(error.to_string()));
+            }
+        };
+    for transaction in transactions {
+        prepare(&options.raft, records, transaction).await?;
+    }
+    check_index(options, records).await
 }
 
 /// The leader is the only writer: a conflict is a bug, or another leader has written.

@@ -4,6 +4,8 @@
 //! pipelines/NAME/cache/KEY.json         a result, by the digest of what it depends on
 //! pipelines/NAME/cache/last/STEP.json   the newest result of a step, to explain a miss
 //! ```
+//!
+//! Every project but the default one has these in a subfolder of `cache`.
 
 mod code;
 mod named;
@@ -55,15 +57,11 @@ async fn look_up(
     lookup: Lookup,
 ) -> Result<Vec<Found>, TaskError> {
     let mut content = Content::open(section)?;
-    content.reach = lookup.tenant.as_ref().map(|tenant| {
+    content.reach = RefCell::new(lookup.tenant.as_ref().map(|tenant| {
         let store = content.section.uri.trim_end_matches('/');
-        let folder = store.strip_prefix("file://").map(PathBuf::from);
-        let (mut own, runs) =
-            (reach::of(tenant, store, folder.as_slice()), runs_folder(&lookup.pipeline));
-        own.allowed
-            .push(folder.map_or(format!("{store}/{runs}/"), |it| reach::address(&it.join(&runs))));
-        own
-    });
+        reach::of(tenant, store, store.strip_prefix("file://").map(PathBuf::from).as_slice())
+    }));
+    content.allow_outputs(&lookup.pipeline, &lookup.run);
     Ok(content.look_up(lookup, &token).await)
 }
 
@@ -72,7 +70,7 @@ struct Content {
     section: StoreSection,
     store: Store,
     /// The files that may be read, unless the leader has checked their addresses.
-    reach: Option<Reach>,
+    reach: RefCell<Option<Reach>>,
     /// The output of one step is the input of the next.
     digests: RefCell<BTreeMap<String, String>>,
     code: RefCell<BTreeMap<String, Rc<Code>>>,
@@ -82,14 +80,32 @@ struct Content {
 impl Content {
     fn open(section: StoreSection) -> Result<Self, TaskError> {
         let store = Store::open(&section, &section.uri).map_err(of_store)?;
-        let (digests, code, packages) = Default::default();
-        Ok(Self { section, store, reach: None, digests, code, packages })
+        let (reach, digests, code, packages) = Default::default();
+        Ok(Self { section, store, reach, digests, code, packages })
+    }
+
+    /// Lets it read the outputs of one run. Other runs of a pipeline of this name may be another project's.
+    fn allow_outputs(&self, pipeline: &Name, run: &str) {
+        let store = self.section.uri.trim_end_matches('/');
+        let key = format!("{}/{run}", runs_folder(pipeline));
+        if let Some(own) = &mut *self.reach.borrow_mut() {
+            own.allowed.push(match store.strip_prefix("file://") {
+                Some(folder) => reach::address(&Path::new(folder).join(key)),
+                None => format!("{store}/{key}/"),
+            });
+        }
     }
 
     /// Looks up the steps that are ready, then those that their hits have made ready, and so on.
     async fn look_up(&self, mut lookup: Lookup, token: &Secret) -> Vec<Found> {
         let (mut left, mut all) = (std::mem::take(&mut lookup.steps), Vec::new());
+        let mut allowed = BTreeSet::new();
         loop {
+            for run in lookup.before.values().filter_map(|status| status.from_run.as_ref()) {
+                if allowed.insert(run.clone()) {
+                    self.allow_outputs(&lookup.pipeline, run);
+                }
+            }
             let is_ready =
                 |step: &mut Candidate| step.after.iter().all(|it| lookup.before.contains_key(it));
             let ready: Vec<_> = left.extract_if(.., is_ready).collect();
@@ -193,8 +209,9 @@ impl Content {
         if lookup.is_fresh {
             return Err("the run does not use the cache".into());
         }
-        let Some(mut entry) = self.entry(&key(&lookup.pipeline, &inputs.key())).await? else {
-            let last = self.entry(&last_key(&lookup.pipeline, &step.name)).await?;
+        let Lookup { pipeline, part, .. } = lookup;
+        let Some(mut entry) = self.entry(&key(pipeline, part, &inputs.key())).await? else {
+            let last = self.entry(&last_key(pipeline, part, &step.name)).await?;
             let last = last.ok_or("it has no earlier result")?;
             let changes = self.changes(inputs, &last.inputs, chosen).await;
             return Err(format!("changed since run `{}`: {}", last.run, changes.join(", ")));
@@ -262,7 +279,7 @@ impl Content {
     }
 
     /// The error says why the result is not kept.
-    async fn keep(&self, Keep { pipeline, step, mut entry }: Keep) -> Result<(), String> {
+    async fn keep(&self, Keep { pipeline, part, step, mut entry }: Keep) -> Result<(), String> {
         // Otherwise it is not known which content the step has read.
         for data in &entry.inputs.data {
             if self.digest(data).await? != data.digest {
@@ -275,7 +292,7 @@ impl Content {
         }
         let (json, keys) = (
             json!(entry).to_string(),
-            [key(&pipeline, &entry.inputs.key()), last_key(&pipeline, &step)],
+            [key(&pipeline, &part, &entry.inputs.key()), last_key(&pipeline, &part, &step)],
         );
         let written = keys.iter().map(|key| self.store.put(key, json.clone().into()));
         futures::future::try_join_all(written).await.map(drop).map_err(|error| error.to_string())
@@ -332,7 +349,7 @@ impl Content {
         let uri = &format!("{scheme}://{}", rest.replace("//", "/"));
         let wrong =
             |problem: &dyn std::fmt::Display| TaskError::lasting(format!("{uri}: {problem}"));
-        self.reach.iter().try_for_each(|own| reach::check(own, uri)).map_err(of_store)?;
+        self.reach.borrow().iter().try_for_each(|own| reach::check(own, uri)).map_err(of_store)?;
         let in_bucket = folder_of(uri, &self.section).and_then(|all| path_of(&all, uri));
         let mut json = Vec::new();
         if let Some(file) = uri.strip_prefix("file://").map(PathBuf::from).or(in_bucket) {
@@ -364,10 +381,10 @@ impl Content {
     }
 }
 
-fn key(pipeline: &Name, name: &str) -> String {
-    format!("{}/{name}.json", cache_folder(pipeline))
+fn key(pipeline: &Name, part: &str, name: &str) -> String {
+    format!("{}/{part}{name}.json", cache_folder(pipeline))
 }
 
-fn last_key(pipeline: &Name, step: &str) -> String {
-    key(pipeline, &format!("last/{}", step.replace('[', ".").replace(']', "")))
+fn last_key(pipeline: &Name, part: &str, step: &str) -> String {
+    key(pipeline, part, &format!("last/{}", step.replace('[', ".").replace(']', "")))
 }

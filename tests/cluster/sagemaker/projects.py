@@ -133,12 +133,16 @@ def buckets():
         refused(DENIED, ada.s3.put_object, Bucket=SHARED, Key="prefix/audit/x", Body=b"")
         outside = {"Bucket": "cohort", "Key": "projects/speech/x"}
         refused(f"use s3://{SHARED}/{FILES}/speech/", eve.s3.put_object, **outside, Body=b"")
+        # If the server has such a bucket, each project has its folder there. Strict roles ask for a claim.
+        boto3.client("s3").create_bucket(Bucket="cohort")
+        eve.s3.put_object(**outside, Body=b"")
+        cluster("roles", "on", "--strict")
+        refused(f"use s3://{SHARED}/{FILES}/speech/", eve.s3.get_object, **outside)
         line = "run --data a=s3://cohort/projects/vision/x -- true"
         assert "does not belong to project" in ann.login().does(*line.split(), code=6)
-        # The server has such a bucket, and an administrator says that it is the cluster's.
-        boto3.client("s3").create_bucket(Bucket="cohort")
         cluster("project", "set", "default", "--bucket", "cohort")
-        eve.s3.put_object(**outside, Body=b"")
+        eve.s3.get_object(**outside)
+        cluster("roles", "on", "--strict=false")
         refused(DENIED, ann.s3.get_object, **outside)
     for project, target in [("vision", "images/large"), ("speech", f"{SHARED}/{own['Key']}")]:
         entries = cluster("audit", "--project", project, "--outcome", "changed")

@@ -99,7 +99,7 @@ mod tests {
             (
                 "a",
                 "s3://mine/s",
-                "s3://mine/x s3://mine/s/files/projects/a/x",
+                "s3://mine/x s3://mine/s/files/projects/a/x s3://cohort/projects/a/x",
                 "s3://mine/s/jobs/x s3://mine/s/files/x",
             ),
             (
@@ -111,8 +111,8 @@ mod tests {
             (
                 "default",
                 "s3://s",
-                "s3://free/x s3://s/files/x",
-                "s3://s/jobs/x s3://s/files/projects/a/x s3://s/files//projects/a/x s3://cohort/x",
+                "s3://free/x s3://s/files/x s3://cohort/x",
+                "s3://s/jobs/x s3://s/files/projects/a/x s3://s/files//projects/a/x s3://cohort/projects/a/x",
             ),
         ] {
             let (buckets, other_buckets) = (vec!["mine".into()], vec!["theirs".into()]);

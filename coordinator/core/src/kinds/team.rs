@@ -1,5 +1,5 @@
-//! The kinds that say who may do what: users, projects, keys, the owners of buckets, and whether roles are on. `rights.rs`
-//! reads them. They never leave Raft, so every coordinator can check a request at once.
+//! The kinds that say who may do what: users, projects, keys, the owners of buckets, closed places, and whether roles are on.
+//! `rights.rs` reads them. They never leave Raft, so every coordinator can check a request at once.
 
 mod key;
 pub mod places;
@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::key::bind_keys;
 pub use self::key::{Key, KeySpec};
+pub use self::places::{Places, PlacesSpec};
 pub use self::project::{Leftovers, Project, ProjectSpec, SET_ASIDE, project, projects};
 pub(crate) use self::project::{check_exists, is_of_earlier};
 pub use self::user::{User, UserSpec};
@@ -28,7 +29,7 @@ use crate::records::Records;
 use crate::text::quoted;
 
 /// The kinds whose records belong to no project.
-pub const SHARED: [&str; 4] = [User::NAME, Key::NAME, Project::NAME, Roles::NAME];
+pub const SHARED: [&str; 5] = [User::NAME, Key::NAME, Project::NAME, Roles::NAME, Places::NAME];
 /// The bucket that a store in a folder has for all projects.
 pub(crate) const OWN_BUCKET: &str = "cohort";
 
@@ -108,7 +109,7 @@ impl Kind for Bucket {
                 quoted(name)
             )));
         }
-        // Beside a store in S3, the claim says that the bucket of this name is no stranger's.
+        // Beside a store in S3, a claim says that the bucket of this name is no stranger's.
         if name == OWN_BUCKET && !view.store.starts_with("s3://") {
             return Err(Refusal::Invalid(format!(
                 "the bucket `{name}` is the cluster's own: each project has `s3://{name}/projects/PROJECT/` in it"
@@ -126,18 +127,12 @@ impl Kind for Bucket {
 #[derive(Debug)]
 pub struct Roles;
 
-/// What it says.
+/// What it says. It gets no further field: an earlier release takes a record that it cannot read for "on".
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RolesSpec {
     /// Every caller needs a key, a session or the cluster's token.
     pub are_on: bool,
-    /// A bucket that nobody has claimed is nobody's. A request without it changes nothing.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub is_strict: Option<bool>,
-    /// See [`places`]. A request without them changes nothing.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub closed: Option<Vec<String>>,
 }
 
 impl Roles {
@@ -165,17 +160,13 @@ impl Kind for Roles {
 
     fn admit(
         record: &mut RecordOf<Self>,
-        former: Option<&RecordOf<Self>>,
+        _: Option<&RecordOf<Self>>,
         view: &View<'_>,
     ) -> Result<(), Refusal> {
         if record.id != Self::ID {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
         }
-        let (spec, former) = (&mut record.spec, former.map(|it| it.spec.clone()).unwrap_or_default());
-        spec.is_strict = spec.is_strict.or(former.is_strict).filter(|it| *it && spec.are_on);
-        spec.closed = spec.closed.take().or(former.closed).filter(|it| !it.is_empty());
-        places::check(spec.closed.as_deref().unwrap_or_default()).map_err(Refusal::Invalid)?;
         let users = all::<User>(view.records());
         if record.spec.are_on && !users.iter().any(|user| user.spec.is_administrator) {
             return Err(Refusal::Conflict(
@@ -187,11 +178,7 @@ impl Kind for Roles {
     }
 
     fn row(record: &RecordOf<Self>) -> Row {
-        let reason = match (record.spec.are_on, record.spec.is_strict) {
-            (true, Some(true)) => "roles are on, and strict",
-            (true, _) => "roles are on",
-            (false, _) => "roles are off",
-        };
+        let reason = if record.spec.are_on { "roles are on" } else { "roles are off" };
         row::<Self>(record, reason, Vec::new())
     }
 
@@ -209,6 +196,12 @@ pub fn are_on(records: &Records) -> bool {
 
 /// Whether roles were turned on with `--strict`.
 pub fn is_strict(records: &Records) -> bool {
-    records.get_live(Roles::NAME, Roles::ID).is_some()
-        && read::<Roles>(records, Roles::ID).is_none_or(|found| found.spec.is_strict == Some(true))
+    records.get_live(Places::NAME, Places::ID).is_some()
+        && read::<Places>(records, Places::ID).is_none_or(|found| found.spec.is_strict)
+        && are_on(records)
+}
+
+/// The address of the store; empty: not known, because roles were never on.
+pub(crate) fn store(records: &Records) -> String {
+    read::<Roles>(records, Roles::ID).map(|found| found.status).unwrap_or_default()
 }

@@ -34,6 +34,13 @@ pub struct Head {
     pub kinds: BTreeSet<String>,
     /// Whether a user has given up a segment. Then a name without a record may have been used.
     pub has_lost: bool,
+    /// How often the store has moved. An index that has seen fewer moves has former addresses, and must begin again.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub moved: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// An object in the store with the records of consecutive batches.
@@ -50,7 +57,7 @@ pub struct Segment {
     pub bytes: u64,
     /// When its oldest tombstone was written, if it has one.
     pub deleted_ms: Option<u64>,
-    /// The restores to another store since it was written, the oldest first. Its records still have the former addresses.
+    /// The moves to another store since it was written, the oldest first. Its records still have the former addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<Move>,
 }

@@ -5,23 +5,23 @@
 
 use std::path::Path;
 
-use api::spec::buckets::is_object;
 use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_MODEL};
+use api::spec::buckets::is_object;
 use api::tracking::KIND_LOGGED_MODEL;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::address::{project_of_address, project_of_outputs, store};
+use super::address::{project_of_address, project_of_outputs};
 use super::{project_of, project_of_workload};
 use crate::decision::{Denied, Refusal, Task};
 use crate::kinds::analysis::READ_FINDINGS;
 use crate::kinds::feature_group::{FeatureGroup, name_of};
 use crate::kinds::model::{self, Model};
 use crate::kinds::optimization::Optimization;
-use crate::kinds::pipeline::{KIND_PIPELINE, KIND_PIPELINE_COPY, KIND_PIPELINE_RUN, LOOK_UP};
+use crate::kinds::pipeline::{KEEP, KIND_PIPELINE, KIND_PIPELINE_COPY, KIND_PIPELINE_RUN, LOOK_UP};
 use crate::kinds::publish::PUBLISH;
 use crate::kinds::team::places::{self, below};
-use crate::kinds::team::{self, OWN_BUCKET, are_on};
+use crate::kinds::team::{self, OWN_BUCKET, Project, are_on, removed, store};
 use crate::kinds::trigger::Trigger;
 use crate::kinds::{Envelope, Kind, RecordOf, alarm};
 use crate::records::Records;
@@ -87,6 +87,11 @@ pub(crate) fn confine(records: &Records, project: &str, task: &mut Task) {
         && let Some(input) = task.input.as_object_mut()
     {
         input.insert("project".to_owned(), json!(project));
+    }
+    // A run outlives its pipeline, whose name another project may have by now.
+    if [LOOK_UP.work, KEEP.work].contains(&task.work) && project != DEFAULT_PROJECT {
+        let since = removed::read(records, Project::NAME, project).map_or(0, |it| it.ms);
+        task.input["part"] = json!(format!("projects/{project}.{since}/"));
     }
     // The cache has parts of addresses, and checks the files that it reads itself.
     if task.work == LOOK_UP.work

@@ -23,7 +23,8 @@ impl Content {
         beside.into_iter().for_each(|(uri, is_guess)| inputs.name(uri, is_guess));
         let mut at = 0;
         while let Some(mut named) = inputs.named.get(at).cloned() {
-            let is_foreign = self.reach.iter().any(|own| reach::check(own, &named.uri).is_err());
+            let is_foreign =
+                self.reach.borrow().iter().any(|own| reach::check(own, &named.uri).is_err());
             if is_foreign && !named.is_guess {
                 return Err(format!("{} is not in a bucket or a folder of its project", named.uri));
             }

@@ -12,10 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use api::records::{JobRecord, KIND_JOB};
+use api::spec::buckets::is_outside_s3;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Name};
 use clap::Args;
+use client::ClusterClient;
 use coordinator_core::Records;
+use coordinator_core::kinds::team::Project;
 use serde_json::json;
 use store::{Store, keys};
 
@@ -139,15 +142,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let client = Reader::open(global, &access).await?;
     let from = open_raw(&section, &access.store_uri)?;
     let folder = open_empty(&section, &from, &access.store_uri, &args.to).await?;
-    // Before it has anything. A backup is still better than none, for example with coordinators of an earlier release.
-    let closed = team::close(&client.in_project(""), &team::address_of(&args.to)?).await;
-    if let Err(error) = &closed {
-        let (place, why) = (&args.to, error.message());
-        eprintln!(
-            "warning: `{place}` is not closed to the members of projects ({why}): if the cluster has roles, run \
-             `cluster roles close {place}`"
-        );
-    }
+    let is_closed = close(&client.in_project(""), &args.to).await?;
     let mut reply = client.backup().await?;
     let readable = Store::open(&section, &folder.objects_uri)?;
     let readable = Some(&readable).filter(|_| !args.without_store);
@@ -190,7 +185,7 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let (objects, bytes) = (manifest.objects.len(), size(&manifest));
     let document = json!({
         "id": id, "backup": args.to, "records": count, "objects": objects, "bytes": bytes, "missing": missing,
-        "closed": closed.is_ok(),
+        "closed": is_closed,
     });
     let text = format!(
         "backup {id} in `{}`: the records and {} of the store, {}\n\
@@ -206,6 +201,30 @@ pub async fn backup(global: &Global, args: &Backup) -> Result<()> {
     let text = format!("the backup lacks {}", missing.join(", "));
     let hint = "the store lacks them too, or replaces them faster than they are copied: stop the job, and make another backup";
     Err(CliError::new(ExitClass::Corrupt, text).with_hint(hint).told_by_result())
+}
+
+/// Closes the place before it has anything. A leader of an earlier release cannot. Then the backup goes on, with a warning, only
+/// if no project can read it there.
+async fn close(client: &ClusterClient, place: &str) -> Result<bool> {
+    let uri = team::address_of(place)?;
+    let Err(error) = team::close(client, &uri).await else { return Ok(true) };
+    let is_reached = match uri.strip_prefix("file://").map(Path::new) {
+        _ if !client.whoami().await?.are_roles_on => false,
+        None => true,
+        Some(path) => {
+            let folders = client.all::<Project>().await?.into_iter().flat_map(|it| it.spec.folders);
+            folders.map(|it| store::reach::without_links(&it)).any(|it| path.starts_with(it))
+        }
+    };
+    let text = format!("cannot close `{place}` to the members of projects: {}", error.message());
+    if is_reached {
+        let hint = "nothing was copied, because they could read it there: choose a folder that belongs to no project";
+        return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
+    }
+    eprintln!(
+        "warning: {text}; before roles let a project reach it, run `cluster roles close {place}`"
+    );
+    Ok(false)
 }
 
 fn size(manifest: &Manifest) -> u64 {
@@ -224,6 +243,8 @@ async fn open_empty(
             let existing = path.ancestors().find_map(|folder| folder.canonicalize().ok());
             existing.is_some_and(|folder| folder.starts_with(root))
         }
+        // There, the cluster's own bucket is a folder of the store.
+        _ if is_outside_s3(store_uri) && Path::new(name).starts_with("s3://cohort") => true,
         _ => Path::new(name).starts_with(store_uri),
     };
     if is_inside {

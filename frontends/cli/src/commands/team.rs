@@ -7,11 +7,12 @@ pub mod user;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use api::ExitClass;
 use api::protocol::command::Expected;
 use clap::Subcommand;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::team::{Roles, RolesSpec, places};
+use coordinator_core::kinds::team::{Places, PlacesSpec, Roles, RolesSpec, places};
 use serde_json::json;
 
 use crate::args::Global;
@@ -50,34 +51,77 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
     let shows_places = !matches!(command, RolesCommand::On { .. } | RolesCommand::Off);
     let spec = match command {
         RolesCommand::On { strict } => switch(&client, true, strict).await?,
-        RolesCommand::Off => switch(&client, false, None).await?,
-        RolesCommand::Show => match client.record::<Roles>(Roles::ID).await {
-            Err(ClientError::NotFound(_)) => RolesSpec::default(),
-            found => found?.spec,
-        },
+        RolesCommand::Off => switch(&client, false, Some(false)).await?,
+        RolesCommand::Show => read_places(&client).await?,
         RolesCommand::Close { place } => close(&client, &address_of(&place)?).await?,
         RolesCommand::Open { place } => open(&client, &address_of(&place)?).await?,
     };
-    let (is_strict, closed) = (spec.is_strict == Some(true), spec.closed.unwrap_or_default());
-    let state = match (spec.are_on, is_strict) {
+    let are_on = match client.record::<Roles>(Roles::ID).await {
+        Err(ClientError::NotFound(_)) => false,
+        found => found?.spec.are_on,
+    };
+    let (is_strict, closed) = (are_on && spec.is_strict, spec.closed);
+    let state = match (are_on, is_strict) {
         (true, true) => {
             "roles are on, and strict: every request needs a key, a session or the cluster's token\n\
              a bucket that no project has claimed is nobody's: `cluster project set NAME --bucket BUCKET` gives it to one"
         }
-        (true, false) => "roles are on: every request needs a key, a session or the cluster's token",
+        (true, false) => {
+            "roles are on: every request needs a key, a session or the cluster's token"
+        }
         (false, _) => "roles are off: only keys are confined to the roles of their users",
     };
-    let lines = closed.iter().filter(|_| shows_places).map(|it| format!("\nclosed: {}", output::cell(it)));
+    let lines =
+        closed.iter().filter(|_| shows_places).map(|it| format!("\nclosed: {}", output::cell(it)));
     let text = format!("{state}{}", String::from_iter(lines));
-    let document = json!({ "on": spec.are_on, "strict": is_strict, "closed": closed });
+    let document = json!({ "on": are_on, "strict": is_strict, "closed": closed });
     output::result(global, &document, &text);
     Ok(())
 }
 
-async fn switch(client: &ClusterClient, are_on: bool, is_strict: Option<bool>) -> Result<RolesSpec> {
-    let spec = RolesSpec { are_on, is_strict, closed: None };
-    let applied = client.apply::<Roles>(Roles::ID.parse()?, &spec, BTreeMap::new(), Expected::Any);
-    Ok(applied.await?.spec)
+async fn switch(client: &ClusterClient, are_on: bool, strict: Option<bool>) -> Result<PlacesSpec> {
+    let (name, spec) = (Roles::ID.parse()?, RolesSpec { are_on });
+    client.apply::<Roles>(name, &spec, BTreeMap::new(), Expected::Any).await?;
+    let found = read_places(client).await?;
+    match strict.filter(|is_strict| *is_strict != found.is_strict) {
+        Some(is_strict) => change_places(client, |spec| spec.is_strict = is_strict).await,
+        None => Ok(found),
+    }
+}
+
+async fn read_places(client: &ClusterClient) -> Result<PlacesSpec> {
+    match client.record::<Places>(Places::ID).await {
+        // A leader of an earlier release does not know the kind.
+        Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => Ok(PlacesSpec::default()),
+        found => Ok(found?.spec),
+    }
+}
+
+/// It is sent also if nothing changes, so that a caller without the right is refused.
+async fn change_places(
+    client: &ClusterClient,
+    mut change: impl FnMut(&mut PlacesSpec),
+) -> Result<PlacesSpec> {
+    if let Err(ClientError::NotFound(_) | ClientError::Invalid(_)) =
+        client.record::<Places>(Places::ID).await
+    {
+        let (name, mut spec) = (Places::ID.parse()?, PlacesSpec::default());
+        change(&mut spec);
+        match client.apply::<Places>(name, &spec, BTreeMap::new(), Expected::Absent).await {
+            Err(ClientError::Exists(_)) => {}
+            Err(ClientError::Invalid(why)) if why.starts_with("there is no kind") => {
+                let text = "the leader has an earlier release, which knows no closed places and no --strict";
+                return Err(CliError::new(ExitClass::Conflict, text)
+                    .with_hint("upgrade all coordinators first"));
+            }
+            created => return Ok(created?.spec),
+        }
+    }
+    let changed = client.update::<Places, CliError>(Places::ID, |it| {
+        change(&mut it.spec);
+        Ok(())
+    });
+    Ok(changed.await?.spec)
 }
 
 /// A folder or an address, as the list of closed places has it.
@@ -90,38 +134,22 @@ pub(super) fn address_of(place: &str) -> Result<String> {
 }
 
 /// Closes a place, also while roles are off: they may be turned on later.
-pub(super) async fn close(client: &ClusterClient, uri: &str) -> Result<RolesSpec> {
-    if let Err(ClientError::NotFound(_)) = client.record::<Roles>(Roles::ID).await {
-        let spec = RolesSpec { closed: Some(vec![uri.to_owned()]), ..RolesSpec::default() };
-        match client.apply::<Roles>(Roles::ID.parse()?, &spec, BTreeMap::new(), Expected::Absent).await {
-            Err(ClientError::Exists(_)) => {}
-            created => return Ok(created?.spec),
-        }
-    }
-    let changed = client.update::<Roles, CliError>(Roles::ID, |it| {
-        places::close(it.spec.closed.get_or_insert_default(), uri);
-        Ok(())
-    });
-    Ok(changed.await?.spec)
+pub(super) async fn close(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
+    change_places(client, |spec| places::close(&mut spec.closed, uri)).await
 }
 
-async fn open(client: &ClusterClient, uri: &str) -> Result<RolesSpec> {
-    // Sent also if nothing changes, so that a caller without the right is refused.
+async fn open(client: &ClusterClient, uri: &str) -> Result<PlacesSpec> {
     let mut was_closed = false;
-    let changed = client.update::<Roles, ClientError>(Roles::ID, |it| {
-        let closed = it.spec.closed.get_or_insert_default();
-        was_closed = closed.iter().any(|place| place == uri);
-        closed.retain(|place| place != uri);
-        Ok(())
+    let changed = change_places(client, |spec| {
+        was_closed = spec.closed.iter().any(|place| place == uri);
+        spec.closed.retain(|place| place != uri);
     });
-    let changed = changed.await;
-    match changed {
-        Ok(roles) if was_closed => Ok(roles.spec),
-        Ok(_) | Err(ClientError::NotFound(_)) => {
-            let text = format!("`{uri}` is not among the closed places");
-            Err(CliError::usage(text).with_hint("`cluster roles show` lists them"))
-        }
-        Err(error) => Err(error.into()),
+    let changed = changed.await?;
+    let text = format!("`{uri}` is not among the closed places");
+    if was_closed {
+        Ok(changed)
+    } else {
+        Err(CliError::usage(text).with_hint("`cluster roles show` lists them"))
     }
 }
 

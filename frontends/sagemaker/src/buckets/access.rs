@@ -185,17 +185,8 @@ impl Visit {
         if pass.caller().proof != Proof::Named && asked.bucket == self.shared_bucket() {
             folder_of(&self.files(DEFAULT_PROJECT), &self.api.options.store);
         }
-        // Programs that were written for a store in a folder name it. In AWS it is a stranger's.
-        let Rights { is_administrator, are_roles_on, .. } = *pass.rights();
-        let is_exempt = is_administrator && (!are_roles_on || only_reads(asked.operation));
-        if asked.bucket == "cohort"
-            && asked.bucket != self.shared_bucket()
-            && !is_exempt
-            && pass.records().get_live(Bucket::NAME, asked.bucket).is_none()
-        {
-            let files = self.files(pass.rights().project());
-            let text = format!("a store in S3 has no bucket `cohort`: use {files}");
-            return Err(denied(pass.refuse(&format!("s3://cohort/{}", asked.key), text)));
+        if pass.rights().are_roles_strict && self.is_beside_store(&pass, asked) {
+            return Err(self.refuse_beside_store(&pass, asked));
         }
         if is_for_store {
             layout::allow(&pass, asked.operation, &asked.prefix()).await.map_err(denied)?;
@@ -210,6 +201,25 @@ impl Visit {
             })?;
         }
         Ok(pass)
+    }
+
+    /// Whether a request is for the bucket `cohort` beside a store in S3, and nobody has said that it is the cluster's. Programs
+    /// that were written for a store in a folder name it. Some servers would create it, and in AWS it may be a stranger's.
+    pub(super) fn is_beside_store(&self, pass: &Pass, asked: Asked<'_>) -> bool {
+        let Rights { is_administrator, are_roles_on, .. } = *pass.rights();
+        let is_meant =
+            !are_roles_on || only_reads(asked.operation) || asked.operation == "CreateBucket";
+        asked.bucket == "cohort"
+            && asked.bucket != self.shared_bucket()
+            && !(is_administrator && is_meant)
+            && pass.records().get_live(Bucket::NAME, asked.bucket).is_none()
+    }
+
+    /// The answer to such a request, unless the bucket is in use.
+    pub(super) fn refuse_beside_store(&self, pass: &Pass, asked: Asked<'_>) -> S3Error {
+        let files = self.files(pass.rights().project());
+        let text = format!("a store in S3 has no bucket `cohort`: use {files}");
+        denied(pass.refuse(&format!("s3://cohort/{}", asked.key), text))
     }
 
     async fn allow(&self, pass: &Pass, asked: Asked<'_>) -> Result<(), Refused> {

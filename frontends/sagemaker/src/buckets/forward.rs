@@ -2,6 +2,7 @@
 //! cluster's keys. Each is built anew from the parts that are known, so the server cannot read more into it than was checked.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use api::config::StoreSection;
@@ -40,6 +41,8 @@ const HEADERS: &str = "accept-ranges cache-control content- etag expires if- las
 pub(super) struct Forward {
     section: StoreSection,
     relays: Mutex<HashMap<String, Arc<Relay>>>,
+    /// Whether the server was seen to have the bucket `cohort`.
+    has_cohort: AtomicBool,
 }
 
 /// The name of an operation that is sent on. `query`: the names of its parameters.
@@ -129,7 +132,11 @@ fn headers_of(request: &S3Request<Body>) -> S3Result<HeaderMap> {
 
 impl Forward {
     pub(super) fn new(section: &StoreSection) -> Self {
-        Self { section: section.clone(), relays: Mutex::default() }
+        Self {
+            section: section.clone(),
+            relays: Mutex::default(),
+            has_cohort: AtomicBool::default(),
+        }
     }
 
     fn relay(&self, bucket: &str) -> S3Result<Arc<Relay>> {
@@ -145,11 +152,34 @@ impl Forward {
         Ok(relay)
     }
 
+    /// Lets a request for the bucket `cohort` pass only if that exists, and the cluster's keys are good for it.
+    async fn check_beside_store(&self, visit: &Visit, asked: Asked<'_>) -> S3Result<()> {
+        let pass = visit.pass()?;
+        if self.has_cohort.load(Ordering::Relaxed) || !visit.is_beside_store(pass, asked) {
+            return Ok(());
+        }
+        let relay = self.relay(asked.bucket)?;
+        let sent = relay.send(Method::HEAD, "", HeaderMap::new(), Vec::new().into()).await;
+        let status = sent.map_err(failed)?.0;
+        if status.is_server_error() {
+            return Err(s3_error!(ServiceUnavailable));
+        }
+        if !status.is_success() {
+            return Err(visit.refuse_beside_store(pass, asked));
+        }
+        tracing::warn!(
+            "projects use the bucket `cohort` of the S3 server, which is outside the store and its backups"
+        );
+        self.has_cohort.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// `DeleteObjects` in the bucket that projects share. It deletes nothing unless the caller may delete all of them.
     async fn delete_each(&self, visit: &Visit, asked: Asked<'_>, xml: &[u8]) -> S3Result<Body> {
-        let Delete { objects, quiet } =
-            Delete::deserialize(&mut Deserializer::new(xml)).map_err(|_| s3_error!(MalformedXML))?;
-        let (relay, mut deleted, mut deletions) = (self.relay(asked.bucket)?, Vec::new(), Vec::new());
+        let Delete { objects, quiet } = Delete::deserialize(&mut Deserializer::new(xml))
+            .map_err(|_| s3_error!(MalformedXML))?;
+        let (relay, mut deleted, mut deletions) =
+            (self.relay(asked.bucket)?, Vec::new(), Vec::new());
         for named in objects {
             let is_plain = named.version_id.is_none()
                 && named.e_tag.is_none()
@@ -162,7 +192,8 @@ impl Forward {
                 ));
             }
             visit.allow_deleting(asked, &named.key).await?;
-            deletions.push(delete(&relay, format!("/{}", utf8_percent_encode(&named.key, IN_PATH))));
+            deletions
+                .push(delete(&relay, format!("/{}", utf8_percent_encode(&named.key, IN_PATH))));
             deleted.push(DeletedObject { key: Some(named.key), ..DeletedObject::default() });
         }
         stream::iter(deletions).buffer_unordered(DELETIONS_AT_ONCE).try_collect::<()>().await?;
@@ -209,7 +240,9 @@ impl S3Route for Forward {
             s3_error!(NotImplemented, "the cluster does not send this request to its S3 server")
         })?;
         let asked = Asked { operation, bucket, key, uri: &request.uri, headers: &request.headers };
-        Visit::of(&request.extensions)?.check(request.credentials.as_ref(), asked).await?;
+        let visit = Visit::of(&request.extensions)?;
+        visit.check(request.credentials.as_ref(), asked).await?;
+        self.check_beside_store(&visit, asked).await?;
 
         let length = length_of(&request.headers).unwrap_or(0);
         let length = u32::try_from(length).ok().filter(|length| *length <= BODY_BYTES_MAX);
@@ -228,9 +261,9 @@ impl S3Route for Forward {
             return Err(s3_error!(IncompleteBody, "found {} bytes, expected {length}", body.len()));
         }
 
-        let visit = Visit::of(&request.extensions)?;
         if operation == "DeleteObjects" && bucket == visit.shared_bucket() {
-            let asked = Asked { operation, bucket, key, uri: &request.uri, headers: &request.headers };
+            let asked =
+                Asked { operation, bucket, key, uri: &request.uri, headers: &request.headers };
             return self.delete_each(&visit, asked, &body).await.map(S3Response::new);
         }
 

@@ -65,6 +65,9 @@ pub(super) fn outputs(properties: &Value) -> Vec<Data> {
 pub struct Lookup {
     /// Whose cache it is.
     pub pipeline: Name,
+    /// The subfolder of the run's project in it, with a slash; empty for the default project. The leader fills it in.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub part: String,
     /// The id of the run.
     pub run: String,
     /// Its values.
@@ -140,6 +143,9 @@ pub struct CacheEntry {
 pub struct Keep {
     /// Whose cache it is.
     pub pipeline: Name,
+    /// As in [`Lookup`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub part: String,
     /// The step, or its element.
     pub step: String,
     /// Still without the digests of its outputs.

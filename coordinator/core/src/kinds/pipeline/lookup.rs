@@ -182,6 +182,7 @@ impl<'a> Engine<'a> {
         before.retain(|_, status: &mut StepStatus| status.state.is_success());
         let lookup = Lookup {
             pipeline: self.spec.pipeline.clone(),
+            part: String::new(),
             run: self.id.to_owned(),
             context: self.context.clone(),
             before,

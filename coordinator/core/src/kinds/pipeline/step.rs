@@ -312,7 +312,8 @@ impl<'a> Engine<'a> {
                 let (run, outputs) = (self.id.to_owned(), cache::outputs(&properties));
                 let (time_ms, properties) = (view.now.0, properties.clone());
                 let entry = CacheEntry { run, time_ms, record, inputs, outputs, properties };
-                Keep { pipeline: self.spec.pipeline.clone(), step: unit.name.clone(), entry }
+                let (pipeline, step) = (self.spec.pipeline.clone(), unit.name.clone());
+                Keep { pipeline, part: String::new(), step, entry }
             };
             match self.ask(unit, (&KEEP, ""), keep) {
                 None => return Ok(()),

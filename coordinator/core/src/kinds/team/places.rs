@@ -1,13 +1,70 @@
 //! The places that are closed to all projects: backups and former stores, which have the data of all of them.
 
 use api::spec::buckets::{is_object, object_path};
+use serde::{Deserialize, Serialize};
 
-use super::{Roles, read};
+use super::{read, row, store};
+use crate::decision::Refusal;
+use crate::kinds::{Hooks, Kind, RecordOf, Row, View};
 use crate::records::Records;
 use crate::text::quoted;
 
 /// Every request for an object is compared with all of them.
 const PLACES_MAX: usize = 5_000;
+
+/// The one record that says which places are nobody's. Earlier releases do not know its kind, and leave it alone.
+#[derive(Debug)]
+pub struct Places;
+
+/// What it says. It counts while roles are on.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PlacesSpec {
+    /// Folders and addresses in buckets, as [`plain`] writes them.
+    pub closed: Vec<String>,
+    /// A bucket that no project has claimed is nobody's, too.
+    pub is_strict: bool,
+}
+
+impl Places {
+    /// The id of the record.
+    pub const ID: &str = "cluster";
+}
+
+impl Kind for Places {
+    const NAME: &'static str = "places";
+    const IS_ACTIVE: bool = false;
+    const IS_FOR_ADMINISTRATORS: bool = true;
+    const PLURAL: Option<&'static str> = Some("closed places");
+    const FIRST: [&'static str; 2] =
+        ["Backups and former stores are closed to all projects.", "cluster roles close PLACE"];
+    const HOOKS: &'static Hooks = &Hooks {
+        is_of_rights: true,
+        deleting: |_, _, _| {
+            Err(Refusal::Invalid("this record cannot be deleted: use `cluster roles open`".into()))
+        },
+        ..Hooks::NONE
+    };
+    type Spec = PlacesSpec;
+    type Status = ();
+
+    fn admit(
+        record: &mut RecordOf<Self>,
+        _: Option<&RecordOf<Self>>,
+        _: &View<'_>,
+    ) -> Result<(), Refusal> {
+        if record.id != Self::ID {
+            let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
+            return Err(Refusal::Invalid(text));
+        }
+        check(&record.spec.closed).map_err(Refusal::Invalid)
+    }
+
+    fn row(record: &RecordOf<Self>) -> Row {
+        let strict = if record.spec.is_strict { ", and all unclaimed buckets" } else { "" };
+        row::<Self>(record, &format!("{} closed{strict}", record.spec.closed.len()), Vec::new())
+    }
+}
 
 /// The rest of an address, if it is this folder or below it.
 pub(crate) fn below<'a>(uri: &'a str, folder: &str) -> Option<&'a str> {
@@ -25,7 +82,7 @@ pub fn plain(uri: &str) -> String {
 
 /// All of them.
 pub fn all(records: &Records) -> Vec<String> {
-    read::<Roles>(records, Roles::ID).and_then(|found| found.spec.closed).unwrap_or_default()
+    read::<Places>(records, Places::ID).map(|found| found.spec.closed).unwrap_or_default()
 }
 
 /// Closes a place. One that is inside another needs no entry.
@@ -38,7 +95,7 @@ pub fn close(places: &mut Vec<String>, uri: &str) {
 }
 
 /// The error is a message for the user.
-pub(super) fn check(places: &[String]) -> Result<(), String> {
+fn check(places: &[String]) -> Result<(), String> {
     if places.len() > PLACES_MAX {
         return Err(format!(
             "{PLACES_MAX} places are closed already: close the folder that has them all with `cluster roles close`"
@@ -56,14 +113,14 @@ pub(super) fn check(places: &[String]) -> Result<(), String> {
 
 /// The closed place that has some of the objects which begin with an address.
 pub(crate) fn reached(records: &Records, uri: &str) -> Option<String> {
-    let roles = read::<Roles>(records, Roles::ID)?;
-    let (store, address) = (&roles.status, plain(uri));
+    let closed = read::<Places>(records, Places::ID)?.spec.closed;
+    let (store, address) = (&store(records), plain(uri));
     // The key `mon` also selects `monday/`. The names of buckets and files are always whole.
     let is_prefix = is_object(uri)
         && !uri.ends_with('/')
         && object_path(&address).is_some_and(|path| path.contains('/'));
     let is_in_store = below(&address, store).is_some();
-    roles.spec.closed?.into_iter().find(|place| {
+    closed.into_iter().find(|place| {
         let overlaps = below(&address, place).is_some()
             || below(place, &address).is_some()
             || (is_prefix && place.starts_with(&address));

@@ -1,4 +1,4 @@
-//! What a restore to another store does with the objects. `coordinator_core::moved` does the rest with the records.
+//! What a restore to another store does with the files of the projects.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ pub(super) async fn copy_files(
     }
     warn_of_buckets(moved, manifest);
     let start = format!("{former}/");
-    let all = Vec::from_iter(manifest.objects.keys().filter(|key| key.starts_with(&start)).cloned());
+    let all =
+        Vec::from_iter(manifest.objects.keys().filter(|key| key.starts_with(&start)).cloned());
     let names = all.iter().map(|key| key[start.len()..].to_owned());
     let missing = Vec::from_iter(names.filter(|name| !present.contains(&format!("{new}/{name}"))));
     if missing.is_empty() {
@@ -46,7 +47,12 @@ pub(super) async fn copy_files(
 }
 
 /// A folder encrypts the files of the projects, and a server has them plain. Each passes through a temporary store.
-async fn decrypt(section: &StoreSection, folder: &Folder, to: &Store, names: Vec<String>) -> Result<()> {
+async fn decrypt(
+    section: &StoreSection,
+    folder: &Folder,
+    to: &Store,
+    names: Vec<String>,
+) -> Result<()> {
     let temporary = tempfile::tempdir().or_usage("cannot create a temporary folder")?;
     let uri = format!("file://{}", temporary.path().display());
     let (backup, between) = (open_raw(section, &folder.objects_uri)?, open_raw(section, &uri)?);
@@ -74,26 +80,4 @@ fn warn_of_buckets(moved: &Move, manifest: &Manifest) {
              create it there before you start the cluster, and copy its objects from a cluster that is restored to a folder"
         );
     }
-}
-
-/// Changes the objects that name the former store. `raw`: the new one, without its key.
-pub(super) async fn rewrite(section: &StoreSection, moved: &Move, raw: &Store) -> Result<()> {
-    let has = |key: &str, at: usize, name: &str| key.split('/').nth(at) == Some(name);
-    // A cached result names its files. The steps run once more instead.
-    for object in raw.list("pipelines").await?.iter().filter(|it| has(&it.key, 2, "cache")) {
-        raw.delete(&object.key).await?;
-    }
-    // An asynchronous request that has not ended knows where its result goes.
-    let mut open = raw.list("queues").await?;
-    open.retain(|it| has(&it.key, 3, "open"));
-    if open.is_empty() {
-        return Ok(());
-    }
-    let (store, mover) = (Store::open(section, &moved.to)?, moved.mover());
-    for object in open {
-        if let Some(json) = mover.document(&store.get(&object.key).await?) {
-            store.put(&object.key, json.into()).await?;
-        }
-    }
-    Ok(())
 }

@@ -1,20 +1,22 @@
 //! `cluster restore`: makes a new cluster from a backup. It writes nothing unless the whole backup is intact.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use api::config::{ClusterConfig, CoordinatorSection};
 use api::protocol::connect::read_token;
 use api::spec::buckets::is_object;
-use api::{ExitClass, NodeId};
+use api::{Address, ExitClass, NodeId};
 use clap::Args;
-use client::ClusterClient;
+use client::{ClientError, ClusterClient};
 use coordinator::Coordinator;
-use coordinator_core::kinds::team::{are_on, places};
-use coordinator_core::moved::{self, Move};
-use coordinator_core::restored::Restored;
 use coordinator_core::Records;
+use coordinator_core::kinds::team::{are_on, places};
+use coordinator_core::moved::{self, Base, Move};
+use coordinator_core::restored::Restored;
 use serde_json::json;
 use store::Store;
+use tokio::net::TcpStream;
 
 use super::folder::{Folder, Manifest, RECORDS, Sum, copy_all, open_raw, token_id};
 use super::moving;
@@ -24,6 +26,9 @@ use crate::commands::team::address_of;
 use crate::context::{DIR_DEFAULT, load_config};
 use crate::error::{CliError, Context, Result};
 use crate::output;
+
+/// Longest wait for a former coordinator to accept a connection.
+const CONNECT_WAIT: Duration = Duration::from_secs(2);
 
 /// `cluster restore`.
 #[derive(Debug, Args)]
@@ -36,7 +41,7 @@ pub struct Restore {
     /// Id of this coordinator [default: coordinator.node in cluster.toml].
     #[arg(long, conflicts_with = "check")]
     pub node: Option<u64>,
-    /// A store that the cluster had left before this backup, by hand or with an earlier release. Addresses in it move, too.
+    /// A store that the cluster had left under an earlier release. Addresses in it move, too.
     #[arg(long, value_name = "URI", conflicts_with = "check")]
     pub former_store: Option<String>,
 }
@@ -46,7 +51,9 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     let (config, start) = target(global, args)?;
     let is_store = |uri: &&String| uri.starts_with("file:///") || is_object(uri);
     if let Some(uri) = args.former_store.as_ref().filter(|uri| !is_store(uri)) {
-        let text = format!("--former-store: found `{uri}`, expected its store.uri, such as s3://bucket/prefix");
+        let text = format!(
+            "--former-store: found `{uri}`, expected its store.uri, such as s3://bucket/prefix"
+        );
         return Err(CliError::usage(text));
     }
     if Folder::path(&args.backup).is_some_and(|path| !path.is_dir()) {
@@ -94,27 +101,25 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     let moved = Move::between(&manifest.store_uri, &config.store_uri());
     let mut skipped = present.clone();
     if let Some(moved) = &moved {
-        skipped.extend(moving::copy_files(&config.store, moved, &folder, &manifest, &present).await?);
+        skipped
+            .extend(moving::copy_files(&config.store, moved, &folder, &manifest, &present).await?);
     }
     copy(&folder, &manifest, &objects, Some(&store), &skipped).await?;
     if let Some(root) = store.folder() {
         manifest.buckets.restore(root, &present)?;
     }
-    if let Some(moved) = &moved {
-        moving::rewrite(&config.store, moved, &store).await?;
+    // The records may still name a store that the cluster had left before the backup.
+    let (uri, mut moves) = (config.store_uri(), Vec::from_iter(moved));
+    for former in Base::of(&records).map(|base| base.uri).iter().chain(&args.former_store) {
+        let earlier = Move::between(former, &uri).filter(|it| !moves.contains(it));
+        moves.extend(earlier);
+    }
+    for moved in &moves {
+        coordinator::rewrite_objects(moved, &store, || Store::open(&config.store, &uri)).await?;
     }
     let place = place_to_close(&config, &records, &args.backup)?;
-    let mut restarted = moved::restore(&mut records, moved.as_ref(), place.as_deref());
-    let earlier = args.former_store.as_ref().and_then(|uri| Move::between(uri, &config.store_uri()));
-    if let Some(earlier) = &earlier {
-        moving::rewrite(&config.store, earlier, &store).await?;
-    }
-    restarted.extend(moved::restore(&mut records, earlier.as_ref(), None));
-    for trigger in restarted {
-        eprintln!(
-            "warning: the objects that trigger `{trigger}` waits for have moved with the store, so it begins with those \
-             that arrive from now on: start its run yourself for any that it had not seen yet"
-        );
+    for warning in moved::restore(&mut records, &uri, &moves, place.as_deref()) {
+        eprintln!("warning: {warning}");
     }
     let ruled = coordinator_core::cleanup::rules(&records);
     let origin = Restored { backup: id.clone(), created_ms: manifest.created_ms };
@@ -129,9 +134,10 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
     let token_file = &config.cluster.token_file;
     if !read_token(token_file).is_ok_and(|token| token_id(&token) == manifest.token_id) {
         eprintln!(
-            "warning: `{}` is not the token of the former cluster: copy that there, or users' keys and the secrets of \
+            "warning: `{}` is not the token of the former cluster{}: copy that there, or users' keys and the secrets of \
              commands no longer work",
-            token_file.display()
+            token_file.display(),
+            if token_file.exists() { "" } else { " (the file is missing)" }
         );
     }
     document["node"] = json!(node);
@@ -144,7 +150,11 @@ pub async fn restore(global: &Global, args: &Restore) -> Result<()> {
 }
 
 /// The place of the backup, unless the records have it already. Earlier releases did not note it, and it may be a copy.
-fn place_to_close(config: &ClusterConfig, records: &Records, backup: &str) -> Result<Option<String>> {
+fn place_to_close(
+    config: &ClusterConfig,
+    records: &Records,
+    backup: &str,
+) -> Result<Option<String>> {
     let (place, known) = (address_of(backup)?, places::all(records));
     let mut closed = known.clone();
     places::close(&mut closed, &place);
@@ -156,7 +166,9 @@ fn place_to_close(config: &ClusterConfig, records: &Records, backup: &str) -> Re
         return Ok(Some(place));
     }
     if are_on(records) {
-        eprintln!("warning: if `{backup}` is in a folder of a project, close it with `cluster roles close {place}`");
+        eprintln!(
+            "warning: if `{backup}` is in a folder of a project, close it with `cluster roles close {place}`"
+        );
     }
     Ok(None)
 }
@@ -164,7 +176,10 @@ fn place_to_close(config: &ClusterConfig, records: &Records, backup: &str) -> Re
 /// The settings of the coordinator, and how it is started. With --dir or without --config, it is that of `cluster up`.
 fn target(global: &Global, args: &Restore) -> Result<(ClusterConfig, &'static str)> {
     let mut config = load_config(global)?;
-    let mut start = "restore it for the other coordinators, too, and then start all of them";
+    let mut start = match config.coordinator.members.len() {
+        0 | 1 => "start the coordinator",
+        _ => "restore it for the other coordinators, too, and then start all of them",
+    };
     if global.dir.is_some() || global.config.is_none() {
         let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
         config.cluster.token_file = dir.join("token");
@@ -195,18 +210,54 @@ async fn copy(
 
 /// Two clusters with one store would delete each other's objects.
 async fn check_former(config: &ClusterConfig, manifest: &Manifest, id: &str) -> Result<()> {
+    if config.store_uri() != manifest.store_uri {
+        return Ok(());
+    }
     let token = read_token(&config.cluster.token_file).ok();
     // Without certificates, the token must not leave this host.
     let mut former = manifest.coordinators.clone();
-    former.retain(|it| config.tls.is_enabled() || it.ip().is_some_and(|ip| ip.is_loopback()));
+    former.retain(|it| config.tls.is_enabled() || is_loopback(it));
     let client = token.and_then(|token| ClusterClient::new(&former, &config.tls, &token).ok());
-    let Some(client) = client.filter(|_| config.store_uri() == manifest.store_uri) else {
-        return Ok(());
+    let answer = match client {
+        Some(client) => Some(client.status().await),
+        None => None,
     };
-    if !client.status().await.is_ok_and(|status| status.origin != id) {
-        return Ok(());
+    let (store, hint) = (
+        &manifest.store_uri,
+        "stop all of its coordinators, or give the new cluster another store.uri",
+    );
+    let text = match answer {
+        Some(Ok(status)) if status.origin == id => return Ok(()),
+        Some(Ok(_)) => format!("the former cluster still runs with the store `{store}`"),
+        Some(Err(ClientError::NoMajority(_) | ClientError::Unavailable(_))) => return Ok(()),
+        // It cannot be asked with another token or other certificates, such as those of `cluster up`.
+        _ => {
+            let Some(address) = listening(&manifest.coordinators).await else { return Ok(()) };
+            let text = format!(
+                "the former cluster may still run with the store `{store}`, because {address} is in use"
+            );
+            // Elsewhere, another program may have the address for good.
+            if !is_loopback(address) {
+                eprintln!("warning: {text}: {hint}");
+                return Ok(());
+            }
+            text
+        }
+    };
+    Err(CliError::new(ExitClass::Conflict, text).with_hint(hint))
+}
+
+fn is_loopback(address: &Address) -> bool {
+    address.ip().is_some_and(|ip| ip.is_loopback())
+}
+
+/// The first address that accepts a connection.
+async fn listening(addresses: &[Address]) -> Option<&Address> {
+    for address in addresses {
+        let connected = tokio::time::timeout(CONNECT_WAIT, TcpStream::connect(address.to_string()));
+        if connected.await.is_ok_and(|it| it.is_ok()) {
+            return Some(address);
+        }
     }
-    let text = format!("the former cluster still runs with the store `{}`", manifest.store_uri);
-    Err(CliError::new(ExitClass::Conflict, text)
-        .with_hint("stop all of its coordinators, or give the new cluster another store.uri"))
+    None
 }

@@ -1,0 +1,104 @@
+//! Notices that the store has moved, and changes the objects that name the former one. `coordinator_core::moved` has the rules
+//! for the records.
+
+use std::time::Duration;
+
+use coordinator_core::moved::{self, Base, Move, files_key};
+use coordinator_core::{Records, Transaction};
+use store::{Store, StoreError};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use crate::leader::attempts::{AttemptError, in_time};
+
+/// Longest request for the mark.
+const STORE_WAIT: Duration = Duration::from_secs(30);
+/// Pause after the mark could not be written.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// What a new leader commits first, so that the records name its `store`, which is at `uri`. `over` ends with its term.
+pub(crate) async fn follow(
+    records: &Records,
+    base: Base,
+    (store, uri): (&Store, &str),
+    over: &CancellationToken,
+) -> Result<Vec<Transaction>, AttemptError> {
+    let closing = || {
+        let writes = moved::close_others(records, uri, None);
+        Vec::from_iter(
+            (!writes.is_empty()).then(|| Transaction { writes, ..Transaction::default() }),
+        )
+    };
+    let Some(moved) = Move::between(&base.uri, uri) else {
+        tokio::spawn(over.clone().run_until_cancelled_owned(mark(store.clone(), base)));
+        return Ok(closing());
+    };
+    let Move { from, to } = &moved;
+    match in_time(STORE_WAIT, store.size(&base.mark_key())).await {
+        // A move there and back would also change the addresses of users' data that are at the wrong place.
+        Err(AttemptError::Store(error)) if error.is_not_found() => {
+            warn!(
+                "the store `{to}` is no copy of this cluster's store `{from}`, so records still name that, and it is closed \
+                 to all projects: correct `store.uri`, or copy all objects and start again; to go on with what `{to}` \
+                 has, make a backup and restore it"
+            );
+            return Ok(closing());
+        }
+        found => found?,
+    };
+    rewrite_objects(&moved, store, || Ok(store.clone())).await?;
+    warn!(
+        "the store has moved from `{from}` to `{to}`: records name the new one, and the former is closed to all projects"
+    );
+    let (former, new) = (files_key(from), files_key(to));
+    if former != new {
+        warn!(
+            "the files of the projects were in `{former}/` of the store, and are now expected in `{new}/`: copy them there"
+        );
+    }
+    let steps = moved::follow(records, &moved);
+    steps.warnings.iter().for_each(|warning| warn!("{warning}"));
+    Ok(steps.transactions)
+}
+
+/// Writes the mark. No term waits for it, because a leader needs no store to decide.
+async fn mark(store: Store, base: Base) {
+    let key = base.mark_key();
+    loop {
+        let write = async {
+            store.check_key().await?;
+            store.put(&key, base.mark.clone().into()).await
+        };
+        let Err(error) = in_time(STORE_WAIT, write).await else { return };
+        debug!(%error, "cannot mark the store");
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Changes the objects of the new `store` that name the former one. `with_key` opens it for reading, if that is needed.
+///
+/// # Errors
+/// If the store fails. It is harmless to repeat.
+pub async fn rewrite_objects(
+    moved: &Move,
+    store: &Store,
+    with_key: impl FnOnce() -> Result<Store, StoreError>,
+) -> Result<(), StoreError> {
+    let has = |key: &str, at: usize, name: &str| key.split('/').nth(at) == Some(name);
+    // A cached result names its files. The steps run once more instead.
+    let all = store.list("pipelines").await?.into_iter().map(|object| object.key);
+    store.delete_all(all.filter(|key| has(key, 2, "cache")).collect()).await?;
+    // An asynchronous request that has not ended knows where its result goes.
+    let mut open = store.list("queues").await?;
+    open.retain(|it| has(&it.key, 3, "open"));
+    if open.is_empty() {
+        return Ok(());
+    }
+    let (store, mover) = (with_key()?, moved.mover());
+    for object in open {
+        if let Some(json) = mover.document(&store.get(&object.key).await?) {
+            store.put(&object.key, json.into()).await?;
+        }
+    }
+    Ok(())
+}
