@@ -11,7 +11,7 @@ It needs boto3 and `openssl`. All servers are started here, on loopback:
   profile    S3 whose keys come from a program, as with single sign-on; COHORT_MOTO_SERVER
 
 COMMAND runs with the settings in COHORT_TEST_STORE. For the store's own tests, it is
-`cargo nextest run -p cohort-checkpoint real_server uploaded_in_parts`.
+`cargo nextest run -p cohort-checkpoint real_server a_large_model`.
 """
 
 import argparse
@@ -22,6 +22,7 @@ import io
 import json
 import os
 import random
+import re
 import select
 import shlex
 import signal
@@ -37,6 +38,7 @@ from collections.abc import Callable, Iterator
 from email.utils import formatdate
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import boto3
 from botocore.config import Config
@@ -65,7 +67,11 @@ class Trial:
 
     def __init__(self, program: str, folder: Path, stack: contextlib.ExitStack) -> None:
         self.program, self.folder, self.stack = program, folder, stack
-        self.scheme = "s3"
+        self.scheme, self.store = "s3", "bucket"
+        # The variables with the credentials, and a way to the bucket that is not the cluster's.
+        self.secrets: dict[str, str] = {}
+        self.put: Callable[[str, bytes], object]
+        self.keys: Callable[[str], list[str]]
         # The tables below [store].
         self.tables: dict[str, Json] = {}
         foreign = ("AWS_", "AZURE_", "GOOGLE_", "COHORT_CONFIG", "COHORT_DIR")
@@ -109,7 +115,7 @@ class Trial:
 
     def config(self, cluster: str) -> str:
         """The option for a cluster whose store is the folder of its name in the bucket."""
-        text = f'[store]\nuri = "{self.uri(cluster)}"\n'
+        text = f'[store]\nuri = "{"" if self.store == "folder" else self.uri(cluster)}"\n'
         for table, settings in self.tables.items():
             text += "".join(f"{table}.{k} = {json.dumps(v)}\n" for k, v in settings.items())
         (self.folder / f"{cluster}.toml").write_text(text)
@@ -122,7 +128,7 @@ class Trial:
     def up(self, cluster: str) -> subprocess.Popen[str]:
         begun = time.monotonic()
         process = self.start(
-            *self.words(cluster), "up", "--port=0", self.config(cluster), is_read=True
+            *self.words(cluster), "up", "--port=0", "--slots=6", self.config(cluster), is_read=True
         )
         wait_for(process, "up")
         print(f"  the cluster has started in {time.monotonic() - begun:.1f} s")
@@ -229,25 +235,40 @@ def azurite(trial: Trial) -> None:
         *["--disableTelemetry", "--silent"],
     )
     endpoint = f"http://127.0.0.1:{port}/{KEY}"
-    headers = {"x-ms-date": formatdate(usegmt=True), "x-ms-version": "2023-11-03"}
-    signed = "PUT" + "\n" * 12 + "".join(f"{name}:{value}\n" for name, value in headers.items())
-    signed += f"/{KEY}/{KEY}/{BUCKET}\nrestype:container"
-    signature = base64.b64encode(hmac.digest(SECRET.encode(), signed.encode(), "sha256")).decode()
-    headers["authorization"] = f"SharedKey {KEY}:{signature}"
-    url = f"{endpoint}/{BUCKET}?restype=container"
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    patiently(lambda: direct.open(urllib.request.Request(url, headers=headers, method="PUT")))
-    trial.scheme = "az"
-    trial.tables["azure"] = {"account": KEY, "access_key": key, "endpoint": endpoint}
+
+    def send(method: str, path: str, body: bytes = b"", **query: str) -> str:
+        own = {"x-ms-blob-type": "BlockBlob", "x-ms-date": formatdate(usegmt=True)}
+        own["x-ms-version"] = "2023-11-03"
+        lines = [method, "", "", str(len(body) or ""), "", "text/plain", *[""] * 6]
+        lines += [*map(":".join, own.items()), f"/{KEY}/{KEY}/{BUCKET}{path}"]
+        signed = "\n".join([*lines, *map(":".join, sorted(query.items()))]).encode()
+        signature = base64.b64encode(hmac.digest(SECRET.encode(), signed, "sha256")).decode()
+        own |= {"authorization": f"SharedKey {KEY}:{signature}", "content-type": "text/plain"}
+        url = f"{endpoint}/{BUCKET}{path}?{urlencode(query)}"
+        with direct.open(urllib.request.Request(url, body or None, own, method=method)) as answer:
+            return str(answer.read().decode())
+
+    patiently(lambda: send("PUT", "", restype="container"))
+    trial.put = lambda key, body: send("PUT", f"/{key}", body)
+    trial.keys = lambda prefix: re.findall(
+        "<Name>(.*?)</Name>", send("GET", "", restype="container", comp="list", prefix=prefix)
+    )
+    trial.scheme, trial.secrets = "az", {"AZURE_STORAGE_KEY": key}
+    trial.tables["azure"] = {"account": KEY, "endpoint": endpoint}
+    trial.env |= trial.secrets
 
 
 def google(trial: Trial) -> None:
     key = {"type": "service_account", "client_email": google_storage.ACCOUNT, "private_key_id": "1"}
     key["private_key"] = trial.run("openssl", "genrsa", "2048")
     (file := trial.folder / "account.json").write_text(json.dumps(key))
-    endpoint = trial.serve(google_storage.Server(BUCKET))
-    trial.scheme = "gs"
-    trial.tables["gcs"] = {"credentials_file": str(file), "endpoint": endpoint}
+    server = google_storage.Server(BUCKET)
+    trial.put = lambda key, body: server.objects.update({key: google_storage.Stored(body, {})})
+    trial.keys = lambda prefix: [key for key in list(server.objects) if key.startswith(prefix)]
+    trial.scheme, trial.secrets = "gs", {"GOOGLE_APPLICATION_CREDENTIALS": str(file)}
+    trial.tables["gcs"] = {"endpoint": trial.serve(server)}
+    trial.env |= trial.secrets
 
 
 def profile(trial: Trial) -> None:
@@ -333,10 +354,15 @@ def check_objects(trial: Trial) -> None:
         assert "o/a" in listed("o/a")
     if not root:
         assert refusal(lambda: s3.create_bucket(Bucket="other")) == "AccessDenied"
+        # This is how Azure shows a folder, if the account has real ones.
+        s3.put_object(**at("o/b"), Body=b"", Metadata={"hdi_isfolder": "true"})
+        assert refusal(lambda: s3.get_object(**at("o/b"))) == "NoSuchKey"
+        assert listed("o/b") == ["o/b/", "o/b/1", "o/b/2"]
 
     # The same objects by their own addresses, as the data of a program.
     data = ["--data", f"in={trial.uri('first/files/o/b')}"]
     script = 'test "$(cat "$CLUSTER_DATA_IN"/*)" = o/b/1o/b/2'
+    script += "".join(f' -a -z "${name}"' for name in trial.secrets)
     trial.run(*trial.words("first"), "run", "--name", "reads", *data, "--", "sh", "-c", script)
     print("  boto3 has written, listed, copied and read objects")
 

@@ -45,6 +45,11 @@ impl fmt::Display for Place {
 }
 
 impl Place {
+    /// The library has refused the credentials before any request. Its message has no secrets.
+    pub(crate) fn wrong_credentials(&self, error: &object_store::Error) -> StoreError {
+        StoreError::Settings(format!("{self}: {error}; {}", self.access().1))
+    }
+
     /// What gives access to the store, and where to correct it.
     fn access(&self) -> (&'static str, &'static str) {
         match self {
@@ -263,6 +268,8 @@ pub struct Attempt<'a> {
 const NO_BUCKET_CODES: [&str; 2] = ["ContainerNotFound", "NoSuchBucket"];
 /// Error codes of S3 servers that want the bucket in the host name.
 const PATH_STYLE_CODES: [&str; 2] = ["PathStyleRequestNotAllowed", "SecondLevelDomainForbidden"];
+/// How servers in Go, and nginx, refuse plain HTTP at a port with TLS.
+const TLS_ANSWERS: [&str; 2] = ["request to an HTTPS server", "request was sent to HTTPS port"];
 /// Error codes for wrong credentials.
 const CREDENTIAL_CODES: [&str; 13] = [
     "AccessDenied",
@@ -292,7 +299,8 @@ impl Attempt<'_> {
     pub(crate) fn failed(self, error: object_store::Error) -> StoreError {
         use object_store::Error as E;
         let text = error.to_string();
-        let is_one_of = |codes: &[&str]| element(&text, "Code").is_some_and(|it| codes.contains(&it));
+        let is_one_of =
+            |codes: &[&str]| element(&text, "Code").is_some_and(|it| codes.contains(&it));
         match &error {
             _ if is_one_of(&NO_BUCKET_CODES) => StoreError::NoBucket(self.place.clone()),
             _ if is_one_of(&PATH_STYLE_CODES) => StoreError::Settings(format!(
@@ -300,6 +308,18 @@ impl Attempt<'_> {
                  [store.s3] in cluster.toml",
                 self.place
             )),
+            _ if TLS_ANSWERS.iter().any(|it| text.contains(it)) => StoreError::Settings(format!(
+                "{} uses TLS: begin its `endpoint` with https://",
+                self.place
+            )),
+            E::NotFound { .. }
+                if self.operation == "create" && matches!(self.place, Place::Bucket { .. }) =>
+            {
+                StoreError::Settings(format!(
+                    "{} was not found: create the bucket, or correct the uri or the `endpoint`",
+                    self.place
+                ))
+            }
             E::NotFound { .. } => {
                 StoreError::NotFound { key: self.key.to_owned(), place: self.place.clone() }
             }
@@ -478,7 +498,7 @@ fn find<T: StdError + 'static>(error: &Cause) -> Option<&T> {
     None
 }
 
-fn root_cause(error: &Cause) -> String {
+pub(crate) fn root_cause(error: &Cause) -> String {
     let mut root = error;
     while let Some(deeper) = root.source() {
         root = deeper;

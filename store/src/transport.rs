@@ -14,6 +14,8 @@ use reqwest::Method;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
+use crate::error::root_cause;
+
 /// Time to connect, also while other transfers fill the link.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A request fails if nothing is sent or received for so long.
@@ -58,11 +60,17 @@ impl HttpConnector for Authorities {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        if request.method() != Method::PUT {
-            return self.client.execute(request).await;
-        }
-        let pieces = pieces_of(&request).await?;
-        self.upload(request, pieces).await
+        let answer = if request.method() == Method::PUT {
+            let pieces = pieces_of(&request).await?;
+            self.upload(request, pieces).await
+        } else {
+            self.client.execute(request).await
+        };
+        // The library would try again for 45 seconds, and get the same certificate.
+        answer.map_err(|error| match root_cause(&error).contains("invalid peer certificate") {
+            true => unknown(error),
+            false => error,
+        })
     }
 }
 

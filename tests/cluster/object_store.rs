@@ -20,27 +20,35 @@ fn moto() -> Option<String> {
     address
 }
 
-/// Runs `benches/stores.py`, which checks the results itself.
-fn check_store(arguments: &[&str]) {
+/// Runs a script of `benches`, which checks the results itself.
+fn check_store(script: &str, arguments: &[&str]) {
     let Some(python) = crate::sagemaker::python("COHORT_MOTO_SERVER") else { return };
     let mut check = std::process::Command::new(python);
-    check.arg("-B").arg(repository("benches/stores.py")).arg(cluster().get_program());
+    check.arg("-B").arg(repository(&format!("benches/{script}.py"))).arg(cluster().get_program());
     run(check.args(arguments)).expect_code(0);
 }
 
 #[test]
 fn boto3_uses_a_store_at_google_as_the_bucket_of_the_cluster() {
-    check_store(&["google", "--only", "objects"]);
+    check_store("stores", &["google", "--only", "objects"]);
 }
 
 #[test]
 fn a_store_at_google_serves_from_training_to_a_restored_backup() {
-    check_store(&["google"]);
+    check_store("stores", &["google"]);
+}
+
+#[test]
+fn pipelines_and_monitors_use_a_bucket_of_google_beside_a_store_in_a_folder() {
+    check_store(
+        "store_features",
+        &["google", "--store=folder", "--only", "environment", "pipeline", "monitors"],
+    );
 }
 
 #[test]
 fn the_api_of_sagemaker_works_if_the_keys_of_the_store_come_from_a_profile() {
-    check_store(&["profile", "--only", "objects"]);
+    check_store("stores", &["profile", "--only", "objects"]);
 }
 
 #[test]

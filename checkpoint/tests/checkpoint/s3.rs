@@ -219,6 +219,10 @@ fn other_errors_of_the_server_are_explained() {
     assert!(error.to_string().contains("`region`"), "{error}");
     let error = ask(400, "PathStyleRequestNotAllowed");
     assert!(error.to_string().contains("`addressing_style = \"virtual\"`"), "{error}");
+    let error = ask(400, "Client sent an HTTP request to an HTTPS server.");
+    assert!(error.to_string().contains("`endpoint` with https://"), "{error}");
+    let error = ask(404, "ResourceNotFound");
+    assert!(error.to_string().contains("correct the uri or the `endpoint`"), "{error}");
     let error = ask(404, "NoSuchBucket");
     assert!(matches!(error, StoreError::NoBucket(_)), "{error:?}");
 }

@@ -129,8 +129,9 @@ fn raise_file_limit() {
 /// Logs go to standard error; only results go to standard output.
 fn start_logging(global: &Global) {
     let level = match global.verbose {
-        // s3s logs each refused request as two errors. The audit log has them.
-        0 => "warn,s3s::ops=off",
+        // s3s logs each refused request as two errors. The audit log has them. The verifier logs each connection with a
+        // wrong certificate, whose error says the same.
+        0 => "warn,s3s::ops=off,rustls_platform_verifier=off",
         1 => "info",
         2 => "debug",
         _ => "trace",

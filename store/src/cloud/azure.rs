@@ -8,7 +8,7 @@ use object_store::azure::{AzureConfigKey as Key, MicrosoftAzureBuilder};
 
 use super::{Backend, Variables, check_offline};
 use crate::error::{Place, StoreError};
-use crate::s3::{check_endpoint, given, is_true, retries, unusable};
+use crate::s3::{check_endpoint, given, is_true, retries};
 use crate::transport::{self, Authorities};
 
 /// Names the service of managed identities.
@@ -59,7 +59,7 @@ pub(super) fn open(
         .with_client_options(transport::options(&server))
         .with_http_connector(Authorities::default());
     let builder = credentials.into_iter().fold(builder, |all, (key, it)| all.with_config(key, it));
-    let store = builder.build().map_err(|error| unusable(&place(name, &server), &error))?;
+    let store = builder.build().map_err(|error| place(name, &server).wrong_credentials(&error))?;
     let store: Arc<dyn Backend> = Arc::new(store);
     Ok((store, server))
 }

@@ -8,7 +8,7 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 
 use super::{Backend, Variables, check_offline};
 use crate::error::{Place, StoreError};
-use crate::s3::{check_endpoint, given, is_true, retries, unusable};
+use crate::s3::{check_endpoint, given, is_true, retries};
 use crate::transport::{self, Authorities};
 
 const SERVER: &str = "https://storage.googleapis.com";
@@ -55,7 +55,7 @@ pub(super) fn open(
             builder
         }
     };
-    let store = builder.build().map_err(|error| unusable(&place(name, &server), &error))?;
+    let store = builder.build().map_err(|error| place(name, &server).wrong_credentials(&error))?;
     let store: Arc<dyn Backend> = Arc::new(store);
     Ok((store, server))
 }
