@@ -51,6 +51,8 @@ def refusals() -> None:
             has(cluster.ask(*words.split(), succeeds=False), "Cohort is offline", *parts)
         names = ("COHORT_OFFLINE", "ORT_DISABLE_TELEMETRY", "HF_HUB_OFFLINE")
         has(cluster.ask("run", "--env=COHORT_OFFLINE=0", "printenv", *names), "1\n1\n1\n")
+    forgotten = bench["Cluster"](program, folder / "forgotten", OFFLINE)
+    has(forgotten.ask("run", "--local", "true"), "is not offline", "--config cluster.toml")
     for name, settings in [
         ("notices", '[worker.notices]\nsources = ["aws"]\n'),
         ("role", '[store]\nuri = "s3://named/store"\n'),

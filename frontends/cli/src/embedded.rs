@@ -183,6 +183,15 @@ impl Embedded {
             return Err(CliError::usage(text)
                 .with_hint("for another cluster, choose another folder with --dir"));
         }
+        if options.config_file.is_none()
+            && !options.is_reader
+            && !api::outside::is_offline()
+            && ClusterConfig::load(Path::new("cluster.toml")).is_ok_and(|it| it.cluster.offline)
+        {
+            eprintln!(
+                "warning: this cluster is not offline, because ./cluster.toml only counts with `--config cluster.toml`"
+            );
+        }
         let listeners = bind(options.coordinators, options.port)?;
         make_private_folder(&dir)?;
         let locks = lock(&dir, options.is_reader).await?;

@@ -50,8 +50,9 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         "slots": slots, "store": embedded.access.store_uri, "http": url,
     });
     let text = format!(
-        "the cluster runs in `{}` with {} and {} of {}, coordinators at {}, {http}\n\
+        "the cluster runs{} in `{}` with {} and {} of {}, coordinators at {}, {http}\n\
          submit a job with `cluster submit JOB.toml --follow`; stop the cluster with Ctrl-C or `cluster down`",
+        if api::outside::is_offline() { " offline" } else { "" },
         dir.display(),
         output::count(addresses.len(), "coordinator"),
         output::count(args.workers, "worker"),
