@@ -48,11 +48,19 @@ impl Hosts {
     async fn ask(self: Arc<Self>) -> Vec<HostFacts> {
         let key = format!("probe/{}-doctor", store::nonce());
         let written = timeout(STORE_WAIT, self.store.put(&key, key.clone().into())).await;
-        let error = match written {
+        let mut error = match written {
             Ok(written) => written.err().map(|error| error.to_string()),
             Err(_) => Some(format!("no answer within {} s", STORE_WAIT.as_secs())),
         };
         let is_written = error.is_none();
+        if is_written {
+            error = match timeout(STORE_WAIT, self.store.list("probe")).await {
+                Ok(Ok(all)) if all.iter().any(|it| it.key == key) => None,
+                Ok(Ok(_)) => Some("its listing lacks an object that was just written".into()),
+                Ok(Err(error)) => Some(error.to_string()),
+                Err(_) => Some(format!("no listing within {} s", STORE_WAIT.as_secs())),
+            };
+        }
         let (sender, mut answers) = mpsc::unbounded_channel();
         lock(&self.waiting).insert(key.clone(), sender);
         let asked = self.questions.send(key.clone()).unwrap_or(0);

@@ -18,7 +18,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(100);
 /// Longest time for one step, such as catching up.
 const STEP_WAIT: Duration = Duration::from_secs(600);
 /// Longer than a coordinator waits for its store and its workers.
-const EXAMINE_WAIT: Duration = Duration::from_secs(45);
+const EXAMINE_WAIT: Duration = Duration::from_secs(55);
 
 impl ClusterClient {
     /// From now on, and for as long as it exists, the client learns of new coordinators and notes them in the book.

@@ -33,13 +33,17 @@ impl Examiner {
     /// `key`: an object that the leader has just written.
     pub(crate) async fn answer(self, key: String, ledger: Arc<Ledger>) {
         let Self { config, file, store, worker, version } = self;
-        let python = tokio::task::spawn_blocking(crate::python_support);
-        let read = tokio::time::timeout(STORE_WAIT, store.get_bounded(&key, OBJECT_BYTES_MAX)).await;
+        let packages = config.worker.packages.clone();
+        let python =
+            tokio::task::spawn_blocking(move || crate::python_support(packages.as_deref()));
+        let read =
+            tokio::time::timeout(STORE_WAIT, store.get_bounded(&key, OBJECT_BYTES_MAX)).await;
         let error = match read {
             Ok(Ok(_)) => None,
-            Ok(Err(StoreError::NotFound { .. })) => {
-                Some("it lacks an object that the leader has just written, so it is another store".into())
-            }
+            Ok(Err(StoreError::NotFound { .. })) => Some(
+                "it lacks an object that the leader has just written, so it is another store"
+                    .into(),
+            ),
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(format!("no answer within {} s", STORE_WAIT.as_secs())),
         };
@@ -48,7 +52,8 @@ impl Examiner {
             found.check_file(&config, file.as_deref());
             found
         };
-        let (Ok(found), Ok(python)) = (tokio::task::spawn_blocking(found).await, python.await) else {
+        let (Ok(found), Ok(python)) = (tokio::task::spawn_blocking(found).await, python.await)
+        else {
             return;
         };
         let (pythons, python_problems) = (python.found, python.problems);

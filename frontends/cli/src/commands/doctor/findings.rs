@@ -226,8 +226,7 @@ impl Report {
             self.add(Check::Disk, Passed, name, &detail, "");
         }
         for problem in &host.python_problems {
-            let advice =
-                "install that Python if you need these features; see docs/guides/python.md";
+            let advice = "do this if jobs are to use these packages; see docs/guides/python.md";
             self.add(Check::Python, Warning, name, problem, advice);
         }
         if needs_python && host.python_problems.is_empty() {

@@ -9,6 +9,7 @@ use api::protocol::tenant::http_url;
 use api::{Address, ExitClass};
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::team::User;
+use store::Store;
 
 use super::facts::{Contact, Facts, Scope, Team};
 use crate::args::Global;
@@ -22,7 +23,6 @@ const PROBE_WAIT: Duration = Duration::from_secs(60);
 
 /// The facts, and the settings that hold on this host.
 pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts, ClusterConfig)> {
-    let python = tokio::task::spawn_blocking(worker::python_support);
     let (mut facts, mut config) = (Facts::default(), ClusterConfig::default());
     config.cluster.dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     let (mut store_uri, mut store_error, mut file) = (String::new(), None, None);
@@ -52,6 +52,8 @@ pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts
             }
         }
     }
+    let packages = config.worker.packages.clone();
+    let python = tokio::task::spawn_blocking(move || worker::python_support(packages.as_deref()));
     let python = python.await.or_internal("cannot look for Python")?;
     let mut own = HostFacts::gather(&config, &store_uri, store_error);
     own.check_file(&config, file.as_deref());
@@ -75,7 +77,12 @@ fn settings(
 }
 
 async fn probe(config: &ClusterConfig) -> Option<String> {
-    match tokio::time::timeout(PROBE_WAIT, probe_store(config)).await {
+    let probed = async {
+        probe_store(config).await?;
+        // A policy can allow objects and forbid listings.
+        Ok::<_, CliError>(Store::open(&config.store, &config.store_uri())?.list("probe").await?)
+    };
+    match tokio::time::timeout(PROBE_WAIT, probed).await {
         Ok(probed) => probed.err().map(|error| error.message().to_owned()),
         Err(_) => Some(format!("its test has not ended within {} s", PROBE_WAIT.as_secs())),
     }
