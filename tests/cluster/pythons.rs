@@ -115,6 +115,8 @@ fn a_package_is_only_compiled_as_the_last_resort() {
     let line = "run --requirements sub/pyproject.toml -- python -m plain";
     let ignored = host.ask(&Vec::from_iter(line.split(' '))).expect_code(0);
     assert!(ignored.stderr.contains("warning: the project is for Python 3.40"), "{ignored:?}");
+    host.add_package("newer 1 cp315-none-any");
+    refused(&[], "newer\n", "has its packages for Python 3.15, but this host has");
     // The index has it.
     let missing = host.python(&[], "six\n", "pass").expect_code(1);
     assert!(missing.stderr.contains("this worker installs only from"), "{missing:?}");

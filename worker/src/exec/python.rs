@@ -317,7 +317,7 @@ impl Wanted {
         let is_of_cohort = pythons.is_some()
             && match &image {
                 Some(image) => image.user.lines().next().is_none(),
-                None => python::lists().any(|(_, path)| python::file(path) == Some(text)),
+                None => own_list(text).is_some(),
             };
         let (beside, pythons) =
             (beside.collect::<io::Result<_>>()?, pythons.unwrap_or(Pythons::ANY));
@@ -437,7 +437,11 @@ impl Wanted {
             choice = interpreter::create(&uv, environment, &needs, scratch)?;
             result = self.install_choice(&uv, environment, &needs, &choice, scratch);
         }
-        result.map_err(|error| io::Error::other(indexes::explained(error)))?;
+        result.map_err(|error| {
+            let name = self.list.files.first().and_then(|(_, text)| own_list(text));
+            let name = name.map(|name| format!("Cohort's list `{name}`: ")).unwrap_or_default();
+            io::Error::other(name + &indexes::explained(error))
+        })?;
         compile_bytecode(environment);
         choice.note.map_or(Ok(()), |note| fs::write(environment.join(NOTE), note))
     }
@@ -584,6 +588,11 @@ fn compile_bytecode(environment: &Path) {
         // Programs also run without it.
         let _ = compile.arg(environment).output();
     }
+}
+
+/// The name of Cohort's own list with this text.
+fn own_list(text: &str) -> Option<&'static str> {
+    python::lists().find(|(_, path)| python::file(path) == Some(text)).map(|(name, _)| name)
 }
 
 /// Whether a file is a requirements.txt, which describes no project.

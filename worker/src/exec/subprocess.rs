@@ -19,7 +19,7 @@ pub(crate) fn run(mut command: Command) -> Result<(), String> {
         eprintln!("{line}");
         // uv ends with the wrong text and a line of marks below it.
         if line.contains(char::is_alphanumeric) {
-            last = line.trim().to_owned();
+            last = line.trim().trim_start_matches("cause: ").to_owned();
         } else if line.contains('^') {
             last = format!("`{last}` is not valid; the log has the reason");
         }

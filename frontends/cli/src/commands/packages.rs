@@ -54,9 +54,10 @@ pub fn fill(global: &Global, args: &Packages) -> Result<()> {
         vec![filled.list.clone(), filled.python.clone(), state]
     };
     output::list(global, &all, &["list", "python", "result"], row, "");
-    let problems = Vec::from_iter(all.iter().filter_map(|Filled { list, python, problem, .. }| {
-        Some(format!("`{list}` with Python {python}: {}", problem.as_ref()?))
-    }));
+    let problems =
+        Vec::from_iter(all.iter().filter_map(|Filled { list, python, problem, .. }| {
+            Some(format!("`{list}` with Python {python}: {}", problem.as_ref()?))
+        }));
     match problems.is_empty() {
         true => Ok(()),
         false => Err(CliError::usage(problems.join("\n"))),
@@ -85,6 +86,9 @@ fn lists(args: &Packages, to: &Path) -> Result<Vec<(String, PathBuf)>> {
         let file = sagemaker::write_image(name, &to.join(number.to_string()));
         lists.push((name.to_owned(), file.or_usage(format!("image `{name}`"))?));
     }
-    lists.extend(args.requirements.iter().map(|file| (file.display().to_string(), file.clone())));
+    for file in &args.requirements {
+        fs::metadata(file).or_usage(format!("cannot read `{}`", file.display()))?;
+        lists.push((file.display().to_string(), file.clone()));
+    }
     Ok(lists)
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::interpreter::{COMPILE_VARIABLE, Trials, create_with};
 use super::list::Places;
 use super::uv::{self, Package, Uv};
-use super::versions::Python;
+use super::versions::{Python, Pythons};
 use super::{Wanted, indexes};
 use crate::exec::HostCache;
 use crate::exec::subprocess::run;
@@ -106,15 +106,20 @@ impl Filler<'_> {
             return Ok(());
         }
         let resolve = |uv: &Uv| {
-            let trial = Trials::new(uv, environment, &needs, scratch).with(Some(python));
-            let trial = trial.map_err(io::Error::other)?;
-            match trial.avoidable.is_empty() {
-                true => Ok(trial.packages),
-                false => Err(io::Error::other(format!(
-                    "there is no wheel of {} for Python {python}: choose another Python, or set {COMPILE_VARIABLE}=1 to compile",
-                    trial.avoidable.join(", ")
-                ))),
+            let mut trials = Trials::new(uv, environment, &needs, scratch);
+            let trial = trials.with(Some(python)).map_err(io::Error::other)?;
+            if trial.avoidable.is_empty() {
+                return Ok(trial.packages);
             }
+            let mut others = needs.pythons.and(Pythons::OF_ALL_LISTS).known().into_iter().rev();
+            let fits = |it: &Python| trials.with(Some(*it)).is_ok_and(|it| it.avoidable.is_empty());
+            let advice = others.find(fits).map_or("choose other versions".into(), |other| {
+                format!("give the workers Python {other} and pass `--python {other}`")
+            });
+            Err(io::Error::other(format!(
+                "there is no wheel of {} for Python {python}: {advice}, or set {COMPILE_VARIABLE}=1 to compile",
+                trial.avoidable.join(", ")
+            )))
         };
         let (packages, others): (Vec<Package>, Vec<Package>) =
             resolve(&uv)?.into_iter().partition(|it| it.location().is_some());

@@ -112,6 +112,10 @@ pub(in crate::exec) fn installer_variables() -> Vec<(&'static str, OsString)> {
 /// Adds to the message of an installer why it may not have found a package.
 pub(super) fn explained(problem: impl std::fmt::Display) -> String {
     match package_folder() {
+        Some(folder) if !folder.is_dir() => format!(
+            "this host has no folder `{}`: copy the packages there, or correct worker.packages or {FOLDER_VARIABLE}",
+            folder.display()
+        ),
         Some(folder) => format!(
             "{problem} (this worker installs only from `{}`; `cluster packages` adds packages to it)",
             folder.display()

@@ -224,6 +224,15 @@ pub(super) fn create(
             note: (chosen != own).then_some(note),
         });
     }
+    let folder =
+        indexes::package_folder().filter(|_| allowed.contains(own) && avoidable.is_empty());
+    if let Some(folder) = folder {
+        let all = Pythons::from_iter(order);
+        return Err(io::Error::other(format!(
+            "`{}` has its packages for Python {all}, but this host has {own}: add them with `cluster packages --python {own}`",
+            folder.display()
+        )));
+    }
     let is_ignored = !needs.is_binding && !allowed.contains(own);
     if !is_last_resort && !is_ignored {
         let obstacle = (needs.compiling == Compiling::Failed).then(|| match has_compiler() {
@@ -251,7 +260,10 @@ fn create_first(uv: &Uv, environment: &Path, needs: &Needs) -> io::Result<Python
         .or_else(|| fetch(uv, environment, best));
     found.ok_or_else(|| {
         let best = best.unwrap_or("3");
-        io::Error::other(format!("uv finds no Python {best} on this host: install Python {best}"))
+        let other = pinned.map_or("", |_| ", or change the `.python-version` beside the list");
+        io::Error::other(format!(
+            "uv finds no Python {best} on this host: install Python {best}{other}"
+        ))
     })
 }
 
