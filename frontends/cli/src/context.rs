@@ -178,7 +178,22 @@ impl Access {
 
     /// Reads how to reach the cluster in a folder.
     pub fn read(dir: &Path) -> Result<Self> {
-        Self::read_file(dir, CLIENT_FILE)
+        Ok(Self::read_file(dir, CLIENT_FILE)?.moved_to(dir))
+    }
+
+    /// The file names the folder in which `cluster up` last ran. If that was moved or copied, its token and store are in `dir`.
+    fn moved_to(mut self, dir: &Path) -> Self {
+        let former = self.token_file.parent().map(Path::to_owned).unwrap_or_default();
+        let Ok(dir) = std::path::absolute(dir) else { return self };
+        let is_same = former.canonicalize().ok() == dir.canonicalize().ok();
+        if self.is_here() && !is_same && dir.join("raft").is_dir() && dir.join("token").is_file() {
+            let store = |folder: &Path| format!("file://{}", folder.join("store").display());
+            if self.store_uri == store(&former) {
+                self.store_uri = store(&dir);
+            }
+            self.token_file = dir.join("token");
+        }
+        self
     }
 
     /// The same with the project and the key that the command line names.
