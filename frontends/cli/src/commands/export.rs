@@ -97,6 +97,11 @@ async fn copy_files(global: &Global, model: &Located, is_asked: bool, to: &Path)
     let staged = Staged::beside(to)?;
     model.write(fact, &staged.path).await?;
     let bytes = Tree::of_folder(&staged.path)?.bytes();
+    if bytes == 0 && fact.bytes > 0 {
+        let text = format!("the store does not have the files of model `{id}`, in `{}`", fact.key);
+        let hint = "check that `store.uri` is the store in which it was saved";
+        return Err(CliError::new(ExitClass::NotFound, text).with_hint(hint));
+    }
     staged.publish(global, bytes)
 }
 
