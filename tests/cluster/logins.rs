@@ -92,6 +92,7 @@ fn in_shell(variables: &Value, script: &str, folder: &Path) -> String {
 fn without_roles_a_job_of_sagemaker_outlives_the_coordinator_that_its_caller_has_used() {
     let folder = &*scratch();
     let (ports, configs, mut running) = start_three(folder);
+    fs::create_dir_all(folder.join("store/buckets/cohort")).expect("a bucket");
     let (root, (leader, lost)) = (&configs[0], find_leader(&configs[0]));
     let variables =
         run(command(root, &["--json", "env"]).current_dir(folder)).expect_code(0).last_json();

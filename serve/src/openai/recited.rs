@@ -443,7 +443,7 @@ fn a_special_token_can_be_a_stop() {
 
 #[test]
 fn text_beside_a_call_is_accepted_and_named_if_the_template_drops_it() {
-    let messages = r#""messages": [{"role": "user", "content": "Q"},
+    let messages = r#""temperature": 0, "messages": [{"role": "user", "content": "Q"},
         {"role": "assistant", "content": "Let me look.",
          "tool_calls": [{"id": "c1", "type": "function", "function": {"name": "wait", "arguments": "{}"}}]},
         {"role": "tool", "tool_call_id": "c1", "content": "R"}]"#;

@@ -33,6 +33,7 @@ impl Examiner {
     /// `key`: an object that the leader has just written.
     pub(crate) async fn answer(self, key: String, ledger: Arc<Ledger>) {
         let Self { config, file, store, worker, version } = self;
+        let deadline = tokio::time::Instant::now() + STORE_WAIT;
         let packages = config.worker.packages.clone();
         let python =
             tokio::task::spawn_blocking(move || crate::python_support(packages.as_deref()));
@@ -52,11 +53,18 @@ impl Examiner {
             found.check_file(&config, file.as_deref());
             found
         };
-        let (Ok(found), Ok(python)) = (tokio::task::spawn_blocking(found).await, python.await)
-        else {
-            return;
+        let Ok(found) = tokio::task::spawn_blocking(found).await else { return };
+        // The leader does not wait long, and the other facts matter more.
+        let (pythons, python_problems) = match tokio::time::timeout_at(deadline, python).await {
+            Ok(Ok(python)) => (python.found, python.problems),
+            _ => {
+                let seconds = STORE_WAIT.as_secs();
+                (
+                    Vec::new(),
+                    vec![format!("its Pythons have not answered within {seconds} s: check again")],
+                )
+            }
         };
-        let (pythons, python_problems) = (python.found, python.problems);
         let facts = Box::new(HostFacts { worker, version, pythons, python_problems, ..found });
         ledger.answer(&WorkerMessage::Examined { key, time_ms: api::now_ms(), facts });
     }
