@@ -234,6 +234,7 @@ def azurite(trial: Trial) -> None:
         *f"azurite-blob --blobHost 127.0.0.1 --blobPort {port} --inMemoryPersistence".split(),
         *["--disableTelemetry", "--silent"],
     )
+    del trial.env["AZURITE_ACCOUNTS"]
     endpoint = f"http://127.0.0.1:{port}/{KEY}"
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -357,7 +358,7 @@ def check_objects(trial: Trial) -> None:
         # This is how Azure shows a folder, if the account has real ones.
         s3.put_object(**at("o/b"), Body=b"", Metadata={"hdi_isfolder": "true"})
         assert refusal(lambda: s3.get_object(**at("o/b"))) == "NoSuchKey"
-        assert listed("o/b") == ["o/b/", "o/b/1", "o/b/2"]
+        assert [it for it in listed("o/") if it.startswith("o/b")] == ["o/b/", "o/b/1", "o/b/2"]
 
     # The same objects by their own addresses, as the data of a program.
     data = ["--data", f"in={trial.uri('first/files/o/b')}"]
