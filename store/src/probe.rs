@@ -161,14 +161,17 @@ impl Store {
         let racing = self.unsynced();
         let writes = bodies.iter().map(|body| racing.put_if_absent(key, body.clone()));
         let outcomes: Result<Vec<bool>, StoreError> = join_all(writes).await.into_iter().collect();
-        let outcomes = outcomes.map_err(|error| match error {
+        let outcomes = match outcomes {
             // Servers without conditional writes reject them in various ways.
-            StoreError::Refused { problem, .. } => wrong(format!(
-                "it refuses to create an object only if absent (`If-None-Match: *`): it answered \
-                 {problem}"
-            )),
-            other => other,
-        })?;
+            Err(StoreError::Refused { problem, .. }) => {
+                let refused = match racing.put(key, bodies[0].clone()).await {
+                    Ok(()) => "to create an object only if absent (`If-None-Match: *`)",
+                    Err(_) => "every write, so check the uri and the `endpoint` first",
+                };
+                return Err(wrong(format!("it refuses {refused}: it answered {problem}")));
+            }
+            outcomes => outcomes?,
+        };
         let winners: Vec<usize> = (0..CONTENDERS).filter(|index| outcomes[*index]).collect();
         let [winner] = winners[..] else {
             return Err(wrong(format!(

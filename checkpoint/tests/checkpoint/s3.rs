@@ -213,6 +213,8 @@ fn other_errors_of_the_server_are_explained() {
     };
     let error = ask(501, "NotImplemented");
     assert!(matches!(error, StoreError::Unsafe { .. }), "{error:?}");
+    let error = ask(400, "OutOfRangeInput");
+    assert!(error.to_string().contains("refuses every write"), "{error}");
     let error = ask(400, "AuthorizationHeaderMalformed");
     assert!(error.to_string().contains("`region`"), "{error}");
     let error = ask(301, "PermanentRedirect");
