@@ -15,6 +15,7 @@ use object_store::client::{
     HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::{HOST, HeaderValue};
 use reqwest::{Client, ClientBuilder, StatusCode};
 use rustls::ClientConfig;
 use tokio::net::lookup_host;
@@ -116,7 +117,8 @@ impl HttpService for OrPlain {
                 answer => return answer,
             }
         }
-        // The signed header `host` stays.
+        // The signature is for this name.
+        request.headers_mut().insert(HOST, HeaderValue::from_static(CERTIFICATE_NAME));
         let path = request.uri().path_and_query().map_or("", |it| it.as_str());
         let address = format!("{}{path}", self.former);
         *request.uri_mut() = address.parse().map_err(unknown)?;

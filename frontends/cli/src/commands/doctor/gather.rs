@@ -146,6 +146,9 @@ async fn contact(access: Access, address: Address) -> Contact {
     };
     found.node = reply.node;
     (found.open_buckets, found.buckets_error) = (reply.open_buckets, reply.buckets_error);
+    if reply.time_ms == 0 {
+        found.buckets_error = "a coordinator is of an earlier release".to_owned();
+    }
     found.ahead_ms =
         (reply.time_ms > 0).then(|| reply.time_ms.wrapping_sub(api::now_ms()).cast_signed());
     found.hosts =
