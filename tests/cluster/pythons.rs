@@ -30,7 +30,7 @@ impl Host {
         let config = folder.join("cluster.toml");
         let text = format!("[worker]\npackages = '{}'\n", folder.join("packages").display());
         fs::write(&config, text).expect("written");
-        let mut up = command(&folder.join("c"), &["--json", "up", "--port", "0", "--slots", "2"]);
+        let mut up = command(&folder.join("c"), &["--json", "up", "--port", "0", "--slots", "3"]);
         up.arg("--config").arg(config).env("PATH", path).env("BUILT", folder.join("built"));
         let mut up = Running::start(up.env("XDG_CACHE_HOME", folder.join("cache")));
         up.wait_for("up", |event| event["event"] == "up");
@@ -104,7 +104,7 @@ fn a_package_is_only_compiled_as_the_last_resort() {
     let is_compiled =
         "import importlib.util as it, os; print(os.path.exists(it.find_spec('plain').cached))";
     let plain = host.python(&["--env", "PYTHONPYCACHEPREFIX="], "plain\n", is_compiled);
-    assert!(plain.stderr.contains("no wheel of plain==1"), "{plain:?}");
+    assert!(plain.stderr.contains("no wheel of plain==1") && host.has_built(), "{plain:?}");
     assert_eq!(plain.expect_code(0).stdout, "True");
 
     let later = host.python(&[], "# requires-python = \">=3.40\"\nplain\n", "pass").expect_code(1);
