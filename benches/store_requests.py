@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
 """Counts the requests that a cluster sends to its store, at an S3 server of its own. It measures an
-idle asynchronous endpoint, the log of 8 ranks, and the deletion of a log of two days. Fails if the
-endpoint causes more than 1,000 requests a day, if a log has more than 2,000 objects or lacks a
-line, or if the deletion takes more than a minute.
+idle asynchronous endpoint, other things that wait, the log of 8 ranks, and the deletion of a log of
+two days. Fails if the endpoint causes more than 1,000 requests a day, if a log has more than 2,000
+objects or lacks a line, or if the deletion takes more than a minute.
 
 Usage: benches/store_requests.py CLUSTER [SECONDS] [COORDINATORS] [--idle]
-CLUSTER is the path of the program `cluster`. It counts for 300 s, with 3 coordinators by default.
---idle measures only the endpoint.
+CLUSTER is the path of the program `cluster`. By default it has 3 coordinators, and counts for 300 s
+for the endpoint and 120 s for the rest. --idle measures only the endpoint.
 """
 
 import bisect
@@ -109,7 +109,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         named = re.findall("<Key>(.*?)</Key>", body.decode()) if kind == "BATCH" else []
         parts = (named[0] if named else key or query.get("prefix", "")).split("/")
         with BUCKET.lock:
-            BUCKET.counts[kind, parts[2] if parts[0] == "jobs" and parts[2:] else parts[0]] += 1
+            BUCKET.counts[kind, "/".join(parts[: 3 if parts[0] == "jobs" else 1])] += 1
             status, headers, content = self.act(kind, key, query, body, named)
         self.send_response(status)
         for name, value in (headers | {"Content-Length": str(len(content))}).items():
@@ -204,17 +204,23 @@ class Cluster:
         assert status["phase"] == "succeeded", status
 
 
-def per_day(what: str, seconds: int, shares: int = 1) -> float:
-    """Counts for some time, and prints the requests of a day."""
+def per_day(seconds: int, folders: dict[str, str], shares: int = 1) -> float:
+    """Counts for some time, and prints the requests of a day. Returns their sum. `folders` has a
+    pattern for the folders of each activity; the first one that fits counts."""
     with BUCKET.lock:
         BUCKET.counts.clear()
     time.sleep(seconds)
     with BUCKET.lock:
         counts = sorted(BUCKET.counts.items())
     total, factor = sum(count for _, count in counts), DAY / seconds / shares
-    print(f"{what}: {total} requests in {seconds} s, or {total * factor:,.0f} a day", flush=True)
-    for (kind, folder), count in counts:
-        print(f"  {kind} {folder}: {count * factor:,.0f}")
+    for what, pattern in folders.items():
+        own = [it for it in counts if re.match(pattern, it[0][1])]
+        counts = [it for it in counts if it not in own]
+        found = sum(count for _, count in own)
+        print(f"{what}: {found} requests in {seconds} s, or {found * factor:,.0f} a day")
+        for (kind, folder), count in own:
+            print(f"  {kind} {folder}: {count * factor:,.0f}")
+    sys.stdout.flush()
     return total * factor
 
 
@@ -236,7 +242,7 @@ def measure_endpoint(cluster: Cluster, seconds: int) -> float:
     invoke(cluster.http[1])
     # The points of that request are written meanwhile.
     time.sleep(30)
-    requests = per_day("an idle asynchronous endpoint", seconds)
+    requests = per_day(seconds, {"an idle asynchronous endpoint": ""})
     for node, port in cluster.http.items():
         print(f"a request at coordinator {node} is answered in {invoke(port):.2f} s")
         time.sleep(2)
@@ -245,6 +251,39 @@ def measure_endpoint(cluster: Cluster, seconds: int) -> float:
     assert points["requests"] > seconds / 3 and points["backlog:size"] > seconds / 15, points
     cluster.ask("stop", "--endpoint", "web")
     return requests
+
+
+def measure_others(cluster: Cluster, seconds: int) -> None:
+    for line in [
+        "deploy web --name plain",
+        "deploy web --name serverless --serverless --idle 5s",
+        "deploy web --name scaled --replicas 1..2",
+        "deploy web --name watched",
+        "alarm create errors --endpoint watched --metric Invocation5XXErrors --above 0.01",
+        "deploy web --name empty --async --replicas 0..1 --idle 5s",
+        "alarm create waits --endpoint empty --metric HasBacklogWithoutCapacity --above 0",
+        "deploy web --name tracked --replicas 1..2",
+        "scale tracked --track CPUUtilization --target 1000",
+        "schedule run --shared-folder --name weekly --every 168h -- true",
+        "trigger create failed --on job --filter state=failed -- true",
+        "trigger create arrived --objects s3://store/in/ -- true",
+    ]:
+        cluster.ask(*line.split())
+    # Replicas without requests stop meanwhile.
+    time.sleep(90)
+    folders = {
+        "an idle endpoint": "jobs/plain",
+        "an idle serverless endpoint": "jobs/serverless",
+        "an idle endpoint that follows its requests": "jobs/scaled",
+        "an idle endpoint with an alarm": "jobs/watched",
+        "a queue without replicas, with an alarm": "jobs/empty",
+        "an idle endpoint that follows CPUUtilization": "jobs/tracked",
+        "a trigger for new objects": "(in|triggers)$",
+        "a schedule, a trigger for changes, and the archive of the records above": "",
+    }
+    per_day(seconds, folders)
+    for name in ("plain", "serverless", "scaled", "watched", "empty", "tracked"):
+        cluster.ask("stop", "--endpoint", name)
 
 
 def measure_logs(cluster: Cluster, seconds: int) -> tuple[int, float]:
@@ -259,7 +298,7 @@ def measure_logs(cluster: Cluster, seconds: int) -> tuple[int, float]:
 
     cluster.print_lines("slow", seconds + 10, 1)
     time.sleep(10)
-    per_day(f"each of {RANKS} ranks that print a line every second", seconds, RANKS)
+    per_day(seconds, {f"each of {RANKS} ranks that print a line every second": "jobs/slow"}, RANKS)
     objects = objects_of("slow", seconds + 10)
     # The same lines for two days, but without the pauses.
     cluster.print_lines("long", 2 * DAY, 0)
@@ -300,7 +339,10 @@ def main() -> None:
         try:
             until("a leader", lambda: cluster.ask("workers", check=False))
             requests = measure_endpoint(cluster, seconds)
-            objects, deletion = (0, 0.0) if "--idle" in sys.argv else measure_logs(cluster, seconds)
+            objects, deletion = 0, 0.0
+            if "--idle" not in sys.argv:
+                measure_others(cluster, min(seconds, 120))
+                objects, deletion = measure_logs(cluster, min(seconds, 120))
         except BaseException:
             for log in sorted(Path(folder).glob("*.log")):
                 print(log.name, *log.read_text().splitlines()[-20:], sep="\n  ", file=sys.stderr)
