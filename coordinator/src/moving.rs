@@ -39,8 +39,8 @@ pub(crate) async fn follow(
         Err(AttemptError::Store(error)) if error.is_not_found() => {
             warn!(
                 "the store `{to}` is no copy of this cluster's store `{from}`, so records still name that, and it is closed \
-                 to all projects: correct `store.uri`, or copy all objects and start again; to go on with what `{to}` \
-                 has, make a backup and restore it"
+                 to all projects: correct `store.uri`, or add the `--config` that you have used before, or copy all \
+                 objects and start again; to go on with what `{to}` has, make a backup and restore it"
             );
             return Ok(closing());
         }

@@ -133,6 +133,8 @@ fn addresses_follow_a_store_that_is_moved_by_hand_but_not_one_that_is_named_by_m
     let (cluster, _) = up_with(folder, "first", &config);
     assert_eq!(named("first", "live"), rows("first"));
     assert_eq!(ask("first", "roles show").last_json()["closed"], json!([store("first")]));
+    let found = ask("first", "doctor").expect_code(5).last_json().to_string();
+    assert!(found.contains(&format!("files are in `{}`", store("first"))), "{found}");
     cluster.stop();
 
     // With roles off, and then with roles on.

@@ -209,8 +209,10 @@ impl Cluster for ClusterService {
             (Vec::new(), Vec::new(), String::new());
         if request.get_ref().ask_hosts && rights.is_administrator {
             let records = self.entrance.raft.records();
-            (hosts_json, (open_buckets, buckets_error)) =
-                tokio::join!(self.hosts.examine(), self.hosts.open_buckets(records));
+            (hosts_json, (open_buckets, buckets_error)) = tokio::join!(
+                self.hosts.examine(&records),
+                self.hosts.open_buckets(Arc::clone(&records))
+            );
         }
         let peers: &Arc<_> = &self.forwarder.peers;
         let answering = match request.get_ref().ask_members {

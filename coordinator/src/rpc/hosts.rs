@@ -13,6 +13,7 @@ use api::lock;
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::team::{self, Bucket, places};
+use coordinator_core::moved::{Base, Move};
 use store::{Buckets, Store};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -39,13 +40,13 @@ impl Hosts {
     }
 
     /// The facts as JSON: first those of this coordinator.
-    pub(super) async fn examine(self: &Arc<Self>) -> Vec<Vec<u8>> {
+    pub(super) async fn examine(self: &Arc<Self>, records: &Records) -> Vec<Vec<u8>> {
         // It cleans up also if the caller leaves.
-        let all = tokio::spawn(Arc::clone(self).ask()).await.unwrap_or_default();
+        let all = tokio::spawn(Arc::clone(self).ask(Base::of(records))).await.unwrap_or_default();
         all.iter().filter_map(|facts| serde_json::to_vec(facts).ok()).collect()
     }
 
-    async fn ask(self: Arc<Self>) -> Vec<HostFacts> {
+    async fn ask(self: Arc<Self>, base: Option<Base>) -> Vec<HostFacts> {
         let key = format!("probe/{}-doctor", store::nonce());
         let written = timeout(STORE_WAIT, self.store.put(&key, key.clone().into())).await;
         let mut error = match written {
@@ -78,7 +79,12 @@ impl Hosts {
         if is_written && let Ok(Err(error)) = timeout(STORE_WAIT, self.store.delete(&key)).await {
             tracing::warn!(%error, "cannot delete the object with which the store was tested");
         }
-        let own = move || HostFacts::gather(&self.config, &self.config.store_uri(), error);
+        // A leader follows a copy of the store, so the records name another one only if this is none.
+        let uri = self.config.store_uri();
+        let mistaken = base.and_then(|base| Move::between(&base.uri, &uri)).map(|it| {
+            format!("the cluster's files are in `{}`, and this is no copy of that", it.from)
+        });
+        let own = move || HostFacts::gather(&self.config, &uri, error.or(mistaken));
         let own = tokio::task::spawn_blocking(own).await;
         own.into_iter().chain(workers).collect()
     }
