@@ -119,7 +119,8 @@ fn text<'a>(keys: &'a Keys, key: &str) -> &'a str {
 }
 
 fn has_password(uri: &str) -> bool {
-    let rest = uri.split_once("://").filter(|(scheme, _)| !["s3", "gs", "az", "file"].contains(scheme));
+    let rest =
+        uri.split_once("://").filter(|(scheme, _)| !["s3", "gs", "az", "file"].contains(scheme));
     let login = rest.and_then(|(_, rest)| rest.rsplit_once('@'));
     login.is_some_and(|(login, _)| login.contains(':')) || uri.to_lowercase().contains("password=")
 }

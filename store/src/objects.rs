@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use api::spec::buckets::is_outside_s3;
 use api::config::StoreSection;
 use api::lock;
+use api::spec::buckets::is_outside_s3;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -59,7 +59,11 @@ pub fn version(buckets: &Path, path: &Path, found: &Metadata) -> String {
 impl Objects {
     /// Those that belong to a store.
     pub fn of(store: &StoreSection) -> Self {
-        Self { buckets: Buckets::of(store), section: Arc::new(store.clone()), servers: Arc::default() }
+        Self {
+            buckets: Buckets::of(store),
+            section: Arc::new(store.clone()),
+            servers: Arc::default(),
+        }
     }
 
     fn find(&self, uri: &str) -> Result<Found, StoreError> {

@@ -255,7 +255,11 @@ impl Publisher {
     }
 
     /// `paths`: each with whether it is a file.
-    async fn delete_paths(&self, at: &Target, paths: Vec<(String, bool)>) -> Result<(), StoreError> {
+    async fn delete_paths(
+        &self,
+        at: &Target,
+        paths: Vec<(String, bool)>,
+    ) -> Result<(), StoreError> {
         match at {
             Target::Server(bucket, key) => {
                 let files = paths.iter().filter(|(_, is_file)| *is_file);

@@ -10,8 +10,8 @@ use std::path::Path as FsPath;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::spec::buckets::{bucket_and_key, bucket_uri};
 use api::config::StoreSection;
+use api::spec::buckets::{bucket_and_key, bucket_uri};
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};

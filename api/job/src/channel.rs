@@ -126,7 +126,9 @@ fn check_path(path: &str) -> Result<(), String> {
         );
     }
     if path.contains("://") {
-        return Err("expected a path, `file:///path` or `s3://bucket/key` (also `gs://`, `az://`)".into());
+        return Err(
+            "expected a path, `file:///path` or `s3://bucket/key` (also `gs://`, `az://`)".into()
+        );
     }
     Ok(())
 }

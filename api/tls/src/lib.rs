@@ -161,7 +161,8 @@ impl Certificates {
 
     /// The same for a time in the future.
     pub fn check_after(&self, time: Duration) -> Result<(), TlsError> {
-        let then = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + time);
+        let then =
+            UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + time);
         let loaded = self.loaded.get();
         let chain = loaded.own.as_ref().and_then(|own| own.cert.split_first());
         let (own, rest) = chain.ok_or_else(|| unfit("tls.certificate is not set"))?;

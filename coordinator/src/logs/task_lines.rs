@@ -306,8 +306,10 @@ impl TaskLines {
                 return Ok(frames);
             }
             let bytes = store.get_bounded(&key, FILE_BYTES_MAX).await;
-            let bytes = bytes
-                .map_err(|error| Unread { is_gone: error.is_not_found(), why: error.to_string() })?;
+            let bytes = bytes.map_err(|error| Unread {
+                is_gone: error.is_not_found(),
+                why: error.to_string(),
+            })?;
             let frames = tokio::task::spawn_blocking(move || Frame::split(file, bytes)).await;
             frames.map_err(Unread::because)?.map_err(Unread::because)
         }))

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use api::{Name, lock};
 use api::protocol::offload::{Offload, Outcome};
 use api::protocol::session::CoordinatorMessage;
+use api::{Name, lock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

@@ -8,8 +8,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use api::spec::buckets::{bucket_and_key, bucket_uri};
 use api::config::StoreSection;
+use api::spec::buckets::{bucket_and_key, bucket_uri};
 use coordinator_core::kinds::starter::Facts;
 use coordinator_core::kinds::trigger::{Look, Looked, Objects};
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! Who calls a service of AWS besides S3, and what this API refuses itself. The leader decides about all records.
 
-use api::spec::buckets::is_object;
 use api::caller::{Caller, Front};
+use api::spec::buckets::is_object;
 use axum::http::request::Parts;
 use chrono::Utc;
 use gate::{Gate, Pass};

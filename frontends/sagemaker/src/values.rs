@@ -209,7 +209,10 @@ where
         let mut page = indexed_page(api, &whole, listing, &summaries).await?;
         for one in items(&page[listing.member]) {
             let time = sortable(one[sort_by].as_f64().unwrap_or_default());
-            all.push((format!("{time} {}", api::hex(Sha256::digest(one.to_string()))), one.clone()));
+            all.push((
+                format!("{time} {}", api::hex(Sha256::digest(one.to_string()))),
+                one.clone(),
+            ));
         }
         whole["NextToken"] = page["NextToken"].take();
     }

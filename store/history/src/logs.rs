@@ -119,7 +119,8 @@ impl Frame {
         while !bytes.is_empty() {
             let length = zstd::zstd_safe::find_frame_compressed_size(&bytes).ok();
             let length = length.filter(|length| (1..=bytes.len()).contains(length));
-            let mut frame = Self { first: 0, bytes: bytes.split_to(length.ok_or("it is damaged")?) };
+            let mut frame =
+                Self { first: 0, bytes: bytes.split_to(length.ok_or("it is damaged")?) };
             frame.first = frame.lines(1)?.first().ok_or("a part of it is empty")?.sequence;
             frames.push(frame);
         }

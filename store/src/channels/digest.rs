@@ -88,8 +88,7 @@ async fn digest_into(
             let objects = object.iter().chain(&below);
             return Ok(of_objects(objects.map(|it| (name(it).trim_start_matches('/').into(), it))));
         };
-        let Selected { source, objects, .. } =
-            select(&uri, &selection, &store, usize::MAX).await?;
+        let Selected { source, objects, .. } = select(&uri, &selection, &store, usize::MAX).await?;
         let Source::Folder(bucket) = source else {
             return Ok(of_objects(objects.iter().map(|(name, object)| (name.clone(), object))));
         };

@@ -4,8 +4,8 @@ mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::spec::buckets::object_path;
 use api::records::{Desired, Phase};
+use api::spec::buckets::object_path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -5,10 +5,10 @@ mod spec;
 
 use std::collections::BTreeMap;
 
-use api::spec::buckets::is_object;
 use api::ids::{ModelId, Name};
 use api::protocol::session::ExitCause;
 use api::records::{Desired, KIND_MODEL, Phase, Workload};
+use api::spec::buckets::is_object;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -114,8 +114,7 @@ impl Kind for Optimization {
         let invalid = |problem| Refusal::Invalid(format!("optimization `{name}`: {problem}"));
         spec.check().map_err(invalid)?;
         spec.demands = spec.demands.filled(spec.int8);
-        if !(spec.data.starts_with("file:///") || is_object(&spec.data) || spec.data.is_empty())
-        {
+        if !(spec.data.starts_with("file:///") || is_object(&spec.data) || spec.data.is_empty()) {
             let uri = clip(&spec.data);
             return Err(invalid(format!("found `{uri}`, expected `file:///…` or `s3://…`")));
         }

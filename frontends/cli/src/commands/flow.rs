@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use api::spec::buckets::is_object;
 use api::records::Workload;
+use api::spec::buckets::is_object;
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::units::ByteSize;
 use api::{Name, Secret, document};

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use api::spec::buckets::is_object;
 use api::config::ClusterConfig;
+use api::spec::buckets::is_object;
 use regex::Regex;
 use sha2::{Digest, Sha256};
 

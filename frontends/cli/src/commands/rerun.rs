@@ -9,10 +9,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use algorithms::BASE_CHANNEL;
-use api::spec::buckets::is_object;
 use api::config::StoreSection;
 use api::provenance::{Origin, Repeated};
 use api::records::JobStatus;
+use api::spec::buckets::is_object;
 use api::spec::command::CommandSpec;
 use api::tracking::Dataset;
 use api::{ExitClass, JobSpec, Name, Spec};

@@ -108,7 +108,9 @@ fn set_aside(record: &mut RecordOf<Project>, view: &View<'_>) -> Plan {
             record.status.warning = Some(clip(&format!("cannot {SET_ASIDE}: {why}")));
             Plan { wake: Some(view.now.plus(SET_ASIDE_PAUSE_MS)), ..held }
         }
-        None => Plan { tasks: vec![SET_ASIDE.task(SET_ASIDE.work, &Leftovers::of(record))], ..held },
+        None => {
+            Plan { tasks: vec![SET_ASIDE.task(SET_ASIDE.work, &Leftovers::of(record))], ..held }
+        }
     }
 }
 

@@ -1,8 +1,8 @@
 //! New objects as events. A task compares what is there with a list in the store, and writes a new list. The name of that
 //! list is committed together with the events, so a repeated or lost task changes nothing.
 
-use api::spec::buckets::object_path;
 use api::protocol::command::Apply;
+use api::spec::buckets::object_path;
 use api::units::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

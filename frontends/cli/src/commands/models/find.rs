@@ -6,11 +6,11 @@
 use std::path::{Path, PathBuf};
 
 use algorithms::ModelDescriptor;
-use api::spec::buckets::is_object;
 use api::config::StoreSection;
 use api::job::ModelSection;
 use api::protocol::events::ModelFact;
 use api::records::{KIND_MODEL, ModelRecord};
+use api::spec::buckets::is_object;
 use api::{ExitClass, ModelId, Name};
 use client::models::{Named, is_address, kind_of};
 use client::{ClientError, ClusterClient};

@@ -1,8 +1,8 @@
 //! `cluster monitor create`, and the table `monitor` of a pipeline's step.
 
-use api::spec::buckets::is_object;
 use api::Name;
 use api::protocol::command::Apply;
+use api::spec::buckets::is_object;
 use api::units::Span;
 use clap::Args;
 use coordinator_core::kinds::Kind;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use api::spec::buckets::is_object;
 use api::config::StoreSection;
+use api::spec::buckets::is_object;
 use api::units::Span;
 use api::{Name, document};
 use coordinator_core::kinds::pipeline::{

@@ -140,7 +140,9 @@ async fn create(global: &Global, client: &ClusterClient, args: Create) -> Result
         if let Some(name) = spec.endpoint.as_ref().filter(|_| is_missing) {
             let whose = match &spec.project {
                 Some(project) => format!("that of project `{project}`"),
-                None => "the first one of this name, unless you choose a project with --project".into(),
+                None => {
+                    "the first one of this name, unless you choose a project with --project".into()
+                }
             };
             eprintln!("warning: there is no endpoint `{name}` yet: the key will call {whose}");
         }

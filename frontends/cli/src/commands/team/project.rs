@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use api::{ExitClass, Name};
 use api::protocol::command::Expected;
 use api::records::{DEFAULT_PROJECT, Desired};
+use api::{ExitClass, Name};
 use clap::{Args, Subcommand};
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::team::{self, Bucket, Leftovers, Project, ProjectSpec};
@@ -125,9 +125,7 @@ pub async fn execute(global: &Global, command: ProjectCommand) -> Result<()> {
                 .update::<Project, CliError>(name, |it| args.change(&mut it.spec))
                 .await
             {
-                Err(error)
-                    if name == DEFAULT_PROJECT && error.class() == ExitClass::NotFound =>
-                {
+                Err(error) if name == DEFAULT_PROJECT && error.class() == ExitClass::NotFound => {
                     args.create(&client).await?
                 }
                 changed => changed?,
