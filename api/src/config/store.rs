@@ -127,7 +127,7 @@ pub struct AzureSection {
     /// Secret of the service principal in AZURE_CLIENT_ID; without this line: AZURE_CLIENT_SECRET.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<Secret>,
-    /// Address of the account; empty: https://ACCOUNT.blob.core.windows.net.
+    /// Address of the account; empty: `https://ACCOUNT.blob.core.windows.net`.
     pub endpoint: String,
     /// Allow a server on another host without TLS.
     pub allow_http: bool,
