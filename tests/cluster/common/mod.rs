@@ -10,6 +10,8 @@ pub mod roles;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -55,11 +57,17 @@ pub fn scratch() -> Scratch {
     Scratch(tempfile::tempdir().expect("a folder"))
 }
 
-/// Free ports.
+/// Free ports that stay free: the kernel gives none so low to other sockets, and no other test gets them while this one runs.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let held: Vec<TcpListener> =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
-    held.iter().map(|l| l.local_addr().expect("bound").port()).collect()
+    const LOW: std::ops::Range<u16> = 10_000..29_000;
+    let reserve = |port: &u16| {
+        let name = SocketAddr::from_abstract_name(format!("cohort-test-port-{port}"));
+        let held = name.and_then(|name| UnixListener::bind_addr(&name));
+        held.map(std::mem::forget).is_ok() && TcpListener::bind(("127.0.0.1", *port)).is_ok()
+    };
+    // Processes of a test that has just ended may still call its ports.
+    let first = std::process::id() as usize * 16 % LOW.len();
+    LOW.skip(first).chain(LOW).filter(reserve).take(count).collect()
 }
 
 /// A finished command.
