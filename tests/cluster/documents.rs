@@ -151,13 +151,40 @@ fn every_page_that_a_source_names_exists() {
 }
 
 #[test]
-fn the_readme_links_to_every_page() {
+fn the_index_links_to_every_page() {
+    let index = Path::new("docs/index.md");
     // One page lists the guides of the algorithms.
-    let lists = [("", read("README.md")), ("docs/guides", read("docs/guides/algorithms.md"))];
-    for page in files(&["md"]).iter().filter(|page| page.starts_with("docs")) {
-        let (folder, text) = &lists[usize::from(page.starts_with("docs/guides/algorithms"))];
-        let is_linked = links(text).iter().any(|link| Path::new(folder).join(link) == *page);
-        assert!(is_linked, "README.md lacks a link to {}", page.display());
+    let lists = [index, Path::new("docs/guides/algorithms.md")];
+    for page in files(&["md"]).iter().filter(|page| page.starts_with("docs") && *page != index) {
+        let list = lists[usize::from(page.starts_with("docs/guides/algorithms"))];
+        let is_linked = links(&read(list)).iter().any(|link| list.with_file_name(link) == *page);
+        assert!(is_linked, "{} lacks a link to {}", list.display(), page.display());
+    }
+}
+
+#[test]
+fn the_readme_has_few_links_and_one_leads_to_the_index() {
+    let readme = read("README.md");
+    let count = readme.matches("](").count();
+    assert!(count <= 15, "README.md has {count} links: move some to docs/index.md");
+    assert!(links(&readme).contains(&"docs/index.md"));
+}
+
+#[test]
+fn only_the_guide_on_upgrades_names_the_commits_of_releases() {
+    let releases = std::fs::read_dir(repository("tests/releases")).expect("a folder");
+    let commits: Vec<String> = releases
+        .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
+        .filter_map(|name| name.strip_suffix(".tar.gz").map(String::from))
+        .collect();
+    assert!(commits.len() >= 3, "only {commits:?}");
+    for page in files(&["md"]) {
+        let is_manual = page.starts_with("docs") || page == Path::new("README.md");
+        if is_manual && !page.ends_with("upgrade.md") {
+            let text = read(&page);
+            let named = commits.iter().find(|commit| text.contains(commit.as_str()));
+            assert_eq!(named, None, "{}: link to docs/guides/upgrade.md instead", page.display());
+        }
     }
 }
 
