@@ -89,6 +89,7 @@ mod schedules;
 mod serverless;
 mod serving;
 mod slow_store;
+mod subfolders;
 mod teams;
 mod tracking_api;
 mod transform;

@@ -59,6 +59,9 @@ pub struct Global {
     /// Whether the work runs with --local, or is only checked.
     #[arg(skip)]
     pub is_local: bool,
+    /// Whether the command starts a cluster of its own.
+    #[command(flatten)]
+    pub own_cluster: crate::context::OwnCluster,
 }
 
 impl Global {

@@ -1,6 +1,8 @@
 //! Finds the cluster that a command uses, from `--config cluster.toml`, or from the folder that
 //! `cluster up` or `cluster login` wrote.
 
+mod folder;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +15,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use store::Credential;
 
+pub use self::folder::{OwnCluster, cluster_dir};
 use crate::args::Global;
 use crate::error::{CliError, Result};
 
@@ -23,7 +26,7 @@ pub const CLIENT_FILE: &str = "client.json";
 pub const LOGIN_FILE: &str = "login.json";
 /// The variable with a key that is used in place of the token or the login.
 pub const KEY_VARIABLE: &str = "COHORT_KEY";
-/// The cluster's folder if --dir is not given.
+/// The name of the cluster's folder if --dir is not given. [`cluster_dir`] finds the one in use.
 pub const DIR_DEFAULT: &str = ".cohort";
 
 /// How to reach a cluster.
@@ -117,7 +120,7 @@ pub async fn connect(global: &Global) -> Result<ClusterClient> {
 impl Access {
     /// Finds the cluster that the command line names.
     pub fn find(global: &Global) -> Result<(Self, StoreSection)> {
-        let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+        let dir = cluster_dir(global);
         if let Some(path) = &global.config {
             let config = read_config(path)?;
             // `cluster up` has added its own certificates to this file.
@@ -248,7 +251,7 @@ impl Access {
 
     /// Whether it is a cluster of `cluster up` that does not run now.
     pub fn is_stopped(&self, global: &Global) -> bool {
-        self.is_here() && !is_running(global.dir.as_deref().unwrap_or(DIR_DEFAULT.as_ref()))
+        self.is_here() && !is_running(&cluster_dir(global))
     }
 
     /// The cluster's token, or the key that is used in its place.

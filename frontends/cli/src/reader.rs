@@ -8,7 +8,7 @@ use api::ExitClass;
 use client::ClusterClient;
 
 use crate::args::Global;
-use crate::context::{Access, DIR_DEFAULT, is_running};
+use crate::context::{Access, cluster_dir, is_running};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Result};
 
@@ -44,7 +44,7 @@ impl Reader {
         if !access.is_here() || global.config.is_some() {
             return Ok(Self { client: access.connect().await?, embedded: None });
         }
-        let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+        let dir = cluster_dir(global);
         let begun = Instant::now();
         loop {
             // The cluster may start or end just now, and others may read, too.

@@ -82,7 +82,10 @@ pub fn is_open(records: &Records, bucket: &str) -> bool {
 impl Kind for Bucket {
     const NAME: &'static str = "bucket";
     const IS_ACTIVE: bool = false;
-    const FIRST: [&'static str; 2] = Roles::FIRST;
+    const FIRST: [&'static str; 2] = [
+        "This list has only the buckets that a project has claimed. The store can have others, such as `cohort`.",
+        "eval \"$(cluster env)\"\naws s3 ls",
+    ];
     const HOOKS: &'static Hooks = &Hooks {
         is_of_rights: true,
         applied: |draft, records, applied| {

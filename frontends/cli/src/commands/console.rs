@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::certificates::{make_private_folder, write_private};
-use crate::context::{Access, DIR_DEFAULT};
+use crate::context::{Access, cluster_dir};
 use crate::error::{CliError, Context, Result};
 use crate::{http, output};
 
@@ -51,7 +51,7 @@ pub(super) fn browse(global: &Global, name: &str, page: &[u8]) -> Result<bool> {
     let has = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = || has("DISPLAY").or_else(|| has("WAYLAND_DISPLAY")).map(|_| "xdg-open".into());
     let Some(program) = has("BROWSER").or_else(desktop) else { return Ok(false) };
-    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let dir = cluster_dir(global);
     let dir = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     make_private_folder(&dir)?;
     let file = dir.join(name);

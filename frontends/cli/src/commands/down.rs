@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::args::Global;
-use crate::context::{Access, DIR_DEFAULT, LOCK_FILE, is_running};
+use crate::context::{Access, LOCK_FILE, cluster_dir, is_running};
 use crate::embedded::STOPPING_FILE;
 use crate::error::{CliError, Context, Result};
 use crate::output;
@@ -20,7 +20,7 @@ const ATTEMPTS: u32 = 200;
 
 /// Asks the cluster to stop as after Ctrl-C, and waits until its process has ended.
 pub async fn down(global: &Global) -> Result<()> {
-    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let dir = cluster_dir(global);
     let pid = process(global, &dir).await?;
     if let Some(pid) = pid {
         // A second signal would end it before the jobs have saved.

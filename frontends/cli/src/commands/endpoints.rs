@@ -282,7 +282,7 @@ async fn all<T: DeserializeOwned>(client: &ClusterClient, kind: &str) -> Result<
     Ok(client.query_all(query).await?.into_iter().map(|found| found.record).collect())
 }
 
-/// `cluster endpoints`: a line for each variant, also for those that have ended.
+/// `cluster endpoints`: a line for each variant. Those that were replaced are only in the JSON.
 pub async fn list(global: &Global) -> Result<()> {
     let (access, _, client) = Access::connected(global).await?;
     let endpoints: Vec<EndpointRecord> = all(&client, KIND_ENDPOINT).await?;
@@ -308,6 +308,24 @@ pub async fn list(global: &Global) -> Result<()> {
         }
         return Ok(());
     }
+    let owner = |one: &ReplicasRecord| {
+        let parent = one.parent.as_ref()?;
+        endpoints.iter().find(|endpoint| endpoint.id == parent.id)
+    };
+    let is_replaced = |one: &ReplicasRecord| {
+        let Some(endpoint) = owner(one) else { return false };
+        // A later workload can take the name of one that has ended.
+        let is_successor = |other: &ReplicasRecord| {
+            other.name == one.name && other.status.submitted_ms > one.status.submitted_ms
+        };
+        let is_current = endpoint.status.all_variants().any(|it| it.workload == one.name)
+            && !workloads.iter().any(is_successor);
+        let is_served =
+            workloads.iter().filter_map(endpoint_of).any(|(it, _)| it.id == endpoint.id);
+        one.status.phase.is_terminal() && is_served && !is_current
+    };
+    let shown: Vec<ReplicasRecord> =
+        workloads.iter().filter(|one| !is_replaced(one)).cloned().collect();
     let row = |one: &ReplicasRecord| {
         let mut replicas = format!("{} of {}", one.status.replicas.len(), one.spec.replicas());
         let (mut share, mut reason) = ("-".to_owned(), one.status.reason.clone());
@@ -334,17 +352,19 @@ pub async fn list(global: &Global) -> Result<()> {
         let (variant, model) = (one.spec.variant.as_deref().unwrap_or("-"), &one.spec.model);
         let state = one.status.phase.to_string();
         vec![
-            one.name.to_string(),
+            owner(one).map_or(&one.name, |endpoint| &endpoint.name).to_string(),
             model.to_string(),
             state,
             replicas,
             variant.into(),
+            one.name.to_string(),
             share,
             reason,
         ]
     };
-    let header = ["name", "model", "state", "ready replicas", "variant", "requests", "reason"];
-    output::list(global, &workloads, &header, row, "no endpoints");
+    let header =
+        ["name", "model", "state", "ready replicas", "variant", "workload", "requests", "reason"];
+    output::list(global, &shown, &header, row, "no endpoints");
     if let Some(url) = http::invocations(&access, &client, "NAME").await? {
         output::line(&format!("send requests to {url}"));
     }

@@ -12,7 +12,7 @@ use store::{Credential, Identity};
 
 use crate::args::{Env, Global};
 use crate::certificates::{make_private_folder, write_private};
-use crate::context::{Access, DIR_DEFAULT};
+use crate::context::{Access, cluster_dir};
 use crate::error::{CliError, Context, Result};
 use crate::{http, output};
 
@@ -49,7 +49,7 @@ pub async fn env(global: &Global, args: &Env) -> Result<()> {
     }
     let user = args.user.clone().or_else(|| std::env::var("USER").ok());
     let user = user.as_deref().unwrap_or("user");
-    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let dir = cluster_dir(global);
     let mut settings = std::path::absolute(dir).or_usage("cannot find the current folder")?;
     make_private_folder(&settings)?;
     // Two shells can work in two projects.

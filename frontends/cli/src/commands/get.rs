@@ -78,7 +78,16 @@ impl Layout for Records<'_> {
         };
         let header = ["id", "state"].into_iter().chain(columns.iter().map(|column| title(column)));
         let header: Vec<&str> = header.chain(["created", "reason"]).collect();
-        let empty = format!("no {kind} {}", if self.is_filtered { "matches" } else { "exists" });
+        let empty = match (self.is_filtered, kind.as_str()) {
+            (true, _) => format!("no {kind} matches"),
+            // A record of this kind only says which project owns a bucket.
+            (false, "bucket") => {
+                "no project has claimed a bucket; to list the buckets of the store, such as \
+                                  `cohort`, run `eval \"$(cluster env)\"` and `aws s3 ls`"
+                    .to_owned()
+            }
+            (false, _) => format!("no {kind} exists"),
+        };
         output::table(&header, entries.iter().map(row).collect(), &empty);
         Ok(())
     }

@@ -18,7 +18,7 @@ use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
 use store::{Store, import_weights};
 
 use crate::args::{Global, Import, Weights};
-use crate::context::{Access, CLIENT_FILE, DIR_DEFAULT, KEY_VARIABLE, LOGIN_FILE, login_folder};
+use crate::context::{Access, CLIENT_FILE, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::{CliError, Context, Result};
 use crate::hub::{Address, Hub, RUN_VLLM, name_after};
@@ -75,7 +75,7 @@ pub async fn import(global: &Global, args: &Import) -> Result<()> {
 
 /// The cluster's folder, if the command line means one in which none has ever run.
 fn dir_without_cluster(global: &Global) -> Option<PathBuf> {
-    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let dir = cluster_dir(global);
     let login = login_folder().filter(|_| global.dir.is_none()).map(|it| it.join(LOGIN_FILE));
     let mut traces =
         [CLIENT_FILE, LOGIN_FILE, "raft"].map(|it| dir.join(it)).into_iter().chain(login);
@@ -181,7 +181,7 @@ async fn register(
 pub(super) fn staging(global: &Global, access: &Access) -> Result<Staging> {
     // Beside the store if that is on this machine, because the folder for temporary files may be small.
     let place = match access.is_here() {
-        true => global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into()),
+        true => cluster_dir(global),
         false => std::env::temp_dir(),
     };
     Staging::new(&place).or_internal(format!("cannot write to `{}`", place.display()))

@@ -17,7 +17,7 @@ pub use self::file::{of_file, of_table};
 pub use self::options::Tune;
 use self::search::Search;
 use crate::args::Global;
-use crate::context::{Access, DIR_DEFAULT, free_run_folder, load_config};
+use crate::context::{Access, cluster_dir, free_run_folder, load_config};
 use crate::embedded::{Embedded, EmbeddedOptions};
 use crate::error::Result;
 use crate::reader::Reader;
@@ -64,7 +64,7 @@ pub async fn tune(global: &Global, args: &Tune) -> Result<()> {
         return Ok(());
     }
     let mut signals = Signals::new()?;
-    let dir = global.dir.as_deref().unwrap_or(Path::new(DIR_DEFAULT));
+    let dir = &cluster_dir(global);
     tokio::select! {
         concluded = conclude(global, &client, &name, dir) => concluded,
         () = signals.wait() => {

@@ -13,7 +13,7 @@ use store::Store;
 
 use super::facts::{Contact, Facts, Scope, Team};
 use crate::args::Global;
-use crate::context::{Access, DIR_DEFAULT};
+use crate::context::{Access, cluster_dir};
 use crate::embedded::probe_store;
 use crate::error::{CliError, Context, Result};
 use crate::http;
@@ -24,7 +24,7 @@ const PROBE_WAIT: Duration = Duration::from_secs(60);
 /// The facts, and the settings that hold on this host.
 pub(super) async fn gather(global: &Global, is_host_only: bool) -> Result<(Facts, ClusterConfig)> {
     let (mut facts, mut config) = (Facts::default(), ClusterConfig::default());
-    config.cluster.dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    config.cluster.dir = cluster_dir(global);
     let (mut store_uri, mut store_error, mut file) = (String::new(), None, None);
     match Access::find(global).and_then(|(access, store)| settings(global, access, store)) {
         // Nobody has named a cluster, and there is none.
@@ -71,7 +71,7 @@ fn settings(
     let mut config = ClusterConfig { tls: access.tls.clone(), store, ..file.unwrap_or_default() };
     config.cluster.token_file.clone_from(&access.token_file);
     if global.config.is_none() || access.is_here() {
-        config.cluster.dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+        config.cluster.dir = cluster_dir(global);
     }
     Ok((access, config))
 }

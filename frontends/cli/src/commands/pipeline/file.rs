@@ -19,7 +19,7 @@ use super::placeholders;
 use super::tables::{self, Unsent};
 use crate::args::Global;
 use crate::commands::{run, source};
-use crate::context::{Access, DIR_DEFAULT};
+use crate::context::{Access, cluster_dir};
 use crate::error::{CliError, Context, Result};
 
 /// The keys that say what a step does. It has one of them.
@@ -152,7 +152,7 @@ pub(super) async fn read(global: &Global, path: &Path, overrides: &[String]) -> 
     let path = path.canonicalize().or_usage(format!("cannot read `{origin}`"))?;
     let here = std::env::current_dir().or_usage("cannot find the current folder")?;
     let mut global = global.clone();
-    global.dir = Some(here.join(global.dir.as_deref().unwrap_or(Path::new(DIR_DEFAULT))));
+    global.dir = Some(here.join(cluster_dir(&global)));
     global.config = global.config.map(|config| here.join(config));
     // The options of commands mean paths in the current folder.
     std::env::set_current_dir(path.parent().unwrap_or(&here)).or_usage(format!("`{origin}`"))?;

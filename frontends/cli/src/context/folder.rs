@@ -1,0 +1,137 @@
+//! Finds the cluster's folder from a subfolder, as git finds its repository.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Once;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use super::{CLIENT_FILE, DIR_DEFAULT, LOCK_FILE, LOGIN_FILE, login_folder};
+use crate::args::Global;
+use crate::output;
+
+/// The commands that start a cluster, or a part of one, also without --local.
+const STARTING: [&str; 6] = ["up", "join", "restore", "coordinator", "worker", "bench"];
+
+/// Whether the command starts a cluster of its own. It is read from the whole command line, so that it holds for every
+/// command with --local.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnCluster(bool);
+
+impl FromArgMatches for OwnCluster {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_starting = matches.subcommand_name().is_some_and(|name| STARTING.contains(&name));
+        let is_local = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand())
+            .any(|(_, it)| matches!(it.try_get_one::<bool>("local"), Ok(Some(true))));
+        Ok(Self(is_starting || is_local))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for OwnCluster {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
+/// The folder of the cluster to use: that of --dir, or else `.cohort`. If that has no cluster and nothing names one, it is
+/// the nearest `.cohort` above.
+pub fn cluster_dir(global: &Global) -> PathBuf {
+    let found = || {
+        let is_settled = global.own_cluster.0
+            || global.config.is_some()
+            || has_cluster(Path::new(DIR_DEFAULT))
+            || login_folder().is_some_and(|it| it.join(LOGIN_FILE).exists());
+        let here = std::env::current_dir().ok().filter(|_| !is_settled)?;
+        match above(&here, nix::unistd::geteuid().as_raw()) {
+            Ok(dir) => dir,
+            Err(foreign) => {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| {
+                    eprintln!(
+                        "warning: `{}` is not used, because it belongs to another user; if you trust it, name it \
+                         with --dir",
+                        output::cell(&foreign.to_string_lossy())
+                    );
+                });
+                None
+            }
+        }
+    };
+    global.dir.clone().or_else(found).unwrap_or_else(|| DIR_DEFAULT.into())
+}
+
+/// Whether a folder has a cluster, a login or a host's settings, and not only local runs. One that cannot be read may.
+fn has_cluster(dir: &Path) -> bool {
+    let traces = [CLIENT_FILE, LOGIN_FILE, LOCK_FILE, "raft", "cluster.toml"];
+    dir.is_dir() && traces.iter().any(|name| dir.join(name).try_exists().unwrap_or(true))
+}
+
+/// The nearest cluster above `here`. An error if it is not `user`'s: its owner would receive the user's code and secrets.
+fn above(here: &Path, user: u32) -> Result<Option<PathBuf>, PathBuf> {
+    // Jobs run inside the folder of their cluster. They must not get its token, or that of a cluster around it.
+    let is_of_cluster =
+        |folder: &Path| folder.ends_with(DIR_DEFAULT) || folder.join(LOCK_FILE).exists();
+    let outside = here.ancestors().take_while(|folder| !is_of_cluster(folder));
+    let nearest = outside.skip(1).map(|folder| folder.join(DIR_DEFAULT)).find(|it| has_cluster(it));
+    let Some(dir) = nearest else { return Ok(None) };
+    // If it is a link, both ends count.
+    let ends = [dir.symlink_metadata(), dir.metadata()];
+    match ends.into_iter().all(|end| end.is_ok_and(|it| it.uid() == user)) {
+        true => Ok(Some(dir)),
+        false => Err(dir),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use clap::Parser;
+
+    use super::*;
+    use crate::commands::Cli;
+
+    #[test]
+    fn the_nearest_own_cluster_is_found_but_not_from_inside_a_cluster() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |path: &str| folder.path().join(path);
+        for path in [".cohort/raft", "a/.cohort/runs/x", "b/.cohort/raft", "other"] {
+            fs::create_dir_all(at(path)).expect("created");
+        }
+        fs::write(at("other").join(LOCK_FILE), "").expect("written");
+        let user = nix::unistd::geteuid().as_raw();
+        assert_eq!(above(&at("a/deep"), user), Ok(Some(at(".cohort"))));
+        assert_eq!(above(&at("b/deep"), user), Ok(Some(at("b/.cohort"))));
+        assert_eq!(above(&at("b/deep"), user + 1), Err(at("b/.cohort")));
+        for of_job in [".cohort/worker-w1", "a/.cohort/runs/x", "other/worker-w1"] {
+            assert_eq!(above(&at(of_job), user), Ok(None), "{of_job}");
+        }
+    }
+
+    #[test]
+    fn up_and_local_have_their_own_cluster() {
+        for (line, expected) in [
+            ("cluster up", true),
+            ("cluster submit job.toml --local", true),
+            ("cluster pipeline run pipeline.toml --local", true),
+            ("cluster submit job.toml", false),
+            ("cluster run -- program --local", false),
+            ("cluster down", false),
+        ] {
+            // Clap needs a large stack for so many commands.
+            let thread = std::thread::Builder::new().stack_size(16 << 20);
+            let parsed =
+                thread.spawn(move || Cli::parse_from(line.split(' ')).global.own_cluster.0);
+            assert_eq!(parsed.expect("a thread").join().expect("parsed"), expected, "{line}");
+        }
+    }
+}
