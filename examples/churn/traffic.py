@@ -3,9 +3,13 @@
 import argparse
 import csv
 import gzip
+import json
 import pathlib
 import random
+import subprocess
+import sys
 import time
+import urllib.error
 import urllib.request
 
 HERE = pathlib.Path(__file__).parent
@@ -14,8 +18,15 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--requests", type=int, default=500)
 parser.add_argument("--rate", type=float, default=50, help="requests per second")
 parser.add_argument("--drift", action="store_true", help="calls last four times as long as before")
-parser.add_argument("--url", default="http://127.0.0.1:7080/endpoints/churn/invocations")
+parser.add_argument("--url", help="the endpoint's address; by default, it asks `cluster`")
 options = parser.parse_args()
+
+if options.url is None:
+    try:
+        console = subprocess.check_output(["cluster", "console", "--print", "--json"])
+    except (OSError, subprocess.CalledProcessError):
+        sys.exit("error: `cluster` did not give the endpoint's address; name it with --url")
+    options.url = json.loads(console)["url"] + "endpoints/churn/invocations"
 
 with gzip.open(HERE / "customers.csv.gz", "rt", newline="") as file:
     header, *rows = csv.reader(file)
@@ -34,7 +45,12 @@ for *facts, has_left in random.Random(0).choices(rows, k=options.requests):
     request = urllib.request.Request(
         options.url, ",".join(facts).encode(), {"Content-Type": "text/csv"}
     )
-    with urllib.request.urlopen(request) as answer:
-        right += round(float(answer.read())) == int(has_left)
+    try:
+        with urllib.request.urlopen(request) as answer:
+            right += round(float(answer.read())) == int(has_left)
+    except urllib.error.HTTPError as error:
+        sys.exit(f"error: {options.url} answered {error.code}: {error.read().decode().strip()}")
+    except OSError as error:
+        sys.exit(f"error: no answer from {options.url}: {error}; see `cluster endpoints`")
     time.sleep(1 / options.rate)
 print(f"{right} of {options.requests} answers were right")
