@@ -34,14 +34,13 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use api::ExitClass;
-use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use crate::args::Global;
-use crate::commands::{Cli, Command};
+use crate::commands::{Command, spelling};
 use crate::error::Context;
 
 /// Files that a process may open. Some programs take long to start if this is much larger.
@@ -54,7 +53,12 @@ fn main() -> ExitCode {
     // Must come before any use of TLS.
     let _ = rustls::crypto::ring::default_provider().install_default();
     raise_file_limit();
-    let cli = Cli::try_parse().unwrap_or_else(|_| Cli::parse_from(with_equals()));
+    let parsed = spelling::parse(std::env::args_os().collect());
+    let parsed = parsed.or_else(|_| spelling::parse(with_equals()));
+    let (cli, note) = parsed.unwrap_or_else(|error| error.exit());
+    if let Some(note) = note {
+        eprintln!("note: {note}");
+    }
     start_logging(&cli.global);
     match cli.command {
         Command::Exec => return commands::exec(),

@@ -1,4 +1,4 @@
-//! The list of commands. Each file beside it has the commands of one subject; a new one is entered only here.
+//! The list of commands. Each file beside it has the commands of one subject; a new one is entered here, and in a group of help.rs.
 
 mod adapt;
 mod alarm;
@@ -27,6 +27,7 @@ mod features;
 mod flight;
 mod flow;
 mod get;
+mod help;
 pub mod import;
 mod job_file;
 mod jobs;
@@ -59,6 +60,7 @@ mod runs;
 mod scale;
 mod schedule;
 mod source;
+pub mod spelling;
 mod spending;
 mod starter;
 mod stop;
@@ -70,10 +72,11 @@ mod template;
 mod trigger;
 pub mod tune;
 mod up;
+mod verbs;
 mod versions;
 mod workers;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Parser, Subcommand};
 use coordinator_core::kinds::model::Approval;
 
 pub use self::run::{exec, start_on_host};
@@ -497,8 +500,8 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Bench(command) => bench::run(global, command).await,
         Command::Chaos(command) => chaos::run(global, command).await,
         Command::Packages(args) => packages::fill(global, &args),
-        Command::Completions(args) => manual::completions(global, &args, Cli::command()),
-        Command::Manual(args) => manual::pages(global, &args, Cli::command()),
+        Command::Completions(args) => manual::completions(global, &args, spelling::command()),
+        Command::Manual(args) => manual::pages(global, &args, spelling::command()),
         // `main` runs these itself, before it starts the runtime.
         Command::Exec
         | Command::StartOnHost(_)

@@ -5,9 +5,9 @@ mod list;
 
 use std::collections::BTreeSet;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 
-use super::Cli;
+use super::spelling;
 
 /// Every command for users with its full name, and with the arguments that it does not inherit.
 fn commands() -> Vec<(String, Command, Vec<Arg>)> {
@@ -30,7 +30,7 @@ fn commands() -> Vec<(String, Command, Vec<Arg>)> {
             visit(format!("{name} {}", sub.get_name()), sub, &arguments, all);
         }
     }
-    let (mut root, mut all) = (Cli::command(), Vec::new());
+    let (mut root, mut all) = (spelling::command(), Vec::new());
     root.build();
     visit("cluster".to_owned(), &root, &[], &mut all);
     all

@@ -1,0 +1,280 @@
+//! Reads the command line. Only a line that is no command is taken as a guess, so a guess never changes what a command means.
+
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
+
+use super::{Cli, help, named, verbs};
+
+/// The global flags whose value is the next word.
+const WITH_VALUE: [&str; 3] = ["--dir", "--config", "--project"];
+
+/// The lists that are commands of their own: the noun, and the command that shows one.
+const LISTS: &[(&str, Option<&str>)] = &[
+    ("algorithm", Some("algorithms")),
+    ("endpoint", Some("get endpoint")),
+    ("experiment", Some("experiments")),
+    ("job", Some("job")),
+    ("model", Some("models")),
+    ("run", Some("job")),
+    ("worker", None),
+];
+
+/// Words that people know from other tools, and what to use here.
+const HINTS: &[(&str, &str)] = &[
+    (
+        "evaluate eval score test",
+        "`cluster metrics RUN` shows the scores of a run, and `cluster compare RUN RUN` compares runs. \
+         `cluster transform MODEL --data URI --output URI` writes a model's answers to other data",
+    ),
+    ("init new", "`cluster example` lists the examples, and `cluster example NAME` writes one"),
+    ("start", "`cluster up` starts a cluster, and `cluster submit JOB.toml` a job"),
+    (
+        "upload cp",
+        "after `eval \"$(cluster env)\"`, `aws s3 cp FILE s3://BUCKET/KEY` uploads a file",
+    ),
+    (
+        "list ls ps",
+        "`cluster jobs`, `cluster models`, `cluster endpoints` and `cluster get KIND` list",
+    ),
+    (
+        "show describe",
+        "`cluster job NAME`, `cluster models NAME` and `cluster get KIND NAME` show one",
+    ),
+    ("rm remove", "`cluster delete NAME` deletes what has ended"),
+    ("kill cancel", "`cluster stop NAME` stops a job or anything else"),
+    ("undeploy", "`cluster stop NAME --kind endpoint` stops an endpoint"),
+    ("invoke infer", "`cluster predict MODEL --input FILE` sends a request"),
+];
+
+/// All that the program offers, with its help.
+pub fn command() -> clap::Command {
+    Cli::command().mut_subcommands(verbs::add).help_template(help::template())
+}
+
+/// The command, and a note for the user if it may not be what was meant.
+pub fn parse(words: Vec<OsString>) -> Result<(Cli, Option<String>), clap::Error> {
+    let line = Line(words);
+    let (first, second) = line.head();
+    let error = match line.parse() {
+        Ok(cli) => return Ok((cli, note_on_name(first, second))),
+        Err(help) if !help.use_stderr() => return Err(help),
+        Err(error) => error,
+    };
+    let root = command();
+    let typed = |count: usize| [first, second][..count].join(" ");
+    if let Some((count, meant)) = guess(&root, first, second) {
+        let note = format!("`cluster {}` is taken as `cluster {meant}`", typed(count));
+        return Ok((line.replace(count, &meant).parse()?, Some(note)));
+    }
+    let Some((count, hint)) = hint(first, second) else { return Err(error) };
+    let text = format!("there is no command `cluster {}`\nhint: {hint}\n", typed(count));
+    Err(clap::Error::raw(ErrorKind::InvalidSubcommand, text))
+}
+
+/// The program's name and its arguments.
+struct Line(Vec<OsString>);
+
+impl Line {
+    /// The places of the first two words, if only global flags come before them.
+    fn places(&self) -> Vec<usize> {
+        let (mut places, mut at) = (Vec::new(), 1);
+        while let Some(word) = self.0.get(at).and_then(|word| word.to_str()) {
+            match word.split('=').next().unwrap_or_default() {
+                flag if WITH_VALUE.contains(&flag) => at += usize::from(flag == word),
+                "--json" | "--verbose" => {}
+                flag if flag.starts_with("-v") => {}
+                flag if flag.starts_with('-') || places.len() == 2 => break,
+                _ => places.push(at),
+            }
+            at += 1;
+        }
+        places
+    }
+
+    /// The first two words. One that is missing is empty.
+    fn head(&self) -> (&str, &str) {
+        let mut words = self.places().into_iter().filter_map(|at| self.0[at].to_str());
+        (words.next().unwrap_or_default(), words.next().unwrap_or_default())
+    }
+
+    /// The same with other words for the first one or two.
+    fn replace(&self, count: usize, new: &str) -> Self {
+        let (mut words, places) = (Vec::new(), self.places());
+        for (at, word) in self.0.iter().enumerate() {
+            match places.iter().take(count).position(|place| *place == at) {
+                Some(0) => words.extend(new.split(' ').map(OsString::from)),
+                Some(_) => {}
+                None => words.push(word.clone()),
+            }
+        }
+        Self(words)
+    }
+
+    /// Reads it without guessing.
+    fn parse(&self) -> Result<Cli, clap::Error> {
+        Cli::try_parse_from(&self.0).or_else(|error| {
+            // Help and errors come from here. If this accepts the line, it has one of the added verbs.
+            command().try_get_matches_from(&self.0)?;
+            let (noun, verb) = self.head();
+            let meaning = verbs::meaning(noun, verb).ok_or(error)?;
+            Cli::try_parse_from(self.replace(2, &meaning.words).0)
+        })
+    }
+}
+
+fn singular(word: &str) -> &str {
+    word.strip_suffix('s').unwrap_or(word)
+}
+
+/// `cluster jobs list` looks for jobs with that name, which is seldom meant.
+fn note_on_name(first: &str, second: &str) -> Option<String> {
+    let all = match first {
+        "jobs" | "runs" | "experiments" | "models" | "algorithms" => first,
+        "job" => "jobs",
+        "notebook" => "get notebook",
+        _ => return None,
+    };
+    ["list", "ls"]
+        .contains(&second)
+        .then(|| format!("`{second}` is taken as a name here; `cluster {all}` lists all"))
+}
+
+/// How many words to replace, and with which, if it is clear what they mean.
+fn guess(root: &clap::Command, first: &str, second: &str) -> Option<(usize, String)> {
+    let kind =
+        |word: &str| named::kinds().into_iter().find(|it| [word, singular(word)].contains(it));
+    let own_list = |word: &str| LISTS.iter().find(|it| it.0 == singular(word));
+    // The noun with subcommands that a word means.
+    let noun = |word: &str| {
+        let mut nouns = root.get_subcommands().filter(|it| it.find_subcommand("list").is_some());
+        nouns.find(|it| singular(it.get_name()) == singular(word)).map(clap::Command::get_name)
+    };
+    let list = |word: &str| {
+        let own = own_list(word).map(|it| format!("{}s", it.0));
+        let by_noun = || noun(word).map(|noun| format!("{noun} list"));
+        own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind}")))
+    };
+    let show = |word: &str| {
+        let own = own_list(word).and_then(|it| it.1).map(str::to_owned);
+        let by_noun = || noun(word).map(|noun| format!("{noun} show"));
+        own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind}")))
+    };
+    let is_command = root.find_subcommand(first).is_some();
+    let (count, meant) = match (first, second) {
+        ("get", word) => (2, kind(word).map(|kind| format!("get {kind}")).or_else(|| list(word))?),
+        ("list" | "ls", word) => (2, list(word)?),
+        ("show" | "describe", word) => (2, show(word)?),
+        // Here the next word is a program, and the error is about something else.
+        ("run", _) => return None,
+        (word, "list" | "ls") => (2, list(word)?),
+        (word, "show" | "describe") => (2, show(word)?),
+        (word, "") if !is_command => (1, list(word)?),
+        (word, _) if !is_command => (1, noun(word)?.to_owned()),
+        _ => return None,
+    };
+    (meant != [first, second][..count].join(" ")).then_some((count, meant))
+}
+
+/// The right command, for guesses that are not run: they are unclear, or would delete something.
+fn hint(first: &str, second: &str) -> Option<(usize, String)> {
+    if let Some((_, hint)) = HINTS.iter().find(|it| it.0.split(' ').any(|word| word == first)) {
+        return Some((1, (*hint).to_owned()));
+    }
+    let hint = match (first, second) {
+        ("job" | "jobs" | "runs", "delete" | "stop") => format!("use `cluster {second} NAME`"),
+        ("model" | "models", "delete") => "use `cluster delete NAME:VERSION`".to_owned(),
+        ("endpoint" | "endpoints", "delete" | "stop") => {
+            format!("use `cluster {second} NAME --kind endpoint`")
+        }
+        ("endpoint" | "endpoints", "create") => "use `cluster deploy MODEL`".to_owned(),
+        ("checkpoint", "show") => "`cluster checkpoint list JOB` lists those of a job".to_owned(),
+        ("checkpoint", "delete") => {
+            "`cluster delete JOB` deletes a job with its checkpoints".to_owned()
+        }
+        _ => return None,
+    };
+    Some((2, hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &str) -> Vec<OsString> {
+        ["cluster"].into_iter().chain(line.split(' ')).map(OsString::from).collect()
+    }
+
+    /// Asserts that a line does what `meant` has always done, and returns the note.
+    fn means(line: &str, meant: &str) -> Option<String> {
+        let (found, note) = parse(words(line)).unwrap_or_else(|error| panic!("{line}: {error}"));
+        let expected = Cli::try_parse_from(words(meant)).expect(meant);
+        assert_eq!(format!("{found:?}"), format!("{expected:?}"), "{line}");
+        note
+    }
+
+    #[test]
+    fn added_verbs_stand_for_other_commands() {
+        for (line, meant) in [
+            ("monitor delete a b", "delete a b --kind monitor"),
+            ("--dir list pipeline --json delete a", "delete a --kind pipeline --json --dir list"),
+            ("--project=p -vv flow list", "get flow --project p -vv"),
+            ("flow show list", "get flow list"),
+            ("user delete a", "user remove a"),
+            ("key delete a", "key revoke a"),
+            ("coordinator show", "status"),
+            ("checkpoint list a", "checkpoints a"),
+            ("schedule delete a", "schedule delete a"),
+        ] {
+            assert_eq!(means(line, meant), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_clear_guess_runs_and_says_so() {
+        for (line, meant) in [
+            ("get models", "get model"),
+            ("get workers", "workers"),
+            ("pipelines", "pipeline list"),
+            ("pipelines runs", "pipeline runs"),
+            ("flows", "get flow"),
+            ("notebooks", "get notebook"),
+            ("endpoints list --json", "endpoints --json"),
+            ("list jobs --all", "jobs --all"),
+            ("model show a", "models a"),
+            ("describe schedule a", "schedule show a"),
+        ] {
+            assert!(means(line, meant).is_some_and(|note| note.contains("is taken as")), "{line}");
+        }
+    }
+
+    #[test]
+    fn list_stays_a_name_where_it_was_one() {
+        for line in ["jobs list", "models list", "runs list", "job list", "notebook list"] {
+            assert!(means(line, line).is_some_and(|note| note.contains("lists all")), "{line}");
+        }
+        for line in ["run list", "models delete", "get model models", "delete monitor a"] {
+            assert_eq!(means(line, line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn other_guesses_fail_and_name_the_command() {
+        for (line, expected) in [
+            ("evaluate a", "`cluster metrics RUN`"),
+            ("models delete a", "`cluster delete NAME:VERSION`"),
+            ("endpoint delete a", "`cluster delete NAME --kind endpoint`"),
+            ("monitor delete", "<NAME>"),
+            ("monitor delete a --kind job", "--kind"),
+            ("get nothing", "possible values"),
+            ("deplyo a", "deploy"),
+        ] {
+            let error = parse(words(line)).expect_err(line);
+            assert!(error.exit_code() == 2 && error.to_string().contains(expected), "{error}");
+        }
+        let root = command();
+        let mut hinted = HINTS.iter().flat_map(|it| it.0.split(' '));
+        assert_eq!(hinted.find(|word| root.find_subcommand(word).is_some()), None);
+    }
+}
