@@ -46,3 +46,25 @@ fn a_preempted_job_saves_its_state_and_ends_with_the_same_bits() {
         "{text}"
     );
 }
+
+#[test]
+fn with_the_default_slots_an_endpoint_blocks_nothing_and_a_step_says_why_it_waits() {
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let mut up = start(&dir, &["up", "--port", "0"]);
+    let slots = up.wait_for("up", |event| event["event"] == "up")["slots"].as_u64().expect("slots");
+    submit(&small_job(folder, ""), &dir, &["stop.max_steps=1"]).finish().expect_code(0);
+    ask(&dir, &["deploy", "small"]).expect_code(0);
+    let workers = ask(&dir, &["workers"]).stdout;
+    assert!(workers.contains(&format!("0 of {slots}")), "{workers}");
+    ask(&dir, &["run", "--ranks", &slots.to_string(), "true"]).expect_code(0);
+
+    let (file, ranks) = (folder.join("pipeline.toml"), slots + 1);
+    let steps = format!("name = \"wide\"\n[steps.all.run]\ncommand = \"true\"\nranks = {ranks}\n");
+    std::fs::write(&file, steps).expect("written");
+    ask(&dir, &["pipeline", "run", file.to_str().expect("UTF-8"), "--detach"]).expect_code(0);
+    let why = format!("queued: needs {ranks} slots, but the cluster has only {slots}");
+    eventually("the step to say why it waits", || {
+        ask(&dir, &["pipeline", "show", "wide"]).stdout.contains(&why).then_some(())
+    });
+}

@@ -71,6 +71,8 @@ pub struct WorkerOptions {
     pub name: Name,
     /// Number of tasks that it can run at once, at least 1.
     pub slots: u32,
+    /// Number of small replicas that it runs beside these; see [`HostResources::endpoint_slots`].
+    pub endpoint_slots: u32,
     /// Coordinators to try in turn. Any of them knows the leader.
     pub coordinators: Vec<Address>,
     /// The cluster token.
@@ -129,7 +131,8 @@ impl Worker {
         let ledger = Arc::new(Ledger::new());
         let found = resources::detect(&Sources::of_host(), config.worker.gpus.as_ref()).await;
         let (address, labels) = (Some(config.worker.address()), config.worker.labels.clone());
-        let resources = HostResources { address, labels, ..found };
+        let resources =
+            HostResources { address, labels, endpoint_slots: options.endpoint_slots, ..found };
         let hello = session_options(&options, resources.clone())?;
         let (at_checks, at_first_use) = match options.is_temporary {
             true => (HostResources::default(), resources.clone()),
@@ -172,7 +175,7 @@ impl Worker {
             flights: flights.clone(),
             folders: Arc::clone(&folders),
         });
-        let agent = Agent::new(folder, options.slots, shared);
+        let agent = Agent::new(folder, options.slots + options.endpoint_slots, shared);
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
         let session = Session::new(hello, examiner, ledger.clone(), folders, relay, orders);
         let stop_timeout = config.worker.stop_timeout.0;

@@ -28,6 +28,9 @@ pub struct HostResources {
     /// The labels by which workloads can ask for it.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// Further slots, only for replicas that ask for no processors, memory or GPUs; 0: these use the worker's slots.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub endpoint_slots: u32,
 }
 
 /// One GPU of a host.

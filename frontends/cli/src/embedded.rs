@@ -60,6 +60,8 @@ pub struct EmbeddedOptions {
     pub workers: u32,
     /// Number of ranks that each worker can run at once.
     pub slots: u32,
+    /// Number of small replicas that each worker runs beside these.
+    pub endpoint_slots: u32,
     /// Port of the first coordinator. 0 chooses free ports.
     pub port: u16,
     /// Whether the cluster starts only so that somebody can read its records.
@@ -79,6 +81,7 @@ impl EmbeddedOptions {
             coordinators: 1,
             workers: 1,
             slots,
+            endpoint_slots: 0,
             port: 0,
             is_reader: false,
             is_temporary: true,
@@ -109,6 +112,7 @@ impl EmbeddedOptions {
             coordinators,
             workers: 0,
             slots: 0,
+            endpoint_slots: 0,
             port: 0,
             is_reader: true,
             is_temporary: true,
@@ -238,7 +242,11 @@ impl Embedded {
             _locks: locks,
         };
         embedded.start_coordinators(listeners, options.is_reader)?;
-        embedded.start_workers(options.workers, options.slots, options.is_temporary)?;
+        embedded.start_workers(
+            options.workers,
+            (options.slots, options.endpoint_slots),
+            options.is_temporary,
+        )?;
         if !options.is_reader {
             let document = serde_json::to_vec_pretty(&embedded.access)
                 .or_internal("cannot describe the cluster")?;
@@ -280,7 +288,12 @@ impl Embedded {
         Ok(())
     }
 
-    fn start_workers(&mut self, workers: u32, slots: u32, is_temporary: bool) -> Result<()> {
+    fn start_workers(
+        &mut self,
+        workers: u32,
+        (slots, endpoint_slots): (u32, u32),
+        is_temporary: bool,
+    ) -> Result<()> {
         let program = own_program()?;
         for index in 1..=workers {
             let name: Name = format!("w{index}").parse()?;
@@ -290,6 +303,7 @@ impl Embedded {
                 dir: self.config.cluster.dir.join(format!("worker-{name}")),
                 name,
                 slots,
+                endpoint_slots,
                 coordinators: self.access.coordinators.clone(),
                 token: self.access.token()?,
                 program: program.clone(),

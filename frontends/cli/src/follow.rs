@@ -1,6 +1,7 @@
 //! Shows the progress of a job until it ends: as JSON events with --json, as a progress bar on a
 //! terminal, and otherwise as lines of text.
 
+use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use api::ExitClass;
 use api::protocol::events::{JobEvent, StepMetrics};
 use api::records::{Failure, JobStatus, Phase};
 use api::rules::{RuleState, Verdict};
-use client::{ClusterClient, Entry};
+use client::{ClusterClient, Entry, Waits};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -20,6 +21,8 @@ use crate::signals::{EXIT_INTERRUPTED, Signals};
 
 /// Shortest time between two printed steps, so that log files stay short.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// How often it asks why work waits.
+const WAITS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shows a job's events until it ends, and returns its last status.
 pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
@@ -93,7 +96,10 @@ pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) ->
         }
         row.ended_ms.is_some()
     };
-    let ended = client.wait_until(kind, id, has_ended).await?;
+    let ended = tokio::select! {
+        ended = client.wait_until(kind, id, has_ended) => ended?,
+        never = tell_wait(client, &bar, kind, id), if !json => match never {},
+    };
     bar.finish_and_clear();
     let deleted = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
     Ok(Entry::new(kind.to_owned(), ended.ok_or_else(deleted)?)?)
@@ -113,6 +119,29 @@ pub async fn or_leave(
         () = signals.wait() => {
             eprintln!("\n`{id}` continues: `cluster follow {id}` {hint}, `cluster stop {id}` stops it");
             std::process::exit(EXIT_INTERRUPTED)
+        }
+    }
+}
+
+/// Why work waits, after a pause. `None` if nobody can tell now: the watch beside it reports a cluster that is gone.
+pub async fn next_waits(client: &ClusterClient) -> Option<Waits> {
+    tokio::time::sleep(WAITS_INTERVAL).await;
+    client.waits().await.ok()
+}
+
+/// Prints above the bar why a record waits, whenever that changes.
+pub async fn tell_wait(
+    client: &ClusterClient,
+    bar: &ProgressBar,
+    kind: &str,
+    id: &str,
+) -> Infallible {
+    let mut said = String::new();
+    loop {
+        let waits = next_waits(client).await.unwrap_or_default();
+        if let Some(why) = waits.of(kind, id).filter(|why| *why != said) {
+            bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::cell(why)));
+            why.clone_into(&mut said);
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod statistics;
 mod status;
 mod stream;
 mod team;
+mod waits;
 
 pub use client::ClusterClient;
 pub use coordinator_core::kinds::experiment::Experiment;
@@ -33,3 +34,4 @@ pub use error::{ClientError, Optional};
 pub use join::join;
 pub use status::{ClusterStatus, CoordinatorState, CoordinatorView};
 pub use stream::{ChangeStream, EventStream, LineStream};
+pub use waits::Waits;

@@ -113,7 +113,10 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     Ok(())
 }
 
-async fn of_run(visit: &Visit, run: RecordOf<PipelineRun>, page: &mut Page) -> Result<()> {
+async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) -> Result<()> {
+    if run.status.ended_ms.is_none() {
+        visit.client.waits().await?.explain(&mut run.status);
+    }
     let copy = visit.client.record::<PipelineCopy>(&run.id).await?;
     let steps = pipeline::graph(&copy.spec.definition, Some(&run.status));
     let all = || steps.iter().flat_map(|step| std::iter::once(step).chain(&step.elements));

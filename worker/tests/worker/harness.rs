@@ -377,6 +377,7 @@ pub fn options(folder: &Path, coordinators: &[SocketAddr]) -> WorkerOptions {
         config,
         name: "w1".parse().expect("a name"),
         slots: 2,
+        endpoint_slots: 0,
         coordinators: coordinators.iter().copied().map(Into::into).collect(),
         token: Secret::new(TOKEN),
         program: folder.join("program"),

@@ -25,7 +25,7 @@ impl Leader {
         let mut cycle = Cycle::new(self, usage.as_ref());
         let mut waiting = Vec::new();
         let mut add = |workload: &Workload, tasks, (cause, reason): (Cause, String)| {
-            let Asks { cpus, memory, gpus, hosts } = workload.asks();
+            let Asks { cpus, memory, gpus, hosts, .. } = workload.asks();
             waiting.push(Waiting {
                 position: waiting.len() as u32 + 1,
                 id: workload.id.clone(),

@@ -65,7 +65,9 @@ impl Workload {
             }
             Spec::Command(spec) => spec.resources.clone(),
         };
-        Asks { cpus, memory, gpus, hosts }
+        let is_plain = cpus.is_none() && memory.is_none() && gpus == 0;
+        let is_small = is_plain && matches!(self.spec, Spec::Replicas(_));
+        Asks { cpus, memory, gpus, hosts, is_small }
     }
 
     /// The user's program that its tasks run.

@@ -269,7 +269,12 @@ impl Leader {
             endpoint.gang().iter().partition(|place| spec.is_for(place));
         let worker = |place: &Placement| self.workers.get(&place.worker);
         let is_overfull = |worker: &Worker| {
-            worker.tasks.values().filter(|task| !task.stop_sent).count() > worker.slots as usize
+            let is_apart = self.has_endpoint_slot(worker, &endpoint.id);
+            let slots = if is_apart { worker.resources.endpoint_slots } else { worker.slots };
+            let rivals = worker.tasks.iter().filter(|(id, task)| {
+                !task.stop_sent && self.has_endpoint_slot(worker, &id.workload) == is_apart
+            });
+            rivals.count() > slots as usize
         };
         let shares = |old: &Placement| {
             worker(old).is_some_and(is_overfull) && new.iter().any(|new| new.worker == old.worker)

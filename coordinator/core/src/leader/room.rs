@@ -21,6 +21,8 @@ pub(super) struct Asks {
     pub(super) memory: Option<ByteSize>,
     pub(super) gpus: u32,
     pub(super) hosts: Hosts,
+    /// It is a replica that asks for none of these resources, so it uses an endpoint slot where there are such.
+    pub(super) is_small: bool,
 }
 
 /// What is free on one worker. Resources that the worker did not report are unlimited.
@@ -32,6 +34,8 @@ pub(super) struct Room {
     /// In the order of their ids.
     gpus: Vec<u32>,
     all_slots: u32,
+    /// The small replicas on it. While a model changes, there can be more than endpoint slots; these take other slots.
+    small: u32,
     host: Arc<HostResources>,
 }
 
@@ -50,6 +54,7 @@ impl Room {
             memory: if host.memory.0 == 0 { u64::MAX } else { host.memory.0 },
             gpus,
             all_slots: slots,
+            small: 0,
             host: Arc::clone(host),
         }
     }
@@ -61,7 +66,10 @@ impl Room {
 
     /// How many tasks fit that need this.
     pub(super) fn fits(&self, asked: &Asks) -> u32 {
-        let mut fits = self.slots;
+        let mut fits = match asked.is_small && self.host.endpoint_slots > 0 {
+            true => self.host.endpoint_slots.saturating_sub(self.small),
+            false => self.slots,
+        };
         if fits == 0 || !asked.hosts.allows(&self.host) {
             return 0;
         }
@@ -98,19 +106,25 @@ impl Room {
         let gpus = self.gpus(&asked.hosts).filter(|_| asked.gpus > 0).collect();
         let granted = GrantedResources { cpus: asked.cpus, memory: asked.memory, gpus };
         let mut room = self.clone();
-        (0..tasks).for_each(|_| room.take(&granted));
+        (0..tasks).for_each(|_| room.take(&granted, asked.is_small));
         room
     }
 
-    pub(super) fn take(&mut self, granted: &GrantedResources) {
-        self.slots = self.slots.saturating_sub(1);
+    pub(super) fn take(&mut self, granted: &GrantedResources, is_small: bool) {
+        if !is_small || self.small >= self.host.endpoint_slots {
+            self.slots = self.slots.saturating_sub(1);
+        }
+        self.small += u32::from(is_small);
         self.cpus = (self.cpus - granted.cpus.unwrap_or(0.0)).max(0.0);
         self.memory = self.memory.saturating_sub(granted.memory.map_or(0, |memory| memory.0));
         self.gpus.retain(|id| !granted.gpus.contains(id));
     }
 
-    pub(super) fn give(&mut self, granted: &GrantedResources) {
-        self.slots = self.slots.saturating_add(1).min(self.all_slots);
+    pub(super) fn give(&mut self, granted: &GrantedResources, is_small: bool) {
+        self.small = self.small.saturating_sub(u32::from(is_small));
+        if !is_small || self.small >= self.host.endpoint_slots {
+            self.slots = self.slots.saturating_add(1).min(self.all_slots);
+        }
         self.cpus += granted.cpus.unwrap_or(0.0);
         self.memory = self.memory.saturating_add(granted.memory.map_or(0, |memory| memory.0));
         self.gpus.extend(&granted.gpus);
@@ -149,7 +163,7 @@ pub(super) fn total(rooms: &Rooms, fits: Fits<'_>) -> u32 {
 pub(super) fn shift(
     rooms: &mut Rooms,
     workload: &Workload,
-    change: fn(&mut Room, &GrantedResources),
+    change: fn(&mut Room, &GrantedResources, bool),
     fits: Fits<'_>,
     mut total: u32,
 ) -> u32 {
@@ -157,7 +171,7 @@ pub(super) fn shift(
     for place in workload.places() {
         if let Some(room) = rooms.get_mut(&place.worker) {
             total = total.saturating_sub(fits(&place.worker, room));
-            change(room, &granted(&asks, place));
+            change(room, &granted(&asks, place), asks.is_small);
             total = total.saturating_add(fits(&place.worker, room));
         }
     }
@@ -190,12 +204,18 @@ pub(super) fn assign(rooms: &mut Rooms, gang: &mut [Placement], asked: &Asks) {
     for place in gang.iter_mut().filter(|place| place.started_as.is_none()) {
         if let Some(room) = rooms.get_mut(&place.worker) {
             place.gpus = room.gpus(&asked.hosts).take(asked.gpus as usize).collect();
-            room.take(&granted(asked, place));
+            room.take(&granted(asked, place), asked.is_small);
         }
     }
 }
 
 impl Leader {
+    /// Whether the tasks of a workload use the endpoint slots of this worker.
+    pub(super) fn has_endpoint_slot(&self, worker: &Worker, workload: &Name) -> bool {
+        worker.resources.endpoint_slots > 0
+            && self.index.get(workload).is_some_and(|workload| workload.asks().is_small)
+    }
+
     /// What is free on every worker that accepts tasks. Tasks that still run, and those that are placed but not
     /// started, take their part.
     pub(super) fn rooms(&self) -> Rooms {
@@ -203,13 +223,16 @@ impl Leader {
         let mut rooms: Rooms = taking
             .map(|(name, worker)| {
                 let mut room = Room::of(worker.slots, &worker.resources);
-                worker.tasks.values().for_each(|task| room.take(&task.granted));
+                for (id, task) in &worker.tasks {
+                    room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
+                }
                 (name.clone(), room)
             })
             .collect();
         for (workload, place) in self.unstarted() {
             if let Some(room) = rooms.get_mut(&place.worker) {
-                room.take(&granted(&workload.asks(), place));
+                let asks = workload.asks();
+                room.take(&granted(&asks, place), asks.is_small);
             }
         }
         rooms
@@ -242,7 +265,9 @@ impl Leader {
         let fits = |worker: &Worker| {
             let mut room = Room::of(worker.slots, &worker.resources);
             let staying = worker.tasks.iter().filter(|(id, _)| stays(id));
-            staying.for_each(|(_, task)| room.take(&task.granted));
+            for (id, task) in staying {
+                room.take(&task.granted, self.has_endpoint_slot(worker, &id.workload));
+            }
             room.fits(asked)
         };
         self.workers.values().filter(is_expected).map(fits).sum()
@@ -305,8 +330,28 @@ mod tests {
         let mut gang = vec![place.clone(), place];
         assign(&mut BTreeMap::from([(name, room.clone())]), &mut gang, &asked(1));
         assert_eq!([&gang[0].gpus, &gang[1].gpus], [&[0], &[1]]);
-        room.take(&granted(&asked(1), &gang[0]));
+        room.take(&granted(&asked(1), &gang[0]), false);
         assert_eq!((room.fits(&asked(1)), room.slots), (1, 7));
+    }
+
+    #[test]
+    fn small_replicas_have_slots_of_their_own_only_where_a_worker_says_so() {
+        let (small, nothing) =
+            (Asks { is_small: true, ..Asks::default() }, GrantedResources::default());
+        let free = |room: &Room| (room.fits(&Asks::default()), room.fits(&small));
+        let host = HostResources { endpoint_slots: 2, ..HostResources::default() };
+        let mut room = Room::of(1, &host.into());
+        assert_eq!(free(&room.beside(&Asks::default(), 1)), (0, 2));
+        // The third one shares a slot while a model changes. The worker would refuse a job then.
+        for expected in [(1, 1), (1, 0), (0, 0)] {
+            room.take(&nothing, true);
+            assert_eq!(free(&room), expected);
+        }
+        for expected in [(1, 0), (1, 1), (1, 2)] {
+            room.give(&nothing, true);
+            assert_eq!(free(&room), expected);
+        }
+        assert_eq!(free(&Room::of(2, &Arc::default()).beside(&small, 1)), (1, 1));
     }
 
     #[test]

@@ -533,17 +533,21 @@ impl Leader {
     /// The workers as the leader sees them, by name.
     pub fn workers(&self, now: Millis) -> Vec<WorkerView> {
         let mut used: BTreeMap<&Name, u32> = BTreeMap::new();
-        for (_, place) in self.unstarted() {
-            *used.entry(&place.worker).or_default() += 1;
+        for (workload, place) in self.unstarted() {
+            let worker = self.workers.get(&place.worker);
+            let is_apart = worker.is_some_and(|it| self.has_endpoint_slot(it, &workload.id));
+            *used.entry(&place.worker).or_default() += u32::from(!is_apart);
         }
         let view = |(name, worker): (&Name, &Worker)| {
             let (state, reason) = worker.state();
+            let in_slots =
+                worker.tasks.keys().filter(|id| !self.has_endpoint_slot(worker, &id.workload));
             WorkerView {
                 name: name.clone(),
                 host: worker.host.clone(),
                 slots: worker.slots,
                 resources: HostResources::clone(&worker.resources),
-                used: used.get(name).map_or(0, |used| *used) + worker.tasks.len() as u32,
+                used: used.get(name).map_or(0, |used| *used) + in_slots.count() as u32,
                 attached: worker.session.is_some(),
                 state,
                 reason,

@@ -22,7 +22,7 @@
 //! steps RUN     of a pipeline, with their attempts
 //! task TICKET JSON | task TICKET ERROR …     ends a task
 //! attempt TICKET [host=H|none] [after-error | WHY THE LAST ONE WAS LOST …]     a heavy task is ready
-//! hello WORKER [release=earlier] [slots=2] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
+//! hello WORKER [release=earlier] [slots=2] [endpoint_slots=8] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
 //! drain WORKER [deadline=120000] [if-idle] | undrain WORKER
@@ -663,6 +663,7 @@ impl Stage {
                 cpus: words.number("cpus").unwrap_or_default() as u32,
                 gpus: words.pairs.get("kinds").map_or(GpuList::Count(gpus), kinds).gpus(),
                 labels: queueing(words).host_labels,
+                endpoint_slots: words.number("endpoint_slots").unwrap_or_default() as u32,
                 ..HostResources::default()
             },
             price: price(words),

@@ -91,7 +91,11 @@ async fn wait(
     is_wanted: impl Fn(&RecordOf<Monitor>) -> bool,
 ) -> Result<RecordOf<Monitor>> {
     let has_ended = |it: &RecordOf<Monitor>| it.status.phase.is_terminal() || is_wanted(it);
-    let found = client.wait_until(Monitor::NAME, id, has_ended).await?;
+    let bar = indicatif::ProgressBar::hidden();
+    let found = tokio::select! {
+        found = client.wait_until(Monitor::NAME, id, has_ended) => found?,
+        never = crate::follow::tell_wait(client, &bar, Monitor::NAME, id) => match never {},
+    };
     let deleted = || CliError::new(ExitClass::NotFound, format!("monitor `{id}` was deleted"));
     let found = found.ok_or_else(deleted)?;
     let text = format!("monitor `{id}`: {}", found.status.reason);

@@ -104,6 +104,7 @@ pub async fn worker(global: &Global, args: &WorkerArgs) -> Result<()> {
     let options = WorkerOptions {
         version: env!("COHORT_VERSION").to_owned(),
         slots: if slots == 0 { cores } else { slots },
+        endpoint_slots: 0,
         coordinators,
         token: read_token(&config.cluster.token_file)?,
         program: own_program()?,

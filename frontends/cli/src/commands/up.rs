@@ -13,12 +13,16 @@ const CONNECT_RETRIES: u32 = 10;
 /// How often to look whether an HTTP port is open, and the time in between.
 const HTTP_ATTEMPTS: u32 = 20;
 const HTTP_INTERVAL: Duration = Duration::from_millis(50);
+/// Without --slots, each worker has room for at least so many small replicas beside its slots.
+const ENDPOINT_SLOTS_MIN: u32 = 8;
 
 /// Runs the cluster until a signal arrives, or until a coordinator or worker fails.
 pub async fn up(global: &Global, args: &Up) -> Result<()> {
     let config = load_config(global)?;
     let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
     let slots = if args.slots > 0 { args.slots } else { share_of_cores(args.workers) };
+    // Otherwise two idle endpoints would keep every job from starting on a laptop with two cores.
+    let endpoint_slots = if args.slots > 0 { 0 } else { slots.max(ENDPOINT_SLOTS_MIN) };
     let mut signals = Signals::new()?;
     let starting = Embedded::start(EmbeddedOptions {
         dir: dir.clone(),
@@ -27,6 +31,7 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         coordinators: args.coordinators,
         workers: args.workers,
         slots,
+        endpoint_slots,
         port: args.port,
         is_reader: false,
         is_temporary: false,

@@ -24,6 +24,7 @@ pub async fn on_cluster<T>(
         coordinators: 1,
         workers,
         slots,
+        endpoint_slots: 0,
         port: 0,
         is_reader: false,
         is_temporary: true,

@@ -1,6 +1,7 @@
 //! Shows the steps of a pipeline, and the progress of a run.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use api::ExitClass;
@@ -58,7 +59,10 @@ pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<
         bar.set_message(output::cell(&status.reason));
         status.ended_ms.is_some()
     };
-    client.wait_until(KIND_PIPELINE_RUN, id, has_ended).await?;
+    tokio::select! {
+        ended = client.wait_until(KIND_PIPELINE_RUN, id, has_ended) => drop(ended?),
+        never = tell_waits(client, &bar, id), if !global.json => match never {},
+    }
     bar.finish_and_clear();
     let run = client.record::<PipelineRun>(id).await?;
     let text = format!("run `{id}` {}", follow::sentence(run.status.phase, &run.status.reason));
@@ -84,6 +88,21 @@ pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<
     };
     let hint = logs.unwrap_or_default() + &next;
     Err(CliError::new(class, text).with_hint(hint).told_by_result())
+}
+
+/// Prints above the bar why steps wait, whenever that changes.
+async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str) -> Infallible {
+    let mut said = BTreeMap::new();
+    loop {
+        let Some(waits) = follow::next_waits(client).await else { continue };
+        let Ok(mut run) = client.record::<PipelineRun>(id).await else { continue };
+        for name in waits.explain(&mut run.status) {
+            let line = output::cell(&format!("{name}: {}", run.status.steps[&name].reason));
+            if said.insert(name, line.clone()).as_ref() != Some(&line) {
+                bar.suspend(|| eprintln!("{line}"));
+            }
+        }
+    }
 }
 
 /// What a user wants to know of a step besides its state.
@@ -131,7 +150,12 @@ pub(super) async fn show_run(
     client: &ClusterClient,
     run: &RecordOf<PipelineRun>,
 ) -> Result<()> {
-    let (id, status) = (&run.id, &run.status);
+    let mut status = run.status.clone();
+    if status.ended_ms.is_none() {
+        // The records of a cluster that does not run have no queue.
+        client.waits().await.unwrap_or_default().explain(&mut status);
+    }
+    let (id, status) = (&run.id, &status);
     let nodes = graph(&client.record::<PipelineCopy>(id).await?.spec.definition, Some(status));
     if global.json {
         let step = |Node { name, kind, after, status, .. }: &Node| {

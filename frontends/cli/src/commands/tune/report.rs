@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use client::ClusterClient;
-use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::tuning::{self, Trial, Tuning, TuningSpec};
+use coordinator_core::kinds::{Kind, RecordOf};
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -52,6 +52,11 @@ pub(super) async fn print(
     // The error that follows says why a search has not succeeded.
     if status.phase == api::records::Phase::Succeeded || shown == usize::MAX {
         say(format!("search `{id}` {}", follow::sentence(status.phase, &status.reason)));
+    }
+    if status.ended_ms.is_none()
+        && let Some(why) = client.waits().await.unwrap_or_default().of(Tuning::NAME, id)
+    {
+        say(why.to_owned());
     }
     if let Some(warning) = status.warning.as_ref().filter(|it| !status.reason.contains(*it)) {
         say(format!("warning: {warning}"));

@@ -1,0 +1,72 @@
+//! Why records wait: the reasons of the queue, also for the searches, monitors and other records that own what is queued.
+//! They are not recorded, because they change with every start of another workload.
+
+use std::collections::BTreeMap;
+
+use api::protocol::query::{Condition, Operator, Query};
+use api::records::Phase;
+use coordinator_core::kinds::Envelope;
+use coordinator_core::kinds::pipeline::{RunStatus, StepState};
+
+use crate::client::ClusterClient;
+use crate::error::{Optional, Result};
+
+/// The reasons, by the kinds and ids of the records.
+#[derive(Debug, Default)]
+pub struct Waits(BTreeMap<(String, String), String>);
+
+impl Waits {
+    /// Why a record waits, or the first in the queue of those that it owns.
+    pub fn of(&self, kind: &str, id: &str) -> Option<&str> {
+        self.0.get(&(kind.to_owned(), id.to_owned())).map(String::as_str)
+    }
+
+    /// Gives the steps of a run that wait their reasons. Returns the names of these steps.
+    pub fn explain(&self, run: &mut RunStatus) -> Vec<String> {
+        let mut names = Vec::new();
+        for (name, step) in &mut run.steps {
+            let record = step.record.as_ref().filter(|_| step.state == StepState::Running);
+            if let Some(why) = record.and_then(|it| self.of(&it.kind, &it.id)) {
+                why.clone_into(&mut step.reason);
+                names.push(name.clone());
+            }
+        }
+        names
+    }
+}
+
+impl ClusterClient {
+    /// Why the records that the caller may see wait now.
+    ///
+    /// # Errors
+    /// See [`crate::ClientError`].
+    pub async fn waits(&self) -> Result<Waits> {
+        let (waiting, mut reasons) = (self.queue().await?.waiting, BTreeMap::new());
+        if waiting.is_empty() {
+            return Ok(Waits::default());
+        }
+        let kinds = api::Spec::KINDS.iter().map(ToString::to_string).collect();
+        let filter = vec![Condition::new("state", Operator::Equal, Phase::Queued.to_string())];
+        let queued =
+            self.query_all::<Envelope>(Query { kinds, filter, ..Query::default() }).await?;
+        let mut parents = BTreeMap::new();
+        for listed in queued {
+            parents.insert((listed.kind, listed.record.id), listed.record.parent);
+        }
+        for one in waiting {
+            let key = (one.kind, one.id.to_string());
+            // An endpoint that only lacks some of its replicas holds nothing up.
+            let Some(mut parent) = parents.remove(&key) else { continue };
+            reasons.insert(key, format!("queued: {}", one.reason));
+            while let Some(owner) = parent.take() {
+                let key = (owner.kind, owner.id);
+                if !reasons.contains_key(&key) {
+                    let found = self.get::<Envelope>(&key.0, &key.1).await.optional()?;
+                    parent = found.and_then(|(_, record)| record.parent);
+                    reasons.insert(key, format!("it has work in the queue: {}", one.reason));
+                }
+            }
+        }
+        Ok(Waits(reasons))
+    }
+}
