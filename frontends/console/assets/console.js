@@ -116,6 +116,9 @@ function why(error) {
       search.focus();
     }
   });
+  // On a phone, the sections are one line that scrolls.
+  const current = document.querySelector(".bar nav [aria-current]");
+  if (current) current.parentNode.scrollLeft = current.offsetLeft - (current.parentNode.clientWidth - current.clientWidth) / 2;
   prefersDark.addEventListener("change", showTheme);
   showTheme();
   setTimeout(refresh, REFRESH_MS);

@@ -1,4 +1,4 @@
-// The form that sends a request to an endpoint.
+// The example of a request to an endpoint, and the form that sends one.
 "use strict";
 
 (() => {
@@ -8,6 +8,25 @@
   const answer = document.getElementById("answer");
   const notes = document.getElementById("answer-notes");
   const { body, type, file } = form.elements;
+
+  const asked = new WeakSet();
+
+  // Asks once for each model, and only while that wakes no replica.
+  async function showExample() {
+    const example = document.querySelector("#call [data-keep]");
+    const link = document.querySelector("#call[data-ready] #ask");
+    if (link && !asked.has(example)) {
+      asked.add(example);
+      // After a failure, the link is still there.
+      const fresh = (await fetchPage(link.href).catch(() => null))?.getElementById(example.id);
+      if (fresh) example.replaceWith(fresh);
+    }
+    // What the user has typed stays, as this is only the default.
+    const text = document.querySelector("#call [data-body]")?.dataset.body ?? "";
+    if (body.defaultValue !== text) body.defaultValue = text;
+  }
+  document.addEventListener("refresh", showExample);
+  showExample();
 
   file.addEventListener("change", () => {
     const name = file.files[0]?.name.toLowerCase();

@@ -1,5 +1,6 @@
-//! The pictures of an endpoint: its variants, its traffic, and a form to try a request.
+//! The pictures of an endpoint: its address, its variants, its traffic, and a form to try a request.
 
+mod call;
 mod capture;
 mod changes;
 pub(crate) mod chat;
@@ -73,7 +74,7 @@ fn minutes(visit: &Visit) -> u64 {
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let endpoint: EndpointRecord = entry.record()?;
     let (name, status, shown) = (segment(&endpoint.id), &endpoint.status, minutes(visit));
-    let mut rows = Vec::new();
+    let (mut rows, mut is_ready) = (Vec::new(), true);
     for variant in status.all_variants() {
         let spec = &variant.spec;
         let replicas = visit.client.replicas(&variant.workload).await.optional()?;
@@ -88,6 +89,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
             .flat_map(|it| it.status.replicas.keys())
             .filter(|rank| serves(**rank))
             .count();
+        is_ready &= ready > 0;
         rows.push(html! {
             tr {
                 th scope="row" { (spec.name) }
@@ -107,8 +109,11 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         (crate::model::rollback(visit, &endpoint))
         (page.actions)
     };
+    // Each update would ask a replica again, and keep it from becoming idle.
+    page.is_live &= visit.query.get(call::ASKS).is_none();
     page.body = html! {
         @if let Some(failure) = &status.failure { p.notice.warning { "The last failure: " (parts::sentence(failure)) } }
+        (call::section(visit, &endpoint, is_ready).await?)
         (card("Variants", parts::table("Variants", header, html! { @for row in rows { (row) } })))
         (changes::section(visit, &endpoint).await?)
         @for (id, chain) in &chains { (containers::section(id, chain)) }
@@ -143,7 +148,7 @@ fn form(name: &str, choices: &Markup) -> Markup {
             h2 { "Try a request" }
             .columns {
                 form action={ "/try/" (name) } {
-                    label { "Body" textarea name="body" rows="5" spellcheck="false" placeholder=r#"{"prompt": "Once upon a time"}"# {} }
+                    label { "Body" textarea name="body" rows="5" spellcheck="false" {} }
                     .row {
                         label { "Content type" select name="type" { @for one in CONTENT_TYPES { option { (one) } } } }
                         (choices)

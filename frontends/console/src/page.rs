@@ -15,10 +15,11 @@ use store::StoreError;
 use crate::assets;
 use crate::visit::Fields;
 
-/// The links at the top.
-const SECTIONS: [(&str, &str); 11] = [
+/// The links at the top, in the order of the work: data, training, models, serving, monitoring.
+const SECTIONS: [(&str, &str); 12] = [
     ("/", "Overview"),
     ("/records/notebook", "Notebooks"),
+    ("/records/flow", "Flows"),
     ("/runs", "Runs"),
     ("/records/experiment", "Experiments"),
     ("/records/tuning", "Tuning"),
@@ -155,7 +156,7 @@ pub(crate) fn command_line(words: &[String]) -> String {
 }
 
 /// A terminal acts on pasted control characters even between quotes, so they are written as escapes.
-fn quoted(word: &str) -> String {
+pub(crate) fn quoted(word: &str) -> String {
     match shlex::try_quote(word) {
         Ok(quoted) if !word.contains(char::is_control) => quoted.into_owned(),
         _ => format!("$'{}'", word.as_bytes().escape_ascii().to_string().replace(r"\'", r"\x27")),

@@ -57,6 +57,18 @@ pub(crate) fn clipped(text: &str, chars_max: usize) -> Markup {
     html! { @if short == text { (text) } @else { span title=(shown::clip(text, 1_000)) { (short) } } }
 }
 
+/// As [`clipped`], but a fraction with many digits is rounded. All of them are in the tooltip.
+pub(crate) fn rounded(text: &str, chars_max: usize) -> Markup {
+    let is_long = text.split_once('.').is_some_and(|(_, digits)| digits.len() > 8);
+    let short = match text.parse::<f64>().ok().filter(|value| is_long && value.abs() < 1e6) {
+        // Such as learning rates, of which four places would leave two digits.
+        Some(value) if (1e-3..0.1).contains(&value.abs()) => format!("{value:.6}"),
+        Some(value) => shown::metric(value),
+        None => return clipped(text, chars_max),
+    };
+    html! { span title=(shown::clip(text, 1_000)) { (short) } }
+}
+
 /// What was wrong with a request.
 pub(crate) fn mistake(text: &str) -> Markup {
     html! { p.notice.error role="alert" { (sentence(text)) } }
@@ -98,4 +110,33 @@ pub(crate) fn empty(title: &str, advice: &str, commands: &str) -> Markup {
 pub(crate) fn capital(name: &str) -> String {
     let (first, rest) = name.split_at_checked(1).unwrap_or(("", name));
     format!("{}{}", first.to_uppercase(), rest.replace(['-', '_'], " "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_long_fractions_are_rounded() {
+        for (text, short) in [
+            ("0.8011482680743381", "0.8011"),
+            ("0.0012345678912", "0.001235"),
+            ("3.14159265358e-07", "3.1416e-7"),
+        ] {
+            assert_eq!(
+                rounded(text, 30).into_string(),
+                format!(r#"<span title="{text}">{short}</span>"#)
+            );
+        }
+        for text in [
+            "0.003",
+            "1.10",
+            "007",
+            "12345678901234567890",
+            "1700000000.123456789",
+            "a.safetensors",
+        ] {
+            assert_eq!(rounded(text, 30).into_string(), text);
+        }
+    }
 }

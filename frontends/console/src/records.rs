@@ -34,6 +34,32 @@ pub(crate) struct Look {
 pub(crate) const PLAIN: Look =
     Look { hidden: &[], children: None, links: &[], form: None, has_lineage: false };
 
+/// The kinds by the stage of the work. One that is neither here nor internal is listed after them.
+const STAGES: [(&str, &[&str]); 7] = [
+    ("Prepare data", &["notebook", "flow", "feature-group", "labeling"]),
+    ("Train", &["job", "command", "run", "experiment", "tuning"]),
+    ("Keep models", &["model", "model-group", "logged-model", "optimization"]),
+    ("Serve", &["endpoint", "transform", "recommendation"]),
+    ("Monitor", &["monitor", "analysis", "alarm"]),
+    ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger"]),
+    ("Team", &["user", "project", "key", "bucket"]),
+];
+/// The kinds that the cluster keeps for other records, or for SageMaker's API.
+const INTERNAL: [&str; 12] = [
+    "replicas",
+    "event",
+    "tuning-page",
+    "pipeline-copy",
+    "pipeline-answer",
+    "trial",
+    "artifact",
+    "endpoint-config",
+    "monitor-definition",
+    "lifecycle-config",
+    "roles",
+    "places",
+];
+
 /// "Endpoint configs".
 fn plural(kind: &str) -> String {
     let regular = format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" });
@@ -48,7 +74,17 @@ pub(crate) fn title(entry: &Entry) -> &str {
 
 pub(crate) async fn kinds() -> Page {
     let link = |kind: &str| html! { a.card.tile href={ "/records/" (kind) } { strong { (plural(kind)) } code { "cluster get " (kind) } } };
-    let body = html! { .tiles { @for kind in KINDS { (link(kind.name())) } } };
+    let is_placed = |kind: &&str| {
+        INTERNAL.contains(kind) || STAGES.iter().any(|(_, kinds)| kinds.contains(kind))
+    };
+    let others =
+        Vec::from_iter(KINDS.iter().map(|kind| kind.name()).filter(|kind| !is_placed(kind)));
+    let tiles = |kinds: &[&str]| html! { .tiles { @for kind in kinds { (link(kind)) } } };
+    let body = html! {
+        @for (stage, kinds) in STAGES { section { h2 { (stage) } (tiles(kinds)) } }
+        @if !others.is_empty() { section { h2 { "Others" } (tiles(&others)) } }
+        details #internal { summary { "Internal records" } (tiles(&INTERNAL)) }
+    };
     Page::new("All kinds of records", body).placed("/records", ["get", "--help"])
 }
 
@@ -123,6 +159,7 @@ fn cell(entry: &Entry, column: &str) -> Markup {
         {
             html! { a href=(path_of(column, &text)) { (clip(&text, 60)) } }
         }
+        _ if value.is_some_and(serde_json::Value::is_f64) => parts::rounded(&text, 60),
         _ => html! { (clip(&text, 60)) },
     }
 }
@@ -243,4 +280,16 @@ async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
             }))
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stages_have_only_kinds() {
+        for kind in STAGES.iter().flat_map(|(_, kinds)| *kinds).chain(&INTERNAL) {
+            assert!(kinds::named(kind).is_some(), "{kind}");
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod columns;
 mod export;
+mod folded;
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,7 @@ use serde_json::Value;
 
 use self::columns::{GENERAL, METRICS, PARAMETERS, Row, TAGS, Titles};
 pub(crate) use self::export::export;
+use self::folded::{AS_OF, Folded, UNFOLDED};
 use crate::list::List;
 use crate::page::{Page, Result, command_line};
 use crate::parts::{self, path_of};
@@ -86,7 +88,13 @@ struct Table {
 
 impl Table {
     async fn read(visit: &Visit, fields: &Fields) -> Result<Self> {
-        let query = query(fields)?;
+        Self::read_with(visit, fields, None).await
+    }
+
+    /// `also`: a condition that is not in the address.
+    async fn read_with(visit: &Visit, fields: &Fields, also: Option<Condition>) -> Result<Self> {
+        let mut query = query(fields)?;
+        query.filter.extend(also);
         let mut seen = BTreeSet::new();
         let name = if fields.get("column").is_some() { "column" } else { "shown" };
         let chosen: Vec<&str> = fields.all(name).filter(|it| seen.insert(*it)).collect();
@@ -180,7 +188,8 @@ impl Table {
                 self.known.iter().map(String::as_str).filter(|field| field.starts_with(prefix));
             groups.push((title, known.filter(is_hidden).take(OFFERED_MAX).collect()));
         }
-        let others = fields.only(&["experiment", "state", "filter", "sort", "cursor"]);
+        let others =
+            fields.only(&["experiment", "state", "filter", "sort", "cursor", UNFOLDED, AS_OF]);
         html! {
             details.menu #columns {
                 summary.button { "Columns" }
@@ -257,13 +266,18 @@ fn command(fields: &Fields, titles: &Titles<'_>) -> Vec<String> {
 
 pub(crate) async fn show(visit: Visit) -> Result<Page> {
     let fields = &visit.query;
-    let (table, experiments) =
-        tokio::join!(Table::read(&visit, fields), visit.client.experiments());
-    let experiments = experiments?;
+    let folded = Folded::read(&visit, fields).await?;
+    let (table, experiments, searches) = tokio::join!(
+        Table::read_with(&visit, &folded.fields, folded.condition()),
+        visit.client.experiments(),
+        folded.show(&visit),
+    );
+    let (experiments, searches) = (experiments?, searches?);
+    let is_folded = !searches.0.is_empty();
     let titles = titles(&experiments);
     let filled = table.as_ref().ok().filter(|table| !table.rows.is_empty());
     let body = html! {
-        @if table.is_ok() && filled.is_none() && fields.0.is_empty() {
+        @if table.is_ok() && filled.is_none() && fields.0.is_empty() && !is_folded {
             (parts::empty(
                 "No runs yet",
                 "Every job and every command is a run. MLflow's clients log here after `eval \"$(cluster env)\"`.",
@@ -271,8 +285,10 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             ))
         } @else {
             .toolbar data-keep { (search(fields, &experiments)) @if let Some(table) = filled { (table.menu(fields)) } }
+            (searches)
             @match (&table, filled) {
                 (_, Some(table)) => (table.show(&titles)),
+                (Ok(_), None) if is_folded => p.card.muted { "There are no other runs." },
                 (Ok(_), None) => p.card.muted { "No run matches. " a href=(PATH) { "Show all runs" } },
                 (Err(problem), _) => {
                     (parts::mistake(&problem.message))

@@ -188,7 +188,8 @@ pub(crate) async fn require(arrival: Arrival, mut request: Request, next: Next) 
     let query = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
     let (gateway, client) =
         (request.extensions().get().cloned(), options.client.as_caller(caller.clone()));
-    request.extensions_mut().insert(Visit { gateway, client, pass, options, query });
+    let host = crate::guard::host(&request).to_owned();
+    request.extensions_mut().insert(Visit { gateway, client, pass, options, query, host });
     SIGNED_IN.scope(caller, next.run(request)).await
 }
 

@@ -210,7 +210,7 @@ fn table(spec: &TuningSpec, trials: &[Trial]) -> Markup {
                 td { (parts::state(trial.phase)) }
                 td { @if let Some(value) = trial.objective { (shown::metric(value.0)) } }
                 @if has_several { td { @if let Some(it) = spec.definitions.get(trial.definition) { (clip(&it.name, 40)) } } }
-                @for name in &names { td { @if let Some(value) = trial.parameters.get(*name) { (parts::clipped(value, 24)) } } }
+                @for name in &names { td { @if let Some(value) = trial.parameters.get(*name) { (parts::rounded(value, 24)) } } }
                 td { @if let Some((start, end)) = trial.started_ms.zip(trial.ended_ms) { (parts::span(end.saturating_sub(start))) } }
                 td.prose {
                     @if let Some(model) = trial.model.as_ref().filter(|_| trial.phase == Phase::Succeeded && trial.reason.is_empty()) {

@@ -49,6 +49,8 @@ pub(crate) struct Visit {
     /// Its commands carry the user and the chosen project.
     pub(crate) client: ClusterClient,
     pub(crate) query: Fields,
+    /// The host and port under which the browser reaches the console.
+    pub(crate) host: String,
     /// Sends requests to endpoints; absent at the port for gRPC.
     pub(crate) gateway: Option<axum::Router>,
 }

@@ -58,6 +58,8 @@ def check(page):
     page.set_viewport_size({"width": 390, "height": 800})
     page.locator("xpath=/html").evaluate("html => new Promise(requestAnimationFrame)")
     expect(page.locator("html")).to_have_js_property("scrollWidth", 390)
+    tops = page.locator(".bar nav a").evaluate_all("all => all.map(it => it.offsetTop)")
+    assert len(set(tops)) == 1, tops
     page.set_viewport_size({"width": 1280, "height": 800})
 
 
@@ -87,6 +89,7 @@ def watch(page):
     points = chart.get_attribute("data-points")
     expect(chart).not_to_have_attribute("data-points", points)
     kill_rank(1)
+    expect(page.locator("#quality")).to_contain_text("loss")
     page.get_by_role("link", name="Timeline").click()
     expect(page.locator("main .failure", has_text="rank 1").last).to_be_visible()
     press(page, "Stop")
@@ -132,6 +135,10 @@ def serve(page):
     expect(page.get_by_role("row").filter(has_text="<b>good</b>")).to_contain_text("approved")
     press(page, "Deploy")
     state(page).to_have_text("running")
+    expect(page.locator("#address")).to_contain_text("/endpoints/other/invocations")
+    expect(page.get_by_label("Body")).to_have_value(re.compile("prompt"))
+    line = page.locator("#curl").inner_text() + " --silent --noproxy '*'"
+    assert "text" in json.loads(subprocess.check_output(["sh", "-c", line]))
     page.get_by_label("Body").fill('{"prompt": "fn ", "max_tokens": 3}')
     page.get_by_role("button", name="Send", exact=True).click()
     expect(page.locator("#answer-status")).to_contain_text("200 OK")

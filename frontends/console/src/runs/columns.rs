@@ -87,6 +87,9 @@ impl Row {
             _ if field.starts_with(METRICS) => self.number(field).map(|value| {
                 html! { span title=[self.written(field)] { (shown::metric(value)) } }
             }),
+            _ if field.starts_with(PARAMETERS) => {
+                self.written(field).map(|text| parts::rounded(&text, 36))
+            }
             _ => self.exported(field, titles).map(|text| parts::clipped(&text, 36)),
         };
         html! {
@@ -134,7 +137,7 @@ pub(super) fn fields_for<'a>(columns: impl IntoIterator<Item = &'a str>) -> Vec<
 /// The columns that a query is about.
 fn asked(query: &Query) -> impl Iterator<Item = &str> {
     let fields = query.order.iter().chain(query.filter.iter().map(|condition| &condition.field));
-    let unshown = ["title", "name", "state", "text", "discarded", "experiment"];
+    let unshown = ["title", "name", "state", "text", "discarded", "experiment", "parent"];
     fields.map(String::as_str).filter(move |field| !unshown.contains(field))
 }
 
