@@ -29,6 +29,9 @@ pub async fn get(global: &Global, args: &Get) -> Result<()> {
     let mut query = args.listing.query(&[&args.kind])?;
     let client = Reader::find(global).await?;
     if let Some(name) = &args.name {
+        // The secret of a whole key must not reach messages and the audit log.
+        let name = name.split(|it: char| args.kind == "key" && matches!(it, '.' | '_')).next();
+        let name = name.unwrap_or_default();
         let found = named::find(&client, &[&args.kind], name, |_| true).await?;
         query.filter.push(Condition::new("id", Operator::Equal, found.envelope.id));
     }
