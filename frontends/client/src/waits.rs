@@ -60,11 +60,12 @@ impl ClusterClient {
             reasons.insert(key, format!("queued: {}", one.reason));
             while let Some(owner) = parent.take() {
                 let key = (owner.kind, owner.id);
-                if !reasons.contains_key(&key) {
-                    let found = self.get::<Envelope>(&key.0, &key.1).await.optional()?;
-                    parent = found.and_then(|(_, record)| record.parent);
-                    reasons.insert(key, format!("it has work in the queue: {}", one.reason));
+                if reasons.contains_key(&key) {
+                    break;
                 }
+                let found = self.get::<Envelope>(&key.0, &key.1).await.optional()?;
+                parent = found.and_then(|(_, record)| record.parent);
+                reasons.insert(key, format!("it has work in the queue: {}", one.reason));
             }
         }
         Ok(Waits(reasons))

@@ -252,7 +252,14 @@ async fn tell_waits(client: &ClusterClient, name: &Name) -> Infallible {
         let change = endpoint.status.change?;
         let shadow = change.shadow.filter(|it| endpoint.status.shadow.as_ref() != Some(it));
         let workload = &shadow.as_ref().or(change.variants.first())?.workload;
-        let JobStatus { phase, reason, wait, .. } = client.replicas(workload).await.ok()?.status;
+        let replicas = client.replicas(workload).await.ok()?;
+        let JobStatus { phase, mut reason, wait, .. } = replicas.status;
+        if phase == Phase::Queued {
+            // Only the first ones in the queue have their reasons in their records.
+            let waiting = client.queue().await.ok()?.waiting;
+            reason =
+                waiting.into_iter().find(|it| it.id == replicas.id).map_or(reason, |it| it.reason);
+        }
         (phase == Phase::Queued || wait.is_some()).then(|| sentence(phase, &reason))
     };
     let mut said = None;

@@ -156,6 +156,9 @@ async fn show(global: &Global, name: &str) -> Result<()> {
     }
     let (spec, status) = (&record.spec, &record.status);
     say("monitor", &format!("{}: {}", record.name, status.reason));
+    if let Some(why) = reader.waits().await.unwrap_or_default().of(Monitor::NAME, &record.id) {
+        say("waits", why);
+    }
     say("watches", &format!("{}, {}", watched(spec), spec.when()));
     let starts = spec.on_violation.as_ref().map(|run| format!("; it starts `{}`", run.name()));
     say("alarm", &format!("{}{}", status.alarm, starts.unwrap_or_default()));
