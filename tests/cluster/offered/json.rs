@@ -41,6 +41,23 @@ const OCCASIONAL: [&str; 7] = [
 ];
 /// Commands that print no result.
 const SILENT: [&str; 3] = ["coordinator", "worker", "join"];
+/// Commands that stand for another one, and so print its fields.
+const SAME: [(&str, &str); 14] = [
+    ("checkpoint list", "checkpoints"),
+    ("coordinator delete", "coordinator remove"),
+    ("coordinator show", "status"),
+    ("flow delete", "delete"),
+    ("flow list", "get"),
+    ("flow show", "get"),
+    ("key delete", "key revoke"),
+    ("key show", "get"),
+    ("monitor delete", "delete"),
+    ("pipeline delete", "delete"),
+    ("project delete", "project remove"),
+    ("project show", "get"),
+    ("user delete", "user remove"),
+    ("user show", "get"),
+];
 
 /// Runs commands in one folder, and collects their fields as `COMMAND[ (EVENT)]: PATH`.
 struct Fields<'a> {
@@ -577,6 +594,7 @@ fn no_field_disappears_and_their_page_is_current() {
         commands.iter().filter(|item| !item.contains(['<', '=']) && !item.contains(" -"));
     let commands: Vec<&str> = commands.filter_map(|item| item.strip_prefix("cluster ")).collect();
     for name in commands.iter().filter(|name| !SILENT.contains(name)) {
+        let name = SAME.iter().find(|it| it.0 == *name).map_or(*name, |it| it.1);
         let starts = |item: &String| {
             item.strip_prefix(name).is_some_and(|rest| rest.starts_with([':', ' ']))
         };

@@ -32,7 +32,16 @@ pub async fn get(global: &Global, args: &Get) -> Result<()> {
         // The secret of a whole key must not reach messages and the audit log.
         let name = name.split(|it: char| args.kind == "key" && matches!(it, '.' | '_')).next();
         let name = name.unwrap_or_default();
-        let found = named::find(&client, &[&args.kind], name, |_| true).await?;
+        let found = named::find(&client, &[&args.kind], name, |_| true).await;
+        let is_default = args.kind == "project" && name == api::records::DEFAULT_PROJECT;
+        let found = found.map_err(|error| {
+            match is_default && error.class() == api::ExitClass::NotFound {
+                true => error.with_hint(
+                    "`default` has no record until it is changed; `cluster project list` shows it",
+                ),
+                false => error,
+            }
+        })?;
         query.filter.push(Condition::new("id", Operator::Equal, found.envelope.id));
     }
     let layout = Records { args, is_filtered: !query.filter.is_empty() };
@@ -88,6 +97,9 @@ impl Layout for Records<'_> {
                 "no project has claimed a bucket; to list the buckets of the store, such as \
                                   `cohort`, run `eval \"$(cluster env)\"` and `aws s3 ls`"
                     .to_owned()
+            }
+            (false, "flow") => {
+                "no flow was saved in the console; `cluster jobs --all` lists the runs of flow files".to_owned()
             }
             (false, _) => format!("no {kind} exists"),
         };

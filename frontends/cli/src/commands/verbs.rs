@@ -58,6 +58,9 @@ pub fn add(mut noun: Command) -> Command {
         let argument = Arg::new("name").value_name("NAME").required(true);
         let argument = argument.help(format!("The name or id of the {thing}"));
         let what = match (verb, &names) {
+            ("list", _) if name == "flow" => {
+                "List the flows that were saved in the console".to_owned()
+            }
             ("list", _) => format!("List the {name}s"),
             ("show", Names::None) => format!("Show the {name}s"),
             ("show", _) => format!("Show the record of a {name}"),
