@@ -116,6 +116,28 @@ fn a_notebook_that_fails_names_its_cell_and_keeps_its_result_in_a_sandbox() {
     assert_eq!(ask("run ./script.ipynb").expect_code(0).stdout.trim(), "a program");
 }
 
+#[test]
+fn trials_are_listed_under_their_search_unless_asked_for() {
+    let folder = &*scratch();
+    let (dir, source) = (folder.join("cluster"), folder.join("source"));
+    let _up = up(&dir, &[]);
+    std::fs::create_dir(&source).expect("created");
+    for line in [
+        r"tune --name search --param x=0..1 --minimize loss --metric loss=loss:(\S+) --trials 2 -- echo loss:{x}",
+        "run --name alone -- true",
+    ] {
+        let words: Vec<&str> = line.split(' ').collect();
+        run(common::command(&dir, &words).current_dir(&source)).expect_code(0);
+    }
+    let plain = page(&dir, "/runs");
+    assert!(plain.contains("/records/tuning/search") && plain.contains("run-alone"), "{plain}");
+    assert!(!plain.contains("run-search-t"), "{plain}");
+    for path in ["/runs?unfolded=1", "/runs?state=succeeded"] {
+        assert_eq!(page(&dir, path).matches("id=\"run-search-t").count(), 2, "{path}");
+    }
+    assert!(page(&dir, "/runs.csv").contains("search-t"));
+}
+
 /// The whole answer to a request with exactly these headers.
 fn send(address: &str, request: &str, headers: &[&str]) -> String {
     send_body(address, request, headers, "")
