@@ -62,9 +62,10 @@ fn with_the_default_slots_an_endpoint_blocks_nothing_and_a_step_says_why_it_wait
     let (file, ranks) = (folder.join("pipeline.toml"), slots + 1);
     let steps = format!("name = \"wide\"\n[steps.all.run]\ncommand = \"true\"\nranks = {ranks}\n");
     std::fs::write(&file, steps).expect("written");
-    ask(&dir, &["pipeline", "run", file.to_str().expect("UTF-8"), "--detach"]).expect_code(0);
+    let started = ask_json(&dir, &["pipeline", "run", file.to_str().expect("UTF-8"), "--detach"]);
+    let run = started.expect_code(0).last_json()["run"].as_str().expect("an id").to_owned();
     let why = format!("queued: needs {ranks} slots, but the cluster has only {slots}");
     eventually("the step to say why it waits", || {
-        ask(&dir, &["pipeline", "show", "wide"]).stdout.contains(&why).then_some(())
+        ask(&dir, &["pipeline", "show", &run]).stdout.contains(&why).then_some(())
     });
 }
