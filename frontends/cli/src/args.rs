@@ -16,6 +16,7 @@ mod cost;
 mod hosts;
 mod install;
 mod launch;
+mod own_cluster;
 mod plan;
 mod queue;
 mod replay;
@@ -61,7 +62,7 @@ pub struct Global {
     pub is_local: bool,
     /// Whether the command starts a cluster of its own.
     #[command(flatten)]
-    pub own_cluster: crate::context::OwnCluster,
+    pub own_cluster: own_cluster::OwnCluster,
 }
 
 impl Global {

@@ -15,7 +15,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use store::Credential;
 
-pub use self::folder::{OwnCluster, cluster_dir};
+pub use self::folder::cluster_dir;
 use crate::args::Global;
 use crate::error::{CliError, Result};
 
