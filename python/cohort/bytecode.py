@@ -42,6 +42,9 @@ def copy(other: Path, source: Path) -> bool:
 
 
 def main(environment: Path) -> None:
+    # A rerun replaces packages, and bytecode cannot tell files of the same size and second apart.
+    for former in list(environment.glob("lib/**/__pycache__/*.pyc")):
+        former.unlink()
     others = [it.parent for it in environment.parent.glob("*/complete")]
     for folder in environment.glob("lib/python*/site-packages/*/"):
         near = [it / folder.relative_to(environment) for it in others]

@@ -13,7 +13,7 @@ PACKAGE = "lib/python3/site-packages/package"
 
 def make(environment: Path, texts: dict[str, str]) -> dict[str, tuple[str, object]]:
     """For each module, the environment that has compiled it, and its value."""
-    (environment / PACKAGE).mkdir(parents=True)
+    (environment / PACKAGE).mkdir(parents=True, exist_ok=True)
     for name, text in texts.items():
         (environment / PACKAGE / f"{name}.py").write_text(text)
         os.utime(environment / PACKAGE / f"{name}.py", (0, len(environment.name)))
@@ -37,3 +37,8 @@ def test_only_the_bytecode_of_equal_files_is_copied(tmp_path: Path) -> None:
     second = first | {"changed": "a = 6", "edited": "a = 5"}
     expected = {"same": ("one", 1), "changed": ("other", 6), "edited": ("other", 5)}
     assert make(tmp_path / "other", second) == expected
+
+
+def test_a_replaced_file_of_the_same_size_and_time_is_compiled_again(tmp_path: Path) -> None:
+    assert make(tmp_path / "one", {"module": "a = 2"}) == {"module": ("one", 2)}
+    assert make(tmp_path / "one", {"module": "a = 1"}) == {"module": ("one", 1)}
