@@ -157,6 +157,7 @@ def warnings(table: Table, samples: dict[str, Sample]) -> list[Keys]:
                 "leak",
                 f"alone predicts the target ({score:.2f} of 1): drop it if it is known only afterwards",
             )
+            found[-1]["score"] = score
         elif (
             target
             and is_feature

@@ -90,7 +90,11 @@ class Served(Defaults):
         columns = tables.columns(cells, self.inputs)
         if self.is_earlier:
             columns = list(map(earlier.for_query, columns, self.flow["needed"].values()))
-        self.rows = json.dumps(list(zip(*columns, strict=True)))
+        return self.prepared(list(zip(*columns, strict=True)), model)
+
+    def prepared(self, rows: list[Any], model: Any) -> list[Any]:
+        """`rows`: the clean cells of the needed columns."""
+        self.rows = json.dumps(rows)
         try:
             found = model.execute("EXECUTE answer").fetchall()
         except (duckdb.InvalidInputException, duckdb.DataError) as error:

@@ -12,8 +12,8 @@ import lightgbm
 
 from .. import tables, trees
 from ..job import STOPPED, Job
+from ..peers import Peers
 from ..results import line_of
-from .peers import Peers
 from .serve import MODEL, predict
 
 CHECKPOINT, CHECKPOINT_SECONDS = "lightgbm-checkpoint.json", 30

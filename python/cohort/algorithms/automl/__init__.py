@@ -1,0 +1,7 @@
+"""From a raw table to one model that takes raw rows: a flow, and the best mix of many candidates.
+
+`draft.py` writes the flow, and `prepared.py` runs it. `search.py` decides what is fitted next,
+`lanes.py` has it fitted by `families.py`, and `ensemble.py` is what is saved and served.
+"""
+
+REPORT, FLOW = "report.json", "flow.toml"

@@ -1,0 +1,127 @@
+"""Trains a model on a raw table."""
+
+import time
+
+STARTED = time.monotonic()
+
+import json
+import os
+import sys
+import tempfile
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+from ...files import Refusal, counted, listed, shown
+from .. import pictures
+from ..job import Job
+from ..results import Measured
+from . import FLOW, REPORT
+from .measures import MINIMIZED
+from .prepared import Prepared, prepare
+
+
+def describe(job: Job, rows: Prepared) -> None:
+    report = rows.report
+    kind = f"{len(rows.classes)} classes: {listed(rows.classes)}" if rows.classes else "numbers"
+    job.say(f"the target is {shown(report['target'])}, with {kind}")
+    job.say(
+        f"{counted(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for the test"
+    )
+    for line in report["notes"]:
+        job.say(f"note: {line}")
+    for warning in report["warnings"]:
+        job.say(f"warning: {warning['message']}")
+
+
+def judge(job: Job, report: dict[str, Any]) -> None:
+    """Records the scores, and warns if they say nothing, or nothing good."""
+    metric, baseline = report["metric"], report["baseline"]
+    scores = {
+        "validation": report["validation"],
+        "test": report["test"],
+        "baseline": baseline["test"],
+    }
+    metrics = {f"{part}:{name}": it for part, own in scores.items() for name, it in own.items()}
+    job.report(report["trials"] + 1, metrics, "")
+    own, usual, text = report["test"].get(metric), baseline["test"].get(metric), ""
+    if own is None or usual is None:
+        text = f"the rows of the test all have the same target, so they have no {metric}"
+    else:
+        job.say(f"test {metric}: {own:.4g}; {baseline['name']}: {usual:.4g}")
+        if (own >= usual if metric in MINIMIZED else own <= usual) or (
+            metric == "auc" and own < 0.55
+        ):
+            text = f"the model is hardly better than {baseline['name']}"
+        elif (
+            max(report["test"].get(it, 0) for it in ("auc", "r2")) > 0.9999
+            and report["problem"] != "multiclass"
+        ):
+            text = f"the model is almost perfect: check that {listed([it for it, _ in report['importances'][:3]])} are known beforehand"
+    if text:
+        job.say(f"warning: {text}")
+        report["warnings"].append({"column": "", "kind": "score", "message": text})
+
+
+def write(folder: Path, rows: Prepared) -> None:
+    rows.report["seconds"] = round(time.monotonic() - STARTED, 2)
+    (folder / REPORT).write_text(json.dumps(rows.report, allow_nan=False))
+    (folder / FLOW).write_text(rows.file, encoding="utf-8")
+
+
+def train(job: Job, scratch: Path) -> None:
+    settings = job.settings | {
+        it: None for it in ("problem", "metric") if job.settings[it] == "auto"
+    }
+    if any(it.is_sharded for it in job.channels.values()) and job.count > 1:
+        raise Refusal("each instance needs the whole table: use FullyReplicated")
+    if not settings["flow"] and (job.channels.keys() - {"test"}) != {"train"}:
+        raise Refusal(
+            f"found the channels {listed(sorted(job.channels))}, expected train, and perhaps test"
+        )
+    if settings["horizon"]:
+        raise Refusal("forecasts are not built yet")
+    paths = {"source" if name == "train" else name: it.folder for name, it in job.channels.items()}
+    has_model = job.rank == 0 and not settings["draft_only"]
+    (scratch / "model").mkdir()
+    rows = prepare(settings, job.seed, paths, job.model if has_model else scratch / "model")
+    describe(job, rows)
+    if not settings["draft_only"]:
+        # The libraries take long to load.
+        from .training import Training
+
+        if not (result := Training(job, rows, STARTED).run()):
+            return
+        rows.report |= result.report
+        judge(job, rows.report)
+        is_known = rows.test.labels >= 0 if rows.classes else slice(None)
+        tested = Measured("test", rows.test.labels[is_known], result.test[is_known])
+        drawn = tested.drawn([str(it) for it in rows.classes or ()]) if len(tested.labels) else []
+        if drawn and rows.classes:
+            guesses = result.model.guesses(tested.predictions)
+            drawn[0] = pictures.confusion(
+                "test", tested.labels, guesses, [str(it) for it in rows.classes]
+            )
+        job.finish([*drawn, pictures.bars("Importance of the columns", rows.report["importances"])])
+        # Another version of DuckDB could compute the flow differently.
+        packages = job.files.joinpath("requirements.txt").read_text().splitlines(True)
+        kept = "".join(it for it in packages if not it.startswith(("psycopg", "duckdb")))
+        (job.model / "requirements.txt").write_text(f"{kept}duckdb=={version('duckdb')}\n")
+        write(job.model, rows)
+    if job.rank == 0:
+        output = Path(os.environ.get("CLUSTER_OUTPUT_DIR") or job.base / "output/data")
+        output.mkdir(parents=True, exist_ok=True)
+        write(output, rows)
+
+
+def main() -> None:
+    job = Job(__package__)
+    try:
+        # /tmp can be in memory.
+        with tempfile.TemporaryDirectory(dir=job.base) as scratch:
+            train(job, Path(scratch))
+    except Refusal as refusal:
+        sys.exit(str(refusal))
+
+
+main()
