@@ -13,7 +13,7 @@ mod shape;
 mod table;
 
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::Generation;
@@ -57,6 +57,8 @@ const SAVES_AT_ONCE: usize = 8;
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Most notes that a process tells.
 const NOTES_MAX: usize = 20;
+const SEVERAL_HISTORIES: &str =
+    "each file gets its own forecast, so all rows of a series must be in the same file";
 
 impl Preferences {
     /// What a container answers to `GET /execution-parameters`.
@@ -91,6 +93,28 @@ impl Preferences {
         let records = records.min(self.records_max.unwrap_or(u32::MAX));
         Cuts { record_bytes, request_bytes, records, piece_bytes, rules: 1 }
     }
+}
+
+/// A forecast needs all rows of a series, and its answers do not belong to single rows. So it gets each file whole.
+fn for_forecast(mut batch: Batch) -> Result<Batch, String> {
+    if batch.has_filters() {
+        let why = "a forecast has a row for each step ahead, not for each record";
+        return Err(format!("{why}: leave out the join and the filters"));
+    }
+    batch.split = Some(Split::None);
+    if !batch.is_verbatim {
+        // The model finds out what kind of table it is.
+        batch.content_type.get_or_insert_with(|| "application/octet-stream".into());
+        batch.accept.get_or_insert_with(|| {
+            let ending = batch.output.rsplit('.').next().unwrap_or_default();
+            match ending {
+                "json" => "application/json".into(),
+                "jsonl" | "ndjson" => "application/jsonlines".into(),
+                _ => "text/csv".into(),
+            }
+        });
+    }
+    Ok(batch)
 }
 
 /// The limits of a server that only its own process asks. That one limits its requests itself.
@@ -159,7 +183,7 @@ impl Transform {
         let (all_files, all_bytes) =
             (plan.files.len() as u64, plan.files.iter().map(|it| it.bytes).sum());
         let progress = Mutex::new(Progress { all_files, all_bytes, ..Progress::default() });
-        let (open, warning) = (Mutex::default(), Default::default());
+        let open = Mutex::default();
         let proxy = Proxy::lasting(port);
         // The server answers only while it is polled.
         let mut server = std::pin::pin!(server);
@@ -170,6 +194,11 @@ impl Transform {
             }
             layout = proxy.json("/layout") => layout,
         };
+        let mut doubt = None;
+        if layout["answers"]["kind"] == "forecast" {
+            share.batch = for_forecast(share.batch).map_err(ServeError::Transform)?;
+            doubt = (plan.files.len() > 1).then_some(SEVERAL_HISTORIES.to_owned());
+        }
         // `label_size` changes what the positions mean, which only the model knows.
         let has_sizes = share.batch.content_type.iter().any(|kind| kind.contains("label_size"));
         let model =
@@ -196,7 +225,7 @@ impl Transform {
             legend: shape::legend(&layout).filter(|_| joins_csv),
             remarks: Arc::clone(&remarks),
             open,
-            warning,
+            warning: doubt.map(OnceLock::from).unwrap_or_default(),
         });
         let interval = REPORT_INTERVAL * share.instances.div_ceil(4);
         let mut has_warned = false;

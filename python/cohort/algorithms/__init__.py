@@ -6,5 +6,6 @@
 - `serve.py` has the class `Served`, which answers requests.
 """
 
-# A file of each model: `{"cohort_module": FOLDER}`.
+# A file of each model: `{"cohort_module": FOLDER}`. With `cohort_server`, that module of the
+# folder serves it instead of `serve`.
 MARKER = "algorithm.json"

@@ -382,10 +382,11 @@ class Logged(Defaults):
 def of_model(folder: Path) -> Defaults | None:
     """Those of the built-in algorithm that has trained a model, if any."""
     try:
-        module = json.loads((folder / MARKER).read_text())["cohort_module"]
+        marker = json.loads((folder / MARKER).read_text())
+        module = f"{marker['cohort_module']}.{marker.get('cohort_server', 'serve')}"
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    given: Defaults = importlib.import_module(f"..algorithms.{module}.serve", __package__).Served()
+    given: Defaults = importlib.import_module(f"..algorithms.{module}", __package__).Served()
     return given
 
 

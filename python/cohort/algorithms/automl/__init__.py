@@ -2,6 +2,7 @@
 
 `draft.py` writes the flow, and `prepared.py` runs it. `search.py` decides what is fitted next,
 `lanes.py` has it fitted by `families.py`, and `ensemble.py` is what is saved and served.
+`forecast` turns series into such a table.
 """
 
 REPORT, FLOW = "report.json", "flow.toml"

@@ -17,8 +17,9 @@ from .. import pictures
 from ..job import Job
 from ..results import Measured
 from . import FLOW, REPORT
+from .forecast import prepared as forecast
 from .measures import MINIMIZED
-from .prepared import Prepared, prepare
+from .prepared import Prepared, attempt, prepare
 
 
 def describe(job: Job, rows: Prepared) -> None:
@@ -63,6 +64,18 @@ def judge(job: Job, report: dict[str, Any]) -> None:
         report["warnings"].append({"column": "", "kind": "score", "message": text})
 
 
+def finish(job: Job, rows: Prepared, result: Any) -> None:
+    is_known = rows.test.labels >= 0 if rows.classes else slice(None)
+    tested = Measured("test", rows.test.labels[is_known], result.test[is_known])
+    drawn = tested.drawn([str(it) for it in rows.classes or ()]) if len(tested.labels) else []
+    if drawn and rows.classes:
+        guesses = result.model.guesses(tested.predictions)
+        drawn[0] = pictures.confusion(
+            "test", tested.labels, guesses, [str(it) for it in rows.classes]
+        )
+    job.finish([*drawn, pictures.bars("Importance of the columns", rows.report["importances"])])
+
+
 def write(folder: Path, rows: Prepared) -> None:
     rows.report["seconds"] = round(time.monotonic() - STARTED, 2)
     (folder / REPORT).write_text(json.dumps(rows.report, allow_nan=False))
@@ -79,30 +92,28 @@ def train(job: Job, scratch: Path) -> None:
         raise Refusal(
             f"found the channels {listed(sorted(job.channels))}, expected train, and perhaps test"
         )
-    if settings["horizon"]:
-        raise Refusal("forecasts are not built yet")
     paths = {"source" if name == "train" else name: it.folder for name, it in job.channels.items()}
     has_model = job.rank == 0 and not settings["draft_only"]
     (scratch / "model").mkdir()
-    rows = prepare(settings, job.seed, paths, job.model if has_model else scratch / "model")
+    folder = job.model if has_model else scratch / "model"
+    rows = prepare(
+        forecast.attempt if settings["horizon"] else attempt, settings, job.seed, paths, folder
+    )
     describe(job, rows)
     if not settings["draft_only"]:
         # The libraries take long to load.
+        from .forecast.training import Forecasting
         from .training import Training
 
-        if not (result := Training(job, rows, STARTED).run()):
+        training = (Forecasting if settings["horizon"] else Training)(job, rows, STARTED)
+        if not (result := training.run()):
             return
         rows.report |= result.report
         judge(job, rows.report)
-        is_known = rows.test.labels >= 0 if rows.classes else slice(None)
-        tested = Measured("test", rows.test.labels[is_known], result.test[is_known])
-        drawn = tested.drawn([str(it) for it in rows.classes or ()]) if len(tested.labels) else []
-        if drawn and rows.classes:
-            guesses = result.model.guesses(tested.predictions)
-            drawn[0] = pictures.confusion(
-                "test", tested.labels, guesses, [str(it) for it in rows.classes]
-            )
-        job.finish([*drawn, pictures.bars("Importance of the columns", rows.report["importances"])])
+        if isinstance(training, Forecasting):
+            training.finish(result)
+        else:
+            finish(job, rows, result)
         # Another version of DuckDB could compute the flow differently.
         packages = job.files.joinpath("requirements.txt").read_text().splitlines(True)
         kept = "".join(it for it in packages if not it.startswith(("psycopg", "duckdb")))

@@ -2,7 +2,8 @@
 
 import json
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,7 @@ from ...flows.engine import Failure, Steps, blamed, in_fitting_reading, read_sou
 from ...flows.profile import Sample, profile
 from ...flows.settings import Keys
 from ...flows.table import Table
-from ...reading import Database, zones
+from ...reading import Database, Frame, zones
 from ...reading.database import NUMBERS
 from ...reading.sources import files_of
 from ...serving import tables
@@ -59,9 +60,16 @@ class Prepared:
 
 
 def prepare(
-    settings: Mapping[str, Any], seed: int, paths: Mapping[str, Path], folder: Path
+    attempt: Callable[..., Prepared],
+    settings: Mapping[str, Any],
+    seed: int,
+    paths: Mapping[str, Path],
+    folder: Path,
 ) -> Prepared:
-    """Saves the fitted flow in `folder`. `paths`: of the flow's tables, and of `test`."""
+    """Saves the fitted flow in `folder`. `paths`: of the flow's tables, and of `test`.
+
+    `attempt`: the function of that name below, or that of forecasts.
+    """
     if not settings["flow"]:
         if not settings["target"]:
             raise Refusal("the hyperparameter `target` is missing: name the column to predict")
@@ -80,14 +88,11 @@ def prepare(
     return in_fitting_reading(flow, partial(attempt, settings, paths, folder))
 
 
-def attempt(
-    settings: Mapping[str, Any],
-    paths: Mapping[str, Path],
-    folder: Path,
-    flow: Keys,
-    is_strict: bool,
-    notes: list[str],
-) -> Prepared:
+@contextmanager
+def opened(
+    flow: Keys, paths: Mapping[str, Path], folder: Path, notes: list[str]
+) -> Iterator[tuple[Database, dict[str, Frame]]]:
+    """The tables of a flow. What the reader has noticed is added to `notes`."""
     with (
         tempfile.TemporaryDirectory(dir=folder.parent) as scratch,
         Database(Path(scratch), MEMORY_MIB) as db,
@@ -98,6 +103,18 @@ def attempt(
             raise Refusal(str(failure).removeprefix("table `source`: ")) from None
         notes += [it for frame in frames.values() for it in frame.notes]
         db.lock([folder])
+        yield db, frames
+
+
+def attempt(
+    settings: Mapping[str, Any],
+    paths: Mapping[str, Path],
+    folder: Path,
+    flow: Keys,
+    is_strict: bool,
+    notes: list[str],
+) -> Prepared:
+    with opened(flow, paths, folder, notes) as (db, frames):
         find = partial(targets.find, problem=settings["problem"], metric=settings["metric"])
         table, reasons, warnings = start(db, flow, frames, is_strict), list[str](), list[Keys]()
         if not settings["flow"]:
