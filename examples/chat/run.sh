@@ -12,7 +12,7 @@ if ! cluster workers >/dev/null 2>&1; then
     echo "Starting a cluster in this folder. It stops when the chat ends."
     mkdir -p .cohort
     # In a session of its own, so that Ctrl-C stops an answer and not the cluster.
-    setsid cluster up --slots 1 >.cohort/up.log 2>&1 </dev/null &
+    setsid cluster up >.cohort/up.log 2>&1 </dev/null &
     up=$!
     trap 'kill $up 2>/dev/null && wait $up' EXIT
     until cluster workers >/dev/null 2>&1; do

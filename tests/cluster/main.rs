@@ -63,6 +63,7 @@ mod metrics;
 mod mistakes;
 mod mlflow_programs;
 mod models;
+mod notebooks;
 mod notices;
 mod object_store;
 mod offered;

@@ -68,4 +68,31 @@ fn with_the_default_slots_an_endpoint_blocks_nothing_and_a_step_says_why_it_wait
     eventually("the step to say why it waits", || {
         ask(&dir, &["pipeline", "show", &run]).stdout.contains(&why).then_some(())
     });
+    let why = why.trim_start_matches("queued: ");
+    for list in [&["pipeline", "runs"][..], &["get", "pipeline-run"]] {
+        assert!(ask(&dir, list).stdout.contains(why), "{list:?}");
+        assert!(
+            ask_json(&dir, list).last_json()["wait_reason"].to_string().contains(why),
+            "{list:?}"
+        );
+    }
+    let event = start(&dir, &["follow", &run, "--json"])
+        .wait_for("a reason", |it| it["event"] == "waiting");
+    assert!(event["step"] == "all" && event["reason"].to_string().contains(why), "{event}");
+}
+
+#[test]
+fn work_behind_the_first_in_line_says_why_it_waits() {
+    let folder = &*scratch();
+    let (_up, dir) = up_with_config(folder, "", 1);
+    for name in ["busy", "first"] {
+        ask(&dir, &["run", "--detach", "--name", name, "sleep", "600"]).expect_code(0);
+    }
+    let mut following = submit(&small_job(folder, ""), &dir, &[]);
+    let why = "needs 1 slot; `first` is first in line";
+    following.wait_for("a reason", |it| it["event"] == "waiting" && it["reason"] == why);
+    for shown in [&["jobs"][..], &["job", "small"]] {
+        assert!(ask(&dir, shown).stdout.contains(why), "{shown:?}");
+        assert_eq!(ask_json(&dir, shown).last_json()["wait_reason"], why, "{shown:?}");
+    }
 }

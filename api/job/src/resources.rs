@@ -28,7 +28,7 @@ pub struct HostResources {
     /// The labels by which workloads can ask for it.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Further slots, only for replicas that ask for no processors, memory or GPUs; 0: these use the worker's slots.
+    /// Further slots, only for replicas and apps that ask for no processors, memory or GPUs; 0: these use the worker's slots.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub endpoint_slots: u32,
 }

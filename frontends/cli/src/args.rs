@@ -91,7 +91,8 @@ pub struct Up {
     /// Number of coordinators: 1, 3 or 5.
     #[arg(long, default_value_t = 1)]
     pub coordinators: u32,
-    /// Slots per worker. Each rank uses one. 0 divides the processor cores among the workers.
+    /// Slots per worker. Each rank uses one. 0 divides the processor cores among the workers, and adds endpoint slots,
+    /// so that small endpoints and notebooks keep no job from starting. With any other number, these use the same slots as jobs.
     #[arg(long, default_value_t = 0)]
     pub slots: u32,
     /// Port of the first coordinator. The others use the next ports. Their HTTP ports are 10 higher, unless

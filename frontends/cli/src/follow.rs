@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use api::ExitClass;
 use api::protocol::events::{JobEvent, StepMetrics};
+use api::queue::Waiting;
 use api::records::{Failure, JobStatus, Phase};
 use api::rules::{RuleState, Verdict};
 use client::{ClusterClient, Entry, Waits};
@@ -29,8 +30,22 @@ pub async fn follow(client: &ClusterClient, job: &str, json: bool) -> Result<Job
     let mut events = client.watch(job).await?;
     let mut view = View::new(json);
     let mut last: Option<JobStatus> = None;
-    while let Some(event) = events.next().await {
-        let event = event?;
+    loop {
+        let queued = last.as_mut().filter(|status| status.phase == Phase::Queued);
+        let event = tokio::select! {
+            event = events.next() => event,
+            why = next_reason(client, job), if queued.is_some() => {
+                if let Some(status) = queued.filter(|status| status.reason != why.reason) {
+                    status.reason.clone_from(&why.reason);
+                    view.show_status(status);
+                    if json {
+                        print_waiting(&why.kind, why.id.as_str(), &why.reason, None);
+                    }
+                }
+                continue;
+            }
+        };
+        let Some(event) = event.transpose()? else { break };
         view.show(&event);
         if let JobEvent::Status(status) = event {
             for (index, report) in status.data.iter().enumerate() {
@@ -98,7 +113,7 @@ pub async fn record(client: &ClusterClient, kind: &str, id: &str, json: bool) ->
     };
     let ended = tokio::select! {
         ended = client.wait_until(kind, id, has_ended) => ended?,
-        never = tell_wait(client, &bar, kind, id), if !json => match never {},
+        never = tell_wait(client, &bar, kind, id, json) => match never {},
     };
     bar.finish_and_clear();
     let deleted = || CliError::new(ExitClass::NotFound, format!("{kind} `{id}` was deleted"));
@@ -129,18 +144,44 @@ pub async fn next_waits(client: &ClusterClient) -> Option<Waits> {
     client.waits().await.ok()
 }
 
-/// Prints above the bar why a record waits, whenever that changes.
+/// The place of a workload in the queue, after a pause, and as soon as it has one. Only the first ones there have their
+/// reasons in their records. `name`: its name or its id, perhaps with `@`.
+pub async fn next_reason(client: &ClusterClient, name: &str) -> Waiting {
+    loop {
+        tokio::time::sleep(WAITS_INTERVAL).await;
+        let waiting = client.queue().await.unwrap_or_default().waiting;
+        let is_meant = |it: &Waiting| {
+            it.name.as_str() == name || it.id.as_str() == name.trim_start_matches('@')
+        };
+        if let Some(found) = waiting.into_iter().find(is_meant) {
+            return found;
+        }
+    }
+}
+
+/// The event that says why a record waits, or the step of a pipeline's run.
+pub fn print_waiting(kind: &str, id: &str, reason: &str, step: Option<&str>) {
+    output::json(
+        &json!({ "event": "waiting", "kind": kind, "id": id, "step": step, "reason": reason }),
+    );
+}
+
+/// Prints why a record waits, whenever that changes: as an event with `json`, or else above the bar.
 pub async fn tell_wait(
     client: &ClusterClient,
     bar: &ProgressBar,
     kind: &str,
     id: &str,
+    json: bool,
 ) -> Infallible {
     let mut said = String::new();
     loop {
         let waits = next_waits(client).await.unwrap_or_default();
         if let Some(why) = waits.of(kind, id).filter(|why| *why != said) {
-            bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::cell(why)));
+            match json {
+                true => print_waiting(kind, id, waits.bare(kind, id).unwrap_or(why), None),
+                false => bar.suspend(|| eprintln!("{kind} `{id}`: {}", output::cell(why))),
+            }
             why.clone_into(&mut said);
         }
     }

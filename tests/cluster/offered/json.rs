@@ -30,7 +30,8 @@ const MAPS: [&str; 13] = [
     "shell",
 ];
 /// Fields that are there or not depending on timing.
-const OCCASIONAL: [&str; 7] = [
+const OCCASIONAL: [&str; 8] = [
+    "wait_reason",
     "provenance",
     "tracking",
     "slowest",
@@ -86,7 +87,7 @@ impl Fields<'_> {
                 serde_json::from_str(line).unwrap_or_else(|_| panic!("{name}: {line}"));
             let name = match document["event"].as_str() {
                 // These events may or may not happen.
-                Some("note" | "job") => continue,
+                Some("note" | "job" | "waiting") => continue,
                 Some(event) => format!("{name} (event {event})"),
                 None => name.to_owned(),
             };

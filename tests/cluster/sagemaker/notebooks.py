@@ -1,6 +1,7 @@
 """Notebook instances with their scripts, and the files that JupyterLab has after a stop and a failed start."""
 
 import base64
+import pathlib
 
 import requests
 from support import *
@@ -102,3 +103,23 @@ cluster("stop", "lab")
 wait("stopped")
 sagemaker.delete_notebook_instance(**NAME)
 wait("deleted")
+
+# A notebook of the command line begins with a copy of a folder, and then keeps its own files.
+project = pathlib.Path("project").resolve()
+project.mkdir()
+for name in ("changed", "gone"):
+    (project / name).write_text("first")
+(script := pathlib.Path("imports.sh").resolve()).write_text(
+    "python -c 'import lightgbm, mlflow, pyarrow, xgboost'"
+)
+cluster("notebook", "lab", "--files", str(project), "--start-script", str(script))
+files = sign_in()
+same(files("GET", "changed"), "first")
+files("PUT", "changed", type="file", format="text", content="second")
+files("DELETE", "gone")
+cluster("stop", "lab")
+wait("stopped")
+cluster("notebook", "lab", "--defaults")
+files = sign_in()
+same([it["name"] for it in files("GET", "")], ["changed"])
+same((files("GET", "changed"), (project / "changed").read_text()), ("second", "first"))

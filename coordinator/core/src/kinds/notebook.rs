@@ -9,7 +9,7 @@ use api::ids::Name;
 use api::protocol::session::ExitCause;
 use api::records::{Desired, JobStatus, Phase, Workload};
 use api::resources::{Instance, TaskResources};
-use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::spec::command::{CommandSpec, KIND_COMMAND, SourceId};
 use api::units::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -50,6 +50,9 @@ pub struct NotebookSpec {
     /// A script that runs after these, at every start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_script: Option<String>,
+    /// The files with which it begins. Once it has saved its own, these no longer count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<SourceId>,
     /// Variables for its scripts, kernels and terminals.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
@@ -107,6 +110,7 @@ impl NotebookSpec {
         let idle = self.idle().map(|time| format!("--idle-seconds={}", time.0.as_secs_f64()));
         Ok(CommandSpec {
             app: true,
+            checkpoints: self.files.clone(),
             resources: self.resources.clone(),
             instance: self.instance.clone(),
             environment: self.environment.clone().into_iter().chain(scripts).collect(),
@@ -183,6 +187,10 @@ impl Kind for Notebook {
         let columns = columns.into_iter().filter(|(_, value)| !value.is_null());
         let ended_ms = status.phase.is_terminal().then_some(status.changed_ms);
         Row::new(status.phase, &status.reason, record.created_ms, ended_ms).with(columns)
+    }
+
+    fn sources(record: &RecordOf<Self>) -> Vec<SourceId> {
+        record.spec.files.iter().cloned().collect()
     }
 
     fn reconcile(record: &mut RecordOf<Self>, view: &View<'_>) -> Plan {

@@ -51,9 +51,10 @@ impl<'a> Head<'a> {
         Self { workload, asks: workload.asks(), reservation: OnceCell::new() }
     }
 
-    /// Whether some host could run both.
+    /// Whether some host could run both, in the same kind of slots.
     pub(super) fn competes(&self, rooms: &Rooms, asks: &Asks) -> bool {
-        rooms.values().map(Room::emptied).any(|it| it.fits(&self.asks) > 0 && it.fits(asks) > 0)
+        let shared = rooms.values().filter(|it| it.is_shared_by(&self.asks, asks));
+        shared.map(Room::emptied).any(|it| it.fits(&self.asks) > 0 && it.fits(asks) > 0)
     }
 
     /// How many tasks another workload may start on a worker.

@@ -114,10 +114,15 @@ impl<'a> Cycle<'a> {
 
     /// The step of the next entry that is not barred.
     pub(super) fn step(&mut self, entry: &Entry<'a>, now: Millis) -> Step {
-        if self.holder.is_some() || self.candidates >= CANDIDATES_MAX {
+        // Endpoint slots and the other slots have a line each.
+        let is_in_line = |holder: &Workload| {
+            self.leader.takes_endpoint_slots(holder)
+                == self.leader.takes_endpoint_slots(entry.workload)
+        };
+        if self.holder.is_some_and(is_in_line) || self.candidates >= CANDIDATES_MAX {
             return Step::Behind;
         }
-        let is_behind = !self.heads.is_empty();
+        let is_behind = !self.heads.is_empty() || self.holder.is_some();
         self.candidates += usize::from(is_behind);
         match self.try_to_start(entry, now) {
             Step::Wait(waits) if waits.holds_queue && is_behind => Step::Behind,
@@ -193,7 +198,7 @@ impl<'a> Cycle<'a> {
             let (total, on) = (leader.fit_in_all(&asks), count(self.rooms.len(), "worker"));
             let kept =
                 if self.has_kept && available >= needs { ", but kept for others" } else { "" };
-            format!("{}, {available} of {total} free on {on}{kept}", what_it_needs(workload))
+            format!("{}, {available} of {total} free on {on}{kept}", leader.what_it_needs(workload))
         };
         let waits = || match allowed < needs {
             true => Waits { cause: Cause::Quota, ..Waits::for_slots(over_quota(workload, quota)) },
@@ -271,12 +276,12 @@ impl<'a> Cycle<'a> {
     }
 }
 
-/// "needs 2 slots with 1 GPU".
-pub(super) fn what_it_needs(workload: &Workload) -> String {
-    format!("needs {}{}", count(workload.tasks().0, "slot"), room::describe(&workload.asks()))
-}
-
 impl Leader {
+    /// "needs 2 slots with 1 GPU".
+    pub(super) fn what_it_needs(&self, workload: &Workload) -> String {
+        format!("needs {}", self.slots_for(workload, workload.tasks().0))
+    }
+
     /// Why a workload cannot start yet, whatever is free.
     pub(super) fn is_unready(&self, workload: &Workload, now: Millis) -> Option<Waits> {
         // A task may be left of a generation that was given up with its worker, which then came back. It is
@@ -331,12 +336,18 @@ impl Cycle<'_> {
                 "but the cluster has none: compare with `cluster workers`, or add workers".into()
             }
             total if needs > total => format!("but the cluster has only {total}: add workers"),
+            total if leader.takes_endpoint_slots(workload) => format!(
+                "but endpoints and notebooks use {} of the cluster's {total}, and the other slots are kept for jobs: stop \
+                 one, or start `cluster up` with more --workers or with --slots",
+                total - leader.fit_beside_endpoints(&asks)
+            ),
             total => format!(
                 "but endpoints use {} of the cluster's {total}: stop an endpoint or add workers",
                 total - leader.fit_beside_endpoints(&asks)
             ),
         };
-        let text = format!("{}, {why}; other workloads may run first", what_it_needs(workload));
+        let text =
+            format!("{}, {why}; other workloads may run first", leader.what_it_needs(workload));
         // Right after an election the cluster only looks small.
         let holds_queue = !leader.is_past_grace(now);
         Some(Waits { holds_queue, ..kept_back.unwrap_or_else(|| Waits::for_slots(text)) })

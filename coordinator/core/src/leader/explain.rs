@@ -8,15 +8,14 @@ use api::resources::TaskResources;
 use api::spec::limit::Limit;
 
 use super::Leader;
-use super::cycle::{Cycle, Step, what_it_needs};
+use super::cycle::{Cycle, Step};
 use super::index::Workload;
 use super::preempt::called;
 use super::queue::Entry;
-use super::room::{self, Asks};
+use super::room::Asks;
 use super::shares::over_quota;
 use super::wait::used_ms;
 use crate::decision::Millis;
-use crate::text::count;
 
 impl Leader {
     /// The queue, and what the projects use.
@@ -75,7 +74,7 @@ impl Leader {
         let behind = || {
             let first = cycle.before(workload).map(|first| called(first, workload));
             let first = first.unwrap_or_else(|| "another workload".into());
-            (Cause::Capacity, format!("{}; {first} is first in line", what_it_needs(workload)))
+            (Cause::Capacity, format!("{}; {first} is first in line", self.what_it_needs(workload)))
         };
         waits.map_or_else(behind, |waits| (waits.cause, waits.text))
     }
@@ -94,8 +93,10 @@ impl Leader {
         } else if has_room {
             (Cause::Soon, "its replicas start one after another".into())
         } else {
-            let slots = count(missing, "slot");
-            (Cause::Capacity, format!("needs {slots}{} for more replicas", room::describe(&asks)))
+            (
+                Cause::Capacity,
+                format!("needs {} for more replicas", self.slots_for(endpoint, missing)),
+            )
         }
     }
 

@@ -66,7 +66,13 @@ impl Workload {
             Spec::Command(spec) => spec.resources.clone(),
         };
         let is_plain = cpus.is_none() && memory.is_none() && gpus == 0;
-        let is_small = is_plain && matches!(self.spec, Spec::Replicas(_));
+        // These mostly wait for requests, and do not end by themselves.
+        let is_small = is_plain
+            && match &self.spec {
+                Spec::Job(_) => false,
+                Spec::Replicas(_) => true,
+                Spec::Command(spec) => spec.app,
+            };
         Asks { cpus, memory, gpus, hosts, is_small }
     }
 

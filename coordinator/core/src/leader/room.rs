@@ -21,7 +21,7 @@ pub(super) struct Asks {
     pub(super) memory: Option<ByteSize>,
     pub(super) gpus: u32,
     pub(super) hosts: Hosts,
-    /// It is a replica that asks for none of these resources, so it uses an endpoint slot where there are such.
+    /// It is a replica or an app that asks for none of these resources, so it uses an endpoint slot where there are such.
     pub(super) is_small: bool,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Room {
     /// In the order of their ids.
     gpus: Vec<u32>,
     all_slots: u32,
-    /// The small replicas on it. While a model changes, there can be more than endpoint slots; these take other slots.
+    /// The small replicas and apps on it. While a model changes, there can be more than endpoint slots; these take other slots.
     small: u32,
     host: Arc<HostResources>,
 }
@@ -57,6 +57,11 @@ impl Room {
             small: 0,
             host: Arc::clone(host),
         }
+    }
+
+    /// Whether two tasks would take the same kind of slots here.
+    pub(super) fn is_shared_by(&self, one: &Asks, other: &Asks) -> bool {
+        self.host.endpoint_slots == 0 || one.is_small == other.is_small
     }
 
     /// What would be free without any task.
@@ -210,6 +215,19 @@ pub(super) fn assign(rooms: &mut Rooms, gang: &mut [Placement], asked: &Asks) {
 }
 
 impl Leader {
+    /// Whether a workload takes endpoint slots, on whichever worker it runs.
+    pub(super) fn takes_endpoint_slots(&self, workload: &Workload) -> bool {
+        !self.workers.is_empty()
+            && self.workers.values().all(|worker| worker.resources.endpoint_slots > 0)
+            && workload.asks().is_small
+    }
+
+    /// "2 slots with 1 GPU", or "1 endpoint slot".
+    pub(super) fn slots_for(&self, workload: &Workload, tasks: u32) -> String {
+        let slot = if self.takes_endpoint_slots(workload) { "endpoint slot" } else { "slot" };
+        count(tasks as usize, slot) + &describe(&workload.asks())
+    }
+
     /// Whether the tasks of a workload use the endpoint slots of this worker.
     pub(super) fn has_endpoint_slot(&self, worker: &Worker, workload: &Name) -> bool {
         worker.resources.endpoint_slots > 0
@@ -255,9 +273,12 @@ impl Leader {
         self.fit_beside(asked, |_| false)
     }
 
-    /// The same without the slots of endpoints, which do not end by themselves.
+    /// The same without the slots of endpoints, which do not end by themselves, and the endpoint slots of apps.
     pub(super) fn fit_beside_endpoints(&self, asked: &Asks) -> u32 {
-        self.fit_beside(asked, |task| self.index.is_endpoint(&task.workload))
+        self.fit_beside(asked, |task| {
+            self.index.is_endpoint(&task.workload)
+                || self.index.get(&task.workload).is_some_and(|it| self.takes_endpoint_slots(it))
+        })
     }
 
     fn fit_beside(&self, asked: &Asks, stays: impl Fn(&TaskId) -> bool) -> u32 {

@@ -12,7 +12,6 @@ use api::spec::limit::{Limit, Resumed};
 use api::units::Span;
 
 use super::Leader;
-use super::cycle::what_it_needs;
 use super::engine::leave_gang;
 use super::index::Workload;
 use crate::decision::Millis;
@@ -137,7 +136,9 @@ impl Leader {
         };
         let why = match bar {
             Some(bar) => format!("({setting} {limit}) {}", bar.trim_start_matches("waits ")),
-            None => format!("for slots ({setting} {limit}): {}, {there}", what_it_needs(workload)),
+            None => {
+                format!("for slots ({setting} {limit}): {}, {there}", self.what_it_needs(workload))
+            }
         };
         let reason = format!("waited {waited} {why}; `cluster resume {}` {then}", workload.id);
         self.change(draft, workload, |status| {

@@ -12,7 +12,10 @@ pub struct OwnCluster(pub bool);
 
 impl FromArgMatches for OwnCluster {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let is_starting = matches.subcommand_name().is_some_and(|name| STARTING.contains(&name));
+        let is_starting = matches.subcommand().is_some_and(|(name, own)| {
+            // `coordinator list` and its like use a cluster that runs.
+            STARTING.contains(&name) && (name != "coordinator" || own.subcommand().is_none())
+        });
         let is_local = std::iter::successors(matches.subcommand(), |(_, it)| it.subcommand())
             .any(|(_, it)| matches!(it.try_get_one::<bool>("local"), Ok(Some(true))));
         Ok(Self(is_starting || is_local))

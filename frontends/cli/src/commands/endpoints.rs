@@ -309,9 +309,20 @@ pub async fn list(global: &Global) -> Result<()> {
         let endpoint = endpoints.iter().find(|endpoint| endpoint.id == parent.id)?;
         Some((endpoint, endpoint.status.all_variants().find(|it| it.workload == one.name)?))
     };
+    // Also why an endpoint that runs lacks some of its replicas.
+    let waiting = client.queue().await.unwrap_or_default().waiting;
+    let why = |one: &ReplicasRecord| {
+        let own = waiting.iter().find(|it| it.kind == KIND_REPLICAS && it.id == one.id);
+        own.filter(|it| it.cause != Cause::Soon && !one.status.phase.is_terminal())
+            .map(|it| it.reason.clone())
+    };
     if global.json {
         for one in &workloads {
-            output::json(&document(&client, one, endpoint_of(one)).await);
+            let mut document = document(&client, one, endpoint_of(one)).await;
+            if let Some(why) = why(one) {
+                document["wait_reason"] = why.into();
+            }
+            output::json(&document);
         }
         return Ok(());
     }
@@ -336,6 +347,11 @@ pub async fn list(global: &Global) -> Result<()> {
     let row = |one: &ReplicasRecord| {
         let mut replicas = format!("{} of {}", one.status.replicas.len(), one.spec.replicas());
         let (mut share, mut reason) = ("-".to_owned(), one.status.reason.clone());
+        match why(one) {
+            Some(why) if one.status.phase == Phase::Queued => reason = why,
+            Some(why) if !reason.contains(&why) => reason = format!("{reason}; {why}"),
+            _ => {}
+        }
         if let Some((endpoint, variant)) = endpoint_of(one) {
             if let Some(range) = variant.range(&endpoint.spec) {
                 replicas = format!("{replicas} ({range})");

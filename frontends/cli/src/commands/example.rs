@@ -65,10 +65,7 @@ const EXAMPLES: &[Example] = &[
             "README.md", "pipeline.toml", "customers.csv.gz", "customer.csv", "prepare.py", "train.py",
             "requirements.txt", "traffic.py", "exports/README.md"
         ]),
-        next: &[
-            "cluster up --slots 4    # keeps running; use a second terminal in this folder",
-            "cluster pipeline run pipeline.toml",
-        ],
+        next: &[UP, "cluster pipeline run pipeline.toml"],
     },
     Example {
         name: "flow",
@@ -118,7 +115,7 @@ const EXAMPLES: &[Example] = &[
     },
 ];
 
-const UP: &str = "cluster up --slots 2    # keeps running; use a second terminal in this folder";
+const UP: &str = "cluster up    # unless a cluster runs already; it keeps running, so use a second terminal in this folder";
 
 /// Writes the example, or lists all of them.
 pub fn example(global: &Global, args: &args::Example) -> Result<()> {

@@ -21,6 +21,9 @@ pub struct Get {
     kind: String,
     /// Show the whole record with this name or id.
     name: Option<String>,
+    /// Show that record for people, with one field in each line, instead of as JSON.
+    #[arg(long, requires = "name")]
+    describe: bool,
     #[command(flatten)]
     listing: Listing,
 }
@@ -62,12 +65,16 @@ fn document(entry: &Entry) -> Result<Value> {
 }
 
 impl Layout for Records<'_> {
-    fn json(&self, entry: &Entry) -> Result<()> {
-        document(entry).map(|document| output::json(&document))
+    fn json(&self, entry: &Entry) -> Result<Value> {
+        document(entry)
     }
 
     async fn table(&self, _: &ClusterClient, entries: &[Entry], fields: &[String]) -> Result<()> {
         if let (Some(_), [entry]) = (&self.args.name, entries) {
+            if self.args.describe {
+                super::describe::print(entry, &document(entry)?);
+                return Ok(());
+            }
             format!("{:#}", document(entry)?)
                 .lines()
                 .for_each(|line| output::line(&output::cell(line)));

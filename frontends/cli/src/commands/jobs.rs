@@ -9,7 +9,7 @@ use api::spec::Spec;
 use api::spec::buckets::Published;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, retired};
-use client::{ClientError, ClusterClient, CoordinatorState, CoordinatorView};
+use client::{ClientError, ClusterClient, CoordinatorState, CoordinatorView, Waits};
 use coordinator_core::kinds::workload;
 use serde_json::json;
 
@@ -65,6 +65,11 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
     };
     tell_hidden(&client, "job", name, &job.spec).await;
     count_waiting(&mut job.status, output::now_ms());
+    let (kind, id) = (job.spec.kind(), job.id.as_str());
+    let waits = match job.status.phase {
+        Phase::Queued => client.waits().await.unwrap_or_default(),
+        _ => Waits::default(),
+    };
     let (status, algorithm) = (&job.status, library::algorithm(&job.spec));
     // Only the ranks of a job report their steps.
     let has_steps = matches!(job.spec, Spec::Job(_));
@@ -81,6 +86,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         if let Some(model) = status.model.as_ref().filter(|_| algorithm.is_some()) {
             results::add_results(global, &mut document, (&model.key, None)).await;
         }
+        waits.add_to(&mut document, kind, id);
         output::json(&retired::workload(&document));
         return Ok(());
     }
@@ -97,7 +103,7 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         ("id", job.id.to_string()),
         runs,
         ("state", status.phase.to_string()),
-        ("reason", status.reason.clone()),
+        ("reason", waits.reason(kind, id, &status.reason)),
         ("generation", status.generation.0.to_string()),
         ("restarts", restarts(status)),
         ("submitted", output::ago(status.submitted_ms)),

@@ -9,7 +9,7 @@ use api::protocol::query::{Change, Condition, FIELDS, Listed, Operator, Query, W
 use api::records::Phase;
 use clap::Args;
 pub use client::Entry;
-use client::{ClientError, ClusterClient};
+use client::{ClientError, ClusterClient, Waits};
 use coordinator_core::kinds;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -62,8 +62,8 @@ fn phase(text: &str) -> Result<Phase, String> {
 
 /// How a command prints its records.
 pub trait Layout {
-    /// Prints one with --json.
-    fn json(&self, entry: &Entry) -> Result<()>;
+    /// What --json prints for one.
+    fn json(&self, entry: &Entry) -> Result<Value>;
     /// `fields`: those that the user has asked about.
     async fn table(
         &self,
@@ -169,19 +169,22 @@ impl<L: Layout> Printer<'_, L> {
     async fn list(&mut self) -> Result<u64> {
         let (mut query, mut entries, mut first) = (self.query.clone(), Vec::new(), None);
         self.shown.iter_mut().for_each(BTreeMap::clear);
+        let mut waits = None;
         loop {
             let page = self.client.query(&query).await?;
             let version = *first.get_or_insert(page.version);
             query.limit = query.limit.map(|limit| limit.saturating_sub(page.records.len() as u32));
             query.cursor = page.cursor;
             for Listed { kind, record, .. } in page.records {
-                let entry = Entry::new(kind, record)?;
+                let mut entry = Entry::new(kind, record)?;
+                let may_wait = entry.row.ended_ms.is_none();
+                self.explain(&mut entry, &mut waits, may_wait).await;
                 let line = self.line(&entry);
                 if let Some(shown) = &mut self.shown {
                     shown.insert((entry.kind.clone(), entry.envelope.id.clone()), line);
                 }
                 match self.global.json {
-                    true => self.layout.json(&entry)?,
+                    true => self.json(&entry, waits.as_ref())?,
                     false => entries.push(entry),
                 }
             }
@@ -200,6 +203,25 @@ impl<L: Layout> Printer<'_, L> {
             }
             return Ok(version);
         }
+    }
+
+    /// Gives an entry the reason why it waits. The queue is read for the first one that may wait.
+    async fn explain(&self, entry: &mut Entry, waits: &mut Option<Waits>, may_wait: bool) {
+        if may_wait && waits.is_none() {
+            *waits = Some(self.client.waits().await.unwrap_or_default());
+        }
+        if let Some(waits) = waits.as_ref().filter(|_| entry.row.ended_ms.is_none()) {
+            entry.row.reason = waits.reason(&entry.kind, &entry.envelope.id, &entry.row.reason);
+        }
+    }
+
+    fn json(&self, entry: &Entry, waits: Option<&Waits>) -> Result<()> {
+        let mut document = self.layout.json(entry)?;
+        if let Some(waits) = waits {
+            waits.add_to(&mut document, &entry.kind, &entry.envelope.id);
+        }
+        output::json(&document);
+        Ok(())
     }
 
     fn line(&self, entry: &Entry) -> String {
@@ -248,6 +270,7 @@ impl<L: Layout> Printer<'_, L> {
             others.retain(|key| shown.contains_key(key) && !matching.contains_key(key));
             leaving = self.read(&others, &[]).await?;
         }
+        let mut waits = None;
         for key in keys {
             let former = self.shown.get_or_insert_default().remove(&key);
             let stays = matching.contains_key(&key);
@@ -260,10 +283,13 @@ impl<L: Layout> Printer<'_, L> {
                 output::result(self.global, &document, &format!("{kind} `{id}` was deleted"));
                 continue;
             };
-            let entry = Entry::new(key.0.clone(), record)?;
+            let mut entry = Entry::new(key.0.clone(), record)?;
+            // What runs changes too often to read the queue each time.
+            let may_wait = entry.row.phase == Phase::Queued;
+            self.explain(&mut entry, &mut waits, may_wait).await;
             let line = self.line(&entry);
             if self.global.json {
-                self.layout.json(&entry)?;
+                self.json(&entry, waits.as_ref())?;
             } else if former.as_ref() != Some(&line) {
                 output::line(&line);
             }

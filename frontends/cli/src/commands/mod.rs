@@ -17,6 +17,7 @@ mod console;
 mod cost;
 mod data;
 mod delete;
+mod describe;
 mod doctor;
 mod down;
 mod endpoints;
@@ -156,11 +157,11 @@ pub enum Command {
     Example(args::Example),
     /// Run a cluster on this machine until Ctrl-C.
     Up(args::Up),
-    /// Stop the cluster that `cluster up` runs in this folder, and wait until it has ended. Jobs save a checkpoint first.
+    /// Stop the cluster that `cluster up` runs in this folder or above, and wait until it has ended. Jobs save a checkpoint first.
     Down,
     /// Open the console in a browser, signed in.
     Console(console::Console),
-    /// Open JupyterLab on a worker. Its files are kept when it stops.
+    /// Open JupyterLab on a worker. It starts with a copy of this folder, and keeps its files when it stops.
     Notebook(notebook::Notebook),
     /// Submit a job; with --local, run it on this machine without a cluster.
     Submit(args::Submit),

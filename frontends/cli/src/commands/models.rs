@@ -4,10 +4,11 @@ pub(super) mod chat;
 mod find;
 mod folder;
 mod local;
+mod meaning;
 mod parts;
 pub(super) mod queued;
 
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::net::Ipv4Addr;
 use std::path::Path;
 
@@ -311,6 +312,10 @@ async fn ask(global: &Global, args: &Predict, who: &str, request: RequestBuilder
         (header, Some(name)) => request.header(header, name),
         (_, None) => request,
     });
+    // Programs read the bare answer. The layout is that of the whole endpoint, not of one of its models.
+    let is_for_person = !global.json && std::io::stderr().is_terminal();
+    let is_whole = args.container.is_none() && args.target_model.is_none();
+    let again = request.try_clone().filter(|_| is_for_person && is_whole);
     let answer = request.send().await.map_err(unreachable)?;
     print_remarks(&serve::remarks_of(answer.headers()));
     let status = answer.status();
@@ -324,6 +329,9 @@ async fn ask(global: &Global, args: &Predict, who: &str, request: RequestBuilder
     match serde_json::from_str::<Response>(&text) {
         Ok(answer) if !global.json => print_answer(args, &answer),
         _ => output::line(text.trim_end()),
+    }
+    if let Some(request) = again {
+        meaning::tell(&text, request).await;
     }
     Ok(())
 }

@@ -94,7 +94,7 @@ async fn wait(
     let bar = indicatif::ProgressBar::hidden();
     let found = tokio::select! {
         found = client.wait_until(Monitor::NAME, id, has_ended) => found?,
-        never = crate::follow::tell_wait(client, &bar, Monitor::NAME, id) => match never {},
+        never = crate::follow::tell_wait(client, &bar, Monitor::NAME, id, false) => match never {},
     };
     let deleted = || CliError::new(ExitClass::NotFound, format!("monitor `{id}` was deleted"));
     let found = found.ok_or_else(deleted)?;
@@ -128,15 +128,14 @@ async fn run(global: &Global, name: &str, detach: bool) -> Result<()> {
 }
 
 async fn list(global: &Global) -> Result<()> {
-    let all = starter::all::<Monitor>(global).await?;
     let row = |RecordOf::<Monitor> { name, spec, status, .. }: &RecordOf<Monitor>| {
         let (alarm, runs) = (status.alarm.to_string(), status.runs.to_string());
         vec![name.to_string(), watched(spec), spec.when(), alarm, runs, status.reason.clone()]
     };
     let empty =
         "no monitors yet; `cluster monitor create ENDPOINT --baseline train.csv` creates one";
-    output::list(global, &all, &["name", "watches", "when", "alarm", "runs", "state"], row, empty);
-    Ok(())
+    let header = ["name", "watches", "when", "alarm", "runs", "state"];
+    starter::list::<Monitor>(global, &header, row, empty).await
 }
 
 /// "data of churn".

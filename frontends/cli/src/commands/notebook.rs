@@ -1,5 +1,7 @@
 //! `cluster notebook`: creates or starts a notebook, and opens its JupyterLab.
 
+mod files;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -42,6 +44,13 @@ pub struct Notebook {
     /// Pass a secret on in an environment variable: NAME takes its value from this shell, NAME=FILE from a file.
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
+    /// Start a new notebook with a copy of this folder, without what .gitignore and .clusterignore name [default: the current
+    /// folder, unless it is your home or very large].
+    #[arg(long, value_name = "FOLDER")]
+    files: Option<PathBuf>,
+    /// Start a new notebook without files.
+    #[arg(long, conflicts_with = "files")]
+    empty: bool,
     /// Forget the settings of earlier starts. Its files are kept.
     #[arg(long)]
     defaults: bool,
@@ -73,7 +82,11 @@ impl Notebook {
     /// The specification with which it starts again.
     async fn changed(&self, former: NotebookSpec, access: &Access) -> Result<NotebookSpec> {
         let starts = former.starts.wrapping_add(1);
-        let kept = if self.defaults { NotebookSpec::default() } else { former };
+        // The store keeps its first files only while the record names them.
+        let kept = match self.defaults {
+            true => NotebookSpec { files: former.files, ..NotebookSpec::default() },
+            false => former,
+        };
         let resources = self.resources.over(&kept.resources);
         let mut spec = NotebookSpec { starts, resources, idle: self.idle.or(kept.idle), ..kept };
         if let Some(file) = &self.start_script {
@@ -93,7 +106,7 @@ impl Notebook {
 pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
     let user = std::env::var("USER").unwrap_or_default();
     let name = args.name(&user)?;
-    let (access, _, client) = Access::connected(global).await?;
+    let (access, store, client) = Access::connected(global).await?;
     let url = http::url(&access, &client).await?.ok_or_else(|| {
         CliError::usage(format!("{}: see http.listen in cluster.toml", http::NO_HTTP))
     })?;
@@ -102,13 +115,45 @@ pub async fn notebook(global: &Global, args: &Notebook) -> Result<()> {
         Err(ClientError::NotFound(_)) => (NotebookSpec::default(), Expected::Absent),
         Err(error) => return Err(error.into()),
     };
-    let spec = args.changed(former, &access).await?;
-    let mut record = client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), expected).await?;
-    if record.revision == 1 && !global.json {
-        eprintln!("created notebook `{name}`");
+    let is_new = matches!(expected, Expected::Absent);
+    if !is_new && args.files.is_some() {
+        let text = format!("notebook `{name}` exists, and --files would replace its files");
+        let hint = "choose a new name, or upload the files in JupyterLab";
+        return Err(CliError::new(ExitClass::Conflict, text).with_hint(hint));
+    }
+    let mut spec = args.changed(former, &access).await?;
+    let mut news = match is_new {
+        true => format!("created notebook `{name}`"),
+        false => format!(
+            "notebook `{name}` keeps its own files; one with a new name starts with those of this folder"
+        ),
+    };
+    if is_new
+        && !args.empty
+        && let Some((id, what)) =
+            files::send(global, args.files.as_deref(), &access, &store).await?
+    {
+        spec.files = Some(id);
+        news += &format!(" with a copy of {what}; `cluster download {name}` fetches your changes");
+    }
+    let mut record =
+        match client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), expected).await {
+            // The coordinators run an earlier release.
+            Err(ClientError::Invalid(why)) if args.files.is_none() && why.contains("`files`") => {
+                (spec.files, news) = (None, format!("created notebook `{name}` without files"));
+                client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), Expected::Absent).await?
+            }
+            applied => applied?,
+        };
+    if !global.json {
+        eprintln!("{news}");
     }
     if !args.detach {
-        record = wait(global, &client, name.as_str()).await?;
+        let bar = indicatif::ProgressBar::hidden();
+        record = tokio::select! {
+            settled = wait(global, &client, name.as_str()) => settled?,
+            never = follow::tell_wait(&client, &bar, Kind::NAME, name.as_str(), false) => match never {},
+        };
     }
     let phase = record.status.phase;
     if phase.is_terminal() {

@@ -384,14 +384,21 @@ async fn list(global: &Global) -> Result<()> {
 
 async fn list_runs(global: &Global, pipeline: Option<&str>) -> Result<()> {
     let client = Reader::find(global).await?;
-    let found = runs(&client, pipeline, RUNS_SHOWN).await?;
-    let all = Vec::from_iter(found.iter().map(|Entry { envelope, row, .. }| {
-        json!({
+    let mut found = runs(&client, pipeline, RUNS_SHOWN).await?;
+    let waits = client.explain(&mut found).await;
+    let all = Vec::from_iter(found.iter().map(|Entry { kind, envelope, row, .. }| {
+        let mut document = json!({
             "run": envelope.id, "pipeline": row.columns.get("pipeline"), "user": envelope.owner, "state": row.phase,
             "reason": row.reason, "started_ms": row.created_ms, "ended_ms": row.ended_ms,
-        })
+        });
+        waits.add_to(&mut document, kind, &envelope.id);
+        document
     }));
-    let row = |it: &Value| cells(it, &["run", "pipeline", "started_ms", "state", "reason"]);
+    let row = |it: &Value| {
+        // Its end says what to do, so it is not cut off.
+        let reason = pipeline::text(&it["reason"]);
+        [cells(it, &["run", "pipeline", "started_ms", "state"]), vec![reason]].concat()
+    };
     output::list(
         global,
         &all,

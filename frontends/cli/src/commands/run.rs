@@ -243,7 +243,13 @@ pub(super) async fn follow(
     let Started { name, id, is_alone, known } = started;
     let mut lines = client.logs(id, None, true).await?;
     let (mut is_stopping, mut is_whole) = (false, true);
-    let (mut are_over, mut told) = (false, String::new());
+    let (mut are_over, mut is_queued, mut told) = (false, false, String::new());
+    let mut tell = |reason: String| {
+        if reason != told {
+            eprintln!("`{name}` is queued: {reason}");
+            told = reason;
+        }
+    };
     let command = Command::Get { kind: KIND_COMMAND.to_owned(), id: id.clone() };
     // Says why it waits, and why it starts again.
     let mut events = client.watch(id).await?;
@@ -267,17 +273,17 @@ pub(super) async fn follow(
             event = events.next(), if !are_over => match event {
                 Some(Ok(JobEvent::Note { is_warning: true, generation, text, .. }))
                     if generation.0 > started.known => eprintln!("{text}"),
-                Some(Ok(JobEvent::Status(status))) if status.phase == Phase::Queued => {
+                Some(Ok(JobEvent::Status(status))) => {
+                    is_queued = status.phase == Phase::Queued;
                     let is_new = status.wait.is_none() && status.generation.0 == 0;
-                    let reason = status.reason;
-                    if !global.json && reason != told && !is_new {
-                        eprintln!("`{name}` is queued: {reason}");
-                        told = reason;
+                    if is_queued && !is_new {
+                        tell(status.reason);
                     }
                 }
                 Some(_) => {}
                 None => are_over = true,
             },
+            why = crate::follow::next_reason(client, id), if is_queued => tell(why.reason),
             () = signals.wait() => {
                 if std::mem::replace(&mut is_stopping, true) {
                     std::process::exit(EXIT_INTERRUPTED);

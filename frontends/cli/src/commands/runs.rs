@@ -104,12 +104,9 @@ fn document(run: &Run) -> Value {
 }
 
 impl Layout for RunTable {
-    fn json(&self, entry: &Entry) -> Result<()> {
+    fn json(&self, entry: &Entry) -> Result<Value> {
         let run = Run::read(&entry.kind, entry.json.get().as_bytes());
-        output::json(&document(
-            &run.or_internal(format!("cannot read run `{}`", entry.envelope.id))?,
-        ));
-        Ok(())
+        Ok(document(&run.or_internal(format!("cannot read run `{}`", entry.envelope.id))?))
     }
 
     async fn table(
@@ -261,12 +258,12 @@ pub async fn experiments(global: &Global, args: &Experiments) -> Result<()> {
 struct ExperimentTable;
 
 impl Layout for ExperimentTable {
-    fn json(&self, entry: &Entry) -> Result<()> {
+    fn json(&self, entry: &Entry) -> Result<Value> {
         let record: RecordOf<experiment::Experiments> =
             entry.record().or_internal("cannot read an experiment")?;
         let Experiment { id, title, user, created_ms, updated_ms, is_discarded, tags, .. } =
             record.into();
-        output::json(&json!({
+        Ok(json!({
             "id": id,
             "name": title,
             "user": user,
@@ -274,8 +271,7 @@ impl Layout for ExperimentTable {
             "updated_ms": updated_ms,
             "discarded": is_discarded,
             "tags": tags,
-        }));
-        Ok(())
+        }))
     }
 
     async fn table(&self, _: &ClusterClient, entries: &[Entry], _: &[String]) -> Result<()> {

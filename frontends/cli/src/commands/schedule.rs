@@ -189,7 +189,6 @@ async fn change(global: &Global, name: &str, edit: impl Fn(&mut ScheduleSpec, bo
 }
 
 async fn list(global: &Global) -> Result<()> {
-    let all = starter::all::<Schedule>(global).await?;
     let row = |RecordOf::<Schedule> { name, spec, status, .. }: &RecordOf<Schedule>| {
         let left_out = status.missed + status.runs.overlapped + status.runs.refused;
         let (runs, reason) = (status.runs.started.to_string(), status.reason.clone());
@@ -203,14 +202,8 @@ async fn list(global: &Global) -> Result<()> {
         ]
     };
     let empty = "no schedules yet; `cluster schedule submit job.toml --every 1d` creates one";
-    output::list(
-        global,
-        &all,
-        &["name", "when", "runs", "left out", "last run", "state"],
-        row,
-        empty,
-    );
-    Ok(())
+    let header = ["name", "when", "runs", "left out", "last run", "state"];
+    starter::list::<Schedule>(global, &header, row, empty).await
 }
 
 async fn show(global: &Global, name: &str) -> Result<()> {

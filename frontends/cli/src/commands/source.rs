@@ -26,13 +26,23 @@ pub(super) async fn send(
     access: &Access,
     section: &StoreSection,
 ) -> Result<SourceId> {
-    let store = Store::open(section, &section.uri)?;
     let mut tree = list_for(folder, access)?;
     for entry in
         image.into_iter().flat_map(|image| WalkBuilder::new(image).standard_filters(false).build())
     {
         tree.add(folder, entry.map_err(unreadable)?.path())?;
     }
+    send_tree(global, folder, tree, section).await
+}
+
+/// Copies these files of a folder to the cluster's store.
+pub(super) async fn send_tree(
+    global: &Global,
+    folder: &Path,
+    tree: Tree,
+    section: &StoreSection,
+) -> Result<SourceId> {
+    let store = Store::open(section, &section.uri)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("  sending {bytes} of {total_bytes} ({eta})") {
         bar.set_style(style);

@@ -13,7 +13,7 @@ const WITH_VALUE: [&str; 3] = ["--dir", "--config", "--project"];
 /// The lists that are commands of their own: the noun, and the command that shows one.
 const LISTS: &[(&str, Option<&str>)] = &[
     ("algorithm", Some("algorithms")),
-    ("endpoint", Some("get endpoint")),
+    ("endpoint", Some("get endpoint --describe")),
     ("experiment", Some("experiments")),
     ("job", Some("job")),
     ("model", Some("models")),
@@ -40,7 +40,7 @@ const HINTS: &[(&str, &str)] = &[
     ),
     (
         "show describe",
-        "`cluster job NAME`, `cluster models NAME` and `cluster get KIND NAME` show one",
+        "`cluster job NAME`, `cluster models NAME` and `cluster get KIND NAME --describe` show one",
     ),
     ("rm remove", "`cluster delete NAME` deletes what has ended"),
     ("kill cancel", "`cluster stop NAME` stops a job or anything else"),
@@ -159,7 +159,7 @@ fn guess(root: &clap::Command, first: &str, second: &str) -> Option<(usize, Stri
     let show = |word: &str| {
         let own = own_list(word).and_then(|it| it.1).map(str::to_owned);
         let by_noun = || noun(word).map(|noun| format!("{noun} show"));
-        own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind}")))
+        own.or_else(by_noun).or_else(|| kind(word).map(|kind| format!("get {kind} --describe")))
     };
     let is_command = root.find_subcommand(first).is_some();
     let (count, meant) = match (first, second) {
@@ -220,7 +220,7 @@ mod tests {
             ("monitor delete a b", "delete a b --kind monitor"),
             ("--dir list pipeline --json delete a", "delete a --kind pipeline --json --dir list"),
             ("--project=p -vv flow list", "get flow --project p -vv"),
-            ("flow show list", "get flow list"),
+            ("flow show list", "get flow list --describe"),
             ("user delete a", "user remove a"),
             ("key delete a", "key revoke a"),
             ("coordinator show", "status"),

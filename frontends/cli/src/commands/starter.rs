@@ -92,6 +92,35 @@ pub async fn all<K: Kind>(global: &Global) -> Result<Vec<RecordOf<K>>> {
     Ok(Reader::find(global).await?.records(K::NAME, Vec::new()).await?)
 }
 
+/// Lists all of a kind. The last cell of a row is the reason, to which it adds why the record's work waits.
+pub async fn list<K: Kind>(
+    global: &Global,
+    header: &[&str],
+    row: impl Fn(&RecordOf<K>) -> Vec<String>,
+    empty: &str,
+) -> Result<()> {
+    let reader = Reader::find(global).await?;
+    let all: Vec<RecordOf<K>> = reader.records(K::NAME, Vec::new()).await?;
+    let waits = reader.waits().await.unwrap_or_default();
+    if global.json {
+        for record in &all {
+            let mut document = serde_json::json!(record);
+            waits.add_to(&mut document, K::NAME, &record.id);
+            output::json(&document);
+        }
+        return Ok(());
+    }
+    let rows = all.iter().map(|record| {
+        let mut cells = row(record);
+        if let Some(reason) = cells.last_mut() {
+            *reason = waits.reason(K::NAME, &record.id, reason);
+        }
+        cells
+    });
+    output::table(header, rows.collect(), empty);
+    Ok(())
+}
+
 /// "failed 3 min ago".
 pub fn last(runs: &Runs) -> String {
     let last = runs.last.as_ref();
@@ -132,7 +161,8 @@ pub async fn show_runs(
     };
     let query =
         Query { kinds, filter, descending: true, limit: Some(RUNS_SHOWN), ..Query::default() };
-    let (entries, next) = client.entries(&query).await?;
+    let (mut entries, next) = client.entries(&query).await?;
+    client.explain(&mut entries).await;
     let rows = entries.into_iter().map(|entry| {
         let (id, cause) = (&entry.envelope.id, entry.cell(&format!("tags.{}", cause.1)));
         vec![format!("{at}{id}"), cause, entry.row.phase.to_string(), entry.row.reason]

@@ -292,8 +292,7 @@ async fn list(global: &Global) -> Result<()> {
     };
     let empty = "no triggers yet; `cluster trigger create --help` shows how to create one";
     let header = ["name", "action", "runs", "failed", "last run", "state"];
-    output::list(global, &starter::all::<Trigger>(global).await?, &header, row, empty);
-    Ok(())
+    starter::list::<Trigger>(global, &header, row, empty).await
 }
 
 async fn show(global: &Global, name: &str) -> Result<()> {

@@ -41,7 +41,7 @@ pub fn meaning(noun: &str, verb: &str) -> Option<Meaning> {
         ("coordinator", "show") => ("status".to_owned(), Names::None),
         ("checkpoint", "list") => ("checkpoints".to_owned(), Names::One),
         (_, "list") => (format!("get {}", kind?), Names::None),
-        (_, "show") => (format!("get {}", kind?), Names::One),
+        (_, "show") => (format!("get {} --describe", kind?), Names::One),
         (_, "delete") => (format!("delete --kind {}", kind?), Names::Many),
         _ => return None,
     };
@@ -63,7 +63,7 @@ pub fn add(mut noun: Command) -> Command {
             }
             ("list", _) => format!("List the {name}s"),
             ("show", Names::None) => format!("Show the {name}s"),
-            ("show", _) => format!("Show the record of a {name}"),
+            ("show", _) => format!("Show a {name}"),
             _ => format!("Delete a {name}"),
         };
         let added = Command::new(verb).about(format!("{what}, as `cluster {words}` does"));

@@ -92,6 +92,7 @@ mod tests {
             ("cluster submit job.toml", false),
             ("cluster run -- program --local", false),
             ("cluster down", false),
+            ("cluster coordinator list", false),
         ] {
             // Clap needs a large stack for so many commands.
             let thread = std::thread::Builder::new().stack_size(16 << 20);

@@ -75,8 +75,8 @@ fn workload(entry: &Entry) -> Result<Workload<Spec>> {
 }
 
 impl Layout for Table {
-    fn json(&self, entry: &Entry) -> Result<()> {
-        workload(entry).map(|one| output::json(&retired::workload(&one)))
+    fn json(&self, entry: &Entry) -> Result<Value> {
+        workload(entry).map(|one| retired::workload(&one))
     }
 
     async fn table(

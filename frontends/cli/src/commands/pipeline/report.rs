@@ -61,7 +61,7 @@ pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<
     };
     tokio::select! {
         ended = client.wait_until(KIND_PIPELINE_RUN, id, has_ended) => drop(ended?),
-        never = tell_waits(client, &bar, id), if !global.json => match never {},
+        never = tell_waits(client, &bar, id, global.json) => match never {},
     }
     bar.finish_and_clear();
     let run = client.record::<PipelineRun>(id).await?;
@@ -90,16 +90,28 @@ pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<
     Err(CliError::new(class, text).with_hint(hint).told_by_result())
 }
 
-/// Prints above the bar why steps wait, whenever that changes.
-async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str) -> Infallible {
+/// Prints why steps wait, whenever that changes: as events with `json`, or else above the bar.
+async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str, json: bool) -> Infallible {
     let mut said = BTreeMap::new();
     loop {
         let Some(waits) = follow::next_waits(client).await else { continue };
         let Ok(mut run) = client.record::<PipelineRun>(id).await else { continue };
         for name in waits.explain(&mut run.status) {
-            let line = output::cell(&format!("{name}: {}", run.status.steps[&name].reason));
-            if said.insert(name, line.clone()).as_ref() != Some(&line) {
-                bar.suspend(|| eprintln!("{line}"));
+            let StepStatus { reason, record, .. } = &run.status.steps[&name];
+            if said.insert(name.clone(), reason.clone()).as_ref() == Some(reason) {
+                continue;
+            }
+            let bare = record.as_ref().and_then(|it| waits.bare(&it.kind, &it.id));
+            match json {
+                true => follow::print_waiting(
+                    KIND_PIPELINE_RUN,
+                    id,
+                    bare.unwrap_or(reason),
+                    Some(&name),
+                ),
+                false => {
+                    bar.suspend(|| eprintln!("{}", output::cell(&format!("{name}: {reason}"))))
+                }
             }
         }
     }

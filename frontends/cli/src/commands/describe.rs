@@ -1,0 +1,91 @@
+//! Shows a record of any kind for people: what all records have, and then its settings and its status, field by field.
+
+use serde_json::Value;
+
+use super::listing::Entry;
+use crate::output;
+
+/// Longer values, such as scripts, are cut off.
+const VALUE_CHARS_MAX: usize = 160;
+/// Most items of a list of objects.
+const ITEMS_MAX: usize = 10;
+/// A larger number of milliseconds is a time after the year 2001, and no duration.
+const TIME_MS_MIN: u64 = 1_000_000_000_000;
+
+/// `record`: the whole record of the entry.
+pub(super) fn print(entry: &Entry, record: &Value) {
+    let Entry { kind, envelope, row, .. } = entry;
+    // A record that only describes something has ended when it was created.
+    let has_state = row.ended_ms != Some(row.created_ms);
+    let state = crate::follow::sentence(row.phase, &row.reason);
+    let facts = [
+        (kind.as_str(), Some(envelope.name.to_string())),
+        ("id", (envelope.id != envelope.name.as_str()).then(|| envelope.id.clone())),
+        ("state", has_state.then_some(state)),
+        ("user", Some(envelope.owner.clone())),
+        ("project", Some(envelope.project.clone())),
+        ("belongs to", envelope.parent.as_ref().map(ToString::to_string)),
+        ("tags", Some(super::tag::text(&envelope.tags))),
+        ("created", (row.created_ms > 0).then(|| output::ago(row.created_ms))),
+    ];
+    let known = facts.into_iter().filter_map(|(name, text)| Some((name, text?)));
+    super::runs::print_pairs(known.filter(|(_, text)| !text.is_empty()));
+    for (title, part) in [("Settings:", "spec"), ("Status:", "status")] {
+        let mut rows = Vec::new();
+        flatten("", &record[part], &mut rows);
+        // The line with the state has these.
+        rows.retain(|row| part == "spec" || !["phase", "reason"].contains(&row[0].as_str()));
+        if !rows.is_empty() {
+            output::line(&format!("\n{title}"));
+            output::rows(rows);
+        }
+    }
+    output::line("\n--json prints the whole record");
+}
+
+/// Adds a row with the path and the text of each value that is not empty.
+fn flatten(path: &str, value: &Value, rows: &mut Vec<Vec<String>>) {
+    let is_nested = |it: &Value| it.is_object() || it.is_array();
+    let (path, text) = match value {
+        Value::Object(fields) => {
+            let dot = if path.is_empty() { "" } else { "." };
+            return fields
+                .iter()
+                .for_each(|(key, it)| flatten(&format!("{path}{dot}{key}"), it, rows));
+        }
+        Value::Array(items) if items.iter().any(is_nested) => {
+            for (at, item) in items.iter().enumerate().take(ITEMS_MAX) {
+                flatten(&format!("{path}[{at}]"), item, rows);
+            }
+            let more = items.len().saturating_sub(ITEMS_MAX);
+            (path, if more > 0 { format!("and {more} more") } else { String::new() })
+        }
+        Value::Array(items) => (path, Vec::from_iter(items.iter().map(plain)).join(", ")),
+        _ => match path.strip_suffix("_ms").zip(value.as_u64().filter(|it| *it >= TIME_MS_MIN)) {
+            Some((name, time_ms)) => (name, when(time_ms)),
+            None => (path, plain(value)),
+        },
+    };
+    if !text.is_empty() {
+        rows.push(vec![path.to_owned(), output::clip(&text, VALUE_CHARS_MAX)]);
+    }
+}
+
+fn plain(value: &Value) -> String {
+    let text = match value {
+        Value::Null => return String::new(),
+        Value::String(text) => return text.clone(),
+        Value::Bool(is_so) => return if *is_so { "yes" } else { "no" }.to_owned(),
+        other => other.to_string(),
+    };
+    let rounded = value.as_f64().filter(|_| value.is_f64()).map(output::metric);
+    rounded.filter(|rounded| rounded.len() < text.len()).unwrap_or(text)
+}
+
+/// "3 s ago" or "in 2 h 10 min".
+fn when(time_ms: u64) -> String {
+    match time_ms.checked_sub(output::now_ms()) {
+        Some(left) => format!("in {}", output::span(std::time::Duration::from_millis(left))),
+        None => output::ago(time_ms),
+    }
+}
