@@ -47,6 +47,21 @@ fn a_flow_is_built_and_run_without_code() {
 }
 
 #[test]
+fn forms_start_jobs_searches_pipelines_and_monitors() {
+    let Some(python) = python("COHORT_TEST_BROWSER") else { return };
+    let folder = &*scratch();
+    let dir = folder.join("cluster");
+    let _up = up(&dir, &[]);
+    let mut test = Command::new(python);
+    test.arg(repository("tests/cluster/console/forms.py")).arg(common::cluster().get_program());
+    let mut test = Running::start(test.arg(&dir).arg(folder));
+    for part in ["submit", "rerun", "tune", "pipeline", "monitor", "viewer"] {
+        test.wait_for(part, |done| done == part);
+    }
+    test.finish().expect_code(0);
+}
+
+#[test]
 fn images_are_labelled_in_label_studio_through_a_stop_and_a_kill() {
     let Some(python) = python("COHORT_TEST_BROWSER") else { return };
     let mut test = Command::new(python);
@@ -135,6 +150,12 @@ fn trials_are_listed_under_their_search_unless_asked_for() {
     for path in ["/runs?unfolded=1", "/runs?state=succeeded"] {
         assert_eq!(page(&dir, path).matches("id=\"run-search-t").count(), 2, "{path}");
     }
+    let overview = page(&dir, "/");
+    assert!(
+        overview.contains("/records/tuning/search") && overview.contains("ended-alone"),
+        "{overview}"
+    );
+    assert!(!overview.contains("/runs/search-t"), "{overview}");
     assert!(page(&dir, "/runs.csv").contains("search-t"));
 }
 

@@ -141,18 +141,15 @@ from_errors!(
     trainer::plan::PlanError,
 );
 
+impl From<requests::Error> for CliError {
+    fn from(requests::Error { class, message, hint }: requests::Error) -> Self {
+        Self { class, message, hint, in_result: false }
+    }
+}
+
 impl From<store::StoreError> for CliError {
     fn from(error: store::StoreError) -> Self {
-        use store::StoreError as E;
-        let class = match &error {
-            E::NotFound { .. } | E::NoBucket(_) => ExitClass::NotFound,
-            E::Uri { .. } | E::Settings(_) | E::Key { .. } => ExitClass::Usage,
-            E::Denied { .. } => ExitClass::Denied,
-            E::Corrupt { .. } | E::TooLarge { .. } => ExitClass::Corrupt,
-            E::Host { .. } => ExitClass::Internal,
-            _ => ExitClass::Unavailable,
-        };
-        Self::new(class, error.to_string())
+        requests::Error::from(error).into()
     }
 }
 

@@ -53,8 +53,16 @@ pub fn start(
     let apps = Arc::new(Apps::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
     let openid = config.openid.clone();
-    let console =
-        ConsoleOptions { openid, client, store, token: token.clone(), hosts, is_encrypted, apps };
+    let console = ConsoleOptions {
+        openid,
+        client,
+        store,
+        section,
+        token: token.clone(),
+        hosts,
+        is_encrypted,
+        apps,
+    };
     let apps = Some(console::apps_router(console.clone()));
     let console = console::router(console);
     Ok((

@@ -40,6 +40,8 @@ pub struct ClusterClient {
     apart: Option<Arc<Apart>>,
     /// Whether it prints the notices of the leader.
     prints_notices: bool,
+    /// That of all its commands; absent: each gets a new one.
+    request_id: Option<String>,
 }
 
 impl std::fmt::Debug for ClusterClient {
@@ -66,8 +68,13 @@ impl ClusterClient {
     /// If the addresses, the certificates or the token cannot be used.
     pub fn new(addresses: &[Address], tls: &TlsSection, token: &Secret) -> Result<Self> {
         let coordinators = Coordinators::new(addresses, tls, token)?;
-        let client =
-            Self { coordinators, outbox: Arc::default(), apart: None, prints_notices: false };
+        let client = Self {
+            coordinators,
+            outbox: Arc::default(),
+            apart: None,
+            prints_notices: false,
+            request_id: None,
+        };
         Ok(client.as_caller(match store::Credential::parse(token.reveal()) {
             Some(key) => key.caller(),
             None => api::caller::Caller::token(&std::env::var("USER").unwrap_or_default()),
@@ -90,7 +97,8 @@ impl ClusterClient {
             let command_json = serde_json::to_vec(command);
             let command_json =
                 command_json.map_err(|error| ClientError::Invalid(error.to_string()))?;
-            let request_id = random_hex::<REQUEST_ID_BYTES>()?;
+            let request_id =
+                self.request_id.clone().map_or_else(random_hex::<REQUEST_ID_BYTES>, Ok)?;
             let request = pb::ExecuteRequest {
                 request_id,
                 command_json,
@@ -350,6 +358,12 @@ impl ClusterClient {
     #[must_use]
     pub fn printing_notices(self) -> Self {
         Self { prints_notices: true, ..self }
+    }
+
+    /// The same client for one change. The leader carries it out once for this id, and answers a repetition as the first.
+    #[must_use]
+    pub fn with_request_id(self, id: String) -> Self {
+        Self { request_id: Some(id), ..self }
     }
 
     /// The record that a command has changed.

@@ -106,6 +106,10 @@ function why(error) {
     if (target.id === "theme") toggleTheme();
     if (target.matches("[data-copy]")) copy(target);
   });
+  // Whoever edits a range wants it searched.
+  document.addEventListener("input", ({ target }) => {
+    if (target.matches(".range > input")) target.parentNode.querySelector("[type=checkbox]").checked = true;
+  });
   document.addEventListener("mouseover", ({ target }) => {
     if (target.matches("time[datetime]")) target.title = new Date(target.dateTime).toLocaleString();
   });

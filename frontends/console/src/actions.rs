@@ -47,6 +47,9 @@ pub(crate) fn buttons(visit: &Visit, kind: &str, id: &str, phase: Phase) -> Mark
     let may_change = visit.may_change(kind, id);
     html! {
         (crate::lineage::button(kind, id))
+        @if may_change && is_model && phase == Phase::Succeeded {
+            a.button href={ "/new/version/" (segment(kind)) "/" (segment(id)) } { "Register" }
+        }
         @for (action, name, _) in offered.into_iter().filter(|(.., is_offered)| may_change && *is_offered) {
             a.button.primary[["deploy", "resume", "start"].contains(&action)]
                 href={ "/records/" (segment(kind)) "/" (segment(id)) "/" (action) } { (name) }
@@ -140,6 +143,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
     let body = html! {
         form.card.narrow method="post" {
             @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
+            (parts::once())
             p { (noun(kind)) " " code { (id) } " " (parts::state(entry.row.phase)) }
             p { (effect) }
             @if ["approve", "reject"].contains(&action) {
@@ -163,7 +167,7 @@ fn question(entry: &Entry, action: &str, form: &Fields, mistake: Option<&str>) -
     let mut command = vec![if action == "start" { kind } else { action }, &target];
     command.splice(..0, (action == "run").then_some(kind));
     command.extend(["--kind", kind].into_iter().filter(|_| ["stop", "delete"].contains(&action)));
-    let name = crate::records::title(entry);
+    let name = parts::title(entry);
     Ok(Page::new(format!("{verb} {name}?"), body).placed(&list_of(kind), command))
 }
 
@@ -183,7 +187,7 @@ pub(crate) async fn carry_out(
     let (entry, form) = (find(&visit, &kind, &id).await?, Fields::parse(&form));
     // Refuses what has no confirmation.
     question(&entry, &action, &form, None)?;
-    let (client, name) = (&visit.client, exactly(&kind, &id));
+    let (client, name) = (&visit.once(&form, &action), exactly(&kind, &id));
     let done = async {
         Ok::<_, Problem>(match action.as_str() {
             "deploy" => path_of(KIND_ENDPOINT, deploy(&visit, &entry, &form).await?.as_str()),
@@ -261,6 +265,7 @@ async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
         serving,
         caution: None,
     };
+    let client = visit.in_project(&client.caller().project).once(form, "deploy");
     client.applied::<Endpoint>(edit.of(name.clone())).await?;
     Ok(name)
 }

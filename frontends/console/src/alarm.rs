@@ -19,9 +19,10 @@ const PERIODS_MIN: u32 = 60;
 
 /// The state of an alarm, by its name.
 pub(crate) fn badge(state: &str) -> Markup {
-    let tones = [(State::Ok, "succeeded"), (State::Alarm, "failed")];
-    let tone = tones.iter().find(|(known, _)| known.to_string() == state).map(|(_, tone)| *tone);
-    html! { span class={ "state " (tone.unwrap_or("stopped")) } { (state) } }
+    let known = [(State::Ok, "succeeded", "ok"), (State::Alarm, "failed", "alarm")];
+    let found = known.iter().find(|(known, ..)| known.to_string() == state);
+    let (tone, text) = found.map_or(("stopped", "not enough data"), |it| (it.1, it.2));
+    html! { span class={ "state " (tone) } title=(state) { (text) } }
 }
 
 pub(crate) async fn pictures(_: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {

@@ -75,6 +75,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     let endpoint: EndpointRecord = entry.record()?;
     let (name, status, shown) = (segment(&endpoint.id), &endpoint.status, minutes(visit));
     let (mut rows, mut is_ready) = (Vec::new(), true);
+    let waiting = visit.client.queue().await.unwrap_or_default().waiting;
     for variant in status.all_variants() {
         let spec = &variant.spec;
         let replicas = visit.client.replicas(&variant.workload).await.optional()?;
@@ -94,7 +95,10 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
             tr {
                 th scope="row" { (spec.name) }
                 td { a href=(path_of(KIND_MODEL, &spec.model.to_string())) { (spec.model) } }
-                td { (ready) " of " (variant.count()) }
+                td {
+                    (ready) " of " (variant.count())
+                    @if let Some(it) = waiting.iter().find(|it| replicas.as_ref().is_some_and(|own| own.id == it.id)) { small.why { (parts::sentence(&it.reason)) } }
+                }
                 td { (variant.range(&endpoint.spec).map_or("fixed".into(), |range| range.replace("..", " to "))) }
                 td { (changes::share(status, variant)) }
             }
@@ -105,7 +109,10 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     let places = many::of(visit, &endpoint).await?;
     let may_change = visit.may_change(KIND_ENDPOINT, &endpoint.id);
     page.actions = html! {
-        @if may_change { (chat::link(visit, &endpoint).await?) }
+        @if may_change {
+            (chat::link(visit, &endpoint).await?)
+            a.button href=(crate::start::monitor::path(&endpoint.id)) { "New monitor" }
+        }
         (crate::model::rollback(visit, &endpoint))
         (page.actions)
     };

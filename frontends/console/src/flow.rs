@@ -45,6 +45,7 @@ fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
     let body = html! {
         form.card.narrow method="post" {
             @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
+            (parts::once())
             p { "A flow prepares a table for training, step by step. You see the data after each step." }
             label { "Name" input name="name" required value=[form.get("name")]; }
             label { "Data: a file or folder of the workers, or an address"
@@ -66,8 +67,8 @@ pub(crate) async fn create(visit: Visit, form: Bytes) -> Response {
         let name = form.get("name").unwrap_or_default().trim().parse::<Name>();
         let name = name.map_err(|error| Problem::invalid(error.to_string()))?;
         let spec = Draft::new(&form).and_then(|draft| draft.spec()).map_err(Problem::invalid)?;
-        let applied =
-            visit.client.apply::<Saved>(name, &spec, Default::default(), Expected::Absent);
+        let client = visit.once(&form, "create");
+        let applied = client.apply::<Saved>(name, &spec, Default::default(), Expected::Absent);
         Ok::<_, Problem>(applied.await?.id)
     };
     match created.await {
@@ -177,7 +178,7 @@ async fn render(visit: &Visit, opened: &Opened, refused: Option<(&Fields, &str)>
     let runs = Query { kinds, filter, descending: true, limit, ..Query::default() };
     let (answer, runs) = tokio::join!(
         preview::ask(visit, name, draft, place.stage(&draft.flow)),
-        visit.client.entries(&runs)
+        crate::explained::entries(visit, &runs)
     );
     let (answer, (runs, _), nothing) = (answer?, runs?, Preview::default());
     let shown = if let Answer::Ready(preview) = &answer { preview } else { &nothing };

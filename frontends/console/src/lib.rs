@@ -16,6 +16,7 @@ mod audit;
 mod charts;
 mod compare;
 mod cost;
+mod explained;
 mod graph;
 mod guard;
 mod lineage;
@@ -26,11 +27,13 @@ mod overview;
 mod page;
 mod parts;
 mod pictures;
+mod quality;
 mod queue;
 mod records;
 mod run;
 mod scatter;
 mod session;
+mod start;
 mod visit;
 
 use std::sync::Arc;
@@ -81,7 +84,7 @@ kinds! {
     mod labeling: "labeling" => pictures { children: Some(&[]) };
     mod logs: "replicas" => pictures;
     mod model: "model-group" => group_pictures, "model" => pictures {
-        hidden: &coordinator_core::kinds::model::UNLISTED,
+        hidden: &model::HIDDEN,
         links: &[["/records/model-group", "Groups"], ["/records/optimization", "Optimizations"]],
         has_lineage: true
     };
@@ -98,7 +101,11 @@ kinds! {
         hidden: &["done", "total", "command", "data", "output"],
         has_lineage: true
     };
-    mod tuning: "tuning" => pictures { children: Some(&[]) };
+    mod tuning: "tuning" => pictures {
+        children: Some(&[]),
+        hidden: &["request"],
+        form: Some(["/new/search", "New search"])
+    };
 }
 
 /// All pages. There is no fallback.
@@ -125,6 +132,10 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/records/{kind}", get(records::list))
         .route("/records/{kind}/{id}", get(records::show))
         .route("/records/{kind}/{id}/{action}", get(actions::ask).post(actions::carry_out))
+        .route("/new/{what}", get(start::job::ask).post(start::job::submit))
+        .route("/new/monitor/{name}", get(start::monitor::ask).post(start::monitor::create))
+        .route("/new/pipeline-run/{name}", get(start::pipeline::ask).post(start::pipeline::run))
+        .route("/new/version/{kind}/{id}", get(start::version::ask).post(start::version::register))
         .route("/reports/{id}", get(monitor::report))
         .route("/notebooks", get(notebook::ask_new).post(notebook::create))
         .route("/notebook-runs/{id}", get(notebook_run::show))

@@ -1,6 +1,6 @@
 //! The pictures of the registry: a version with its approvals and endpoints, and a group with its versions.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use api::protocol::query::Query;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
@@ -21,6 +21,12 @@ use crate::visit::{Fields, Visit};
 const VERSIONS_MAX: u32 = 30;
 /// The metrics that their table has.
 const METRICS_MAX: usize = 4;
+
+/// The columns that lists leave out: those for filters, and the version, which is in the id.
+pub(crate) const HIDDEN: [&str; 7] = {
+    let [a, b, c, d, e, f] = model::UNLISTED;
+    [a, b, c, d, e, f, "version"]
+};
 
 type Version = RecordOf<Model>;
 type Group = RecordOf<ModelGroup>;
@@ -111,11 +117,12 @@ pub(crate) async fn group_pictures(visit: &Visit, entry: &Entry, page: &mut Page
     let group: Group = entry.record()?;
     let mut endpoints = crate::endpoint::all(visit).await?;
     endpoints.retain(|it| it.status.variants.iter().any(|one| one.spec.model.name == group.name));
+    let waits = crate::explained::waits(visit).await;
     let rows = html! {
         @for endpoint in &endpoints {
             tr {
                 th scope="row" { (link(KIND_ENDPOINT, &endpoint.id)) }
-                td.prose { (parts::sentence(&endpoint.status.reason)) }
+                td.prose { (parts::sentence(&crate::explained::reason(&waits, KIND_ENDPOINT, &endpoint.id, &endpoint.status.reason))) }
                 td { (rollback(visit, endpoint)) }
             }
         }
@@ -142,10 +149,13 @@ async fn versions(visit: &Visit, name: &Name, group: Option<&Group>) -> Result<M
         return Ok(parts::empty("No versions yet", "Register the result of a job.", &command));
     }
     // Those that a user has added say more than those of the training.
-    let names: BTreeSet<String> =
-        all.iter().flat_map(|it| model::metrics(it).into_keys()).collect();
-    let mut metrics = Vec::from_iter(names);
-    metrics.sort_by_key(|name| !all.iter().any(|it| it.spec.about.metrics.contains_key(name)));
+    let known: BTreeMap<String, f64> = all.iter().flat_map(|it| model::metrics(it)).collect();
+    let (mut metrics, best) =
+        (Vec::from_iter(known.keys().cloned()), crate::quality::quality(&known));
+    metrics.sort_by_key(|name| {
+        let is_added = all.iter().any(|it| it.spec.about.metrics.contains_key(name));
+        (!is_added, best.iter().position(|(it, _)| it == name).unwrap_or(best.len()))
+    });
     metrics.truncate(METRICS_MAX);
     let rows = html! {
         @for version in all {

@@ -17,6 +17,7 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
 use store::Tree;
 
+use crate::explained;
 use crate::page::{Page, Problem, Result};
 use crate::parts::{self, card, figure, path_of, segment};
 use crate::visit::{Fields, Visit};
@@ -32,12 +33,7 @@ const REPORT_POLICY: &str =
 type Run = RecordOf<Analysis>;
 
 fn alarm(state: State) -> Markup {
-    let (tone, text) = match state {
-        State::Alarm => ("failed", "alarm"),
-        State::Ok => ("succeeded", "ok"),
-        State::InsufficientData => ("queued", "not known"),
-    };
-    html! { span class={ "state " (tone) } { (text) } }
+    crate::alarm::badge(&state.to_string())
 }
 
 /// The class of the state whose colour an outcome has.
@@ -109,7 +105,11 @@ pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
     let RecordOf::<Monitor> { id, spec, status, .. } = entry.record()?;
     let query = Query::newest(Analysis::NAME, "monitor", id.as_str(), RUNS_CHARTED);
     let found = visit.client.query::<Run>(&query).await?;
-    let runs = Vec::from_iter(found.records.into_iter().map(|it| it.record));
+    let mut runs = Vec::from_iter(found.records.into_iter().map(|it| it.record));
+    let waits = explained::waits(visit).await;
+    for run in &mut runs {
+        run.status.reason = explained::reason(&waits, Analysis::NAME, &run.id, &run.status.reason);
+    }
     // What was found with an earlier baseline is history.
     let present = runs.iter().filter(|it| it.created_ms >= status.baseline_ms);
     let mut checked = present.filter_map(|run| Some((run, run.status.findings.as_ref()?)));
@@ -298,13 +298,15 @@ pub(crate) async fn of_endpoint(visit: &Visit, endpoint: &str) -> Result<Markup>
     let filter = vec![Condition::new("endpoint", Operator::Equal, endpoint)];
     let query = Query { kinds: vec![Monitor::NAME.into()], filter, ..Query::default() };
     let all = visit.client.query::<RecordOf<Monitor>>(&query).await?.records;
+    let waits =
+        if all.is_empty() { client::Waits::default() } else { explained::waits(visit).await };
     let rows = html! {
         @for RecordOf::<Monitor> { id, spec, status, .. } in all.iter().map(|it| &it.record) {
             tr {
                 th scope="row" { a href=(path_of(Monitor::NAME, id)) { (id) } }
                 td { (spec.subject.name()) }
                 td { (alarm(status.alarm)) }
-                td.prose { (parts::sentence(&shown::clip(&status.reason, 200))) }
+                td.prose { (parts::sentence(&shown::clip(&explained::reason(&waits, Monitor::NAME, id, &status.reason), 300))) }
             }
         }
     };

@@ -31,6 +31,7 @@ fn new_page(form: &Fields, mistake: Option<&str>) -> Page {
     let body = html! {
         form.card.narrow method="post" {
             @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
+            (parts::once())
             p { "A notebook is JupyterLab on a worker. Its files are kept when it stops." }
             label { "Name" input name="name" required value=[form.get("name")]; }
             @for (name, kind, label, default) in settings {
@@ -62,8 +63,8 @@ pub(crate) async fn create(visit: Visit, form: Bytes) -> Response {
             start_script: form.get("script").map(|text| text.replace("\r\n", "\n")),
             ..NotebookSpec::default()
         };
-        let applied =
-            visit.client.apply::<Notebook>(name, &spec, Default::default(), Expected::Absent);
+        let client = visit.once(&form, "create");
+        let applied = client.apply::<Notebook>(name, &spec, Default::default(), Expected::Absent);
         Ok::<_, Problem>(applied.await?.id)
     };
     match created.await {

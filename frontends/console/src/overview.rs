@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 
 use crate::page::{Page, Result};
 use crate::parts::{self, card, figure, path_of, span};
+use crate::runs::Folded;
 use crate::visit::{Fields, Visit};
+use crate::{explained, records};
 
 /// Runs that are shown of each group, and those that are counted.
 const SHOWN_MAX: usize = 8;
@@ -38,7 +40,13 @@ impl Group {
         let kinds = kinds.iter().map(|kind| (*kind).to_owned()).collect();
         let (order, limit) = (Some(order.to_owned()), Some(limit));
         let query = Query { kinds, filter, order, descending: true, limit, ..Query::default() };
-        let (runs, next) = visit.client.runs(&query).await?;
+        let (mut runs, next) = visit.client.runs(&query).await?;
+        if runs.iter().any(|run| run.phase == Phase::Queued) {
+            let waits = explained::waits(visit).await;
+            for run in &mut runs {
+                run.reason = explained::reason(&waits, run.kind, &run.id, &run.reason);
+            }
+        }
         Ok(Self { runs, has_more: next.is_some() })
     }
 
@@ -79,21 +87,34 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
     let is_kept = || Condition::new("discarded", Operator::Equal, Value::Null);
     // A workload that was deleted with MLflow still takes slots and costs money.
     let counts = || Condition { kind: Some(KIND_RUN.into()), ..is_kept() };
-    let read = |order, limit, filter| Group::read(&visit, &RUN_KINDS, order, limit, filter);
+    let folded = Folded::read(&visit, &Fields::default()).await?;
+    // A check that waits or fails needs attention. The row of a search says the same of its trials.
+    let (no_trial, plain) = (folded.no_trial(), folded.conditions());
+    let read = |order, limit, filter: Vec<Condition>, also: &[Condition]| {
+        Group::read(&visit, &RUN_KINDS, order, limit, [&filter[..], also].concat())
+    };
+    let going = Condition::new("ended", Operator::Equal, Value::Null);
+    let mut searches = records::searches(&visit, Some(going)).await?;
+    if searches.0.is_empty() {
+        searches = records::searches(&visit, Some(is_recent())).await?;
+    }
+    let (queue, waits) = (visit.client.queue().await?.waiting, explained::waits(&visit).await);
     let (running, waiting, failed, ended, paid, endpoints, workers) = tokio::try_join!(
         read(
             "created",
             COUNTED_MAX,
-            vec![is(json!(["starting", "running", "stopping"])), counts()]
+            vec![is(json!(["starting", "running", "stopping"])), counts()],
+            &plain
         ),
-        read("created", COUNTED_MAX, vec![is(json!(["queued"])), counts()]),
-        read("ended", COUNTED_MAX, vec![is(json!(["failed"])), is_recent(), is_kept()]),
-        read("ended", 5, vec![is(json!(["succeeded", "stopped"])), is_kept()]),
+        read("created", COUNTED_MAX, vec![is(json!(["queued"])), counts()], &no_trial),
+        read("ended", COUNTED_MAX, vec![is(json!(["failed"])), is_recent(), is_kept()], &no_trial),
+        read("ended", 5, vec![is(json!(["succeeded", "stopped"])), is_kept()], &plain),
         Group::read(&visit, &[KIND_JOB, KIND_COMMAND], "ended", COUNTED_MAX, vec![is_recent()]),
         crate::endpoint::all(&visit),
         async { Ok(visit.client.workers().await?) },
     )?;
-    let is_new = [&running, &waiting, &failed, &ended].iter().all(|group| group.runs.is_empty());
+    let is_new = searches.0.is_empty()
+        && [&running, &waiting, &failed, &ended].iter().all(|group| group.runs.is_empty());
     let (used, slots) =
         workers.iter().fold((0, 0), |(used, all), it| (used + it.used, all + it.slots));
     let prices: Vec<f64> = workers.iter().filter_map(|worker| worker.price.price).collect();
@@ -107,12 +128,16 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
     };
     let troubled: Vec<_> = endpoints
         .iter()
-        .filter(|it| it.status.phase == Phase::Failed || it.status.failure.is_some())
+        .filter(|it| {
+            it.status.phase == Phase::Failed
+                || it.status.failure.is_some()
+                || waits.of(KIND_ENDPOINT, &it.id).is_some()
+        })
         .collect();
     let body = html! {
         .figures {
             (figure("Running", running.count(), &format!("and {}", count(endpoints.len(), "endpoint"))))
-            (figure("Waiting", waiting.count(), "in the queue"))
+            (figure("Waiting", queue.len(), "in the queue"))
             (figure("Failed", failed.count(), "in the last 24 hours"))
             (figure("Slots in use", format!("{used} of {slots}"), &price))
             (cost(&paid))
@@ -120,7 +145,7 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         @for endpoint in troubled {
             p.notice.warning {
                 "Endpoint " a href=(path_of(KIND_ENDPOINT, &endpoint.id)) { (endpoint.id) } ": "
-                (parts::sentence(&clip(endpoint.status.failure.as_ref().unwrap_or(&endpoint.status.reason), 300)))
+                (parts::sentence(&clip(&explained::reason(&waits, KIND_ENDPOINT, &endpoint.id, endpoint.status.failure.as_ref().unwrap_or(&endpoint.status.reason)), 400)))
             }
         }
         @if is_new {
@@ -132,11 +157,14 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         }
         (running.card("Running", Some("state in (starting, running, stopping)")))
         (waiting.card("Waiting", Some("state = queued")))
+        (searches)
         (failed.card("Failed in the last 24 hours", Some("state = failed")))
         (ended.card("Ended", None))
         (card("Workers", hosts(workers)))
     };
-    let actions = html! { a.button href="/queue" { "Queue" } a.button href="/cost" { "Cost" } };
+    let actions = html! { a.button href="/queue" { "Queue" } a.button href="/cost" { "Cost" }
+        @if visit.may_create() { a.button.primary href="/new/job" { "New job" } }
+    };
     Ok(Page { is_live: true, actions, ..Page::new("Overview", body) }.placed("/", ["jobs"]))
 }
 

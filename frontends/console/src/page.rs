@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
+use api::ExitClass;
 use api::caller::Caller;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
@@ -193,6 +194,19 @@ impl From<ClientError> for Problem {
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self { status, message: error.to_string() }
+    }
+}
+
+impl From<requests::Error> for Problem {
+    fn from(requests::Error { class, message, hint }: requests::Error) -> Self {
+        let status = match class {
+            ExitClass::Usage | ExitClass::NotFound => StatusCode::BAD_REQUEST,
+            ExitClass::Conflict => StatusCode::CONFLICT,
+            ExitClass::Denied => StatusCode::FORBIDDEN,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+        Self { status, message: message + &hint }
     }
 }
 

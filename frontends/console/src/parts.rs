@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::records::Phase;
 use api::shown;
 use api::tracking::RUN_KINDS;
+use client::Entry;
 use maud::{Markup, Render, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -21,6 +22,17 @@ pub(crate) fn path_of(kind: &str, id: &str) -> String {
         true => format!("/runs/{}", segment(id)),
         false => format!("/records/{}/{}", segment(kind), segment(id)),
     }
+}
+
+pub(crate) fn title(entry: &Entry) -> &str {
+    let title = entry.row.columns.get("title").and_then(|title| title.as_str());
+    // People can choose their titles at a provider, so only the name says who a user is.
+    title.filter(|title| !title.is_empty() && entry.kind != "user").unwrap_or(&entry.envelope.id)
+}
+
+/// The field with which [`crate::visit::Visit::once`] recognizes a form.
+pub(crate) fn once() -> Markup {
+    html! { input type="hidden" name=(crate::visit::ONCE) value=[api::random::random_hex::<16>().ok()]; }
 }
 
 pub(crate) fn state(phase: Phase) -> Markup {

@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::page::{Page, Problem, Result};
 use crate::parts::{self, card, path_of, segment};
 use crate::visit::{Fields, Visit};
-use crate::{graph, records};
+use crate::{graph, records, start};
 
 /// The newest runs that the page of a pipeline lists.
 const RUNS_MAX: u32 = 20;
@@ -94,16 +94,20 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     }
     let record: RecordOf<Pipeline> = entry.record()?;
     let query = Query::newest(KIND_PIPELINE_RUN, "pipeline", record.id.as_str(), RUNS_MAX);
-    let (runs, older) = visit.client.entries(&query).await?;
+    let (runs, older) = crate::explained::entries(visit, &query).await?;
     let all = Fields::default().with("filter", Some(&format!("pipeline = '{}'", record.id)));
     let parameters = record.spec.definition.parameters.iter().map(|it| {
         (&it.name, it.default.as_ref().map_or(html! { span.muted { "no default" } }, shown))
     });
     page.is_live = true;
+    page.actions = html! {
+        @if visit.may_change(KIND_PIPELINE, &record.id) { a.button.primary href=(start::pipeline::path(&record.id, None)) { "Run" } }
+        (page.actions)
+    };
     page.body = html! {
         @if !record.spec.description.is_empty() { p { (record.spec.description) } }
         (card("Runs", html! {
-            @if runs.is_empty() { p.muted { (parts::sentence(&format!("None yet. `cluster pipeline run {}` starts one.", record.id))) } }
+            @if runs.is_empty() { p.muted { "None yet." } }
             @else { (records::table(KIND_PIPELINE_RUN, &runs, None)) }
             @if older.is_some() { p { a href=(all.at(&format!("/records/{KIND_PIPELINE_RUN}"))) { "Show all" } } }
         }))
@@ -141,7 +145,10 @@ async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) 
     page.command = ["pipeline", "show", &run.id].map(str::to_owned).into();
     page.actions = html! {
         @if may_change && matches!(run.status.phase, Phase::Failed | Phase::Stopped) {
-            form method="post" action=(target) { button.primary { "Retry" } }
+            form method="post" action=(target) { (parts::once()) button.primary { "Retry" } }
+        }
+        @if run.status.ended_ms.is_some() && visit.may_change(KIND_PIPELINE, run.spec.pipeline.as_str()) {
+            a.button href=(start::pipeline::path(run.spec.pipeline.as_str(), Some(&run.id))) { "Run again" }
         }
         a.button href=(path_of(KIND_PIPELINE, run.spec.pipeline.as_str())) { "Pipeline" }
         (page.actions)
@@ -150,6 +157,7 @@ async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) 
         @for (step, token) in waiting.filter_map(|it| Some((it, it.status.token.as_ref()?))) {
             form.notice.warning.row method="post" action=(target) {
                 span.grow { "The step " code { (step.name) } " waits for an answer. " @if !step.status.arguments.is_null() { (shown(&step.status.arguments)) } }
+                (parts::once())
                 input type="hidden" name="token" value=(token);
                 @if may_change {
                     input name="note" aria-label="Why" placeholder="Why";
@@ -183,6 +191,6 @@ pub(crate) async fn change(visit: Visit, Path(id): Path<String>, form: Bytes) ->
             run.spec.retry(name(&run.id).map_err(invalid)?, run.revision)
         }
     };
-    visit.client.execute::<IgnoredAny>(&Command::Apply(apply)).await?;
+    visit.once(&form, &id).execute::<IgnoredAny>(&Command::Apply(apply)).await?;
     Ok(Redirect::to(&path_of(KIND_PIPELINE_RUN, &id)))
 }

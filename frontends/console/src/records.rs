@@ -1,22 +1,31 @@
 //! A list and a page for every kind of record. The table in `lib.rs` says what a kind adds.
 
 use api::Spec;
-use api::caller::Role;
 use api::protocol::query::{Condition, Operator, Query};
-use api::records::{KIND_REPLICAS, Record};
+use api::records::{KIND_MODEL, KIND_REPLICAS, Record};
 use api::shown::clip;
-use api::tracking::{DEFAULT_EXPERIMENT, KIND_RUN, RUN_KINDS};
+use api::tracking::{KIND_LOGGED_MODEL, KIND_RUN, RUN_KINDS};
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use client::Entry;
+use coordinator_core::kinds::tuning::TUNING_TAG;
 use coordinator_core::kinds::{self, KINDS, team};
 use maud::{Markup, html};
 
+use crate::explained::{self, EXPERIMENT_TITLE};
 use crate::list::List;
-use crate::page::{self, Page, Problem, Result};
-use crate::parts::{self, capital, card, path_of};
+use crate::page::{self, Page, Result};
+use crate::parts::{self, capital, card, path_of, title};
+use crate::quality::quality;
 use crate::visit::{Fields, Visit};
 use crate::{actions, look, pictures_of};
+
+/// The field of an address that asks for the trials, too.
+pub(crate) const UNFOLDED: &str = "unfolded";
+pub(crate) const KIND_TUNING: &str = "tuning";
+const SEARCHES_MAX: u32 = 5;
+/// The column with the first metric of a model. No record has it, so it cannot sort.
+const QUALITY: &str = "quality";
 
 /// How the list and the page of a kind differ from those of others.
 pub(crate) struct Look {
@@ -66,12 +75,6 @@ fn plural(kind: &str) -> String {
     capital(kinds::named(kind).and_then(|it| it.plural()).unwrap_or(&regular))
 }
 
-pub(crate) fn title(entry: &Entry) -> &str {
-    let title = entry.row.columns.get("title").and_then(|title| title.as_str());
-    // People can choose their titles at a provider, so only the name says who a user is.
-    title.filter(|title| !title.is_empty() && entry.kind != "user").unwrap_or(&entry.envelope.id)
-}
-
 pub(crate) async fn kinds() -> Page {
     let link = |kind: &str| html! { a.card.tile href={ "/records/" (kind) } { strong { (plural(kind)) } code { "cluster get " (kind) } } };
     let is_placed = |kind: &&str| {
@@ -92,9 +95,24 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
     let known = page::check_kind(&kind)?;
     let (fields, path) = (&visit.query, format!("/records/{kind}"));
     let (text, list) = (fields.get("filter"), List { path: &path, fields });
-    let found =
-        async { Ok::<_, Problem>(visit.client.entries(&list.query(&[&kind])?).await?) }.await;
-    let is_new = fields.0.is_empty() && found.as_ref().is_ok_and(|(entries, _)| entries.is_empty());
+    // Whoever filters gets all that match.
+    let is_folded = kind == KIND_MODEL && text.is_none() && fields.get(UNFOLDED).is_none();
+    let found = async {
+        let mut query = list.query(&[&kind])?;
+        let no_trial =
+            Condition::new(&format!("tags.{TUNING_TAG}"), Operator::Equal, serde_json::Value::Null);
+        query.filter.extend(is_folded.then_some(no_trial));
+        explained::entries(&visit, &query).await
+    };
+    let found = found.await;
+    let searches = if is_folded {
+        searches(&visit, None).await?
+    } else {
+        html! {}
+    };
+    let is_new = searches.0.is_empty()
+        && fields.0.is_empty()
+        && found.as_ref().is_ok_and(|(entries, _)| entries.is_empty());
     let [advice, commands] = known.first();
     let body = html! {
         @if is_new { (parts::empty(&format!("No {} yet", plural(&kind).to_lowercase()), advice, commands)) }
@@ -106,10 +124,17 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
             }
             @match &found {
                 Err(problem) => (parts::mistake(&problem.message)),
-                Ok((entries, _)) if entries.is_empty() => p.muted { "Nothing matches." },
+                Ok((entries, _)) if entries.is_empty() => p.muted { (if is_folded { "There are only the models of trials." } else { "Nothing matches." }) },
                 Ok((entries, next)) => {
                     section.card.flush { (table(&kind, entries, Some(list))) }
                     (list.pages(next.as_deref()))
+                }
+            }
+            @if !searches.0.is_empty() {
+                (searches)
+                p.muted #folded {
+                    "The models of trials are listed under their search. Filters include them. "
+                    a href=(fields.only(&["sort"]).with(UNFOLDED, Some("1")).at(&path)) { "List them here too" }
                 }
             }
         }
@@ -117,14 +142,29 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
     let command = ["get".to_owned(), kind.clone()].into_iter().chain(list.flags());
     let page =
         Page { is_live: found.is_ok(), ..Page::new(plural(&kind), body) }.placed(&path, command);
-    let rights = visit.pass.rights();
-    let may_create = rights.is_administrator || rights.roles.values().any(|it| *it >= Role::Member);
     let Look { links, form, .. } = look(&kind);
     let actions = html! {
         @for [href, text] in links { a.button href=(href) { (text) } }
-        @if let Some([href, text]) = form.filter(|_| may_create) { a.button.primary href=(href) { (text) } }
+        @if let Some([href, text]) = form.filter(|_| visit.may_create()) { a.button.primary href=(href) { (text) } }
     };
     Ok(Page { actions, status: found.err().map_or(page.status, |problem| problem.status), ..page })
+}
+
+/// The newest searches that meet a condition. Empty if there are none.
+pub(crate) async fn searches(visit: &Visit, condition: Option<Condition>) -> Result<Markup> {
+    let (kinds, filter) = (vec![KIND_TUNING.to_owned()], Vec::from_iter(condition));
+    let query =
+        Query { kinds, filter, descending: true, limit: Some(SEARCHES_MAX), ..Query::default() };
+    let (searches, next) = explained::entries(visit, &query).await?;
+    Ok(html! {
+        @if !searches.is_empty() {
+            section.card #searches {
+                h2 { "Searches" }
+                (table(KIND_TUNING, &searches, None))
+                @if next.is_some() { p { a href="/records/tuning" { "Show all searches" } } }
+            }
+        }
+    })
 }
 
 /// The columns of a kind that people want to see.
@@ -144,15 +184,18 @@ fn cell(entry: &Entry, column: &str) -> Markup {
     let (value, text) = (entry.row.columns.get(column), entry.cell(column));
     match (column, value.and_then(|value| value.as_u64())) {
         ("bytes", Some(bytes)) => html! { (api::shown::bytes(bytes)) },
-        ("alarm", _) if entry.kind == "alarm" => crate::alarm::badge(&text),
+        (QUALITY, _) => first_metric(entry),
+        ("alarm", _) if ["alarm", "monitor"].contains(&entry.kind.as_str()) => {
+            crate::alarm::badge(&text)
+        }
         ("updated", Some(time)) => parts::ago(time),
         ("expires", time) if entry.kind == "key" => html! { (crate::team::expiry(time)) },
         ("cost", _) => {
             html! { (api::spending::money(value.and_then(|it| it.as_f64()))) }
         }
         ("duration", Some(ms)) => html! { (parts::span(ms)) },
-        ("experiment", _) if text == DEFAULT_EXPERIMENT => {
-            html! { a href=(path_of(column, &text)) { "Default" } }
+        ("experiment", _) if entry.row.columns.contains_key(EXPERIMENT_TITLE) => {
+            html! { a href=(path_of(column, &text)) { (clip(&entry.cell(EXPERIMENT_TITLE), 60)) } }
         }
         ("experiment" | "run" | "job" | "model", _)
             if value.is_some() && entry.kind != KIND_REPLICAS =>
@@ -161,6 +204,21 @@ fn cell(entry: &Entry, column: &str) -> Markup {
         }
         _ if value.is_some_and(serde_json::Value::is_f64) => parts::rounded(&text, 60),
         _ => html! { (clip(&text, 60)) },
+    }
+}
+
+fn first_metric(entry: &Entry) -> Markup {
+    let metrics = entry.row.columns.iter();
+    let metrics = metrics
+        .filter_map(|(name, it)| Some((name.strip_prefix("metrics.")?.to_owned(), it.as_f64()?)));
+    let metrics = std::collections::BTreeMap::from_iter(metrics);
+    let first = quality(&metrics).first().copied();
+    let first = first.or(metrics.iter().next().map(|(name, value)| (name.as_str(), *value)));
+    html! {
+        @match first {
+            Some((name, value)) => { (api::shown::metric(value)) " " span.muted { (parts::clipped(name, 40)) } },
+            None => "-",
+        }
     }
 }
 
@@ -175,13 +233,17 @@ fn has_state(kind: &str) -> bool {
 pub(crate) fn table(kind: &str, entries: &[Entry], list: Option<List<'_>>) -> Markup {
     let mut columns = columns(kind);
     columns.retain(|column| entries.iter().any(|entry| entry.row.columns.contains_key(*column)));
+    if [KIND_MODEL, KIND_LOGGED_MODEL].contains(&kind) {
+        columns.insert(0, QUALITY);
+    }
     let is_mixed = entries.iter().any(|it| it.envelope.project != entries[0].envelope.project);
     if is_mixed && !team::SHARED.contains(&kind) {
         columns.push("project");
     }
     let heading = |field: &str| {
         let name = column_name(field);
-        list.map_or_else(|| html! { (name) }, |list| list.heading(&name, field))
+        list.filter(|_| field != QUALITY)
+            .map_or_else(|| html! { (name) }, |list| list.heading(&name, field))
     };
     let first = if kinds::named(kind).is_some_and(|it| it.columns().contains(&"title")) {
         "title"
@@ -201,7 +263,7 @@ pub(crate) fn table(kind: &str, entries: &[Entry], list: Option<List<'_>>) -> Ma
                 @for column in &columns { td { (cell(entry, column)) } }
                 td { (entry.cell("user")) }
                 td { (parts::ago(entry.row.created_ms)) }
-                @if has_state(kind) { td.prose { (parts::sentence(&clip(&entry.row.reason, 200))) } }
+                @if has_state(kind) { td.prose { (parts::sentence(&clip(&entry.row.reason, 300))) } }
             }
         }
     };
@@ -218,7 +280,8 @@ pub(crate) async fn show(
     if kind == "flow" {
         return Ok(Redirect::to(&crate::flow::path(&id)).into_response());
     }
-    let entry = actions::find(&visit, &kind, &id).await?;
+    let mut entry = actions::find(&visit, &kind, &id).await?;
+    explained::complete(&visit, std::slice::from_mut(&mut entry)).await;
     let (Record { id, tags, parent, .. }, row) = (&entry.envelope, &entry.row);
     let mut page =
         Page::new(title(&entry), html! {}).placed(&format!("/records/{kind}"), ["get", &kind, id]);
@@ -268,7 +331,7 @@ async fn children(visit: &Visit, entry: &Entry) -> Result<Markup> {
         limit: Some(20),
         ..Query::default()
     };
-    let (mut entries, next) = visit.client.entries(&query).await?;
+    let (mut entries, next) = explained::entries(visit, &query).await?;
     entries.sort_by(|a, b| a.kind.cmp(&b.kind));
     let all = Fields::default().with("filter", Some(&format!("parent = '{parent}'")));
     Ok(html! {

@@ -4,7 +4,7 @@ mod mesh;
 mod overview;
 mod timeline;
 
-use api::records::{CheckpointRecord, KIND_JOB, KIND_MODEL};
+use api::records::{CheckpointRecord, KIND_JOB, KIND_MODEL, Phase};
 use api::shown;
 use api::tracking::KIND_RUN;
 use axum::extract::Path;
@@ -14,7 +14,7 @@ use maud::{Markup, html};
 use crate::page::{Page, Problem, Result};
 use crate::parts::{self, card, path_of, segment};
 use crate::visit::Visit;
-use crate::{actions, artifacts, logs};
+use crate::{actions, artifacts, explained, logs};
 
 /// The end of each path, its name, and whether a run outside the cluster has it.
 const TABS: [(&str, &str, bool); 5] = [
@@ -39,7 +39,11 @@ pub(crate) async fn show_tab(
 }
 
 async fn render(visit: &Visit, id: &str, tab: &str) -> Result<Page> {
-    let run = visit.client.run(&format!("@{id}")).await?;
+    let mut run = visit.client.run(&format!("@{id}")).await?;
+    if run.phase == Phase::Queued {
+        run.reason =
+            explained::reason(&explained::waits(visit).await, run.kind, &run.id, &run.reason);
+    }
     let (id, exact) = (run.id.as_str(), format!("@{}", run.id));
     let words =
         if run.workload.is_some() { vec!["job", &exact] } else { vec!["get", KIND_RUN, id] };
@@ -49,7 +53,9 @@ async fn render(visit: &Visit, id: &str, tab: &str) -> Result<Page> {
     page.actions = html! {
         @if let Some(model) = model_of(&run).filter(|_| visit.may_change(run.kind, id)) {
             a.button.primary href={ "/records/" (KIND_MODEL) "/" (segment(&model)) "/deploy" } { "Deploy" }
+            a.button href={ "/new/version/" (KIND_MODEL) "/" (segment(&model)) } { "Register" }
         }
+        (crate::start::job::buttons(visit, &run))
         (crate::notebook_run::button(&run))
         (actions::buttons(visit, run.kind, id, run.phase))
     };

@@ -10,17 +10,19 @@ use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
 use api::shown::clip;
 use api::tracking::RUN_KINDS;
-use client::{Entry, Experiment};
+use client::{Entry, Experiment, Waits};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::Value;
 
 use self::columns::{GENERAL, METRICS, PARAMETERS, Row, TAGS, Titles};
 pub(crate) use self::export::export;
-use self::folded::{AS_OF, Folded, UNFOLDED};
+use self::folded::AS_OF;
+pub(crate) use self::folded::Folded;
 use crate::list::List;
 use crate::page::{Page, Result, command_line};
 use crate::parts::{self, path_of};
+use crate::records::UNFOLDED;
 use crate::visit::{Fields, Visit};
 
 const PATH: &str = "/runs";
@@ -82,17 +84,14 @@ struct Table {
     /// The runs in which they are nested.
     parents: Vec<Row>,
     next: Option<String>,
+    waits: Waits,
     /// Its address. Links keep the default columns in `shown`, so that these do not change with the page or the order.
     fields: Fields,
 }
 
 impl Table {
-    async fn read(visit: &Visit, fields: &Fields) -> Result<Self> {
-        Self::read_with(visit, fields, None).await
-    }
-
-    /// `also`: a condition that is not in the address.
-    async fn read_with(visit: &Visit, fields: &Fields, also: Option<Condition>) -> Result<Self> {
+    /// `also`: conditions that are not in the address.
+    async fn read(visit: &Visit, fields: &Fields, also: Vec<Condition>) -> Result<Self> {
         let mut query = query(fields)?;
         query.filter.extend(also);
         let mut seen = BTreeSet::new();
@@ -117,7 +116,10 @@ impl Table {
             true => Vec::new(),
             false => rows(visit, &query_ids(parents), &["title".to_owned()]).await?.0,
         };
-        Ok(Self { query, columns, known, rows: page, parents, next, fields })
+        let has_queued = page.iter().any(|row| row.text("state") == "queued");
+        let waits =
+            if has_queued { crate::explained::waits(visit).await } else { Waits::default() };
+        Ok(Self { query, columns, known, rows: page, parents, next, waits, fields })
     }
 
     fn name(&self, row: &Row) -> Markup {
@@ -156,7 +158,9 @@ impl Table {
                         tr id={ "run-" (row.text("id")) } {
                             td { input type="checkbox" name="run" value=(row.text("id")) aria-label={ "Tick " (clip(row.text("title"), 80)) }; }
                             (self.name(row))
-                            td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state(phase)) } }
+                            td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state(phase)) }
+                                @if let Some(why) = self.waits.of(row.text("kind"), row.text("id")) { small.why { (parts::sentence(&clip(why.trim_start_matches("queued: "), 300))) } }
+                            }
                             @for column in &self.columns { (row.cell(column, titles)) }
                         }
                     } }
@@ -268,7 +272,7 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
     let fields = &visit.query;
     let folded = Folded::read(&visit, fields).await?;
     let (table, experiments, searches) = tokio::join!(
-        Table::read_with(&visit, &folded.fields, folded.condition()),
+        Table::read(&visit, &folded.fields, folded.conditions()),
         visit.client.experiments(),
         folded.show(&visit),
     );
@@ -298,7 +302,11 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         }
     };
     let mut page = Page::new("Runs", body).placed(PATH, command(fields, &titles));
-    (page.actions, page.assets) = (filled.map(Table::actions).unwrap_or_default(), ASSETS.into());
+    page.assets = ASSETS.into();
+    page.actions = html! {
+        @if let Some(table) = filled { (table.actions()) }
+        @if visit.may_create() { a.button.primary href="/new/job" { "New job" } }
+    };
     page.is_live = table.is_ok();
     Ok(Page { status: table.err().map_or(page.status, |problem| problem.status), ..page })
 }
@@ -306,10 +314,17 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
 /// The pictures of an experiment: its newest runs.
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let fields = Fields::default().with("experiment", Some(&entry.envelope.id));
-    let table = Table::read(visit, &fields).await?;
+    let folded = Folded::read(visit, &Fields::default()).await?;
+    let mut table = Table::read(visit, &fields, folded.conditions()).await?;
+    // The next pages are those of the table of all runs, which folds nothing in an experiment.
+    let has_more = table.next.take().is_some();
+    let all = query(&fields)?;
+    let (all, _) = rows(visit, &all, &["state".to_owned()]).await?;
+    let has_folded =
+        all.iter().any(|one| table.rows.iter().all(|it| it.text("id") != one.text("id")));
     let title = entry.cell("title");
     page.body = html! {
-        @if table.rows.is_empty() {
+        @if table.rows.is_empty() && !has_folded {
             (parts::empty(
                 "No runs to show",
                 "Name the experiment when you start a run, or with `mlflow.set_experiment`.",
@@ -317,7 +332,13 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
             ))
         } @else {
             .row { h2 { "Runs" } .actions { a.button href=(fields.at(PATH)) { "Filter and choose columns" } (table.actions()) } }
-            (table.show(&Titles::new()))
+            @if !table.rows.is_empty() { (table.show(&Titles::new())) }
+            @if has_more || has_folded {
+                p.muted #folded {
+                    @if has_folded { "Trials are listed under their search, and checks under their monitor. " }
+                    a href=(fields.at(PATH)) { "Show all runs of this experiment" }
+                }
+            }
         }
     };
     page.command = in_experiment(&["runs"], &title);

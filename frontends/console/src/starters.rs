@@ -107,7 +107,7 @@ async fn runs(
 ) -> Result<Markup> {
     let (kind, field) = (run.kind(), format!("tags.{tag}"));
     let query = Query::newest(kind, &field, id, RUNS_SHOWN);
-    let (entries, next) = visit.client.entries(&query).await?;
+    let (entries, next) = crate::explained::entries(visit, &query).await?;
     let rows = html! {
         @for entry in &entries {
             @let (own, row) = (&entry.envelope.id, &entry.row);

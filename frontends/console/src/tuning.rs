@@ -22,8 +22,16 @@ const LINES_MAX: usize = 300;
 
 pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> Result<()> {
     let search: RecordOf<Tuning> = entry.record()?;
-    let (spec, status, trials) =
+    let (spec, status, mut trials) =
         (&search.spec, &search.status, visit.client.trials(&search).await?);
+    if status.ended_ms.is_none() {
+        let waits = crate::explained::waits(visit).await;
+        for trial in &mut trials {
+            if let Some(run) = &trial.run {
+                trial.reason = crate::explained::reason(&waits, &run.kind, &run.id, &trial.reason);
+            }
+        }
+    }
     let mut ranked = trials.clone();
     tuning::rank(spec, &mut ranked);
     let runs = Fields::default()
@@ -47,6 +55,9 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
     page.command = ["tune", "--show", &search.id].map(String::from).into();
     page.assets.extend(["runs.css", "tuning.css"]);
     page.actions = html! {
+        @if let Some(model) = status.best.as_ref().and_then(|best| best.model.as_ref()) {
+            a.button.primary href=(path_of(api::records::KIND_MODEL, &model.to_string())) { "Best model" }
+        }
         a.button href=(runs.at("/runs")) { "All trials as runs" }
         @if best.0.len() > 1 { a.button href=(best.at("/compare")) { "Compare the best" } }
         (page.actions)

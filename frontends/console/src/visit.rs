@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::Secret;
 use api::caller::Role;
-use api::config::OpenIdSection;
+use api::config::{OpenIdSection, StoreSection};
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -22,6 +22,8 @@ pub struct ConsoleOptions {
     pub client: ClusterClient,
     /// Its store.
     pub store: Store,
+    /// The settings of that store.
+    pub section: StoreSection,
     /// Its token, which signs sessions.
     pub token: Secret,
     /// The names under which browsers may come, besides `localhost` and IP addresses. A port is ignored.
@@ -39,6 +41,9 @@ impl ConsoleOptions {
         if self.is_encrypted { "https" } else { "http" }
     }
 }
+
+/// The field of a form that differs each time that the form is shown.
+pub(crate) const ONCE: &str = "once";
 
 /// A request of a user who is signed in.
 #[derive(Clone)]
@@ -64,6 +69,39 @@ impl Visit {
     /// Whether to offer what changes a record.
     pub(crate) fn may_change(&self, kind: &str, id: &str) -> bool {
         self.may(Role::Member, kind, id)
+    }
+
+    /// Whether to offer what creates a record in the chosen project, or in any.
+    pub(crate) fn may_create(&self) -> bool {
+        let rights = self.pass.rights();
+        match self.client.caller().project.as_str() {
+            "" => rights.is_administrator || rights.roles.values().any(|it| *it >= Role::Member),
+            chosen => rights.has(Role::Member, chosen),
+        }
+    }
+
+    /// The projects among which a form must ask. Empty if it is clear where new records belong.
+    pub(crate) fn projects_to_choose(&self) -> Vec<String> {
+        let own = self.pass.rights().roles.iter().filter(|(_, role)| **role >= Role::Member);
+        let own = Vec::from_iter(own.map(|(project, _)| project.clone()));
+        if own.len() > 1 && self.client.caller().project.is_empty() { own } else { Vec::new() }
+    }
+
+    /// Whether the workers can be expected to see the files of this machine. Only its own browsers reach a port without TLS.
+    pub(crate) fn is_on_one_host(&self) -> bool {
+        !self.options.is_encrypted
+    }
+
+    /// A client for one change that a form asks for. If the same form is sent again, as by a double click or a reload, the
+    /// leader answers as it did the first time, and changes nothing. `step` tells the changes of one form apart.
+    pub(crate) fn once(&self, form: &Fields, step: &str) -> ClusterClient {
+        if form.get(ONCE).is_none() {
+            return self.client.clone();
+        }
+        let request = serde_json::json!([self.client.caller().user, step, form.0]).to_string();
+        self.client
+            .clone()
+            .with_request_id(blake3::hash(request.as_bytes()).to_hex()[..32].to_owned())
     }
 
     /// The same with this project for new records.

@@ -3,13 +3,10 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use algorithms::BASE_CHANNEL;
 use api::JobSpec;
-use api::job::Channel;
-use api::schema::Engine;
-use python::Library;
+use requests::job;
 
-use super::{data, library, models};
+use super::{data, models};
 use crate::args::{Global, JobFile};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -47,12 +44,9 @@ fn folder_of(file: &JobFile) -> &Path {
 
 /// Divides a job among its ranks, and checks that its data exist.
 pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
-    if let Some(library) = library::of(&spec) {
-        library.command(&spec).map_err(CliError::usage)?;
-    } else if let Some(assumed) = trainer::plan::settle(&mut spec)? {
+    if let Some(assumed) = job::settle(&mut spec)? {
         eprintln!("note: {assumed}");
     }
-    spec.validate()?;
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
         // If a pack has a recipe beside it, it is created if it is missing. If it is out of date,
@@ -69,12 +63,7 @@ pub(super) fn check(mut spec: JobSpec) -> Result<JobSpec> {
 
 /// A job file with all defaults, and with the sizes of the model from which it starts.
 pub async fn resolve_job(global: &Global, file: &JobFile) -> Result<JobSpec> {
-    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(|error| {
-        // Serde's words for a list or a table as the value of a hyperparameter.
-        let unclear = "data did not match any variant of untagged enum Value";
-        let clear = "a hyperparameter is a number, true, false or a text: write a list as one text, such as \"q_proj,v_proj\"";
-        CliError::from(error).reworded(|text| text.replace(unclear, clear))
-    })?;
+    let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::unreadable)?;
     crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
     resolve(global, &mut spec, Some(folder_of(file))).await?;
     Ok(spec)
@@ -86,26 +75,12 @@ pub(super) async fn resolve(
     spec: &mut JobSpec,
     folder: Option<&Path>,
 ) -> Result<()> {
-    let schema = library::schema(spec)?;
-    if schema.engine == Engine::Library {
-        return Ok(spec.resolve(&schema)?);
-    }
-    // These say that it is not the library.
-    for name in Library::named(&spec.algorithm).iter().flat_map(|library| &library.chosen_by) {
-        spec.hyperparameters.remove(name);
-    }
-    let algorithm = algorithms::algorithm(&spec.algorithm)?;
-    if let Some((model, folder)) = spec.model.as_mut().zip(folder) {
-        let (uri, descriptor) = models::base(global, folder, model).await?;
-        algorithm.adopt(&descriptor, &mut spec.hyperparameters)?;
-        spec.channels.insert(BASE_CHANNEL.into(), Channel { uri, content_type: None });
-    }
-    let is_batch = |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
-    let has_batch = spec.hyperparameters.keys().any(is_batch);
-    spec.resolve(&schema).map_err(CliError::from).map_err(|error| match has_batch {
-        true => error.with_hint("the samples of a step are `global` in the table [batch]"),
-        false => error,
-    })
+    let takes_base = job::takes_base(spec)?;
+    let base = match spec.model.as_mut().zip(folder).filter(|_| takes_base) {
+        Some((model, folder)) => Some(models::base(global, folder, model).await?),
+        None => None,
+    };
+    Ok(job::resolve(spec, base)?)
 }
 
 /// Shows a progress bar while a pack is created. It stays hidden if there is no terminal.

@@ -3,7 +3,6 @@
 pub mod analysis;
 pub mod create;
 mod labels;
-mod program;
 
 use std::path::PathBuf;
 
@@ -182,10 +181,10 @@ async fn create(global: &Global, args: &Create) -> Result<()> {
         None => None,
     };
     let (wanted, client) = (apply(global, args, run).await?, connect(global).await?);
-    // One without a baseline must not be in the way of the corrected command.
-    let former = client.record::<Monitor>(wanted.name.as_str()).await;
-    let has_failed = former.is_ok_and(|it| it.status.phase == Phase::Failed);
-    let expected = if args.update || has_failed { Expected::Any } else { Expected::Absent };
+    let expected = match args.update {
+        true => Expected::Any,
+        false => requests::monitor::replaceable(&client, &wanted.name).await,
+    };
     let mut record = match client.applied::<Monitor>(Apply { expected, ..wanted }).await {
         Err(error @ (ClientError::Exists(_) | ClientError::Conflict(_))) if !args.update => {
             return Err(

@@ -1,40 +1,27 @@
 //! `cluster rerun`: repeats a job or a command from its record.
 
-mod changes;
-mod source;
-
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
-use algorithms::BASE_CHANNEL;
+use api::Spec;
 use api::config::StoreSection;
-use api::provenance::{Origin, Repeated};
-use api::records::JobStatus;
 use api::spec::buckets::is_object;
-use api::spec::command::CommandSpec;
 use api::tracking::Dataset;
-use api::{ExitClass, JobSpec, Name, Spec};
 use clap::Args;
-use client::{ClientError, ClusterClient};
-use coordinator_core::kinds::model::Model;
-use coordinator_core::kinds::run::Run;
-use coordinator_core::kinds::schedule::{SCHEDULE_TAG, TIME_TAG};
-use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
+use client::ClusterClient;
+use requests::rerun::{Wish, new_name, where_files_go};
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
 use super::{job_file, run, submit};
 use crate::args::Global;
 use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::error::{CliError, Result};
 use crate::follow::follow;
 use crate::output;
 use crate::signals::Signals;
 
-/// Between the name of the original and a random number.
-const INFIX: &str = "-rerun-";
 /// How long this process looks at the data. The worker does so for as long as the run lasts.
 const CHECK_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -61,34 +48,27 @@ pub struct Rerun {
 pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
     let (access, section, client) = Access::connected(global).await?;
     let original = client.run(&args.run).await?;
-    let name = match &args.name {
-        Some(name) => name.parse()?,
-        None => new_name(original.workload.as_ref().map_or("run", |it| it.0.name().as_str()))?,
-    };
+    let name = args.name.as_deref().map_or_else(|| new_name(&original), |it| Ok(it.parse()?))?;
     let experiment = match &args.experiment {
         Some(title) => title.clone(),
         None => client.experiment(&original.experiment).await?.title,
     };
-    let (experiment, mut warnings) = (Some(experiment), Warnings::default());
-    let mut has_links = false;
+    let wish = Wish { original: &original, name, experiment, overrides: &args.overrides };
+    let (mut warnings, mut has_links) = (Warnings::default(), false);
     let spec: Spec = match &original.workload {
         Some((Spec::Job(job), status)) => {
-            let job = JobSpec { name, experiment, ..job.clone() };
-            let mut job = of_job(global, &client, job, args).await?;
-            job.origin = origin(&original, status, &job.channel_uris());
-            job.into()
+            crate::retired::warn_about_settings(None, &args.overrides);
+            let mut changed = wish.of_job(&client, job, status).await?;
+            let folder = changed.has_other_model.then_some(Path::new("."));
+            job_file::resolve(global, &mut changed.job, folder).await?;
+            job_file::check(changed.finish())?.into()
         }
         Some((Spec::Command(command), status)) => {
-            let (mut command, doubts) =
-                changes::of_command(command.clone(), name, &args.overrides)?;
-            let mut origin = origin(&original, status, &command.channels);
-            let git = &mut origin.git;
-            let restored =
-                source::restore(&mut command, &original.id, status, git, &access, &section).await?;
-            warnings.tell(doubts.into_iter().chain(restored.warnings));
+            let (command, restored) =
+                wish.of_command(command, status, &section, access.is_here()).await?;
+            warnings.tell(restored.warnings);
             has_links = restored.has_links;
-            unschedule(&mut command.tags);
-            CommandSpec { experiment, origin, ..command }.into()
+            command.into()
         }
         _ => {
             let name = output::cell(&original.name);
@@ -99,7 +79,7 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
     };
     let submitted = client.submit(&spec).await?;
     let (name, id) = (spec.name().as_str(), format!("@{}", submitted.id));
-    warnings.tell(has_links.then(|| source::where_files_go(submitted.id.as_str())));
+    warnings.tell(has_links.then(|| where_files_go(submitted.id.as_str())));
     warnings.tell(check_data(&spec, &access, &section).await);
     let repeats = format!("`{name}` repeats `{}`", original.id);
     if !args.follow {
@@ -126,88 +106,6 @@ pub async fn rerun(global: &Global, args: &Rerun) -> Result<()> {
     let ended = run::follow(global, &client, &started, &mut Signals::new()?, can_continue).await?;
     warnings.tell_changes(&client, &id).await?;
     run::conclude(global, spec.name(), None, ended)
-}
-
-/// Another name, so that the original keeps its name and that of its model.
-fn new_name(original: &str) -> Result<Name> {
-    let number = api::random::random_hex::<3>().or_internal("cannot choose a name")?;
-    let first = original.split(INFIX).next().unwrap_or(original);
-    Ok(format!("{}{INFIX}{number}", format!("{first:.40}").trim_end_matches('-')).parse()?)
-}
-
-/// The job is read and checked as if a file contained it.
-async fn of_job(
-    global: &Global,
-    client: &ClusterClient,
-    mut job: JobSpec,
-    args: &Rerun,
-) -> Result<JobSpec> {
-    (job.origin, job.marks) = Default::default();
-    let requested = job.requested.take();
-    unschedule(&mut job.tags);
-    // A job of a release without these has read its data in this way, which is no longer the default.
-    if job.algorithm == "transformer" {
-        for (name, value) in [("text_layout", "joined"), ("loss_on", "windows")] {
-            job.hyperparameters
-                .entry(name.into())
-                .or_insert(api::schema::Value::Text(value.into()));
-        }
-    }
-    changes::refuse_bare(&job, &args.overrides)?;
-    crate::retired::warn_about_settings(None, &args.overrides);
-    let text = toml::to_string(&job).or_internal("cannot change the job")?;
-    let here = Path::new(".");
-    let mut changed = JobSpec::parse(&text, &format!("job {}", args.run), here, &args.overrides)?;
-    // A relative path to the same model would now start in another folder.
-    let is_same_model = changed.model == job.model;
-    if is_same_model {
-        check_base(client, &job).await?;
-    }
-    job_file::resolve(global, &mut changed, (!is_same_model).then_some(here)).await?;
-    changed.requested = requested.map(|it| Box::new(sagemaker::repeated(*it, &job, &changed)));
-    job_file::check(changed)
-}
-
-/// An error if the model from which the job has started is gone.
-async fn check_base(client: &ClusterClient, job: &JobSpec) -> Result<()> {
-    let Some((model, channel)) = job.model.as_ref().zip(job.channels.get(BASE_CHANNEL)) else {
-        return Ok(());
-    };
-    let is_gone = match channel.uri.strip_prefix("file://") {
-        Some(folder) => !Path::new(folder).join(serve::DESCRIPTOR_FILE).exists(),
-        None => matches!(client.record::<Model>(&model.from).await, Err(ClientError::NotFound(_))),
-    };
-    if !is_gone {
-        return Ok(());
-    }
-    let text = format!("the job has started from the model `{}`, whose files are gone", model.from);
-    Err(CliError::new(ExitClass::NotFound, text)
-        .with_hint("if it was deleted, import it again, and add --set model.from=NAME"))
-}
-
-/// No schedule or trigger has started a rerun.
-fn unschedule(tags: &mut BTreeMap<String, String>) {
-    if tags.remove(TIME_TAG).is_some() {
-        tags.remove(SCHEDULE_TAG);
-    }
-    if tags.remove(CHAIN_TAG).is_some() {
-        tags.retain(|name, _| ![TRIGGER_TAG, EVENT_TAG].contains(&name.as_str()));
-    }
-}
-
-/// `channels`: those of the new run.
-fn origin(original: &Run, status: &JobStatus, channels: &BTreeMap<String, String>) -> Origin {
-    let is_read_again = |data: &&Dataset| {
-        data.digest_of().is_some() && channels.get(&data.name) == Some(&data.address())
-    };
-    let data = original.tracking.datasets.iter().filter(is_read_again);
-    let repeated = Repeated {
-        run: original.id.clone(),
-        data: data.map(|data| (data.name.clone(), data.digest.clone())).collect(),
-        packages: original.packages_digest().map(str::to_owned),
-        image: status.provenance.image.clone(),
-    };
-    Origin { git: original.git().cloned().map(Box::new), repeats: Some(Box::new(repeated)) }
 }
 
 /// Says which data have changed, as far as this machine can see that.

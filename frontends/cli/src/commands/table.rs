@@ -1,9 +1,8 @@
 //! Tables of TOML files whose keys are the options of a command, such as `[run]`.
 
 use api::document;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Command};
-use serde::de::DeserializeOwned;
+pub use requests::options::one_of;
 
 use crate::args::Submit;
 use crate::error::{CliError, Result};
@@ -93,14 +92,6 @@ pub fn with_model<T: Args>(origin: &str, command: &'static str, table: &toml::Ta
         return Err(CliError::usage(format!("{origin}: [{command}]: expected model = \"NAME\"")));
     };
     options(origin, command, &table, vec![model])
-}
-
-/// Reads an enum by these names.
-pub fn one_of<T>(names: &'static [&'static str]) -> impl TypedValueParser<Value = T>
-where
-    T: DeserializeOwned + Clone + Send + Sync + 'static,
-{
-    PossibleValuesParser::new(names).try_map(|name| serde_json::from_value::<T>(name.into()))
 }
 
 /// A key as an option: `gpus = 1` is `--gpus=1`, and `env = { A = "b" }` is `--env=A=b`.

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use api::Name;
 use api::job::Ranks;
 use api::json_path::JsonPath;
 use api::protocol::command::{Apply, Expected};
@@ -10,7 +11,6 @@ use api::resources::TaskResources;
 use api::spec::limit::Limit;
 use api::spec::transform::{Assemble, Batch, Header, KIND_TRANSFORM, Split};
 use api::units::{ByteSize, Span};
-use api::{JobSpec, Name};
 use clap::Args;
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::RecordOf;
@@ -122,10 +122,7 @@ pub fn of_table(origin: &str, table: &toml::Table) -> Result<Transform> {
 
 /// An absolute address. One that begins with a placeholder stays as it is.
 pub(super) fn address(name: &str, text: &str) -> Result<String> {
-    if text.starts_with(['{', '$']) {
-        return Ok(text.to_owned());
-    }
-    Ok(JobSpec::of_channel(name, text)?.channel_uris().into_values().collect())
+    Ok(requests::options::address(name, text)?)
 }
 
 /// The record that the options describe. Neither the model nor the data need to exist yet.

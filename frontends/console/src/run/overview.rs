@@ -1,6 +1,5 @@
 //! The first tab of a run: why it has failed, how good it is, how far it is, its curves, and all that is recorded about it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::protocol::events::{JobEvent, StepMetrics};
@@ -19,14 +18,13 @@ use super::timeline::{Events, incidents, log_of, who};
 use super::{checkpoints, model_of};
 use crate::page::{Page, Result};
 use crate::parts::{self, card, figure, path_of, span};
+use crate::quality::quality;
 use crate::visit::{Fields, Visit};
 use crate::{charts, logs, pictures};
 
 const PARENT_TAG: &str = "mlflow.parentRunId";
 const NESTED_MAX: u32 = 20;
 const MODELS_MAX: usize = 20;
-/// The metrics with which the page begins.
-const QUALITY_MAX: usize = 6;
 /// Further rows of a card are folded.
 const UNFOLDED_MAX: usize = 12;
 /// Longer values are folded.
@@ -96,44 +94,6 @@ pub(super) async fn fill(visit: &Visit, run: &Run, page: &mut Page) -> Result<()
     };
     page.assets.extend(charts::ASSETS.into_iter().chain(pictures::ASSETS));
     Ok(())
-}
-
-/// The metrics whose names say that they measure a model. Those of held-out data come first, and losses after scores.
-fn quality(metrics: &BTreeMap<String, f64>) -> Vec<(&str, f64)> {
-    const ENDINGS: [&str; 7] = ["accuracy", "auc", "error", "loss", "mse", "perplexity", "score"];
-    const WORDS: [&str; 14] = [
-        "acc",
-        "aucpr",
-        "bleu",
-        "f1",
-        "iou",
-        "mae",
-        "map",
-        "mape",
-        "miou",
-        "ndcg",
-        "precision",
-        "r2",
-        "recall",
-        "wer",
-    ];
-    const HELD_OUT: [&str; 5] = ["test", "validation", "valid", "val", "eval"];
-    let rank = |name: &str| {
-        let lower = name.to_lowercase();
-        let words = Vec::from_iter(lower.split(|it: char| !it.is_alphanumeric()));
-        let measures =
-            |word: &&str| WORDS.contains(word) || ENDINGS.iter().any(|it| word.ends_with(*it));
-        // `loss_scale` is a setting of mixed precision.
-        let is_quality =
-            words.iter().any(measures) && !words.contains(&"system") && !words.contains(&"scale");
-        let data = HELD_OUT.iter().position(|it| words.contains(it)).unwrap_or(HELD_OUT.len());
-        is_quality.then_some((data, lower.contains("loss")))
-    };
-    let ranked =
-        metrics.iter().filter_map(|(name, value)| Some((rank(name)?, name.as_str(), *value)));
-    let mut ranked = Vec::from_iter(ranked);
-    ranked.sort_by_key(|(rank, ..)| *rank);
-    ranked.into_iter().take(QUALITY_MAX).map(|(_, name, value)| (name, value)).collect()
 }
 
 /// Those of `cluster job`: what a rerun has found changed, that of the record, and the findings of rules.
@@ -374,14 +334,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn quality_begins_with_held_out_data_and_has_nothing_of_the_machine() {
-        let names = "train:loss validation:logloss validation:auc test_f1 learning_rate system:gpu_error eval_runtime loss_scale";
-        let metrics: BTreeMap<_, _> = names.split(' ').map(|name| (name.to_owned(), 1.0)).collect();
-        let shown = Vec::from_iter(quality(&metrics).into_iter().map(|(name, _)| name));
-        assert_eq!(shown, ["test_f1", "validation:auc", "validation:logloss", "train:loss"]);
-    }
 
     #[test]
     fn a_rerun_warns_of_what_has_changed() {

@@ -56,7 +56,7 @@ fn lines(rows: &[Row], columns: &[String], titles: &Titles<'_>) -> String {
 pub(crate) async fn export(visit: Visit) -> Result<Response> {
     let fields = visit.query.with("cursor", None);
     let (table, experiments) =
-        (Table::read(&visit, &fields).await?, visit.client.experiments().await?);
+        (Table::read(&visit, &fields, Vec::new()).await?, visit.client.experiments().await?);
     let chosen = table.columns.into_iter().filter(|column| !FIRST.contains(&column.as_str()));
     let columns: Vec<String> = FIRST.map(str::to_owned).into_iter().chain(chosen).collect();
     let all = Query { limit: None, ..table.query };

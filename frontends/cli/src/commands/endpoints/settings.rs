@@ -55,9 +55,7 @@ impl Settings {
         let capture = self.capture.map(|percent| match (percent, &self.capture_to) {
             (0, _) => Value::Null,
             (_, Some(uri)) => json!({ "percent": percent, "uri": uri }),
-            (_, None) => {
-                json!({ "percent": percent, "first_uri": format!("{files}capture") })
-            }
+            (_, None) => requests::monitor::capture(percent, files),
         });
         let unless_empty = |text: &String| json!((!text.is_empty()).then_some(text));
         let labels = self.host_label.iter().map(|(key, value)| (key.clone(), unless_empty(value)));

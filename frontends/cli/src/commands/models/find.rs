@@ -20,7 +20,7 @@ use coordinator_core::kinds::model::{self, Model, State};
 use coordinator_core::kinds::model_group::name_for;
 use sagemaker::Buckets;
 use serve::{DESCRIPTOR_FILE, ModelFiles};
-use store::{Store, StoreKey, Tree};
+use store::{Store, Tree};
 
 use super::folder::{self, is_path, refuse_foreign};
 use crate::args::Global;
@@ -504,21 +504,9 @@ pub(in crate::commands) async fn base(
         model::flat(&imported(global, &client, text, version, client.is_live()).await?)
     };
     drop(client);
-    let why = match StoreKey::load(&section.encryption)? {
-        _ if record.algorithm.is_empty() => Some("is not one of the built-in neural networks"),
-        Some(_) => Some("is in an encrypted store"),
-        None => None,
-    };
-    if let Some(why) = why {
-        let text = format!("model `{}` {why}: training cannot start from it", record.id());
-        return Err(CliError::usage(text));
-    }
-    let key = &record.fact.key;
-    let json =
-        Store::open(&section, &section.uri)?.get(&format!("{key}/{DESCRIPTOR_FILE}")).await?;
     model.from = record.id().to_string();
     let (store_uri, _) = crate::context::store_and_project(global).await;
-    Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), serve::read_descriptor(&json)?))
+    Ok(requests::job::base(&record, &section, &store_uri).await?)
 }
 
 fn has_running_cluster(global: &Global) -> bool {

@@ -13,10 +13,10 @@ use coordinator_core::kinds::analysis::{
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::monitor::{BASELINE, Monitor};
 use coordinator_core::kinds::{Kind, RecordOf};
+use requests::monitor::{Columns, Program};
 use serde_json::json;
 use store::{Store, Tree};
 
-use super::program::{Columns, Program};
 use crate::args::Global;
 use crate::commands::transform::address;
 use crate::commands::{console, models, table};

@@ -3,18 +3,17 @@
 use std::collections::BTreeMap;
 
 use api::config::StoreSection;
-use api::document::unknown;
 use api::protocol::command::{Apply, Expected};
-use api::schema::{AlgorithmSchema, Direction, Engine};
+use api::schema::Direction;
 use api::space::Space;
 use api::spec::Spec;
 use api::spec::command::{Apart, CommandSpec};
-use api::{JobSpec, Name, Secret};
+use api::{Name, Secret};
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::tuning::{
-    self, Completion, Definition, Resource, Strategy, TRIALS_MAX, Template, Tuning, TuningSpec,
-    WarmStart,
+    self, Completion, Definition, Resource, Template, Tuning, TuningSpec, WarmStart,
 };
+use requests::search::{JOB_OBJECTIVE, default_trials};
 use serde_json::{Value, json};
 
 use super::options::agreed;
@@ -24,9 +23,6 @@ use crate::commands::check::needs;
 use crate::commands::{library, run};
 use crate::context::Access;
 use crate::error::{CliError, Context, Result};
-
-const TRIALS_DEFAULT: u32 = 20;
-const JOB_OBJECTIVE: &str = "validation:loss";
 
 /// The options of a command, and its secrets.
 pub type RunOptions = (Run, Vec<(String, Secret)>);
@@ -87,12 +83,7 @@ impl Search {
         }
         for (at, (_, job)) in parts.iter().enumerate() {
             let Some(job) = job else { continue };
-            let (definition, schema) = (&spec.definitions[at], library::schema(job)?);
-            check_objective(&spec, definition, job, &schema).map_err(CliError::usage)?;
-            check_ranges(&definition.space, job, &schema).map_err(CliError::usage)?;
-            let template =
-                library::template(job.clone(), &definition.space, &definition.objective)?;
-            spec.definitions[at].template = Template::Workload(Box::new(template));
+            requests::search::define(&mut spec, at, job, library::workload(job.clone())?)?;
         }
         tuning::check(&spec).map_err(CliError::usage)?;
         let named = agreed("name", args, &files, |it| it.run.name.clone());
@@ -198,17 +189,6 @@ fn settings(args: &Tune, files: &[&Tune]) -> Result<TuningSpec, String> {
     })
 }
 
-fn default_trials(spec: &TuningSpec) -> Result<u32> {
-    let counts = spec.definitions.iter().filter_map(|it| it.space.count().ok());
-    match counts.fold(0, u64::saturating_add) {
-        _ if spec.strategy != Strategy::Grid => Ok(TRIALS_DEFAULT),
-        points if points <= TRIALS_MAX.into() => Ok(points.max(1) as u32),
-        points => Err(CliError::usage(format!(
-            "the grid has {points} combinations, expected at most {TRIALS_MAX}: list fewer values, or set --trials"
-        ))),
-    }
-}
-
 /// The tags among the options of `cluster run`. Those that describe a process cannot go with a file.
 fn only_tags(args: &Run) -> Result<BTreeMap<String, String>> {
     let (found, secrets) = run::read(args)?;
@@ -273,49 +253,4 @@ fn space(parameters: &[String]) -> Result<Space> {
         add(&mut space, &name, range).map_err(CliError::usage)?;
     }
     Ok(space)
-}
-
-fn check_objective(
-    spec: &TuningSpec,
-    Definition { objective, .. }: &Definition,
-    job: &JobSpec,
-    schema: &AlgorithmSchema,
-) -> Result<(), String> {
-    let Some(metric) = schema.metrics.iter().find(|metric| metric.name == *objective) else {
-        let names = Vec::from_iter(schema.metrics.iter().map(|metric| metric.name.as_str()));
-        return Err(unknown(&format!("metric of `{}`:", schema.name), objective, &names));
-    };
-    let is_validation = objective.starts_with("validation:");
-    let is_network = schema.engine == Engine::Network;
-    let stops_early = spec.early_stopping || spec.strategy == Strategy::Hyperband;
-    Err(match metric.direction {
-        Direction::Maximize if spec.direction != metric.direction => {
-            format!("larger values of `{objective}` are better: use maximize, not minimize")
-        }
-        Direction::Minimize if spec.direction != metric.direction => {
-            format!("smaller values of `{objective}` are better: use minimize, not maximize")
-        }
-        _ if is_validation && !job.is_validated() => format!(
-            "the objective is `{objective}`, but the job has no validation data: set channels.validation or \
-             hyperparameters.validation_fraction"
-        ),
-        _ if is_validation && stops_early && is_network && job.evaluate.every_steps == 0 => {
-            format!(
-                "early stopping needs `{objective}` while a trial runs: set evaluate.every_steps"
-            )
-        }
-        _ => return Ok(()),
-    })
-}
-
-fn check_ranges(space: &Space, job: &JobSpec, schema: &AlgorithmSchema) -> Result<(), String> {
-    for (name, range) in space.ranges() {
-        for value in tuning::examples(range) {
-            // What is wrong whatever the algorithm is, is reported later.
-            if let Ok(mut trial) = tuning::job_with(job, &[(name.clone(), value)].into()) {
-                trial.resolve(schema).map_err(|error| format!("parameter `{name}`: {error}"))?;
-            }
-        }
-    }
-    Ok(())
 }

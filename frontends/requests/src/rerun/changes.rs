@@ -6,21 +6,21 @@ use api::{JobSpec, Name};
 use coordinator_core::kinds::{options, workload};
 use python::Library;
 
-use crate::commands::library;
-use crate::error::{CliError, Result};
+use crate::error::{Error, Result};
+use crate::library;
 
 const HYPERPARAMETERS: &str = "hyperparameters.";
 const ENVIRONMENT: &str = "environment.";
 
 /// The command that repeats `spec`, and a sentence for each change that may be meant otherwise.
-pub fn of_command(
+pub(super) fn of_command(
     mut spec: CommandSpec,
     name: Name,
     overrides: &[String],
 ) -> Result<(CommandSpec, Vec<String>)> {
     if spec.request.is_some() && name == spec.name {
         let text = format!("--name {name}: the rerun of a job of SageMaker needs another name");
-        return Err(CliError::usage(text));
+        return Err(Error::usage(text));
     }
     // The versions of the original are wanted.
     spec.python.iter_mut().for_each(|python| python.is_fresh = false);
@@ -30,18 +30,18 @@ pub fn of_command(
     for text in overrides {
         let about =
             |what: &str| format!("--set {}: {what}", text.split('=').next().unwrap_or_default());
-        doubts.extend(set(&mut spec, text).map_err(|it| CliError::usage(about(&it)))?.map(about));
+        doubts.extend(set(&mut spec, text).map_err(|it| Error::usage(about(&it)))?.map(about));
     }
     Ok((spec, doubts))
 }
 
 /// A job has the names of its file, although a command needs no prefix.
-pub fn refuse_bare(job: &JobSpec, overrides: &[String]) -> Result<()> {
+pub(super) fn refuse_bare(job: &JobSpec, overrides: &[String]) -> Result<()> {
     let is_bare = |text: &&String| {
         text.split_once('=').is_some_and(|(key, _)| job.hyperparameters.contains_key(key))
     };
     overrides.iter().find(is_bare).map_or(Ok(()), |text| {
-        Err(CliError::usage(format!("--set {text}: did you mean `{HYPERPARAMETERS}{text}`?")))
+        Err(Error::usage(format!("--set {text}: did you mean `{HYPERPARAMETERS}{text}`?")))
     })
 }
 
@@ -142,7 +142,7 @@ mod tests {
         spec.environment.insert("MODE".into(), "a".into());
         spec.secrets.insert("TOKEN".into(), "sealed".into());
         let overrides = Vec::from_iter(overrides.split(' ').map(String::from));
-        Ok(of_command(spec, name("b"), &overrides).map_err(|error| error.message().to_owned())?.0)
+        Ok(of_command(spec, name("b"), &overrides).map_err(|error| error.message)?.0)
     }
 
     #[test]

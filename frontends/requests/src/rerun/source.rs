@@ -14,14 +14,13 @@ use api::records::JobStatus;
 use api::spec::command::{CommandSpec, SourceId};
 use store::{Entry, Store, StoreError, Tree, save_source};
 
-use crate::context::Access;
-use crate::error::{CliError, Context, Result};
+use crate::error::{Error, Result};
 
 /// So many changed files are named.
 const NAMED_MAX: usize = 3;
 
 /// The source of a rerun.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Restored {
     /// What the user should know.
     pub warnings: Vec<String>,
@@ -30,18 +29,18 @@ pub struct Restored {
 }
 
 /// Changes the source of a command if that is necessary. `original`: an id. `git`: that of the original, which becomes that
-/// of the rerun.
-pub async fn restore(
+/// of the rerun. `is_here`: whether the workers run on this machine.
+pub(super) async fn restore(
     spec: &mut CommandSpec,
     original: &str,
     status: &JobStatus,
     git: &mut Option<Box<Git>>,
-    access: &Access,
+    is_here: bool,
     section: &StoreSection,
 ) -> Result<Restored> {
     let gone = |what: &str| {
         let text = format!("cannot repeat `{original}`: {what}");
-        CliError::new(ExitClass::NotFound, text).with_hint("submit it again from its source")
+        Error::new(ExitClass::NotFound, text).with_hint("submit it again from its source")
     };
     let read = async |id: &SourceId, what: &str| {
         let store = Store::open(section, &section.uri)?;
@@ -74,7 +73,7 @@ pub async fn restore(
     let Some(folder) = spec.folder.clone() else { return Ok(Restored::default()) };
     let place = folder.display();
     let Some(id) = &status.provenance.code else {
-        return match folder.is_dir() || !access.is_here() {
+        return match folder.is_dir() || !is_here {
             true => {
                 let text = format!(
                     "`{original}` has no copy of its code, so `{place}` is used as it is now"
@@ -170,14 +169,16 @@ async fn with_links(store: &Store, mut code: Tree, folder: &Path) -> Result<Sour
     let folders: BTreeSet<String> = above.map(|path| path.to_string_lossy().into()).collect();
     code.entries
         .extend(folders.iter().filter(|it| !it.is_empty()).map(|it| (it.clone(), Entry::Folder)));
-    let temporary = tempfile::tempdir().or_internal("cannot create a temporary folder")?;
+    let temporary = tempfile::tempdir()
+        .map_err(|error| Error::internal("cannot create a temporary folder", error))?;
     let copy = temporary.path().join("source");
     code.restore(store, &copy, false).await?;
     for inside in &folders {
         for entry in folder.join(inside).read_dir().into_iter().flatten().flatten() {
             let link = copy.join(inside).join(entry.file_name());
             if !link.exists() && entry.file_name() != "__pycache__" {
-                symlink(entry.path(), &link).or_internal("cannot create a link")?;
+                symlink(entry.path(), &link)
+                    .map_err(|error| Error::internal("cannot create a link", error))?;
             }
         }
     }

@@ -7,8 +7,8 @@ use coordinator_core::kinds::analysis::{ANALYZER, BIAS, CLARIFY, DATA, LABELS};
 use coordinator_core::kinds::monitor::{BASELINE, Baseline, Subject};
 use serde_json::{Value, json};
 
-use crate::commands::transform::address;
-use crate::error::{CliError, Result};
+use crate::error::{Error, Result};
+use crate::options::address;
 
 /// What the columns of the data mean.
 #[derive(Clone, Debug, Default, Args)]
@@ -66,6 +66,7 @@ impl Program {
         Ok(self)
     }
 
+    /// What runs it.
     pub fn command(self) -> CommandSpec {
         self.0
     }
@@ -80,9 +81,7 @@ impl Columns {
     /// Clarify's `analysis_config.json`.
     pub fn config(&self, methods: &[&str]) -> Result<Value> {
         if !self.facet.is_empty() && self.label.is_none() {
-            return Err(CliError::usage(
-                "bias needs the column with the true answers: add --label",
-            ));
+            return Err(Error::usage("bias needs the column with the true answers: add --label"));
         }
         let method = |name: &&str| match *name {
             "shap" => ((*name).to_owned(), json!({ "agg_method": "mean_abs" })),
@@ -109,14 +108,14 @@ impl Columns {
 }
 
 /// What computes the baseline of a monitor from `data`, and what checks a window against it. `problem`: as SageMaker names it.
-pub fn of_monitor(
+pub(super) fn of_monitor(
     subject: Subject,
     name: &Name,
     data: &str,
     columns: &Columns,
     problem: Option<&str>,
 ) -> Result<(Baseline, Program)> {
-    let refuse = |text: &str| Err(CliError::usage(format!("--watch {}: {text}", subject.name())));
+    let refuse = |text: &str| Err(Error::usage(format!("--watch {}: {text}", subject.name())));
     match subject {
         Subject::Bias if columns.facet.is_empty() => return refuse("name the groups with --facet"),
         Subject::Quality if columns.label.is_none() => {
@@ -160,6 +159,6 @@ pub fn of_monitor(
 }
 
 /// Whether a monitor compares answers with the truth.
-pub fn needs_labels(subject: Subject) -> bool {
+pub(super) fn needs_labels(subject: Subject) -> bool {
     matches!(subject, Subject::Quality | Subject::Bias)
 }

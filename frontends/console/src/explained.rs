@@ -1,0 +1,51 @@
+//! Records with what they do not say themselves: why they wait, and the titles of their experiments.
+
+use std::collections::BTreeMap;
+
+use api::Spec;
+use api::protocol::query::Query;
+use client::{Entry, Waits};
+
+use crate::page::Result;
+use crate::visit::Visit;
+
+/// The column that [`complete`] adds.
+pub(crate) const EXPERIMENT_TITLE: &str = "experiment title";
+
+/// Why records wait. A page is still shown if the queue cannot be read.
+pub(crate) async fn waits(visit: &Visit) -> Waits {
+    visit.client.waits().await.unwrap_or_default()
+}
+
+/// The reason of a record, with that of the queue if it waits there or has work that does.
+pub(crate) fn reason(waits: &Waits, kind: &str, id: &str, recorded: &str) -> String {
+    match waits.of(kind, id) {
+        Some(why) if Spec::KINDS.contains(&kind) || recorded.is_empty() => why.to_owned(),
+        Some(why) => format!("{recorded}; {why}"),
+        None => recorded.to_owned(),
+    }
+}
+
+pub(crate) async fn complete(visit: &Visit, entries: &mut [Entry]) {
+    let has_ended = entries.iter().all(|entry| entry.row.ended_ms.is_some());
+    let waits = if has_ended { Waits::default() } else { waits(visit).await };
+    let mut titles = BTreeMap::<String, String>::new();
+    for Entry { kind, envelope, row, .. } in entries {
+        row.reason = reason(&waits, kind, &envelope.id, &row.reason);
+        let id = row.columns.get("experiment").map(coordinator_core::kinds::pipeline::text);
+        let Some(id) = id else { continue };
+        let title = match titles.remove(&id) {
+            Some(title) => title,
+            None => visit.client.experiment(&id).await.map_or_else(|_| id.clone(), |it| it.title),
+        };
+        row.columns.insert(EXPERIMENT_TITLE.into(), title.as_str().into());
+        titles.insert(id, title);
+    }
+}
+
+/// One page of a list, and the cursor of the next one.
+pub(crate) async fn entries(visit: &Visit, query: &Query) -> Result<(Vec<Entry>, Option<String>)> {
+    let (mut entries, next) = visit.client.entries(query).await?;
+    complete(visit, &mut entries).await;
+    Ok((entries, next))
+}

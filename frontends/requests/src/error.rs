@@ -1,0 +1,71 @@
+//! Why a request cannot be made.
+
+use api::ExitClass;
+
+/// Says what was found and what was expected.
+#[derive(Debug)]
+pub struct Error {
+    /// It decides the exit code, or the status of a page.
+    pub class: ExitClass,
+    /// What has happened.
+    pub message: String,
+    /// What to do, if the message does not say it.
+    pub hint: Option<String>,
+}
+
+/// What all functions here return.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl Error {
+    pub(crate) fn new(class: ExitClass, message: impl Into<String>) -> Self {
+        Self { class, message: message.into(), hint: None }
+    }
+
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::new(ExitClass::Usage, message)
+    }
+
+    pub(crate) fn internal(tried: &str, error: impl std::fmt::Display) -> Self {
+        Self::new(ExitClass::Internal, format!("{tried}: {error}"))
+    }
+
+    pub(crate) fn with_hint(self, hint: &str) -> Self {
+        Self { hint: Some(hint.to_owned()), ..self }
+    }
+}
+
+/// Converts errors whose text is already a complete message. `$class` returns the exit class.
+macro_rules! from_errors {
+    ($class:expr; $($error:ty),+) => {$(
+        impl From<$error> for Error {
+            fn from(error: $error) -> Self {
+                let class: fn(&$error) -> ExitClass = $class;
+                Self::new(class(&error), error.to_string())
+            }
+        }
+    )+};
+}
+
+from_errors!(|error| error.exit_class(); client::ClientError, serve::ServeError);
+from_errors!(
+    |_| ExitClass::Usage;
+    api::job::JobError,
+    api::ids::NameError,
+    algorithms::AlgorithmError,
+    trainer::plan::PlanError
+);
+
+impl From<store::StoreError> for Error {
+    fn from(error: store::StoreError) -> Self {
+        use store::StoreError as E;
+        let class = match &error {
+            E::NotFound { .. } | E::NoBucket(_) => ExitClass::NotFound,
+            E::Uri { .. } | E::Settings(_) | E::Key { .. } => ExitClass::Usage,
+            E::Denied { .. } => ExitClass::Denied,
+            E::Corrupt { .. } | E::TooLarge { .. } => ExitClass::Corrupt,
+            E::Host { .. } => ExitClass::Internal,
+            _ => ExitClass::Unavailable,
+        };
+        Self::new(class, error.to_string())
+    }
+}

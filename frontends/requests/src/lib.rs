@@ -1,0 +1,14 @@
+//! Checks and builds the requests that start work: jobs, reruns, searches and monitors. The command line and the console
+//! share them. Nothing here prints or waits for a result.
+
+#![forbid(unsafe_code)]
+
+mod error;
+pub mod job;
+pub mod library;
+pub mod monitor;
+pub mod options;
+pub mod rerun;
+pub mod search;
+
+pub use error::{Error, Result};
