@@ -16,6 +16,7 @@ use coordinator_core::kinds::model::{Files, Import, Imported, Source};
 use serde_json::Value;
 use store::{Store, Tree, import_weights, keys};
 
+use crate::automl::containers::working;
 use crate::buckets::Buckets;
 use crate::context::ApiOptions;
 use crate::error::{ApiError, Result};
@@ -131,6 +132,7 @@ async fn import(options: &ApiOptions, Import { source, key }: Import) -> Result<
     let fingerprint = fingerprint(&options.buckets, &request).await?.unwrap_or_default();
     let (name, all) = (name_of(text(&request, "ModelName"))?, containers(&request)?);
     let is_direct = is_direct(&request);
+    let all = working(all, is_direct)?;
     let is_isolated = request["EnableNetworkIsolation"] == true;
     if let ([only], false) = (&all[..], is_direct) {
         let files =

@@ -84,7 +84,7 @@ pub(crate) fn of_training() -> Condition {
 }
 
 /// The job or command with this name that a request has created.
-async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>> {
+pub(crate) async fn requested(api: &Api, name: &Name) -> Result<Option<Workload<Spec>>> {
     for kind in KINDS {
         let newest = get(api, kind, name.as_str()).await?;
         if let Some(job) = newest.filter(|job| job.name == *name && request_of(job).is_some()) {

@@ -82,6 +82,7 @@ macro_rules! kinds {
 }
 
 kinds! {
+    mod automl: automl::tagged;
     mod compilation: compilation::JOB.tagged;
     mod configs: configs::tagged;
     mod endpoints: endpoints::ENDPOINT.tagged;

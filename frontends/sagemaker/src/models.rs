@@ -13,6 +13,7 @@ use coordinator_core::kinds::model::{self, Approval, Edit, Model, ModelSpec, Sou
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
+use crate::automl::containers::working;
 use crate::buckets::Buckets;
 use crate::context::{Api, Call, Caller, HOLD};
 use crate::error::{ApiError, Result};
@@ -128,6 +129,7 @@ async fn renew(
 
 /// Whether the containers of a request `CreateModel` can be served.
 pub(crate) fn check(api: &Api, request: &Value) -> Result<()> {
+    working(hosting::containers(request)?, hosting::is_direct(request))?;
     let mut names = BTreeSet::new();
     for (index, container) in hosting::containers(request)?.into_iter().enumerate() {
         let is_package = container["ModelPackageName"].is_string();

@@ -10,7 +10,8 @@ use crate::error::{ApiError, Result};
 use crate::monitors::checks;
 use crate::values::{name_of, text};
 use crate::{
-    configs, endpoints, models, operations, processing, registry, training, transform, tuning,
+    automl, configs, endpoints, models, operations, processing, registry, training, transform,
+    tuning,
 };
 
 /// The handler of [`PREPARE`](coordinator_core::kinds::child::PREPARE). It blocks.
@@ -30,6 +31,9 @@ async fn child(api: &Api, caller: &Caller, operation: &str, request: &Value) -> 
         "CreateTrainingJob" => {
             let name = name_of(text(request, "TrainingJobName"))?;
             training::workload(api, caller, name, &tuning::of_trial(request)).await?
+        }
+        "CreateAutoMLJob" | "CreateAutoMLJobV2" => {
+            automl::request::workload(api, caller, request).await?
         }
         "CreateHyperParameterTuningJob" => {
             return Ok(Child::Record(tuning::apply(api, caller, request).await?));

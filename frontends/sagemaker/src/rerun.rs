@@ -6,6 +6,7 @@ use api::spec::command::CommandSpec;
 use api::{JobSpec, Name};
 use serde_json::{Value, json};
 
+use crate::automl::request::KEPT;
 use crate::training::argument;
 use crate::values::OWN;
 
@@ -18,6 +19,8 @@ pub fn is_reserved(hyperparameter: &str) -> bool {
 pub fn renamed(mut spec: CommandSpec, name: Name) -> CommandSpec {
     spec.name = name;
     let Some(mut request) = spec.request.take() else { return spec };
+    // The rerun of an AutoML job is a plain training job.
+    request.as_object_mut().and_then(|members| members.remove(KEPT));
     let new = spec.name.to_string();
     let member = if spec.processing.is_some() { "ProcessingJobName" } else { "TrainingJobName" };
     let former = std::mem::replace(&mut request[member], new.as_str().into());

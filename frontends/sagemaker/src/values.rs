@@ -30,7 +30,7 @@ const ASCENDING: [&str; 7] = [
     "TrainingJob",
 ];
 /// The lists that are sorted by name by default. The others are sorted by the time of creation.
-const BY_NAME: [&str; 2] = ["HyperParameterTuningJob", "NotebookInstance"];
+const BY_NAME: [&str; 3] = ["AutoMLJob", "HyperParameterTuningJob", "NotebookInstance"];
 /// The values of `SortBy` by which the index cannot sort.
 const OTHER_TIMES: [&str; 2] = ["LastModifiedTime", "ScheduledTime"];
 

@@ -98,7 +98,7 @@ for operation in AVAILABLE:
             error = "ResourceNotFound", "missing"
         if "NotebookInstance" in operation:
             error = INVALID, "does not exist" if "Lifecycle" in operation else "RecordNotFound"
-        if re.search("Compilation|Labeling|Feature", operation):
+        if re.search("AutoML|Compilation|Labeling|Feature", operation):
             error = "ResourceNotFound", "missing"
         if re.search("Monitoring|JobDefinition", operation):
             error = "ResourceNotFound", "'missing' not found"

@@ -20,10 +20,11 @@ use crate::{instances, model};
 /// The only version of the format.
 const VERSION: &str = "2020-12-01";
 /// The types of steps that make a request, each with what it creates and whether that outlives the run.
-const REQUESTS: [(&str, &str, bool); 8] = [
+const REQUESTS: [(&str, &str, bool); 9] = [
     ("Processing", "ProcessingJob", false),
     ("Training", "TrainingJob", false),
     ("Tuning", "HyperParameterTuningJob", false),
+    ("AutoML", "AutoMLJob", false),
     ("Transform", "TransformJob", false),
     ("Model", "Model", true),
     ("RegisterModel", "ModelPackage", true),
@@ -200,6 +201,11 @@ impl Translated {
         let mut members = arguments.as_object().ok_or_else(wrong)?.clone();
         let name = format!("{noun}Name");
         let has = |member: &str| !arguments[member].is_null();
+        if has("ModelDeployConfig") {
+            return Err(
+                "a step cannot have a ModelDeployConfig: add steps that deploy the model".into()
+            );
+        }
         let name_member = match kind {
             "Endpoint" if has(&name) => None,
             // A version has the name of its group.

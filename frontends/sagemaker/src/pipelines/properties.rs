@@ -9,6 +9,7 @@ use coordinator_core::kinds::analysis::Analysis;
 use coordinator_core::kinds::pipeline::{Describe, FILES, Root, Step, StepAction, references};
 use serde_json::{Value, json};
 
+use crate::automl::candidates::report_paths;
 use crate::context::{Api, ApiOptions, Call, Caller};
 use crate::error::Result;
 use crate::experiments::trials::Assignment;
@@ -19,6 +20,9 @@ use crate::{jobs, operations};
 /// The properties of a tuning step also have the answer to this operation.
 const LIST_TRIALS: &str = "ListTrainingJobsForHyperParameterTuningJob";
 const TUNING: &str = "HyperParameterTuningJob";
+/// The properties of an AutoML step also have the addresses of its reports.
+const REPORTS: &str = "BestCandidateProperties";
+const AUTO_ML: &str = "AutoMLJob";
 /// So many of the best training jobs are among them, as on AWS.
 const TRIALS_MAX: u32 = 50;
 
@@ -34,7 +38,7 @@ pub async fn describe_step(options: ApiOptions, input: Describe) -> Result<Value
 
 /// What an operation creates, such as `TrainingJob`.
 fn noun(operation: &str) -> &str {
-    operation.trim_start_matches("Create")
+    operation.trim_start_matches("Create").trim_end_matches("V2")
 }
 
 /// The name under which the record of a step was requested. The id of a model adds its version, and that of a job can add a
@@ -70,6 +74,9 @@ async fn describe(api: &Api, caller: &Caller, noun: &str, record: &Reference) ->
         let mut best = operations::answer(Call::new(api, caller, LIST_TRIALS, &request)).await?;
         reply["TrainingJobSummaries"] = best["TrainingJobSummaries"].take();
     }
+    if noun == AUTO_ML {
+        reply[REPORTS] = report_paths(&reply);
+    }
     if matches!(noun, "TrainingJob" | "ProcessingJob") {
         // The job did not exist yet when its request was prepared. A trial only groups jobs, so no step fails for it.
         let joined = async {
@@ -95,6 +102,11 @@ pub(super) fn check(value: &Value, steps: &[Step]) -> Result<(), String> {
         let keys: Vec<&str> = get.path.iter().map_while(key).collect();
         match keys[..] {
             [FILES, ..] => continue,
+            [REPORTS, name]
+                if noun(operation) == AUTO_ML && report_paths(&Value::Null)[name].is_string() =>
+            {
+                continue;
+            }
             [name]
                 if arguments[checks::CHECK].is_object() && checks::PROPERTIES.contains(&name) =>
             {

@@ -147,6 +147,7 @@ fn metadata(caller: &Caller, copy: &PipelineSpec, step: &Step, status: &StepStat
 fn resource(caller: &Caller, operation: &str, record: &Reference) -> Option<Value> {
     let (member, kind, name) = match operation {
         "CreateProcessingJob" => ("ProcessingJob", "processing-job", record.id.clone()),
+        "CreateAutoMLJob" | "CreateAutoMLJobV2" => ("AutoMLJob", "automl-job", record.id.clone()),
         "CreateModel" => ("Model", "model", record.id.split(':').next()?.to_owned()),
         _ => {
             let (_, member, kind) = RESOURCES.iter().find(|(kind, ..)| *kind == record.kind)?;

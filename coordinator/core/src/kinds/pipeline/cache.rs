@@ -47,6 +47,7 @@ pub(super) fn outputs(properties: &Value) -> Vec<Data> {
     // A job also begins with the checkpoints that it finds there.
     let others = [
         "/ModelArtifacts/S3ModelArtifacts",
+        "/BestCandidate/InferenceContainers/0/ModelDataUrl",
         "/TransformOutput/S3OutputPath",
         "/CheckpointConfig/S3Uri",
     ]

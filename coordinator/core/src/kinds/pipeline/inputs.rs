@@ -32,7 +32,7 @@ const LABELS: [&str; 6] = ["name", "tags", "origin", "folder", "experiment", "sh
 /// The same for a request.
 const REQUEST_LABELS: [&str; 2] = ["Tags", "ExperimentConfig"];
 /// Members with data that the cluster brings to the program.
-const DATA: [&str; 3] = ["channels", "data", "S3Uri"];
+const DATA: [&str; 4] = ["channels", "data", "FeatureSpecificationS3Uri", "S3Uri"];
 /// Members whose texts the program gets.
 const TEXTS: [&str; 11] = [
     "argv",
@@ -48,7 +48,8 @@ const TEXTS: [&str; 11] = [
     "StaticHyperParameters",
 ];
 /// The properties of a step with the names that the run has chosen for its jobs.
-const JOB_NAMES: [&str; 4] = [
+const JOB_NAMES: [&str; 5] = [
+    "/AutoMLJobName",
     "/BestTrainingJob/TrainingJobName",
     "/ProcessingJobName",
     "/TrainingJobName",

@@ -175,7 +175,8 @@ impl<'a> Engine<'a> {
                     Some(prefix) => format!("{}-{}", text(&resolve("", prefix)?), self.id),
                     None => format!("pipelines-{}-{}", self.id, unit.name),
                 };
-                let longest = if operation.contains("Tuning") { 32 } else { 63 };
+                let is_short = operation.contains("Tuning") || operation.contains("AutoML");
+                let longest = if is_short { 32 } else { 63 };
                 let name = self.name(unit, &start, longest, false);
                 let mut arguments = resolve(&name, arguments)?;
                 if let Some((members, member)) = arguments.as_object_mut().zip(name_member.clone())
