@@ -15,7 +15,7 @@ pub const MODULE: &str = "flows";
 /// The name of the channel with the main table.
 pub const SOURCE: &str = "source";
 /// The variable in which the module finds the flow.
-const VARIABLE: &str = "COHORT_FLOW";
+pub(crate) const VARIABLE: &str = "COHORT_FLOW";
 /// The one with which it replaces the tables of its earlier run in the output folder.
 const CLAIM: &str = "COHORT_FLOW_CLAIM";
 /// Linux allows a variable twice as much.

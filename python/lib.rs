@@ -2,6 +2,7 @@
 //!
 //! Only `frontends/cli` embeds them, and calls [`provide`]. So an edit of Python code rebuilds no other crate.
 
+pub mod automl;
 pub mod flow;
 mod library;
 mod sources;
