@@ -2,6 +2,7 @@
 
 import base64
 import pathlib
+import sys
 
 import requests
 from support import *
@@ -105,11 +106,11 @@ sagemaker.delete_notebook_instance(**NAME)
 wait("deleted")
 
 # A notebook of the command line begins with a copy of a folder, and then keeps its own files.
-project = pathlib.Path("project").resolve()
+project = pathlib.Path(sys.argv[-1]).with_name("project")
 project.mkdir()
 for name in ("changed", "gone"):
     (project / name).write_text("first")
-(script := pathlib.Path("imports.sh").resolve()).write_text(
+(script := project.with_name("imports.sh")).write_text(
     "python -c 'import lightgbm, mlflow, pyarrow, xgboost'"
 )
 cluster("notebook", "lab", "--files", str(project), "--start-script", str(script))
