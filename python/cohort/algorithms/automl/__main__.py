@@ -133,6 +133,9 @@ def main() -> None:
             train(job, Path(scratch))
     except Refusal as refusal:
         sys.exit(str(refusal))
+    # Unloading the libraries would take a second.
+    sys.stdout.flush()
+    os._exit(0)
 
 
 main()

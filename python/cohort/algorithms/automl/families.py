@@ -19,6 +19,7 @@ import xgboost
 from sklearn import ensemble, linear_model, neural_network
 
 from .ensemble import Batch, forward, packed
+from .mixing import of_truth
 
 Settings = dict[str, Any]
 ROUNDS_MAX, EPOCHS_MAX, TREES = 5000, 400, 100
@@ -51,13 +52,6 @@ def losses(outputs: Any, labels: Any, has_classes: bool) -> Any:
     if not has_classes:
         return (outputs[:, 0] - labels) ** 2
     return -numpy.log(of_truth(outputs, labels))
-
-
-def of_truth(outputs: Any, labels: Any) -> Any:
-    """The probability of each row's class, which is never quite 0."""
-    if outputs.shape[1] == 1:
-        return numpy.where(labels == 1, outputs[:, 0], 1 - outputs[:, 0]).clip(1e-5)
-    return outputs[numpy.arange(len(labels)), labels].clip(1e-5)
 
 
 def patience(rate: float) -> int:
@@ -166,7 +160,7 @@ def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     size, random = int(numpy.clip(len(rows) // 32, 8, 256)), numpy.random.RandomState(fold.seed)
     layers, rate = [settings["width"]] * settings["depth"], settings["rate"]
     model = kind(
-        layers,
+        hidden_layer_sizes=layers,
         alpha=settings["penalty"],
         batch_size=size,
         learning_rate_init=rate,

@@ -22,6 +22,7 @@ TRIALS = 200
 QUICK, RATES = 0.1, (0.02, 0.1)
 # The time is planned for so many candidates that cost what LightGBM does.
 PLANNED = 20
+HELD_ROWS = 3000
 # Without a limit of time, a trial depends only on those that began so many before it.
 LAG = 8
 # Besides the first ones, only the best so many candidates keep their models.
@@ -103,20 +104,6 @@ def folds_of(labels: Any, has_classes: bool, method: str, ranks: Any, seed: int)
     return found
 
 
-def mix(columns: Any, loss: Any, steps: int = 40) -> Any:
-    """Weights for candidates, by Caruana's greedy selection. `loss` takes a mix of `columns`."""
-    counts, total = numpy.zeros(len(columns)), numpy.zeros_like(columns[0])
-    best, least = counts, math.inf
-    for step in range(1, steps + 1):
-        tried = [loss((total + it) / step) for it in columns]
-        chosen = int(numpy.argmin(tried))
-        counts[chosen] += 1
-        total += columns[chosen]
-        if tried[chosen] < least:
-            best, least = counts / step, tried[chosen]
-    return best
-
-
 @dataclass
 class Search:
     # All that there are, and those on which candidates are compared.
@@ -142,13 +129,17 @@ class Search:
         family, settings = space.propose(0, [], self.seed)
         return Task(-1, family, settings | {"learning_rate": QUICK}, 0, left / 10)
 
-    def plan(self, seconds: float, left: float, lanes: int) -> None:
-        """`seconds`: those of the pilot."""
+    def plan(self, seconds: float, held: int, left: float, lanes: int) -> None:
+        """`seconds`, `held`: the time of the pilot, and the rows that it has held out."""
         fits = left * lanes / (PLANNED * seconds)
         self.rate = round(float(numpy.clip(QUICK * min(self.folds, 4) / fits, *RATES)), 3)
         self.rate = max(self.rate, round(min(0.05, QUICK * self.folds / fits), 3))
         self.cost = seconds * QUICK / self.rate
-        self.compared = int(numpy.clip(round(fits * self.rate / QUICK), 1, self.folds))
+        usual = fits * self.rate / QUICK
+        # Rather half the candidates than a comparison on few rows.
+        self.compared = int(
+            numpy.clip(round(max(usual, min(2 * usual, HELD_ROWS / held))), 1, self.folds)
+        )
         self.reserve = left * 0.4 * (1 if self.refits else 1 - self.compared / self.folds)
         self.most = (left - self.reserve) * min(1, lanes / self.compared / 4)
 
@@ -170,23 +161,26 @@ class Search:
             seconds = min(
                 self.most, (left - self.reserve) / (0.5 + math.ceil(self.compared / lanes))
             )
-            if self.ranked() and seconds < (self.cost or 0):
-                return None
-            if trial and seconds <= 0:
+            if trial and seconds < min(self.most, self.cost or 0) / 2:
                 return None
             ranked = [(it.family, it.settings) for it in self.ranked(before)]
             family, settings = space.propose(trial, ranked, self.seed)
             if family in space.RATES:
-                settings["learning_rate"] = self.rate * space.RATES[family]
+                # A library must learn faster if it cannot have its usual rounds.
+                haste = max(1, space.COSTS[family] * (self.cost or 0) / seconds) if trial else 1
+                rate = self.rate * space.RATES[family] * haste
+                settings["learning_rate"] = round(min(rate, 3 * QUICK), 3)
             self.candidates.append(Candidate(trial, family, settings))
-            if (
-                family not in space.RATES
-                and self.dense_cells(settings.get("pieces", 0)) > DENSE_CELLS_MAX
-            ):
+            cells = 0 if family in space.RATES else self.dense_cells(settings.get("pieces", 0))
+            if cells > DENSE_CELLS_MAX:
                 self.candidates[-1].has_failed = True
                 continue
             self.queue = [Task(trial, family, settings, it, seconds) for it in range(self.compared)]
-        return self.queue.pop(0) if self.queue else None
+        if not self.queue:
+            return None
+        # The later folds of the first trial always get some time, or there would be no model.
+        task = self.queue.pop(0)
+        return replace(task, seconds=min(task.seconds, max(left, 0 if task.trial else 0.1)))
 
     def record(self, task: Task, fit: Fit | None) -> Candidate | None:
         """`fit`: None if it has failed. Returns the candidate if that was its last fold."""
@@ -228,7 +222,8 @@ class Search:
                 planned.append((-weight, task))
             for fold in range(self.compared, self.folds):
                 planned.append((fold**2 * task.seconds / weight, replace(task, fold=fold)))
-        self.queue = [task for _, task in sorted(planned, key=lambda it: it[0])]
+        tasks = (task for _, task in sorted(planned, key=lambda it: it[0]))
+        self.queue = [it for it in tasks if it.fold not in self.candidates[it.trial].fits]
 
     def next_of_chosen(self, left: float) -> Task | None:
         while self.queue:

@@ -46,23 +46,24 @@ SPACES: dict[str, dict[str, tuple[Any, Any]]] = {
     },
     "forest": {"max_features": (0.4, (0.05, 1.0)), "min_samples_leaf": (1, (1, 30))},
 }
-# The learning rate of each library, relative to that of the search.
+# The learning rate of each library, relative to that of the search; and its time, relative to LightGBM's.
+COSTS = {"lightgbm": 1.5, "xgboost": 2.0, "catboost": 4.0}
 RATES = {"lightgbm": 1.0, "xgboost": 1.0, "catboost": 2.0}
 # Unlike models first, because their mean gains the most.
 FIRST: list[tuple[str, Settings]] = [
     ("lightgbm", {}),
+    ("network", {}),
     ("linear", {}),
     ("catboost", {}),
-    ("network", {}),
-    ("xgboost", {}),
     ("forest", {}),
+    ("xgboost", {}),
     ("lightgbm", {"extra_trees": True, "num_leaves": 48, "min_data_in_leaf": 5}),
     ("lightgbm", {"num_leaves": 6, "feature_fraction": 0.3, "max_bin": 1023}),
     ("network", {"pieces": 8, "penalty": 0.1}),
     ("linear", {"penalty": 50.0, "pieces": 3}),
-    ("xgboost", {"max_depth": 2}),
-    ("forest", {"min_samples_leaf": 5, "max_features": 0.2}),
     ("lightgbm", {"num_leaves": 128, "min_data_in_leaf": 5, "feature_fraction": 0.5}),
+    ("xgboost", {"max_depth": 2}),
+    ("forest", {"min_samples_leaf": 5, "max_features": 0.7}),
     ("catboost", {"depth": 4, "one_hot_max_size": 4}),
 ]
 

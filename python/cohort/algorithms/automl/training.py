@@ -15,18 +15,16 @@ import numpy
 from ...files import Refusal, counted
 from ..job import STOPPED, Job
 from ..peers import Peers
-from . import checkpoint, families, measures
+from . import checkpoint, measures, mixing
 from .ensemble import MEMBERS, Ensemble, Member
 from .features import Dense
 from .lanes import Data, Lanes
 from .prepared import Prepared
-from .search import TRIALS, Candidate, Fit, Search, Task, folds_of, mix
+from .search import QUICK, TRIALS, Candidate, Fit, Search, Task, folds_of
 
 CHECKPOINT_SECONDS = 120
 # For the importances: the most rows in all, and for one column.
 SHUFFLED_ROWS, SHUFFLED_EACH = 8000, 400
-# The weights of the candidates are chosen on at most so many rows.
-MIXED_ROWS = 50_000
 
 
 @dataclass
@@ -85,25 +83,10 @@ class Training:
     def measure(self, labels: Any, outputs: Any) -> dict[str, float]:
         return measures.measure(self.model, labels, self.model.finished(outputs), self.shares)
 
-    def loss_of(self, folds: int) -> tuple[Callable[[Any], Any], Callable[[Any], float]]:
-        """From outputs to one number for each row, which can be mixed; and from that to a loss.
-
-        Classes are judged by their cross-entropy, which is less subject to chance than AUC or accuracy.
-        """
-        labels = self.data.labels[self.held(folds)][:MIXED_ROWS]
-        if self.data.classes:
-            return lambda it: families.of_truth(it[:MIXED_ROWS], labels), lambda it: float(
-                -numpy.log(it).mean()
-            )
-        power = 1 if self.metric == "mae" else 2
-        return lambda it: it[:MIXED_ROWS, 0] - labels, lambda it: float((abs(it) ** power).mean())
-
     def choose(self, candidates: list[Candidate], folds: int) -> list[tuple[Candidate, float]]:
-        column, loss = self.loss_of(folds)
-        weights = mix([column(it.held(folds)) for it in candidates], loss)
-        pairs = (
-            (it, float(weight)) for it, weight in zip(candidates, weights, strict=True) if weight
-        )
+        labels = self.data.labels[self.held(folds)]
+        weights = mixing.weights([it.held(folds) for it in candidates], labels, self.metric)
+        pairs = (it for it in zip(candidates, weights, strict=True) if it[1])
         return sorted(pairs, key=lambda it: -it[1])
 
     def record(self, task: Task, fit: Fit | str) -> None:
@@ -113,11 +96,9 @@ class Training:
             self.job.say(f"trial {task.trial + 1} ({task.family}) has failed: {fit}")
         if not (candidate := search.record(task, None if isinstance(fit, str) else fit)):
             return
-        (column, loss), outputs = self.loss_of(search.compared), candidate.held(search.compared)
-        candidate.loss = loss(column(outputs))
-        candidate.metrics = self.measure(
-            self.rows.train.labels[self.held(search.compared)], outputs
-        )
+        held, outputs = self.held(search.compared), candidate.held(search.compared)
+        candidate.loss = mixing.loss_of(metric, self.data.labels[held], outputs.shape[1])(outputs)
+        candidate.metrics = self.measure(self.rows.train.labels[held], outputs)
         search.kept()
         scores = [it.metrics[metric] for it in search.ranked() if metric in it.metrics]
         line = f"trial {len(search.ranked())}: {candidate.name}"
@@ -159,10 +140,16 @@ class Training:
             )
         elif self.limit:
             lanes.give(search.pilot(max(1, self.left())))
-            ((_, fit),) = lanes.finished(1e6)
+            ((task, fit),) = lanes.finished(1e6)
             if isinstance(fit, str):
                 raise Refusal(f"no model can be fitted: {fit}")
-            search.plan(max(0.02, float(fit.seconds)), max(1, self.left()), lanes.count)
+            search.plan(
+                max(0.02, float(fit.seconds)), len(fit.held), max(1, self.left()), lanes.count
+            )
+            # If the time allows no lower rate, it was the first fit of the first trial.
+            if search.rate >= QUICK and (first := search.next(max(1, self.left()), lanes.count)):
+                search.candidates[0].settings = first.settings | task.settings
+                self.record(first, fit)
         self.job.say(
             f"comparing models on {search.compared} of {counted(search.folds, 'fold')}, {lanes.count} at a time"
         )

@@ -21,8 +21,8 @@ from ....reading import Frame, zones
 from ....reading.database import NUMBERS
 from ..draft import Draft, written
 from ..features import CATEGORIES_MAX, Features
+from ..mixing import mix
 from ..prepared import Prepared, Rows, opened
-from ..search import mix
 from ..target import OF_CLASSES, Target
 from . import columns, frequency
 from .columns import Columns
