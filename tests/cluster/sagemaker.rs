@@ -328,6 +328,11 @@ fn lightgbm_and_catboost_learn_classes_and_numbers() {
 }
 
 #[test]
+fn automl_trains_deploys_and_is_a_step_with_the_sdk() {
+    check_with("COHORT_TEST_SAGEMAKER", "automl");
+}
+
+#[test]
 fn object_detection_learns_classes_and_boxes() {
     check("detection");
 }

@@ -22,7 +22,7 @@ use crate::experiments::trials::Assignment;
 use crate::jobs;
 use crate::model::{self, Form};
 use crate::resources::{self, IN_USE, NOT_FOUND, Tagged};
-use crate::values::{self, Listing, name_of, present, seconds, text};
+use crate::values::{self, Listing, items, name_of, present, seconds, text};
 
 /// The operations that [`answer`] knows.
 pub(crate) const OPERATIONS: [&str; 7] = [
@@ -36,6 +36,9 @@ pub(crate) const OPERATIONS: [&str; 7] = [
 ];
 const ARN: &str = "automl-job";
 const TRAINING_NAME: &str = "TrainingJobName";
+/// The member with what has gone wrong in a job that has not failed, and its length.
+const PARTIAL: &str = "PartialFailureReasons";
+const PARTIAL_MAX: usize = 5;
 /// A job is in progress until its model is deployed.
 const STATUSES: &[(&str, &[Phase])] = &[
     ("Completed", &[Phase::Succeeded]),
@@ -142,6 +145,10 @@ fn secondary_status(job: &Job) -> &'static str {
     }
 }
 
+fn partial_failure(why: &str) -> Value {
+    json!({ "PartialFailureMessage": jobs::failure(why) })
+}
+
 /// What lists and descriptions have.
 async fn summary(api: &Api, caller: &Caller, job: &Job) -> Result<Map<String, Value>> {
     let (name, trained) = (text(request::of(job), NAME), jobs::summary(caller, job, "Training"));
@@ -157,7 +164,7 @@ async fn summary(api: &Api, caller: &Caller, job: &Job) -> Result<Map<String, Va
             Phase::Succeeded => {}
             Phase::Failed | Phase::Stopped => {
                 let why = format!("the pipeline `{}`: {}", run.spec.pipeline, run.status.reason);
-                partial = Some(json!([{ "PartialFailureMessage": jobs::failure(&why) }]));
+                partial = Some([partial_failure(&why)]);
                 secondary = "ModelDeploymentError";
             }
             _ => (status, secondary) = ("InProgress", "DeployingModel"),
@@ -172,7 +179,7 @@ async fn summary(api: &Api, caller: &Caller, job: &Job) -> Result<Map<String, Va
         "EndTime": end,
         "LastModifiedTime": changed,
         "FailureReason": jobs::description(job).get("FailureReason"),
-        "PartialFailureReasons": partial,
+        PARTIAL: partial,
     })))
 }
 
@@ -189,6 +196,10 @@ async fn description(api: &Api, caller: &Caller, job: &Job) -> Result<Map<String
     reply.extend(summary);
     if let Some(results) = Results::read(api, job).await? {
         reply.extend(results.members(caller));
+        let mut all = items(reply.get(PARTIAL).unwrap_or(&Value::Null)).to_vec();
+        all.extend(results.warnings().map(|it| partial_failure(&it)));
+        all.truncate(PARTIAL_MAX);
+        reply.extend((!all.is_empty()).then(|| (PARTIAL.to_owned(), Value::from(all))));
     }
     Ok(reply)
 }

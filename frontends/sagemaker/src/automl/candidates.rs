@@ -56,9 +56,17 @@ impl<'a> Results<'a> {
         let own = match text(&self.report, "metric") {
             // It has the same order, and programs sort for AWS's default.
             "r2" if self.asked.objective().is_none() => "mse",
+            "mae" if self.problem() == "forecast" && self.asked.objective() != Some("MAE") => {
+                "wape"
+            }
             own => own,
         };
         objective::metrics(self.problem()).find(|(_, known)| *known == own)
+    }
+
+    /// What the job has found wrong with the data. The SDK does not show the log of an AutoML job.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        items(&self.report["warnings"]).iter().map(|it| format!("warning: {}", text(it, "message")))
     }
 
     /// What a description has of them.

@@ -61,7 +61,7 @@ fn steps(operation: &str, request: &Value, endpoint: &str) -> Vec<Step> {
         let action = StepAction::Request { operation, arguments, name_member, is_unowned };
         Step::new(name.to_owned(), action)
     };
-    // A name member makes the name a prefix, so these two take no name that the user has given away.
+    // With a name member, the name is only a prefix. So these two never clash with the user's names.
     let model = json!({
         "ModelName": request[NAME],
         "Containers": get("search.BestCandidate.InferenceContainers"),

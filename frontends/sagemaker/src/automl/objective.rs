@@ -3,7 +3,7 @@
 use crate::error::{ApiError, Result};
 
 /// SageMaker's name, ours, and the problem that has it. `classification` stands for both kinds.
-const METRICS: [(&str, &str, &str); 20] = [
+const METRICS: [(&str, &str, &str); 18] = [
     ("Accuracy", "accuracy", "classification"),
     ("BalancedAccuracy", "balanced_accuracy", "classification"),
     ("LogLoss", "log_loss", "classification"),
@@ -20,8 +20,6 @@ const METRICS: [(&str, &str, &str); 20] = [
     ("RMSE", "rmse", "regression"),
     ("AverageWeightedQuantileLoss", "wql", "forecast"),
     ("MAE", "mae", "forecast"),
-    ("MAPE", "mape", "forecast"),
-    ("MASE", "mase", "forecast"),
     ("RMSE", "rmse", "forecast"),
     ("WAPE", "wape", "forecast"),
 ];
@@ -59,7 +57,9 @@ pub(super) fn chosen(
     let implied = || METRICS.iter().find(|it| it.0 == objective && it.2 != "forecast");
     let problem = problem.or_else(|| implied().map(|it| it.2)).unwrap_or("regression");
     let found = metrics(problem).find(|(name, _)| *name == objective);
-    found.map(|(_, own)| (own, problem)).ok_or_else(|| {
+    // WAPE has the order of MAE, and is the quantile loss of the median.
+    let searched = |own| if ["wape", "wql"].contains(&own) { "mae" } else { own };
+    found.map(|(_, own)| (searched(own), problem)).ok_or_else(|| {
         let known = metrics(problem).map(|(name, _)| name).filter(|it| *it != ONLY_REPORTED);
         ApiError::validation(format!(
             "AutoMLJobObjective is {objective}, expected one for {}: {}",

@@ -176,8 +176,14 @@ impl<'a> Asked<'a> {
                 "GenerateCandidateDefinitionsOnly trains no model: leave out ModelDeployConfig.",
             );
         }
+        if let Some(found) = self.fraction().filter(|it| !(0.01..=0.5).contains(it)) {
+            return invalid(&format!("ValidationFraction is {found}, expected 0.01 to 0.5."));
+        }
+        let aggregation = self.config["Transformations"]["Aggregation"][self.target()].as_str();
         let algorithms = &self.config["CandidateGenerationConfig"]["AlgorithmsConfig"];
         values::refuse(&[
+            ("An Aggregation other than avg", aggregation.is_some_and(|it| it != "avg")),
+            ("A validation channel for a forecast", self.is_forecast && held_out > 0),
             ("AlgorithmsConfig", !items(&algorithms[0]["AutoMLAlgorithms"]).is_empty()),
             ("SampleWeightAttributeName", self.config["SampleWeightAttributeName"].is_string()),
         ])
@@ -190,7 +196,10 @@ impl<'a> Asked<'a> {
     /// The settings that have no effect.
     fn ignored(&self) -> Vec<&'static str> {
         let (config, security) = (&self.config, &self.general["SecurityConfig"]);
+        let if_forecast = |of| if self.is_forecast { of } else { &Value::Null };
         let places = [
+            (if_forecast(self.general), "DataSplitConfig"),
+            (if_forecast(config), "FeatureSpecificationS3Uri"),
             (&config["CompletionCriteria"], "MaxRuntimePerTrainingJobInSeconds"),
             (config, "HolidayConfig"),
             (config, "Transformations"),
@@ -247,7 +256,9 @@ impl<'a> Asked<'a> {
             Value::from(own)
         };
         let mut channels = Vec::from_iter(self.channels.iter().map(channel));
-        if let Some(uri) = self.config["FeatureSpecificationS3Uri"].as_str() {
+        if let Some(uri) =
+            self.config["FeatureSpecificationS3Uri"].as_str().filter(|_| !self.is_forecast)
+        {
             let source = json!({ "S3DataSource": { "S3DataType": "S3Prefix", "S3Uri": uri } });
             channels.push(json!({ "ChannelName": "feature_specification", "DataSource": source }));
         }

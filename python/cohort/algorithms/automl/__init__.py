@@ -6,3 +6,5 @@
 """
 
 REPORT, FLOW = "report.json", "flow.toml"
+# In a model for SageMaker's API: the classes as its table spells them.
+LABELS = "labels.json"

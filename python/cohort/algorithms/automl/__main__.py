@@ -17,6 +17,7 @@ from .. import pictures
 from ..job import Job
 from ..results import Measured
 from . import FLOW, REPORT
+from .autopilot import Autopilot
 from .forecast import prepared as forecast
 from .measures import MINIMIZED
 from .prepared import Prepared, attempt, prepare
@@ -83,6 +84,8 @@ def write(folder: Path, rows: Prepared) -> None:
 
 
 def train(job: Job, scratch: Path) -> None:
+    is_drafted = job.settings["target"] and not job.settings["flow"] and "train" in job.channels
+    autopilot = Autopilot(job, scratch) if job.is_requested and is_drafted else None
     settings = job.settings | {
         it: None for it in ("problem", "metric") if job.settings[it] == "auto"
     }
@@ -123,6 +126,8 @@ def train(job: Job, scratch: Path) -> None:
         output = Path(os.environ.get("CLUSTER_OUTPUT_DIR") or job.base / "output/data")
         output.mkdir(parents=True, exist_ok=True)
         write(output, rows)
+        if autopilot:
+            autopilot.finish(output, rows.report, rows.file)
 
 
 def main() -> None:

@@ -1,5 +1,6 @@
 """Answers raw rows: the flow prepares them, and the ensemble predicts."""
 
+import json
 import os
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from ...serving import formats, tables
 from ...serving.formats import CSV, JSON, JSON_LINES, Answer
 from ...serving.script import Unusable
 from ..flow import serve as flow
+from . import LABELS
 from .ensemble import Ensemble
 
 KEYS = ("predicted_label", "probability", "probabilities", "labels")
@@ -28,6 +30,8 @@ class Served(flow.Served):
             if name not in names:
                 raise Unusable(f"COHORT_CANDIDATE is {name}, expected one of {listed(names, 40)}")
             self.ensemble.members = [self.ensemble.members[names.index(name)]]
+            # A member's scores were measured without them.
+            self.ensemble.factors = None
         asked = os.environ.get("SAGEMAKER_INFERENCE_OUTPUT", "")
         self.keys = [it.strip() for it in asked.split(",") if it.strip()]
         known = KEYS if self.ensemble.classes else KEYS[:1]
@@ -35,6 +39,11 @@ class Served(flow.Served):
             raise Unusable(
                 f"SAGEMAKER_INFERENCE_OUTPUT is {asked}, expected some of {listed(known)}"
             )
+        self.labels = self.ensemble.classes
+        if self.keys and (folder / LABELS).exists():
+            self.labels = json.loads((folder / LABELS).read_text())
+        # For SageMaker's mode HYPERPARAMETER_TUNING: `probability` is that of the second class.
+        self.is_of_second = os.environ.get("COHORT_PROBABILITY") == "positive"
         self.predictor = self.ensemble.predictor(folder)
         return super().load(folder)
 
@@ -67,11 +76,17 @@ class Served(flow.Served):
 
     def encode(self, prediction: Any, accept: str, model: Any) -> Answer:
         kind = formats.negotiate(accept, (JSON, JSON_LINES, CSV))
-        classes, values = self.ensemble.classes, formats.plain(prediction)
+        classes, values = self.labels, formats.plain(prediction)
         if classes:
             guesses = self.ensemble.guesses(numpy.asarray(prediction)).tolist()
             whole = [
-                dict(zip(KEYS, (classes[at], own[at], own, classes), strict=True))
+                dict(
+                    zip(
+                        KEYS,
+                        (classes[at], own[1 if self.is_of_second else at], own, classes),
+                        strict=True,
+                    )
+                )
                 for at, own in zip(guesses, values, strict=True)
             ]
             # In CSV, a class and its probabilities are what the other models of tables answer.
