@@ -93,6 +93,7 @@ mod slow_store;
 mod subfolders;
 mod teams;
 mod tracking_api;
+mod train;
 mod transform;
 mod triggers;
 mod tuning;

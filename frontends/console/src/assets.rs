@@ -49,9 +49,13 @@ pub(crate) fn url(name: &str) -> String {
     format!("/assets/{name}?{}", *VERSION)
 }
 
+/// Its content, by the same name.
+pub(crate) fn text(name: &str) -> Option<&'static str> {
+    ASSETS.iter().find(|(path, _)| path.rsplit('/').next() == Some(name)).map(|(_, text)| *text)
+}
+
 pub(crate) async fn serve(Path(name): Path<String>) -> Response {
-    let Some((_, content)) = ASSETS.iter().find(|(path, _)| path.rsplit('/').next() == Some(&name))
-    else {
+    let Some(content) = text(&name) else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let content_type = match name.rsplit('.').next() {
@@ -64,7 +68,7 @@ pub(crate) async fn serve(Path(name): Path<String>) -> Response {
             (header::CONTENT_TYPE, content_type),
             (header::CACHE_CONTROL, "max-age=31536000, immutable"),
         ],
-        *content,
+        content,
     )
         .into_response()
 }

@@ -30,6 +30,7 @@ mod pictures;
 mod quality;
 mod queue;
 mod records;
+mod report;
 mod run;
 mod scatter;
 mod session;
@@ -43,6 +44,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 
 pub use self::apps::{Apps, apps_router};
+pub use self::report::Report;
 pub use self::session::{LINK_MINUTES, forwarding_page, sign_in_path};
 pub use self::visit::ConsoleOptions;
 

@@ -86,7 +86,7 @@ fn unreadable(why: &str) -> Markup {
 }
 
 /// `path`: where their images are, by number.
-fn draw_all(listed: Vec<Value>, path: &str) -> Markup {
+pub(crate) fn draw_all(listed: Vec<Value>, path: &str) -> Markup {
     let count = listed.len();
     html! {
         section #pictures {

@@ -121,6 +121,25 @@ pub fn step(origin: &str, mut keys: toml::Table) -> Result<Checked> {
     table::options::<FlowRun>(origin, "flow run", &keys, vec![file])?.check()
 }
 
+/// The flow in a file, with absolute addresses. `data`: other addresses, as `TABLE=URI`.
+pub fn located(file: PathBuf, data: Vec<String>) -> Result<Flow> {
+    // After `./`, no name of a table is taken for a placeholder.
+    let args = FlowRun { file: Path::new(".").join(file), data, ..FlowRun::default() };
+    args.locate(args.read()?)
+}
+
+/// The values of the options `--secret`, among which must be all that a flow needs.
+pub fn secrets(flow: &Flow, given: &[String]) -> Result<Vec<(String, Secret)>> {
+    let secrets = given.iter().map(|text| run::secret(text)).collect::<Result<Vec<_>>>()?;
+    let is_missing = |name: &String| secrets.iter().all(|(own, _)| own != name);
+    if let Some(name) = flow.secrets().into_iter().find(is_missing) {
+        let name = output::cell(&name);
+        return Err(CliError::usage(format!("the flow needs the secret `{name}`"))
+            .with_hint(format!("`--secret {name}` takes it from this shell")));
+    }
+    Ok(secrets)
+}
+
 impl FlowRun {
     fn read(&self) -> Result<Flow> {
         let (text, origin) = (document::read_text(&self.file)?, self.file.display().to_string());
@@ -185,15 +204,7 @@ impl FlowRun {
         command
             .environment
             .extend(self.memory.map(|it| ("COHORT_MEMORY".to_owned(), it.0.to_string())));
-        let secrets =
-            self.secret.iter().map(|text| run::secret(text)).collect::<Result<Vec<_>>>()?;
-        let is_missing = |name: &String| secrets.iter().all(|(given, _)| given != name);
-        if let Some(name) = flow.secrets().into_iter().find(is_missing) {
-            let name = output::cell(&name);
-            return Err(CliError::usage(format!("the flow needs the secret `{name}`")).with_hint(
-                format!("`cluster flow run --secret {name}` takes it from this shell"),
-            ));
-        }
+        let secrets = secrets(&flow, &self.secret)?;
         let reads_server = command.channels.len() < flow.sources().count();
         Ok(Checked { command, secrets, reads_server })
     }

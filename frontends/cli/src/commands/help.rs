@@ -13,6 +13,7 @@ const GROUPS: &[Group] = &[
     Group {
         title: "Get started",
         everyday: &[
+            ("train churn.csv --target churned", "Train a model on a table"),
             ("example digits", "Write an example to a folder"),
             ("up", "Run a cluster on this machine"),
             ("down", "Stop that cluster"),

@@ -70,6 +70,7 @@ mod table;
 mod tag;
 mod team;
 mod template;
+mod train;
 mod trigger;
 pub mod tune;
 mod up;
@@ -153,6 +154,11 @@ pub struct Cli {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Train the best model for a table, and report how good it is. It needs no running cluster.
+    ///
+    /// It prepares the columns, warns of ids and leaks, keeps rows apart for a test, and combines the best of linear models and
+    /// boosted trees. It writes a flow and a pipeline to the folder NAME, which you can edit, run again and schedule.
+    Train(Box<train::Train>),
     /// List the examples, or write one to a folder.
     Example(args::Example),
     /// Run a cluster on this machine until Ctrl-C.
@@ -397,6 +403,7 @@ pub async fn run(cli: Cli) -> Result<()> {
     let starts_work = matches!(
         cli.command,
         Command::Submit(_)
+            | Command::Train(_)
             | Command::Run(_)
             | Command::Tune(_)
             | Command::Flow(_)
@@ -409,6 +416,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         );
     }
     match cli.command {
+        Command::Train(args) => train::train(global, &args).await,
         Command::Example(args) => example::example(global, &args),
         Command::Up(args) => up::up(global, &args).await,
         Command::Down => down::down(global).await,

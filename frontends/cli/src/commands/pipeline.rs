@@ -25,7 +25,8 @@ use serde_json::{Value, json};
 
 use self::file::Checked;
 pub use self::file::is_file;
-pub use self::report::watch;
+pub use self::placeholders::literal;
+pub use self::report::{bar, follow, watch};
 use super::check::needs;
 use crate::args::{Global, Submit};
 use crate::context::{Access, DIR_DEFAULT, connect, load_config};
@@ -221,7 +222,7 @@ async fn read(global: &Global, pipeline: &str, overrides: &[String]) -> Result<O
 
 async fn save(global: &Global, checked: &Checked) -> Result<RecordOf<Pipeline>> {
     let (access, store, client) = Access::connected(global).await?;
-    let spec = checked.send(global, &access, &store).await?;
+    let spec = checked.send(global, &access, &store, &client).await?;
     Ok(client
         .apply::<Pipeline>(checked.name.clone(), &spec, BTreeMap::new(), Expected::Any)
         .await?)
@@ -271,6 +272,17 @@ async fn run(global: &Global, args: &Start) -> Result<()> {
         signals.or_exit(watching).await
     })
     .await
+}
+
+/// Saves a file, and starts a run that takes nothing from the cache. `param`: `NAME=VALUE`. Returns its id.
+pub async fn start_fresh(
+    global: &Global,
+    client: &ClusterClient,
+    path: &Path,
+    param: Vec<String>,
+) -> Result<String> {
+    let checked = file::read(global, path, &[]).await?;
+    start(global, client, Some(&checked), &Start { param, fresh: true, ..Start::default() }).await
 }
 
 /// Returns the id of the new run.
@@ -325,11 +337,9 @@ async fn start(
 
 /// Follows a run, or says how to.
 async fn attend(global: &Global, client: &ClusterClient, id: &str, detach: bool) -> Result<()> {
-    let continues =
-        format!("`cluster follow {id}` shows its progress, `cluster stop {id}` stops it");
     if detach {
         let document = json!({ "run": id, "state": Phase::Running });
-        output::result(global, &document, &format!("started run `{id}`; {continues}"));
+        output::result(global, &document, &format!("started run `{id}`; {}", continues(id)));
         return Ok(());
     }
     let mut signals = Signals::new()?;
@@ -338,11 +348,18 @@ async fn attend(global: &Global, client: &ClusterClient, id: &str, detach: bool)
     }
     tokio::select! {
         ended = watch(global, client, id) => ended,
-        () = signals.wait() => {
-            eprintln!("\nrun `{id}` continues: {continues}");
-            std::process::exit(EXIT_INTERRUPTED)
-        }
+        () = signals.wait() => leave(id),
     }
+}
+
+fn continues(id: &str) -> String {
+    format!("`cluster follow {id}` shows its progress, `cluster stop {id}` stops it")
+}
+
+/// Ends this process after Ctrl-C, but not the run.
+pub fn leave(id: &str) -> ! {
+    eprintln!("\nrun `{id}` continues: {}", continues(id));
+    std::process::exit(EXIT_INTERRUPTED)
 }
 
 /// The latest runs, the newest first.

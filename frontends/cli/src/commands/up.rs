@@ -1,6 +1,9 @@
 //! `cluster up`: a cluster on this machine, until Ctrl-C.
 
+use std::path::PathBuf;
 use std::time::Duration;
+
+use api::config::ClusterConfig;
 
 use crate::args::{Global, Up};
 use crate::context::{Access, DIR_DEFAULT, load_config};
@@ -16,18 +19,19 @@ const HTTP_INTERVAL: Duration = Duration::from_millis(50);
 /// Without --slots, each worker has room for at least so many small replicas beside its slots.
 const ENDPOINT_SLOTS_MIN: u32 = 8;
 
-/// Runs the cluster until a signal arrives, or until a coordinator or worker fails.
-pub async fn up(global: &Global, args: &Up) -> Result<()> {
-    let config = load_config(global)?;
-    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+/// The cluster in a folder, with its settings and their file.
+pub(super) fn options(
+    dir: PathBuf,
+    (config, config_file): (ClusterConfig, Option<PathBuf>),
+    args: &Up,
+) -> EmbeddedOptions {
     let slots = if args.slots > 0 { args.slots } else { share_of_cores(args.workers) };
     // Otherwise two idle endpoints would keep every job from starting on a laptop with two cores.
     let endpoint_slots = if args.slots > 0 { 0 } else { slots.max(ENDPOINT_SLOTS_MIN) };
-    let mut signals = Signals::new()?;
-    let starting = Embedded::start(EmbeddedOptions {
-        dir: dir.clone(),
+    EmbeddedOptions {
+        dir,
         config,
-        config_file: global.config.clone(),
+        config_file,
         coordinators: args.coordinators,
         workers: args.workers,
         slots,
@@ -35,8 +39,15 @@ pub async fn up(global: &Global, args: &Up) -> Result<()> {
         port: args.port,
         is_reader: false,
         is_temporary: false,
-    });
-    let mut embedded = signals.or_exit(starting).await?;
+    }
+}
+
+/// Runs the cluster until a signal arrives, or until a coordinator or worker fails.
+pub async fn up(global: &Global, args: &Up) -> Result<()> {
+    let dir = global.dir.clone().unwrap_or_else(|| DIR_DEFAULT.into());
+    let options = options(dir.clone(), (load_config(global)?, global.config.clone()), args);
+    let (slots, mut signals) = (options.slots, Signals::new()?);
+    let mut embedded = signals.or_exit(Embedded::start(options)).await?;
     let access = embedded.access.clone();
     let url = tokio::select! {
         url = ready(&access) => url?,

@@ -43,14 +43,15 @@ def written(flow: Keys, reasons: Sequence[str] = ()) -> str:
 
 
 def names_in(table: Table, text: str) -> list[str]:
-    """The columns of `a, b` or of a list in JSON."""
-    names = [text] if text in table.columns else [it.strip() for it in text.split(",")]
+    """The columns of `a, b`, or of a list of such texts in JSON. A name may have commas itself."""
+    texts = [text]
     if text.startswith("[") and text not in table.columns:
         try:
-            names = [str(it) for it in json.loads(text)]
+            texts = [str(it) for it in json.loads(text)]
         except ValueError:
             raise Refusal(f"found {shown(text)}, expected a list of columns in JSON") from None
-    return [name for name in names if name and table.column(name)]
+    parts = ([it] if it in table.columns else map(str.strip, it.split(",")) for it in texts)
+    return [name for names in parts for name in names if name and table.column(name)]
 
 
 class Draft:

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use api::config::StoreSection;
+use api::records::WorkerView;
 use api::spec::buckets::is_object;
+use api::spec::command::CommandSpec;
 use api::units::Span;
 use api::{Name, document};
+use client::ClusterClient;
 use coordinator_core::kinds::pipeline::{
     self, Branch, Cache, Definition, Parameter, PipelineSpec, Retry, Step, StepAction, Type, get,
     join, runs_folder,
@@ -23,8 +26,9 @@ use crate::context::{Access, cluster_dir};
 use crate::error::{CliError, Context, Result};
 
 /// The keys that say what a step does. It has one of them.
-const ACTIONS: [&str; 16] = [
+const ACTIONS: [&str; 17] = [
     "run",
+    "train",
     "flow",
     "job",
     "tune",
@@ -120,6 +124,8 @@ pub(super) struct Checked {
     folder: PathBuf,
     /// By the names of their steps.
     commands: BTreeMap<String, Vec<Unsent>>,
+    /// The steps that use all workers.
+    trainings: Vec<String>,
 }
 
 /// Whether a file has steps.
@@ -190,8 +196,9 @@ async fn translate(
         not_code: Vec::from_iter(path.file_name().map(|name| name.to_string_lossy().into_owned())),
         ..Definition::default()
     };
-    let mut commands = BTreeMap::new();
+    let (mut commands, mut trainings) = (BTreeMap::new(), Vec::new());
     for (name, keys) in steps {
+        trainings.extend(keys.contains_key("train").then(|| name.clone()));
         let read = step(global, &name, keys, (folder, file.cache), &definition.parameters).await;
         let (step, unsent) =
             read.map_err(|it| it.reworded(|text| format!("step `{name}`: {text}")))?;
@@ -216,7 +223,7 @@ async fn translate(
     definition.not_code.extend(written);
     let mut spec = PipelineSpec { definition, description: file.description, ..Default::default() };
     pipeline::check(&mut spec).map_err(CliError::usage)?;
-    Ok(Checked { name, spec, folder: folder.to_owned(), commands })
+    Ok(Checked { name, spec, folder: folder.to_owned(), commands, trainings })
 }
 
 /// `NAME = DEFAULT`, or `NAME = { type = …, default = …, choices = […] }`.
@@ -308,7 +315,9 @@ async fn step(
         (None, unless) => unless.map(|step| Branch { step, outcome: false }),
     };
     let files: BTreeMap<String, String> = take(&mut keys, "files")?.unwrap_or_default();
-    if !files.is_empty() && !matches!(kind, "compare" | "clarify" | "run" | "flow" | "transform") {
+    if !files.is_empty()
+        && !matches!(kind, "compare" | "clarify" | "run" | "flow" | "train" | "transform")
+    {
         return Err(CliError::usage("only a step with an output folder can have `files`"));
     }
     let address =
@@ -363,6 +372,19 @@ fn code(paths: &[String]) -> Result<Vec<String>> {
     paths.iter().map(|path| plain(Path::new(path)).ok_or_else(|| wrong(path))).collect()
 }
 
+/// Gives a command with expressions the processes and threads for these workers.
+fn spread(child: &mut Value, name: &Name, workers: &[WorkerView]) {
+    let mut sized = CommandSpec::new(name.clone(), Vec::new());
+    python::automl::spread(&mut sized, workers);
+    child["ranks"] = json!(sized.ranks);
+    if let Some(instance) = sized.instance {
+        child["instance"] = json!(instance);
+    }
+    for (variable, value) in sized.environment {
+        child["environment"][variable] = value.into();
+    }
+}
+
 impl Checked {
     /// Sends the folder, also to a cluster on this machine: a run keeps the code with which it has started.
     pub(super) async fn send(
@@ -370,6 +392,7 @@ impl Checked {
         global: &Global,
         access: &Access,
         store: &StoreSection,
+        client: &ClusterClient,
     ) -> Result<PipelineSpec> {
         let mut spec = self.spec.clone();
         let Definition { steps, outputs, sources, shell, .. } = &mut spec.definition;
@@ -389,6 +412,9 @@ impl Checked {
         let (git, mut sent) = (worker::git_state(&self.folder).await, BTreeMap::new());
         for step in steps {
             let StepAction::Start { child, .. } = &mut step.action else { continue };
+            if self.trainings.contains(&step.name) {
+                spread(child, &self.name, &client.workers().await?);
+            }
             for Unsent { pointer, args, secrets } in &self.commands[&step.name] {
                 // The trials of a job file need neither, also if they are commands.
                 let is_command = !args.command.is_empty() || args.image.is_some();

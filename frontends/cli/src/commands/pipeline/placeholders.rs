@@ -124,6 +124,15 @@ impl Marks {
     }
 }
 
+/// What to write in a file so that no part of a text is taken for a placeholder.
+pub fn literal(text: &str) -> String {
+    let escape = |found: &Captures<'_>| match &found[0] {
+        of_shell if of_shell.starts_with('$') => of_shell.to_owned(),
+        whole => format!("{{{whole}}}"),
+    };
+    PLACEHOLDER.replace_all(text, escape).into_owned()
+}
+
 /// Any value of the file, with expressions in the place of its placeholders.
 pub(super) fn value(value: &toml::Value) -> Result<Value> {
     let mut marks = Marks::default();
@@ -257,6 +266,7 @@ mod tests {
             }
             let has_braces = text.contains('{');
             assert!(value(&text.clone().into()) == Ok(json!(text)) || has_braces, "{text}");
+            assert_eq!(value(&literal(&text).into()), Ok(json!(text)));
             let _ = conditions(&text);
         }
     }

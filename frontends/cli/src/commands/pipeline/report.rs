@@ -22,11 +22,36 @@ use crate::{follow, output};
 
 /// Tells of each step that begins or ends, and then prints the result. Returns an error unless the run has succeeded.
 pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<()> {
+    let (run, outcome) = follow(global, client, id, &bar(global)).await?;
+    match (global.json, &outcome) {
+        (true, _) => show_run(global, client, &run).await?,
+        (false, Ok(())) => output::line(&output::cell(&ending(&run))),
+        _ => {}
+    }
+    outcome.map_err(CliError::told_by_result)
+}
+
+fn ending(RecordOf::<PipelineRun> { id, status, .. }: &RecordOf<PipelineRun>) -> String {
+    format!("run `{id}` {}", follow::sentence(status.phase, &status.reason))
+}
+
+/// The bar for the progress of a run.
+pub fn bar(global: &Global) -> ProgressBar {
     let bar = if global.json { ProgressBar::hidden() } else { ProgressBar::new(0) };
     if let Ok(style) = ProgressStyle::with_template("  [{bar:24}] {elapsed} {wide_msg}") {
         bar.set_style(style.progress_chars("=> "));
     }
     bar.enable_steady_tick(Duration::from_millis(500));
+    bar
+}
+
+/// Tells of each step that begins or ends. Returns the run when it has ended, and an error unless it has succeeded.
+pub async fn follow(
+    global: &Global,
+    client: &ClusterClient,
+    id: &str,
+    bar: &ProgressBar,
+) -> Result<(RecordOf<PipelineRun>, Result<()>)> {
     let steps = client.record::<PipelineCopy>(id).await?.spec.definition.steps;
     let order: BTreeMap<&str, usize> = steps.iter().map(|step| &*step.name).zip(0..).collect();
     let mut told = BTreeMap::new();
@@ -61,18 +86,12 @@ pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<
     };
     tokio::select! {
         ended = client.wait_until(KIND_PIPELINE_RUN, id, has_ended) => drop(ended?),
-        never = tell_waits(client, &bar, id, global.json) => match never {},
+        never = tell_waits(client, bar, id, global.json) => match never {},
     }
     bar.finish_and_clear();
     let run = client.record::<PipelineRun>(id).await?;
-    let text = format!("run `{id}` {}", follow::sentence(run.status.phase, &run.status.reason));
-    match (global.json, run.status.phase) {
-        (true, _) => show_run(global, client, &run).await?,
-        (false, Phase::Succeeded) => output::line(&output::cell(&text)),
-        _ => {}
-    }
     let class = match run.status.phase {
-        Phase::Succeeded => return Ok(()),
+        Phase::Succeeded => return Ok((run, Ok(()))),
         Phase::Stopped => ExitClass::JobStopped,
         _ => ExitClass::JobFailed,
     };
@@ -87,7 +106,8 @@ pub async fn watch(global: &Global, client: &ClusterClient, id: &str) -> Result<
         false => format!("`cluster pipeline retry {id}` continues the run"),
     };
     let hint = logs.unwrap_or_default() + &next;
-    Err(CliError::new(class, text).with_hint(hint).told_by_result())
+    let error = CliError::new(class, ending(&run)).with_hint(hint);
+    Ok((run, Err(error)))
 }
 
 /// Prints why steps wait, whenever that changes: as events with `json`, or else above the bar.

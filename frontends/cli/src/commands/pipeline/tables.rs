@@ -145,10 +145,14 @@ fn mark(
     match value {
         toml::Value::String(text) => {
             let is_pair = path.len() == 1
-                && !matches!(kind, "transform" | "optimize" | "monitor" | "compare" | "clarify");
+                && !matches!(
+                    kind,
+                    "train" | "transform" | "optimize" | "monitor" | "compare" | "clarify"
+                );
             let (name, rest) =
                 text.split_at(text.find('=').filter(|_| is_pair).map_or(0, |at| at + 1));
             let is_address = matches!(&*path[0], "baseline" | "data" | "output")
+                || (kind == "train" && matches!(&*path[0], "test" | "tables"))
                 || (path.iter().any(|key| key.starts_with("channels"))
                     && path.join(".").ends_with(".uri"))
                 || (path[0] == "set" && name.ends_with(".uri="));
@@ -227,7 +231,15 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
     const ORIGIN: &str = "its table";
     if matches!(
         kind,
-        "compare" | "clarify" | "run" | "flow" | "job" | "tune" | "transform" | "optimize"
+        "compare"
+            | "clarify"
+            | "run"
+            | "flow"
+            | "train"
+            | "job"
+            | "tune"
+            | "transform"
+            | "optimize"
     ) && keys.insert("name".into(), UNNAMED.into()).is_some()
     {
         return Err(CliError::usage(
@@ -244,8 +256,11 @@ async fn build(global: &Global, kind: &str, mut keys: toml::Table) -> Result<(Ch
             let unsent = Unsent { pointer: String::new(), args, secrets };
             return Ok((Child::Workload(command.into()), vec![unsent]));
         }
-        "flow" => {
-            let flow::Checked { command, secrets, reads_server } = flow::step(ORIGIN, keys)?;
+        "flow" | "train" => {
+            let flow::Checked { command, secrets, reads_server } = match kind {
+                "flow" => flow::step(ORIGIN, keys)?,
+                _ => crate::commands::train::options::step(ORIGIN, &keys)?,
+            };
             let mut args = run::of_table(
                 ORIGIN,
                 toml::Table::from_iter([("command".to_owned(), toml::Value::from(kind))]),

@@ -1,0 +1,444 @@
+//! `cluster train`: from a table to a model, and to a monitored endpoint. It writes a flow and a pipeline, and runs these.
+
+mod draft;
+mod files;
+pub(super) mod options;
+mod place;
+mod report;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use api::config::StoreSection;
+use api::protocol::command::{Command, Recorded};
+use api::spec::command::CommandSpec;
+use api::{ExitClass, Name, Secret};
+use clap::Args;
+use client::{ClusterClient, Optional};
+use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::model::{self, Model};
+use coordinator_core::kinds::pipeline::{KIND_PIPELINE_RUN, Pipeline, PipelineRun, runs_folder};
+use python::automl::{FLOW_FILE, MODULE, Training};
+use python::flow::SOURCE;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use store::{Store, Tree};
+
+use self::draft::Draft;
+use self::files::{Folder, PAGE_FILE, PIPELINE_FILE, word};
+use self::options::{Options, address};
+use self::place::Uploads;
+use super::{flow, named, pipeline, run};
+use crate::args::Global;
+use crate::context::{Access, cluster_dir, is_running};
+use crate::embedded::Embedded;
+use crate::error::{CliError, Context, Result};
+use crate::signals::Signals;
+use crate::{http, output};
+
+/// Starting and ending alone take several seconds.
+const SECONDS_MIN: u64 = 10;
+/// What it takes to start the job, to store and register its model, and to stop a cluster.
+const AROUND_JOB: Duration = Duration::from_secs(3);
+/// The least time in which the job can try a model, after it has read its table.
+const SEARCH_MIN: Duration = Duration::from_secs(2);
+
+/// `cluster train`.
+#[derive(Debug, Args)]
+pub struct Train {
+    /// The table: a file or a folder of CSV, Parquet, JSON or Excel, as a path or as s3://bucket/key. Or a flow.toml.
+    file: String,
+    /// The name of the model, its pipeline and its endpoint, and of the folder for their files [default: from FILE].
+    #[arg(long)]
+    name: Option<Name>,
+    /// Also serve the model as an endpoint, with a monitor for drift.
+    #[arg(long)]
+    deploy: bool,
+    /// Only check the table, and write NAME/flow.toml and NAME/pipeline.toml.
+    #[arg(long)]
+    write_only: bool,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// What the command does, as far as it is known without a cluster.
+struct Plan<'a> {
+    args: &'a Train,
+    begun: Instant,
+    name: Name,
+    folder: Folder,
+    training: Training,
+    /// The address of the user's own flow.
+    flow: Option<String>,
+    secrets: Vec<(String, Secret)>,
+}
+
+/// The cluster, while it runs.
+struct Cluster {
+    access: Access,
+    section: StoreSection,
+    client: ClusterClient,
+    /// Whether it runs in this process.
+    is_own: bool,
+}
+
+/// Runs it on the cluster, or else starts that of `cluster up` for as long as it needs it.
+pub async fn train(global: &Global, args: &Train) -> Result<()> {
+    let (plan, mut signals) = (Plan::new(args)?, Signals::new()?);
+    let (dir, mut has_begun) = (cluster_dir(global), false);
+    let mut work = async |is_own: bool, signals: &mut Signals| {
+        let (access, section, client) = signals.or_exit(Access::connected(global)).await?;
+        let cluster = Cluster { access, section, client, is_own };
+        let Some((draft, seconds)) = plan.prepare(global, &cluster, signals).await? else {
+            return Ok(());
+        };
+        has_begun = true;
+        plan.run(global, &cluster, (&draft, seconds), signals).await
+    };
+    let Some(options) = place::to_start(global, args.deploy)? else {
+        return work(false, &mut signals).await;
+    };
+    let is_new = !dir.exists();
+    let in_cluster = async |_, _, signals: &mut Signals| work(true, signals).await;
+    let ended = Embedded::run(options, &mut signals, in_cluster).await;
+    // It has no records, unless an error refers to one.
+    let is_empty = ended.as_ref().err().is_none_or(|it| it.class() != ExitClass::JobFailed);
+    if is_new && !has_begun && is_empty && !is_running(&dir) {
+        let _ = std::fs::remove_dir_all(&dir);
+    }
+    ended
+}
+
+/// The addresses of all files that a training reads.
+fn tables(training: &Training) -> Vec<String> {
+    let of_flow = training.flow.iter().flat_map(|flow| flow.channels().into_values());
+    training.data.iter().chain(&training.test).cloned().chain(of_flow).collect()
+}
+
+impl<'a> Plan<'a> {
+    fn new(args: &'a Train) -> Result<Self> {
+        let (begun, mut training) = (Instant::now(), args.options.training()?);
+        if let Some(seconds) = training.seconds.filter(|it| *it < SECONDS_MIN) {
+            return Err(CliError::usage(format!(
+                "--time {seconds}s is too short to start a job and train: expected at least {SECONDS_MIN}s"
+            )));
+        }
+        let uri = address("table", &args.file)?;
+        let own_flow =
+            uri.strip_prefix("file://").filter(|it| it.ends_with(".toml")).map(Path::new);
+        training.flow = own_flow.map(|path| flow::located(path.to_owned(), vec![])).transpose()?;
+        training.data =
+            training.flow.as_ref().map_or(Some(uri.clone()), |flow| flow.channels().remove(SOURCE));
+        let tables = tables(&training);
+        for path in tables.iter().filter_map(|uri| uri.strip_prefix("file://")) {
+            Path::new(path).metadata().or_usage(format!("cannot read `{}`", output::cell(path)))?;
+        }
+        let parent = own_flow.and_then(Path::parent);
+        let usual = match parent.filter(|_| uri.ends_with(&format!("/{FLOW_FILE}"))) {
+            Some(parent) => files::name_after(&parent.to_string_lossy()),
+            None => files::name_after(&uri),
+        };
+        // A flow that an earlier training has written stays with its pipeline.
+        let folder_of = |name: &Name| match parent.filter(|it| it.ends_with(name.as_str())) {
+            Some(_) => {
+                let parent = Path::new(&args.file).parent().filter(|it| *it != Path::new(""));
+                Folder::at(parent.unwrap_or(Path::new(".")).to_owned())
+            }
+            None => Folder::at(PathBuf::from(name.as_str())),
+        };
+        let given = args.name.clone().or_else(|| training.flow.as_ref()?.name.clone());
+        let name = match given {
+            Some(name) => name,
+            None if folder_of(&usual.parse()?)?.is_taken(tables.iter()) => {
+                format!("{usual}-model").parse()?
+            }
+            None => usual.parse()?,
+        };
+        let folder = folder_of(&name)?;
+        if folder.is_taken(tables.iter()) {
+            return Err(CliError::usage(format!(
+                "cannot write to the folder `{name}`, which is a file or a part of the table: choose another --name, or \
+                 another current folder"
+            )));
+        }
+        training.command(name.clone()).map_err(CliError::usage)?;
+        let secrets =
+            flow::secrets(&training.flow.clone().unwrap_or_default(), &args.options.secret)?;
+        let drafted = own_flow.is_none().then_some(FLOW_FILE);
+        drafted
+            .into_iter()
+            .chain([PIPELINE_FILE, PAGE_FILE])
+            .try_for_each(|it| folder.check(it))?;
+        training.source = own_flow.is_none().then(|| folder.reference(&uri));
+        let flow = own_flow.is_some().then(|| uri.clone());
+        Ok(Self { args, begun, name, folder, training, flow, secrets })
+    }
+
+    /// Checks the table and writes the files. Returns the draft and the seconds that are left, if there is more to do.
+    async fn prepare(
+        &self,
+        global: &Global,
+        cluster: &Cluster,
+        signals: &mut Signals,
+    ) -> Result<Option<(Draft, Option<u64>)>> {
+        let Self { name, folder, args, .. } = self;
+        let saved = cluster.client.record::<Pipeline>(name.as_str()).await.optional()?;
+        if saved.is_some_and(|it| !json!(it.spec.definition.steps).to_string().contains(MODULE)) {
+            let text =
+                format!("the cluster has another pipeline named `{name}`: choose another --name");
+            return Err(CliError::new(ExitClass::Conflict, text));
+        }
+        let mut uploads = Uploads::new(global, &cluster.section, name).await;
+        let (mut training, mut tables) = (self.training.clone(), BTreeMap::new());
+        let checked = async {
+            if !cluster.access.is_here() || cluster.client.whoami().await?.are_roles_on {
+                tables = signals.or_exit(upload(&mut training, &mut uploads)).await?;
+            }
+            let draft = self.draft(cluster, &training, signals).await?;
+            let seconds = if args.write_only { None } else { self.seconds_left(&draft)? };
+            Ok::<_, CliError>((draft, seconds))
+        };
+        let (draft, seconds) = match checked.await {
+            Ok(checked) => checked,
+            Err(error) => {
+                uploads.discard().await;
+                return Err(error);
+            }
+        };
+        let (problem, rows) = (report::problem(&draft.report), report::rows(&draft.report));
+        eprintln!("{}", output::cell(&format!("predicting {problem}; {rows}")));
+        for warning in report::warnings(&draft.report) {
+            eprintln!("warning: {}", output::cell(&warning));
+        }
+        let outputs = match cluster.section.encryption == Default::default() {
+            true => None,
+            false => Some(crate::context::files(global).await + &runs_folder(name)),
+        };
+        let pipeline = files::Pipeline {
+            name,
+            folder,
+            training: &training,
+            flow: self.flow.as_deref(),
+            tables: &tables,
+            secrets: &args.options.secret,
+            outputs,
+            deploys: args.deploy,
+        };
+        if args.deploy && !pipeline.monitors() {
+            eprintln!("warning: the endpoint gets no monitor, because its baseline must be a file");
+        }
+        if self.flow.is_none() {
+            let note = format!(
+                "# In a run of {PIPELINE_FILE}, its parameter `data` replaces the `uri` of the source.\n"
+            );
+            folder.write(FLOW_FILE, &(note + &draft.flow))?;
+        }
+        folder.write(PIPELINE_FILE, &pipeline.text())?;
+        if !args.write_only {
+            return Ok(Some((draft, seconds)));
+        }
+        let mut document = draft.report;
+        document["files"] = self.files(false);
+        let local = if cluster.is_own { "`cluster up` starts a cluster, and " } else { "" };
+        let text = format!("wrote {}; {local}`{}` trains", self.listed(false), folder.command());
+        output::result(global, &document, &text);
+        Ok(None)
+    }
+
+    async fn draft(
+        &self,
+        cluster: &Cluster,
+        training: &Training,
+        signals: &mut Signals,
+    ) -> Result<Draft> {
+        eprintln!("checking the table; the first run on a host also installs Python packages");
+        let name = named::after(&format!("check-{}", self.name), "check")?;
+        let command = Training { is_draft: true, ..training.clone() }.command(name);
+        let secrets = run::encrypt(&cluster.access, &self.secrets).await?;
+        let command = CommandSpec { secrets, ..command.map_err(CliError::usage)? };
+        let store = Store::open(&cluster.section, &cluster.section.uri)?;
+        draft::run(&cluster.client, &store, &command, signals).await
+    }
+
+    /// The time for the job, so that the whole command ends soon after its own.
+    fn seconds_left(&self, draft: &Draft) -> Result<Option<u64>> {
+        let Some(limit) = files::limit(&self.training).map(Duration::from_secs) else {
+            return Ok(None);
+        };
+        let spent = self.begun.elapsed().saturating_sub(draft.waited);
+        let left = limit.saturating_sub(spent + AROUND_JOB.saturating_sub(limit / 10));
+        let needed = draft.reading + SEARCH_MIN;
+        if left < needed {
+            let enough = (spent + AROUND_JOB + needed * 2).as_secs().next_multiple_of(5);
+            return Err(CliError::usage(format!(
+                "--time {}s is too short: checking this table took {}; expected at least --time {enough}s",
+                limit.as_secs(),
+                output::span(spent)
+            )));
+        }
+        Ok(Some(left.as_secs()))
+    }
+
+    /// The paths of the files, by what they are.
+    fn files(&self, has_page: bool) -> Value {
+        let flow = self
+            .flow
+            .as_ref()
+            .map_or(self.folder.file(FLOW_FILE), |_| self.args.file.as_str().into());
+        let page = has_page.then(|| self.folder.file(PAGE_FILE));
+        json!({ "flow": flow, "pipeline": self.folder.file(PIPELINE_FILE), "report": page })
+    }
+
+    /// Those that it has written, for people.
+    fn listed(&self, has_page: bool) -> String {
+        let all = [
+            self.flow.is_none().then_some(FLOW_FILE),
+            Some(PIPELINE_FILE),
+            has_page.then_some(PAGE_FILE),
+        ];
+        let shown = |name| output::cell(&self.folder.file(name).to_string_lossy());
+        Vec::from_iter(all.into_iter().flatten().map(shown)).join(", ")
+    }
+
+    /// Runs the pipeline, and reports.
+    async fn run(
+        &self,
+        global: &Global,
+        cluster: &Cluster,
+        (draft, seconds): (&Draft, Option<u64>),
+        signals: &mut Signals,
+    ) -> Result<()> {
+        let (client, file) = (&cluster.client, self.folder.file(PIPELINE_FILE));
+        let parameters = Vec::from_iter(seconds.map(|it| format!("seconds={it}")));
+        let id = pipeline::start_fresh(global, client, &file, parameters).await?;
+        eprintln!("started run `{id}` of {}", output::cell(&file.to_string_lossy()));
+        // With --json, the result is the only document.
+        let (plain, bar) = (Global { json: false, ..global.clone() }, pipeline::bar(global));
+        let mut following = std::pin::pin!(pipeline::follow(&plain, client, &id, &bar));
+        let (run, outcome) = tokio::select! {
+            ended = &mut following => ended?,
+            never = report::tell_trials(client, &bar, &id) => match never {},
+            () = signals.wait() => {
+                if !cluster.is_own {
+                    pipeline::leave(&id);
+                }
+                eprintln!("stopping; press Ctrl-C again to exit without waiting");
+                let stop = Command::Stop { kind: KIND_PIPELINE_RUN.into(), name: id.clone() };
+                client.execute::<Recorded<IgnoredAny>>(&stop).await?;
+                signals.or_exit(following).await?
+            }
+        };
+        // The model is worth a report, also if a later step has failed.
+        let Some(model) = property(&run, "register", "model") else { return outcome };
+        let document = self.report(cluster, &run, model, draft).await?;
+        match global.json {
+            true => output::json(&document),
+            false => {
+                report::show(&document);
+                self.tell_next(cluster, &document).await?;
+            }
+        }
+        outcome.map_err(CliError::told_by_result)?;
+        if cluster.is_own && self.args.deploy {
+            eprintln!(
+                "\nthe cluster keeps running for the endpoint, until Ctrl-C or `cluster down`; `cluster up` starts both again"
+            );
+            signals.wait().await;
+        }
+        Ok(())
+    }
+
+    /// The job's report with all that the command has made. It also writes the page.
+    async fn report(
+        &self,
+        Cluster { access, section, client, .. }: &Cluster,
+        run: &RecordOf<PipelineRun>,
+        model: &str,
+        draft: &Draft,
+    ) -> Result<Value> {
+        let store = Store::open(section, &section.uri)?;
+        let key = model::flat(&client.record::<Model>(model).await?).fact.key;
+        let tree = Tree::of_model(&store, &key).await?;
+        let mut document = draft::report_in(&store, &tree).await?;
+        report::merge(&mut document, &draft.report);
+        document["model"] = json!(model);
+        let pictures = draft::text_in(&store, &tree, "pictures.json").await?;
+        let written = self.folder.write(PAGE_FILE, &report::page(&document, &pictures));
+        let written = written.inspect_err(|error| eprintln!("warning: {}", error.message()));
+        document["files"] = self.files(written.is_ok());
+        document["run"] = json!(run.id);
+        document["state"] = json!(run.status.phase);
+        document["reason"] = json!(run.status.reason);
+        document["job"] = json!(property(run, report::STEP, "id"));
+        document["endpoint"] = match property(run, "deploy", "id") {
+            Some(name) => json!({
+                "name": name,
+                "url": http::invocations(access, client, name).await?,
+                "monitor": property(run, "monitor", "id"),
+            }),
+            None => Value::Null,
+        };
+        Ok(document)
+    }
+
+    async fn tell_next(&self, cluster: &Cluster, document: &Value) -> Result<()> {
+        let (name, endpoint) = (&self.name, &document["endpoint"]);
+        output::line(&format!("\nwrote {}", self.listed(!document["files"]["report"].is_null())));
+        if let Some(url) = endpoint["url"].as_str() {
+            let needs_key =
+                url.starts_with("https:") || cluster.client.whoami().await?.are_roles_on;
+            let key = if needs_key { " -H \"Authorization: Bearer $KEY\"" } else { "" };
+            let body = word(&json!({ "instances": [document["example"]] }).to_string());
+            output::line(&format!("\nendpoint `{name}` answers at {url}"));
+            output::line(&format!(
+                "  curl {url}{key} -H 'content-type: application/json' -d {body}"
+            ));
+            if needs_key {
+                output::line("  `cluster key create` makes a KEY");
+            }
+        }
+        let is_stopping = cluster.is_own && endpoint.is_null();
+        let next = [
+            (true, format!("cluster predict {name} --input rows.csv"), "predict for new rows"),
+            (is_stopping, "cluster up".to_owned(), "start the cluster, for the commands below"),
+            (endpoint.is_null(), format!("cluster deploy {name}"), "serve the model"),
+            (
+                !endpoint["monitor"].is_null(),
+                format!("cluster monitor run {name}"),
+                "check the requests for drift now",
+            ),
+            (true, self.folder.command(), "train again, after you have edited the files"),
+        ];
+        output::line("\nnext:");
+        let rows =
+            next.into_iter().filter(|it| it.0).map(|(_, line, what)| vec![line, what.into()]);
+        output::rows(rows.collect());
+        Ok(())
+    }
+}
+
+/// Replaces the addresses of this machine by those of copies. Returns those of the flow's other tables.
+async fn upload(
+    training: &mut Training,
+    uploads: &mut Uploads<'_>,
+) -> Result<BTreeMap<String, String>> {
+    for uri in training.data.iter_mut().chain(&mut training.test) {
+        *uri = uploads.send(uri).await?;
+    }
+    let mut copies = BTreeMap::new();
+    for (name, keys) in training.flow.iter_mut().flat_map(|flow| &mut flow.tables) {
+        if let Some(Value::String(uri)) = keys.get_mut("uri")
+            && uri.starts_with("file://")
+        {
+            *uri = uploads.send(uri).await?;
+            copies.insert(name.clone(), uri.clone());
+        }
+    }
+    Ok(copies)
+}
+
+/// A property of a step that has succeeded.
+fn property<'a>(run: &'a RecordOf<PipelineRun>, step: &str, name: &str) -> Option<&'a str> {
+    run.status.steps.get(step)?.properties[name].as_str()
+}

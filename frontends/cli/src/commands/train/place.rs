@@ -1,0 +1,108 @@
+//! Where a training runs: which cluster, and how its workers get the tables.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Arc;
+
+use api::Name;
+use api::config::{ClusterConfig, StoreSection};
+use store::objects::Objects;
+use store::{Buckets, Inputs, Outputs, buckets};
+use tokio_stream::StreamExt;
+
+use crate::args::{Global, Up};
+use crate::commands::up;
+use crate::context::{
+    Access, CLIENT_FILE, KEY_VARIABLE, LOGIN_FILE, cluster_dir, is_running, login_folder,
+    read_config,
+};
+use crate::embedded::EmbeddedOptions;
+use crate::error::{CliError, Result};
+use crate::output;
+
+/// The ports of `cluster up`: the coordinator's, and that for HTTP.
+const USUAL_PORTS: [u16; 2] = [7070, 7080];
+/// So much of a table is in memory while it is sent.
+const PIECE_BYTES: u64 = 8 << 20;
+
+/// The cluster to start, if none runs and nothing names one. `serves`: whether its address should be that of `cluster up`.
+pub(super) fn to_start(global: &Global, serves: bool) -> Result<Option<EmbeddedOptions>> {
+    let dir = cluster_dir(global);
+    let has_run = dir.join(CLIENT_FILE).exists();
+    let logins = [Some(dir.clone()), login_folder().filter(|_| !has_run)];
+    let is_named = global.dir.is_some()
+        || global.config.is_some()
+        || std::env::var_os(KEY_VARIABLE).is_some_and(|it| !it.is_empty())
+        || logins.into_iter().flatten().any(|it| it.join(LOGIN_FILE).exists())
+        || (!has_run && dir.join("cluster.toml").exists());
+    if is_named || is_running(&dir) {
+        return Ok(None);
+    }
+    // With other settings than last time, it could have another store, or lack a majority.
+    let last = has_run.then(|| Access::read(&dir)).transpose()?;
+    if last.as_ref().is_some_and(|it| !it.is_here()) {
+        return Ok(None);
+    }
+    let Access { config: file, coordinators, .. } = last.unwrap_or_default();
+    let config = file.as_deref().map_or_else(|| Ok(ClusterConfig::default()), read_config)?;
+    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    let port = if serves && USUAL_PORTS.iter().all(is_free) { USUAL_PORTS[0] } else { 0 };
+    let args = Up { workers: 1, coordinators: coordinators.len().max(1) as u32, slots: 0, port };
+    Ok(Some(up::options(dir, (config, file), &args)))
+}
+
+/// Copies tables of this machine to the user's files.
+pub(super) struct Uploads<'a> {
+    section: &'a StoreSection,
+    folder: String,
+    /// The addresses of the files that were not there before.
+    new: Vec<String>,
+}
+
+impl<'a> Uploads<'a> {
+    pub(super) async fn new(global: &Global, section: &'a StoreSection, name: &Name) -> Self {
+        let folder = format!("{}tables/{name}", crate::context::files(global).await);
+        Self { section, folder, new: Vec::new() }
+    }
+
+    /// Returns the address of the copy. It depends on the content, so no earlier run loses its data.
+    pub(super) async fn send(&mut self, uri: &str) -> Result<String> {
+        let Some(path) = uri.strip_prefix("file://") else { return Ok(uri.to_owned()) };
+        let digest = store::digest_content(uri.to_owned(), None, self.section.clone()).await?;
+        let folder = format!("{}/{:.12}", self.folder, digest.digest);
+        let (inputs, files) = Inputs::list(uri, None, self.section).await?;
+        let copy = match &files[..] {
+            [] => return Err(CliError::usage(format!("`{}` has no files", output::cell(path)))),
+            [(name, _)] if std::path::Path::new(path).is_file() => format!("{folder}/{name}"),
+            _ => format!("{folder}/"),
+        };
+        let is_new = Buckets::of(self.section).objects(&folder).await?.is_empty();
+        let (size, shown) = (output::bytes(digest.bytes), output::cell(&copy));
+        eprintln!("sending {size} to {shown}, where the workers can read it");
+        let (inputs, objects) = (Arc::new(inputs), Objects::of(self.section));
+        for (name, file) in files {
+            let (inputs, address) = (Arc::clone(&inputs), format!("{folder}/{name}"));
+            let starts = tokio_stream::iter(0..file.bytes.div_ceil(PIECE_BYTES));
+            let pieces = starts.then(move |number| {
+                let (inputs, file, start) =
+                    (Arc::clone(&inputs), file.clone(), number * PIECE_BYTES);
+                async move { inputs.read(&file, start..file.bytes.min(start + PIECE_BYTES)).await }
+            });
+            objects.put(&address, None, Box::pin(pieces)).await?;
+            self.new.extend(is_new.then_some(address));
+        }
+        Ok(copy)
+    }
+
+    /// Deletes the new copies, after a table was refused. That error is the one to report.
+    pub(super) async fn discard(self) {
+        for uri in &self.new {
+            let all = buckets::folder_of(uri, self.section);
+            if let Some(path) = all.and_then(|all| buckets::path_of(&all, uri)) {
+                let _ = std::fs::remove_file(&path);
+                let _ = path.ancestors().skip(1).take(2).try_for_each(std::fs::remove_dir);
+            } else if let Ok(Outputs::Server(bucket, key)) = Outputs::open(uri, self.section) {
+                let _ = bucket.delete(&key).await;
+            }
+        }
+    }
+}
