@@ -97,3 +97,4 @@ mod train;
 mod transform;
 mod triggers;
 mod tuning;
+mod tutorials;

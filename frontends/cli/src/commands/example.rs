@@ -40,6 +40,12 @@ macro_rules! files {
 // `rust-lm` is missing because it trains on the sources of the crates in the repository's Cargo.lock.
 const EXAMPLES: &[Example] = &[
     Example {
+        name: "table",
+        description: "from a CSV file to a monitored endpoint in one command; needs Python",
+        files: files!("table" => "": ["README.md"], "churn" => "": ["customers.csv.gz"]),
+        next: &["cluster train customers.csv.gz --target Churn --time 30s --deploy"],
+    },
+    Example {
         name: "digits",
         description: "classify handwritten digits; includes the data and trains in seconds",
         files: files!("digits" => "": [
