@@ -12,8 +12,7 @@ use api::spec::buckets::{Selection, bucket_and_key, is_outside_s3, object_path};
 use crate::channels::bucket::{Bucket, Object};
 use crate::encryption::bucket_files::{self, Reader};
 use crate::error::StoreError;
-use crate::own_bucket::OWN;
-pub use crate::own_bucket::default_uri;
+pub use crate::own_bucket::{OWN, default_uri, in_store};
 
 /// The error for a key that is the folder of another key.
 pub const CONFLICT: &str = "objects are files here, so the keys `a` and `a/b` cannot both exist";

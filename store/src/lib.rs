@@ -35,7 +35,7 @@ pub mod upload;
 pub use api::spec::buckets::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
 pub use blocking::off_runtime;
 pub use buckets::Buckets;
-pub use channels::bucket::{Bucket, Object};
+pub use channels::bucket::{Bucket, Listed, Listing, Object};
 pub use channels::copies::keep_open;
 pub use channels::digest::{digest_channel, digest_content};
 pub use channels::download::Progress;

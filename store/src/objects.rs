@@ -1,5 +1,7 @@
 //! Single objects of users' buckets, with their content types, read and written in little memory.
 
+mod folders;
+
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -128,7 +130,22 @@ impl Objects {
         &'a self,
         uri: &'a str,
         content_type: Option<&'a str>,
+        content: Content,
+    ) -> BoxFuture<'a, Result<(), StoreError>> {
+        self.write(uri, content_type, content, true)
+    }
+
+    /// The same, but it fails if there is such an object when the content has ended.
+    pub async fn put_new(&self, uri: &str, content: Content) -> Result<(), StoreError> {
+        self.write(uri, None, content, false).await
+    }
+
+    fn write<'a>(
+        &'a self,
+        uri: &'a str,
+        content_type: Option<&'a str>,
         mut content: Content,
+        may_replace: bool,
     ) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             let (path, all) = match self.find(uri)? {
@@ -139,6 +156,11 @@ impl Objects {
                 }
                 Found::File(path, all) => (path, all),
                 Found::Server(bucket, key) => {
+                    if !may_replace {
+                        // Not every server has conditions for an upload in parts.
+                        let check = check_absent(bucket.clone(), key.clone(), uri.to_owned());
+                        content = content.chain(futures::stream::once(check)).boxed();
+                    }
                     return bucket.typed(content_type).put_parts(&key, PART_BYTES, content).await;
                 }
             };
@@ -162,10 +184,25 @@ impl Objects {
             let content_type = content_type.map(str::to_owned);
             let end = move || {
                 draft.write_all(&sealer.finish()?)?;
-                commit(draft, &all, &path, content_type)
+                commit(draft, &all, &path, content_type, may_replace)
             };
-            blocking(end).await.map_err(failed)
+            blocking(end).await.map_err(|error| match error.kind() {
+                ErrorKind::AlreadyExists if !may_replace => taken(uri),
+                _ => failed(error),
+            })
         })
+    }
+}
+
+fn taken(uri: &str) -> StoreError {
+    StoreError::Address(format!("`{uri}` was created meanwhile, and is not replaced"))
+}
+
+/// The empty end of a content, unless the object exists.
+async fn check_absent(bucket: Store, key: String, uri: String) -> Result<Bytes, StoreError> {
+    match with_retries(|| bucket.size(&key)).await {
+        Err(error) if error.is_not_found() => Ok(Bytes::new()),
+        found => Err(found.err().unwrap_or_else(|| taken(&uri))),
     }
 }
 
@@ -174,6 +211,7 @@ fn commit(
     all: &Path,
     path: &Path,
     content_type: Option<String>,
+    may_replace: bool,
 ) -> io::Result<()> {
     // The clock of the file system is too coarse to tell two versions apart.
     draft.as_file().set_modified(SystemTime::now())?;
@@ -188,7 +226,7 @@ fn commit(
     draft.as_file().sync_all()?;
     let new_folders = path.ancestors().skip(1).take_while(|folder| !folder.is_dir()).count();
     make_room(path)?;
-    draft.persist(path)?;
+    if may_replace { draft.persist(path) } else { draft.persist_noclobber(path) }?;
     path.ancestors().skip(1).take(new_folders + 1).try_for_each(|it| File::open(it)?.sync_all())
 }
 

@@ -61,6 +61,34 @@ fn forms_start_jobs_searches_pipelines_and_monitors() {
     test.finish().expect_code(0);
 }
 
+/// Runs a part of `data.py`. `extra`: arguments of `cluster up`.
+fn data(folder: &std::path::Path, part: &str, extra: &[&str]) {
+    let Some(python) = python("COHORT_TEST_BROWSER") else { return };
+    let dir = folder.join("cluster");
+    let _up = up(&dir, extra);
+    let mut test = Command::new(python);
+    test.arg(repository("tests/cluster/console/data.py")).arg(common::cluster().get_program());
+    run(test.arg(&dir).arg(folder).arg(part)).expect_code(0);
+}
+
+#[test]
+fn files_are_uploaded_browsed_and_deleted_within_their_projects() {
+    data(&scratch(), "files", &[]);
+}
+
+#[test]
+fn files_are_uploaded_to_a_store_in_s3() {
+    let (Some(server), folder) = (common::moto::Moto::start(), &*scratch()) else { return };
+    server.make_bucket("store");
+    let config = common::moto::config(folder, &server.address, "store");
+    data(folder, "files", &["--config", config.to_str().expect("UTF-8")]);
+}
+
+#[test]
+fn a_browser_goes_from_a_table_to_a_monitored_endpoint() {
+    data(&scratch(), "train", &[]);
+}
+
 #[test]
 fn images_are_labelled_in_label_studio_through_a_stop_and_a_kill() {
     let Some(python) = python("COHORT_TEST_BROWSER") else { return };

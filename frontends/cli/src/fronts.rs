@@ -53,11 +53,13 @@ pub fn start(
     let apps = Arc::new(Apps::new(&config.tls, apps_url).or_usage("cannot use [tls]")?);
     let is_encrypted = !config.http.listen.ip().is_loopback();
     let openid = config.openid.clone();
+    let objects = store::objects::Objects::of(&section);
     let console = ConsoleOptions {
         openid,
         client,
         store,
         section,
+        objects,
         token: token.clone(),
         hosts,
         is_encrypted,

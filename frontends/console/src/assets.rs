@@ -17,6 +17,8 @@ const ASSETS: &[(&str, &str)] = assets![
     "chat.js",
     "console.css",
     "console.js",
+    "data.css",
+    "data.js",
     "flow.css",
     "flow.js",
     "graph.css",

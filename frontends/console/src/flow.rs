@@ -37,8 +37,8 @@ pub(crate) fn path(name: &str) -> String {
     format!("/flows/{}", segment(name))
 }
 
-pub(crate) async fn ask_new(_: Visit) -> Page {
-    new_page(&Fields::default(), None)
+pub(crate) async fn ask_new(visit: Visit) -> Page {
+    new_page(&visit.query.only(&["name", "uri"]), None)
 }
 
 fn new_page(form: &Fields, mistake: Option<&str>) -> Page {

@@ -16,6 +16,7 @@ mod audit;
 mod charts;
 mod compare;
 mod cost;
+mod data;
 mod explained;
 mod graph;
 mod guard;
@@ -35,6 +36,7 @@ mod run;
 mod scatter;
 mod session;
 mod start;
+mod trained;
 mod visit;
 
 use std::sync::Arc;
@@ -117,6 +119,11 @@ pub fn router(options: ConsoleOptions) -> Router {
         .route("/", get(overview::show))
         .route("/queue", get(queue::show))
         .route("/cost", get(cost::show))
+        .route("/data", get(data::show))
+        .route("/data/download", get(data::download))
+        .route("/data/upload", post(data::upload::receive))
+        .route("/data/delete", get(data::ask_delete).post(data::delete))
+        .route("/train", get(start::train::ask).post(start::train::start))
         .route("/runs", get(runs::show))
         .route("/runs.csv", get(runs::export))
         .route("/runs/{id}", get(run::show))

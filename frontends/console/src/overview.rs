@@ -149,6 +149,13 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
             }
         }
         @if is_new {
+            @if visit.may_create() {
+                section.card.empty #begin {
+                    h2 { "Train a model on your own table" }
+                    p.muted { "Upload a file in CSV, Parquet, JSON or Excel, and choose the column to predict. You get a tested model, an endpoint and a monitor." }
+                    a.button.primary href="/data" { "Upload a table" }
+                }
+            }
             (parts::empty(
                 "Nothing has run lately",
                 "Train an example, run a program of your own, or log from MLflow after `eval \"$(cluster env)\"`.",

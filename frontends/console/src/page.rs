@@ -17,8 +17,9 @@ use crate::assets;
 use crate::visit::Fields;
 
 /// The links at the top, in the order of the work: data, training, models, serving, monitoring.
-const SECTIONS: [(&str, &str); 12] = [
+const SECTIONS: [(&str, &str); 13] = [
     ("/", "Overview"),
+    ("/data", "Data"),
     ("/records/notebook", "Notebooks"),
     ("/records/flow", "Flows"),
     ("/runs", "Runs"),

@@ -104,6 +104,26 @@ pub(crate) fn table<H: Render>(
     }
 }
 
+/// The first rows of a table, below the names and types of its columns. `flow.css` styles it within `#rows`.
+pub(crate) fn first_rows(columns: &[(&str, &str)], rows: &[Vec<Option<String>>]) -> Markup {
+    const CELL_CHARS_MAX: usize = 40;
+    let is_number = |at: usize| ["integer", "number"].contains(&columns[at].1);
+    html! {
+        .scroll tabindex="0" role="group" aria-label="First rows" {
+            table {
+                thead { tr { @for (at, (name, of)) in columns.iter().enumerate() {
+                    th.number[is_number(at)] scope="col" { (clipped(name, CELL_CHARS_MAX)) small { (of) } }
+                } } }
+                tbody { @for row in rows { tr { @for (at, cell) in row.iter().take(columns.len()).enumerate() {
+                    td.number[is_number(at)] {
+                        @match cell { Some(text) => (clipped(text, CELL_CHARS_MAX)), None => i.muted { "missing" } }
+                    }
+                } } } }
+            }
+        }
+    }
+}
+
 /// Names with their values.
 pub(crate) fn facts<N: Render, V: Render>(facts: impl IntoIterator<Item = (N, V)>) -> Markup {
     html! { dl.facts { @for (name, value) in facts { div { dt { (name) } dd { (value) } } } } }

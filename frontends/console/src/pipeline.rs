@@ -123,6 +123,9 @@ async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) 
     }
     let copy = visit.client.record::<PipelineCopy>(&run.id).await?;
     let steps = pipeline::graph(&copy.spec.definition, Some(&run.status));
+    let trained =
+        crate::trained::of_pipeline(visit, (&run.spec, &copy.spec.definition), &steps, page)
+            .await?;
     let all = || steps.iter().flat_map(|step| std::iter::once(step).chain(&step.elements));
     let target = format!("/pipeline-runs/{}", segment(&run.id));
     let rows = html! {
@@ -166,7 +169,8 @@ async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) 
                 }
             }
         }
-        .columns {
+        (trained)
+        .columns #steps {
             (picture(&steps, true))
             (card("Steps", parts::table("Steps", ["Step", "State", "Took", "Why"], rows)))
         }

@@ -5,6 +5,7 @@ pub(crate) mod job;
 pub(crate) mod monitor;
 pub(crate) mod pipeline;
 mod search;
+pub(crate) mod train;
 pub(crate) mod version;
 
 use std::path::Path;

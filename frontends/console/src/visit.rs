@@ -12,6 +12,7 @@ use client::ClusterClient;
 use coordinator_core::rights::Action;
 use gate::Pass;
 use store::Store;
+use store::objects::Objects;
 
 use crate::apps::Apps;
 
@@ -24,6 +25,8 @@ pub struct ConsoleOptions {
     pub store: Store,
     /// The settings of that store.
     pub section: StoreSection,
+    /// The buckets of its users.
+    pub objects: Objects,
     /// Its token, which signs sessions.
     pub token: Secret,
     /// The names under which browsers may come, besides `localhost` and IP addresses. A port is ignored.

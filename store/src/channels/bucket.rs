@@ -42,12 +42,34 @@ pub struct Object {
     pub etag: String,
 }
 
+/// An object or a folder directly in a folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// Its name in that folder, without a slash.
+    pub name: String,
+    /// Its size; absent: it is a folder.
+    pub bytes: Option<u64>,
+    /// When it was written, in milliseconds since the Unix epoch.
+    pub modified_ms: Option<u64>,
+}
+
+/// A page of what is in one folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Listing {
+    /// Sorted by name.
+    pub entries: Vec<Listed>,
+    /// Asks for the next page; absent: this is the last one.
+    pub next: Option<String>,
+}
+
 /// A page of a listing.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Page {
     #[serde(default)]
     contents: Vec<Entry>,
+    #[serde(default)]
+    common_prefixes: Vec<Folder>,
     next_continuation_token: Option<String>,
     /// `url` if the server has encoded the keys.
     encoding_type: Option<String>,
@@ -60,6 +82,14 @@ struct Entry {
     size: u64,
     #[serde(default, rename = "ETag")]
     etag: String,
+    #[serde(default)]
+    last_modified: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Folder {
+    prefix: String,
 }
 
 impl fmt::Debug for Bucket {
@@ -102,7 +132,7 @@ impl Bucket {
             loop {
                 let page = retry(RETRY_TIMEOUT, || self.page(prefix, &query)).await?;
                 let is_encoded = page.encoding_type.as_deref() == Some("url");
-                for Entry { key, size: bytes, etag } in page.contents {
+                for Entry { key, size: bytes, etag, .. } in page.contents {
                     let key = if is_encoded { self.decode(&key)? } else { key };
                     objects.push(Object { key, bytes, etag: plain_etag(&etag) });
                 }
@@ -123,6 +153,37 @@ impl Bucket {
             objects.sort();
             Ok(objects)
         })
+    }
+
+    /// A page of what is directly in a folder. `prefix`: empty, or its key with a slash.
+    pub(crate) async fn folder(
+        &self,
+        prefix: &str,
+        token: Option<&str>,
+        most: usize,
+    ) -> Result<Listing, StoreError> {
+        let mut query = format!(
+            "?list-type=2&encoding-type=url&delimiter=%2F&max-keys={most}&prefix={}",
+            encode(prefix)
+        );
+        query.extend(token.map(|token| format!("&continuation-token={}", encode(token))));
+        let page = retry(RETRY_TIMEOUT, || self.page(prefix, &query)).await?;
+        let is_encoded = page.encoding_type.as_deref() == Some("url");
+        let folders = page.common_prefixes.into_iter().map(|it| (it.prefix, None, String::new()));
+        let objects = page.contents.into_iter().map(|it| (it.key, Some(it.size), it.last_modified));
+        let mut entries = Vec::new();
+        for (key, bytes, time) in folders.chain(objects) {
+            let key = if is_encoded { self.decode(&key)? } else { key };
+            let name = key.strip_prefix(prefix).unwrap_or_default().trim_end_matches('/');
+            let time = chrono::DateTime::parse_from_rfc3339(&time).ok();
+            let modified_ms = time.and_then(|it| u64::try_from(it.timestamp_millis()).ok());
+            // An empty object can stand for the folder itself.
+            if !name.is_empty() {
+                entries.push(Listed { name: name.to_owned(), bytes, modified_ms });
+            }
+        }
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Listing { entries, next: page.next_continuation_token.filter(|it| !it.is_empty()) })
     }
 
     async fn page(&self, prefix: &str, query: &str) -> Result<Page, StoreError> {

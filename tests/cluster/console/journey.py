@@ -77,7 +77,7 @@ def begin(page, console):
     assert page.goto(console["url"]).status == 401
     expect(page.locator("main")).to_contain_text("cluster console")
     page.goto(console["link"])
-    expect(page.locator(".empty")).to_contain_text("cluster submit")
+    expect(page.locator(".empty").last).to_contain_text("cluster submit")
     check(page)
 
 

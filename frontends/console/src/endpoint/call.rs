@@ -19,6 +19,7 @@ use tower::ServiceExt;
 use super::ANSWER_BYTES_MAX;
 use crate::page::{Result, quoted};
 use crate::parts::{self, segment};
+use crate::trained::Trained;
 use crate::visit::Visit;
 
 /// The field of the address with which the page asks a replica.
@@ -61,6 +62,11 @@ pub(super) async fn section(
         headers.extend(first.map(|it| format!("{TARGET_CONTAINER}: {}", it.name)));
         headers.extend(fact.places().next().map(|_| format!("{TARGET_MODEL}: MODEL.tar.gz")));
     }
+    let trained = match &version {
+        Some(version) => Trained::read(visit, &version.fact.key).await,
+        None => None,
+    };
+    let raw = trained.and_then(|it| it.request());
     let known = match version.as_ref().map_or("", |it| it.algorithm.as_str()) {
         "transformer" => {
             Some(Example::new(JSON, r#"{"prompt": "Once upon a time", "max_tokens": 32}"#, ""))
@@ -76,6 +82,9 @@ pub(super) async fn section(
         _ if !serving.features.is_empty() => {
             Some(Example::unknown("A request has the ids whose features the endpoint looks up."))
         }
+        _ if raw.is_some() => raw.map(|body| {
+            Example::new(JSON, &body, "This is a row of the table on which the model was trained.")
+        }),
         _ if !visit.may_change(api::records::KIND_ENDPOINT, &endpoint.id) => {
             Some(Example::unknown(""))
         }

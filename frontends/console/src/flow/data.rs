@@ -23,7 +23,6 @@ pub(super) fn of(preview: &Preview, flow: &Flow) -> Markup {
     let shown = preview.step.and_then(|step| Some((step, preview.stages.get(step)?)));
     let Some((step, stage)) = shown else { return failure };
     let columns = &stage.columns[..stage.columns.len().min(COLUMNS_MAX)];
-    let is_number = |at: usize| ["integer", "number"].contains(&columns[at].of.as_str());
     let shares = preview.parts.iter().map(|(name, rows)| format!("{name} {rows}"));
     let shares = shares.collect::<Vec<_>>().join(", ");
     html! {
@@ -39,18 +38,7 @@ pub(super) fn of(preview: &Preview, flow: &Flow) -> Markup {
                 @if columns.len() < stage.columns.len() { " These are the first " (COLUMNS_MAX) " columns." }
                 @if flow.target.is_none() { " " a href="?part=result" { "Choose a target" } " to be warned of leaks." }
             }
-            .scroll tabindex="0" role="group" aria-label="First rows" {
-                table {
-                    thead { tr { @for (at, column) in columns.iter().enumerate() {
-                        th.number[is_number(at)] scope="col" { (clipped(&column.name, CELL_CHARS_MAX)) small { (column.of) } }
-                    } } }
-                    tbody { @for row in &preview.rows { tr { @for (at, cell) in row.iter().take(columns.len()).enumerate() {
-                        td.number[is_number(at)] {
-                            @match cell { Some(text) => (clipped(text, CELL_CHARS_MAX)), None => i.muted { "missing" } }
-                        }
-                    } } } }
-                }
-            }
+            (parts::first_rows(&Vec::from_iter(columns.iter().map(|it| (it.name.as_str(), it.of.as_str()))), &preview.rows))
         }
         section.card #profile {
             h2 { "Profile" }

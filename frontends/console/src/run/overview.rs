@@ -19,6 +19,7 @@ use super::{checkpoints, model_of};
 use crate::page::{Page, Result};
 use crate::parts::{self, card, figure, path_of, span};
 use crate::quality::quality;
+use crate::trained::Trained;
 use crate::visit::{Fields, Visit};
 use crate::{charts, logs, pictures};
 
@@ -59,18 +60,20 @@ pub(super) async fn fill(visit: &Visit, run: &Run, page: &mut Page) -> Result<()
         };
         html! { @for section in sections { (folded(section.title(), rows(*section).collect(), most)) } }
     };
-    let best = quality(&run.metrics);
+    let (best, trained) = (quality(&run.metrics), Trained::of_run(visit, run).await);
     page.body = html! {
         @if run.tracking.is_discarded { p.notice #discarded { "This run or its experiment was deleted with MLflow. Lists hide it until it is restored." } }
         (cause)
         (warnings(run))
-        @if !best.is_empty() {
+        @if let Some(trained) = &trained { (trained.summary()) }
+        @else if !best.is_empty() {
             section #quality {
                 h2 { "Quality" }
                 .figures { @for (name, value) in &best { (figure(&clip(name, 60), shown::metric(*value), "last value")) } }
             }
         }
         (drawn)
+        @if let Some(trained) = &trained { (trained.details(visit, &run.id)) }
         .figures #figures { (figures(run, step.as_ref())) }
         (charts::of_run(visit, run))
         @if let Some((spec, status)) = &run.workload { (rules(spec, status)) }

@@ -16,7 +16,7 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::Credentials;
 use s3s::dto::{CopySource, DeleteObjectsInput, PutObjectInput};
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
-use store::buckets::{default_uri, folder_of};
+use store::buckets::{default_uri, folder_of, in_store};
 use store::{Buckets, Credential, STORE_BUCKET};
 
 use super::objects::failed;
@@ -71,12 +71,6 @@ pub(super) fn denied(Refused { status, message }: Refused) -> S3Error {
         _ => S3ErrorCode::AccessDenied,
     };
     S3Error::with_message(code, message)
-}
-
-/// The key of an address in the store, unless it is among the files of users there.
-fn in_store<'a>(store_uri: &str, uri: &'a str) -> Option<&'a str> {
-    let key = uri.strip_prefix(store_uri.trim_end_matches('/'))?.strip_prefix('/')?;
-    (!key.starts_with("files/")).then_some(key)
 }
 
 /// Decides about reading the objects that begin with an address.

@@ -1,0 +1,89 @@
+// Uploads files one after another, with their progress. It asks before it replaces one.
+"use strict";
+
+(() => {
+  const form = document.getElementById("upload");
+  if (!form) return;
+  const list = document.getElementById("uploads");
+  const { files, folder } = form.elements;
+  const start = form.querySelector("button");
+
+  const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
+  const button = (textContent, onclick) => make("button", { type: "button", textContent, onclick });
+  const page = (uri) => `/data?${new URLSearchParams({ uri })}`;
+
+  // `fetch` does not tell how much it has sent.
+  function send(fields, file, show) {
+    return new Promise((resolve) => {
+      const request = new XMLHttpRequest();
+      request.open("POST", `/data/upload?${new URLSearchParams(fields)}`);
+      request.responseType = "document";
+      request.onload = () => resolve({ status: request.status, why: request.response?.querySelector("main p")?.textContent ?? `status ${request.status}` });
+      request.onerror = () => resolve({ why: "the file could not be read, or the connection broke: try again" });
+      request.onabort = () => resolve({ why: "cancelled" });
+      if (file) {
+        const bar = make("progress", { max: file.size || 1, value: 0, ariaLabel: "Sent" });
+        const share = make("span", { ariaHidden: "true" });
+        const cancel = button("Cancel", () => request.abort());
+        request.upload.onprogress = ({ loaded }) => (share.textContent = `${Math.floor((100 * (bar.value = loaded)) / bar.max)} %`);
+        // From then on, the file is stored in any case.
+        request.upload.onload = () => cancel.remove();
+        show(bar, share, cancel);
+      }
+      request.send(file);
+    });
+  }
+
+  // Returns whether the file has arrived.
+  async function upload(file, uri) {
+    const item = list.appendChild(make("li", { className: "notice row" }));
+    const show = (...parts) => item.replaceChildren(make("strong", { textContent: file.name }), ...parts);
+    const say = (textContent) => make("span", { className: "grow", textContent });
+    const fields = { uri };
+    let answer = await send({ uri, check: file.size });
+    if (answer.status === 409) {
+      const replaces = await new Promise((resolve) => {
+        const keep = button("Keep the old file", () => resolve(false));
+        show(say(answer.why), button("Replace", () => resolve(true)), keep);
+        keep.focus();
+      });
+      if (replaces) fields.replace = 1;
+      else answer.why = "the old file is kept";
+    }
+    if (answer.status === 204 || fields.replace) answer = await send(fields, file, show);
+    if (answer.status === 201) show(make("a", { href: page(uri), textContent: "Uploaded" }));
+    else show(say(answer.why));
+    item.classList.toggle("error", ![201, 409].includes(answer.status));
+    return answer.status === 201;
+  }
+
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    if (start.disabled) return;
+    const below = folder.value.trim().replace(/^\/+|\/+$/g, "");
+    const [place, chosen] = [form.dataset.folder + (below && `${below}/`), [...files.files]];
+    let isComplete = (start.disabled = true);
+    list.replaceChildren();
+    for (const file of chosen) isComplete = (await upload(file, place + file.name)) && isComplete;
+    start.disabled = false;
+    files.value = "";
+    if (isComplete) return location.assign(page(chosen.length === 1 ? place + chosen[0].name : place));
+    // The messages stay.
+    const fresh = await fetchPage(location.href).catch(() => null);
+    if (fresh) document.getElementById("files").replaceWith(fresh.getElementById("files"));
+  });
+  addEventListener("beforeunload", (event) => start.disabled && event.preventDefault());
+
+  form.addEventListener("dragover", (event) => {
+    event.preventDefault();
+    form.classList.add("over");
+  });
+  form.addEventListener("dragleave", () => form.classList.remove("over"));
+  form.addEventListener("drop", (event) => {
+    event.preventDefault();
+    form.classList.remove("over");
+    if (start.disabled || !event.dataTransfer.files.length) return;
+    files.files = event.dataTransfer.files;
+    form.requestSubmit();
+  });
+})();
