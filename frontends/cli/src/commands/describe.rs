@@ -1,5 +1,6 @@
 //! Shows a record of any kind for people: what all records have, and then its settings and its status, field by field.
 
+use coordinator_core::kinds;
 use serde_json::Value;
 
 use super::listing::Entry;
@@ -15,15 +16,17 @@ const TIME_MS_MIN: u64 = 1_000_000_000_000;
 /// `record`: the whole record of the entry.
 pub(super) fn print(entry: &Entry, record: &Value) {
     let Entry { kind, envelope, row, .. } = entry;
-    // A record that only describes something has ended when it was created.
-    let has_state = row.ended_ms != Some(row.created_ms);
-    let state = crate::follow::sentence(row.phase, &row.reason);
+    // A record that only describes something, such as a user, has always succeeded.
+    let state = match kinds::named(kind).is_none_or(|kind| kind.is_active()) {
+        true => Some(crate::follow::sentence(row.phase, &row.reason)),
+        false => Some(row.reason.clone()).filter(|reason| reason != "created"),
+    };
     let facts = [
         (kind.as_str(), Some(envelope.name.to_string())),
         ("id", (envelope.id != envelope.name.as_str()).then(|| envelope.id.clone())),
-        ("state", has_state.then_some(state)),
-        ("user", Some(envelope.owner.clone())),
-        ("project", Some(envelope.project.clone())),
+        ("state", state),
+        ("created by", Some(envelope.owner.clone())),
+        ("project", (kind != "project").then(|| envelope.project.clone())),
         ("belongs to", envelope.parent.as_ref().map(ToString::to_string)),
         ("tags", Some(super::tag::text(&envelope.tags))),
         ("created", (row.created_ms > 0).then(|| output::ago(row.created_ms))),
