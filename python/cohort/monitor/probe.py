@@ -30,10 +30,16 @@ def layout(job: Job) -> Json | None:
         return None
     with closing(Api(job.settings, is_patient=False)) as api:
         try:
-            return api.layout(endpoint) or {}
+            found = api.layout(endpoint) or {}
         except Refusal as error:
             job.note(f"The model's layout is not known: {error}")
             return None
+    if (found.get("answers") or {}).get("kind") == "forecast":
+        raise Refusal(
+            "a monitor cannot watch a forecast, whose requests are histories that move on in time: "
+            "train it again on a schedule, and watch its test score"
+        )
+    return found
 
 
 def ask(job: Job, names: Sequence[str], rows: Rows, is_clean: bool, what: str) -> list[Any]:

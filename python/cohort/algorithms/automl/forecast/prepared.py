@@ -18,7 +18,7 @@ from ....flows.settings import Keys
 from ....flows.table import Table
 from ....monitor.tables import literal
 from ....reading import Frame, zones
-from ....reading.database import NUMBERS
+from ....reading.database import NUMBERS, quoted
 from ..draft import Draft, written
 from ..features import CATEGORIES_MAX, Features
 from ..mixing import mix
@@ -27,14 +27,16 @@ from ..target import OF_CLASSES, Target
 from . import columns, frequency
 from .columns import Columns
 from .forecaster import Forecaster, softened
-from .frequency import DAY, Frequency
-from .lags import Lagged, Lags, Questions
+from .frequency import DAY, Frequency, text_of
+from .lags import VALUES_MIN, Lagged, Lags, Questions
 from .rows import divide, steps_needed, truth
 from .series import Series, title
 
 # The rows for each second of the job, their range, and their number without a limit of time.
 ROWS_EACH_SECOND, ROWS, ROWS_UNTIMED = 1000, (8000, 400_000), 40_000
 LEVELS_MAX = 20
+# The reader of tables takes `2024-01` for text.
+MONTH = r"[12]\d{3}-(0[1-9]|1[0-2])"
 
 
 @dataclass
@@ -103,6 +105,12 @@ def drafted(table: Table, settings: Mapping[str, Any]) -> Draft:
             why = "A few cells do not fit the others."
             draft.add(why, "convert", columns=[name], to=kind, invalid="missing")
             draft.warn(name, "type", f"has cells that count as missing: {column['doubt']}")
+    texts = [it for it in draft.features("text") if settings["time_column"] in ("", it)]
+    if settings["time_column"] or not draft.features(*columns.TIMES):
+        are_months = draft.each(lambda it: f"bool_and(regexp_full_match({it}, '{MONTH}'))", texts)
+        for name in filter(are_months.__getitem__, texts):
+            day = f"CAST({quoted(name)} || '-01' AS DATE)"
+            draft.add("A month counts as its first day.", "formula", name=name, expression=day)
     draft.add("Left out as you have asked.", "drop", columns=draft.ignored)
     return draft
 
@@ -159,6 +167,16 @@ def tabulate(
 ) -> PreparedSeries:
     lags, (*names, time, _) = forecaster.lags, forecaster.columns
     parts = divide(series, lags, rows, seed)
+
+    if not len(parts.test.owners):
+        own = max(series, key=lambda it: len(it.values))
+        known = numpy.flatnonzero(~numpy.isnan(own.values))
+        at = len(known) - 2 - numpy.diff(known)[::-1][: lags.horizon + VALUES_MIN].argmax()
+        before, after = map(text_of, own.times(forecaster.frequency, known[at : at + 2]))
+        raise Refusal(
+            f"{title(own.key)} has no value between {before} and {after}, so its end cannot be "
+            "tested: correct these times, or leave out the rows after the gap"
+        )
 
     def part(asked: Questions, is_test: bool = False) -> Part:
         if len(asked.which):

@@ -64,21 +64,22 @@ class Forecasting(Training):
             return None
         forecaster, held, tested = self.forecaster, self.prepared.validation, self.prepared.tested
         scores, levels = forecaster.scores(held.lagged, result.validation), forecaster.levels
-        result.report["validation"] = self.judged(held.truth, scores)
         errors = (held.truth - scores) / held.lagged.spread
         forecaster.margins = margins_of(
             errors, held.asked.steps, forecaster.lags.horizon, levels, self.metric == "mae"
         )
         forecaster.save(self.job.model, self.prepared.series)
         result.test = forecaster.scores(tested.lagged, result.test)
-        result.report["test"] = test = self.judged(tested.truth, result.test)
-        misses = tested.truth[:, None] - forecaster.quantiles(tested.lagged, result.test)
-        if tested.truth.any():
-            losses = numpy.maximum(misses * levels, misses * (numpy.array(levels) - 1))
-            test["wql"] = float(2 * losses.mean() / abs(tested.truth).mean())
-        if len(levels) > 1:
-            test["coverage"] = float(((misses[:, 0] >= 0) & (misses[:, -1] <= 0)).mean())
-            self.check_coverage(test["coverage"], levels[-1] - levels[0])
+        for name, part, own in (("validation", held, scores), ("test", tested, result.test)):
+            result.report[name] = found = self.judged(part.truth, own)
+            misses = part.truth[:, None] - forecaster.quantiles(part.lagged, own)
+            if part.truth.any():
+                losses = numpy.maximum(misses * levels, misses * (numpy.array(levels) - 1))
+                found["wql"] = float(2 * losses.mean() / abs(part.truth).mean())
+            # That of the validation is right by construction.
+            if name == "test" and len(levels) > 1:
+                found["coverage"] = float(((misses[:, 0] >= 0) & (misses[:, -1] <= 0)).mean())
+                self.check_coverage(found["coverage"], levels[-1] - levels[0])
         return result
 
     def check_coverage(self, found: float, expected: float) -> None:
