@@ -138,6 +138,11 @@ impl Training {
                 "`{option}` is for a forecast: add `horizon`, the steps to forecast"
             ));
         }
+        if let Some(option) = splitting.filter(|_| self.horizon.is_some()) {
+            return Err(format!(
+                "a forecast is tested on the last steps of each series: remove `{option}`"
+            ));
+        }
         if self.test.is_some() && self.test_fraction.is_some() {
             return Err(
                 "with a table for the test, no rows are held out: remove `test-fraction`".into()

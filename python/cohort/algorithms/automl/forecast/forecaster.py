@@ -89,16 +89,16 @@ class Forecaster:
     def scores(self, lagged: Lagged, outputs: Any) -> Any:
         """A series that is too short keeps its level."""
         moved = either(lagged.spread, 0) * (self.start(lagged) + self.correction(outputs))
-        return self.allowed(lagged.level + moved, lagged.level)
+        return self.allowed(lagged.level + moved, lagged.has_negative)
 
     def quantiles(self, lagged: Lagged, scores: Any) -> Any:
         """A column for each level; NaN for a series that is too short."""
         margins = numpy.array(self.margins)[lagged.future[:, 0].astype(int) - 1]
         found = scores[:, None] + lagged.spread[:, None] * margins
-        return self.allowed(found, lagged.level[:, None])
+        return self.allowed(found, lagged.has_negative[:, None])
 
-    def allowed(self, values: Any, level: Any) -> Any:
-        return numpy.where(self.is_positive & (level >= 0) & (values < 0), 0.0, values)
+    def allowed(self, values: Any, has_negative: Any) -> Any:
+        return numpy.where(self.is_positive & ~has_negative & (values < 0), 0.0, values)
 
     def save(self, folder: Path, series: Sequence[Series]) -> None:
         """With the ends of the series, which complete a short request."""

@@ -77,6 +77,7 @@ class Lagged:
     level: Any
     spread: Any
     naive: Any
+    has_negative: Any
     # In units of the spread: some simple forecasts, and what else describes the past.
     guesses: Any
     past: Any
@@ -134,8 +135,8 @@ class Lags:
         anchors, anchored = numpy.array([(it.anchor, it.anchored) for it in series])[owners].T
         times = frequency.times(anchors, asked.origins[asked.which] + asked.steps - anchored)
         future = numpy.column_stack([asked.steps, *(CALENDAR[it][2](times) for it in self.parts)])
-        level, spread, naive, guesses, past = map(numpy.concatenate, zip(*pieces, strict=True))
-        return Lagged(level, spread, naive, guesses, past, future)
+        level, spread, naive, has_negative, guesses, past = map(numpy.concatenate, zip(*pieces, strict=True))
+        return Lagged(level, spread, naive, has_negative, guesses, past, future)
 
     def of_past(self, past: Any, which: Any, steps: Any) -> tuple[Any, ...]:
         """`past`: for each origin, its values from the latest to the earliest."""
@@ -193,6 +194,7 @@ class Lags:
             level[which],
             spread[which],
             naive,
+            (past < 0).any(axis=1)[which],
             simple,
             numpy.column_stack(described).astype("float32"),
         )

@@ -109,7 +109,7 @@ def drafted(table: Table, settings: Mapping[str, Any]) -> Draft:
     if settings["time_column"] or not draft.features(*columns.TIMES):
         are_months = draft.each(lambda it: f"bool_and(regexp_full_match({it}, '{MONTH}'))", texts)
         for name in filter(are_months.__getitem__, texts):
-            day = f"CAST({quoted(name)} || '-01' AS DATE)"
+            day = f"CAST(left({quoted(name)}, 7) || '-01' AS DATE)"
             draft.add("A month counts as its first day.", "formula", name=name, expression=day)
     draft.add("Left out as you have asked.", "drop", columns=draft.ignored)
     return draft

@@ -50,7 +50,7 @@ class Points:
         return cls(list(keys), owners[order], times[order], values[order])
 
     def split(self, cells: Any) -> list[Any]:
-        return numpy.split(cells, numpy.flatnonzero(numpy.diff(self.owners)) + 1)
+        return list(numpy.split(cells, numpy.flatnonzero(numpy.diff(self.owners)) + 1))
 
     def repeats(self) -> tuple[Any, Any]:
         """The rows with the time of the next one: those with the same value, and the others."""

@@ -134,7 +134,7 @@ class Served(table.Served):
         numbers = numpy.column_stack([scores, forecaster.quantiles(lagged, scores)])
         if numpy.isinf(numbers).any() or numpy.isnan(scores).any():
             raise Refused(400, "the values are too large for a forecast")
-        cells = numpy.where(numpy.isnan(numbers), None, numbers)  # type: ignore[call-overload]
+        cells = numpy.where(numpy.isnan(numbers), None, numbers)
         return [
             [*it.key, time, *own]
             for it, block in zip(series, cells.reshape(len(series), lags.horizon, -1), strict=True)

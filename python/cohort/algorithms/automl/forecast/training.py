@@ -16,6 +16,8 @@ from .prepared import PreparedSeries
 from .series import title
 
 PICTURES, SHUFFLED_ROWS = 4, 400
+# The coverage of fewer values is mostly chance.
+COVERED_MIN = 20
 
 
 class Forecasting(Training):
@@ -86,7 +88,7 @@ class Forecasting(Training):
         names, report = self.forecaster.names, self.rows.report
         text = f"{found:.0%} of the test's values lie between {names[0]} and {names[-1]}, expected {expected:.0%}"
         self.job.say(text)
-        if found < expected - 0.2:
+        if found < expected - 0.2 and len(self.prepared.tested.truth) >= COVERED_MIN:
             text += ": the quantiles may be too narrow"
             report["warnings"].append({"column": "", "kind": "quantiles", "message": text})
 
