@@ -59,7 +59,8 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
 
     // The mean absolute error of the week after so many days.
     let error = |file: &str, days: usize| {
-        let answer = ask(&format!("predict sales --input {file} --json")).expect_code(0).last_json();
+        let answer =
+            ask(&format!("predict sales --input {file} --json")).expect_code(0).last_json();
         let rows = answer["predictions"].as_array().expect("a list");
         let errors = rows.iter().enumerate().map(|(at, row)| {
             let number = |key: &str| row[key].as_f64().expect("a number");
@@ -71,7 +72,10 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
         errors.sum::<f64>() / rows.len() as f64
     };
     write("before.csv", &table(DAYS - 7));
-    assert!((error("before.csv", DAYS - 7) / own - 1.0).abs() < 0.001, "the test is what is served");
+    assert!(
+        (error("before.csv", DAYS - 7) / own - 1.0).abs() < 0.001,
+        "the test is what is served"
+    );
     assert!(error("sales.csv", DAYS) < naive / 3.0);
     write("example.json", &serde_json::json!({ "instances": [report["example"]] }).to_string());
     assert!(error("example.json", DAYS) < 5.0, "the model completes one row");

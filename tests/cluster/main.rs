@@ -37,6 +37,7 @@ mod export;
 mod feature_store;
 mod flight;
 mod flows;
+mod forecast;
 mod full_disk;
 mod gpu;
 mod hang;

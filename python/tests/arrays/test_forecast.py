@@ -185,7 +185,11 @@ def test_a_short_request_is_completed_only_with_earlier_values(tmp_path):
     forecaster.save(tmp_path, [Series((), numpy.arange(500.0), 0, 0)])
     again, known = Forecaster.read(tmp_path)
     assert again == forecaster
-    for day, expected in ((500, [498, 499, -1]), (501, [499, numpy.nan, -1]), (490, [488, 489, -1])):
+    for day, expected in (
+        (500, [498, 499, -1]),
+        (501, [499, numpy.nan, -1]),
+        (490, [488, 489, -1]),
+    ):
         found = again.completed(Series((), numpy.array([-1.0]), day * 86_400, 0), known[()])
         numpy.testing.assert_array_equal(found.values[-3:], expected)
         assert found.times(DAILY, len(found.values)) == (day + 1) * 86_400

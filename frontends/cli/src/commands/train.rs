@@ -226,7 +226,11 @@ impl<'a> Plan<'a> {
             deploys: args.deploy,
         };
         if args.deploy && !pipeline.monitors() {
-            eprintln!("warning: the endpoint gets no monitor, because its baseline must be a file");
+            let why = match training.horizon {
+                Some(_) => "monitors cannot watch a forecast: schedule the pipeline instead",
+                None => "its baseline must be a file",
+            };
+            eprintln!("warning: the endpoint gets no monitor, because {why}");
         }
         if self.flow.is_none() {
             let note = format!(

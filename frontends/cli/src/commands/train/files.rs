@@ -178,9 +178,9 @@ impl Pipeline<'_> {
         text
     }
 
-    /// A database cannot be a baseline.
+    /// A database cannot be a baseline, and the requests of a forecast always move on in time.
     pub(super) fn monitors(&self) -> bool {
-        self.deploys && self.training.data.is_some()
+        self.deploys && self.training.data.is_some() && self.training.horizon.is_none()
     }
 
     /// Those of the step `train`. The options for the draft are in the flow by now.

@@ -135,7 +135,9 @@ class Lags:
         anchors, anchored = numpy.array([(it.anchor, it.anchored) for it in series])[owners].T
         times = frequency.times(anchors, asked.origins[asked.which] + asked.steps - anchored)
         future = numpy.column_stack([asked.steps, *(CALENDAR[it][2](times) for it in self.parts)])
-        level, spread, naive, has_negative, guesses, past = map(numpy.concatenate, zip(*pieces, strict=True))
+        level, spread, naive, has_negative, guesses, past = map(
+            numpy.concatenate, zip(*pieces, strict=True)
+        )
         return Lagged(level, spread, naive, has_negative, guesses, past, future)
 
     def of_past(self, past: Any, which: Any, steps: Any) -> tuple[Any, ...]:
