@@ -73,7 +73,7 @@ answers = [(label, round(float(share))) for label, share in ask("buys", get("ask
 same(answers, [(" yes", 1), (" no", 0)])
 
 features = {"feature_specification_s3_uri": "s3://mine/features.json"}
-config = AutoMLTabularConfig("price", max_candidates=2, **features)
+config = AutoMLTabularConfig("price", max_candidates=1, **features)
 channel = AutoMLDataChannel("S3Prefix", TRAIN)
 AutoMLV2(config, endpoint_name="prices", **COMMON).fit(channel, job_name="price", wait=False)
 job = end("price")

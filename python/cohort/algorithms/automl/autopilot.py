@@ -8,8 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ... import table as reader
-from ...files import Refusal, listed
+from ...files import Refusal, listed, opened
 from ...flows.engine import Failure, read_source, start
 from ...flows.profile import profile
 from ...flows.settings import Keys
@@ -50,10 +49,29 @@ def means(text: str, label: Any) -> bool:
         return False
 
 
+def spellings(files: Sequence[Path], target: str, classes: list[Any]) -> list[Any]:
+    """Programs compare answers with their own cells, such as ` >50K`, but the reader cleans those.
+
+    This looks only into plain CSV. Other tables keep the clean labels.
+    """
+    found, seen = dict[int, str](), set[str]()
+    for path in files:
+        with suppress(Refusal, ValueError, IndexError, csv.Error), opened(path) as stream:
+            rows = csv.reader(line.decode("utf-8-sig") for line in stream)
+            column = [it.strip() for it in next(rows, [])].index(target)
+            for text in (row[column] for row in rows if row):
+                if text not in seen:
+                    seen.add(text)
+                    found = {at: text for at, it in enumerate(classes) if means(text, it)} | found
+                if len(found) == len(classes):
+                    break
+    return [it if found.get(at, str(it)) == str(it) else found[at] for at, it in enumerate(classes)]
+
+
 class Autopilot:
     def __init__(self, job: Job, scratch: Path) -> None:
         """Describes the table, and turns the feature specification into settings of the job."""
-        self.job, self.scratch, self.source = job, scratch, job.channels["train"].folder
+        self.job, self.source = job, job.channels["train"].folder
         settings, flow = job.settings, {"target": job.settings["target"], "source": {}}
         (scratch / "profile").mkdir()
         with Database(scratch / "profile", MEMORY_MIB) as db:
@@ -76,27 +94,6 @@ class Autopilot:
             # Whoever names a column wants it, even if it looks like a leak.
             settings["keep"] = json.dumps(names)
 
-    def spellings(self, target: str, classes: list[Any]) -> list[Any]:
-        """Programs compare answers with their own cells, such as ` >50K`, which the reader has cleaned."""
-        found, seen, copy = dict[int, str](), set[str](), self.scratch / "cells.csv"
-        # Other tables than plain CSV keep the clean labels.
-        with suppress(Refusal, ValueError):
-            exact: Keys = {"is_exact": True, "header": True, "rest": "text"}
-            names = reader.read(files_of(self.source), copy, self.source, **exact).names
-            column = [it.strip() for it in names].index(target)
-            with copy.open(newline="", encoding="utf-8") as stream:
-                for text in (row[column] for row in csv.reader(stream)):
-                    if text not in seen:
-                        seen.add(text)
-                        found = {
-                            at: text for at, it in enumerate(classes) if means(text, it)
-                        } | found
-                    if len(found) == len(classes):
-                        break
-        return [
-            it if found.get(at, str(it)) == str(it) else found[at] for at, it in enumerate(classes)
-        ]
-
     def finish(self, output: Path, report: Keys, flow: str) -> None:
         """Adds to the job's output. `frontends/sagemaker/src/automl/candidates.rs` names these files."""
         name = os.environ["TRAINING_JOB_ARN"].rpartition("/")[2]
@@ -117,9 +114,8 @@ class Autopilot:
                 f"insights/ensemble/{key}": it for key, it in documents.insights(report).items()
             }
             if classes := report.get("classes"):
-                (self.job.model / LABELS).write_text(
-                    json.dumps(self.spellings(report["target"], classes))
-                )
+                labels = spellings(files_of(self.source), report["target"], classes)
+                (self.job.model / LABELS).write_text(json.dumps(labels))
         for path, text in files.items():
             (output / path).parent.mkdir(parents=True, exist_ok=True)
             (output / path).write_text(text, encoding="utf-8")
