@@ -1,4 +1,4 @@
-//! Records with what they do not say themselves: why they wait, and the titles of their experiments.
+//! Records as people read them: with the reason why they wait, and with the titles of their experiments.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,9 @@ pub(crate) async fn waits(visit: &Visit) -> Waits {
 pub(crate) fn reason(waits: &Waits, kind: &str, id: &str, recorded: &str) -> String {
     match waits.of(kind, id) {
         Some(why) if Spec::KINDS.contains(&kind) || recorded.is_empty() => why.to_owned(),
-        Some(why) => format!("{recorded}; {why}"),
-        None => recorded.to_owned(),
+        // A notebook has the reason of its command.
+        Some(why) if !why.ends_with(recorded) => format!("{recorded}; {why}"),
+        _ => recorded.to_owned(),
     }
 }
 
@@ -32,6 +33,11 @@ pub(crate) async fn complete(visit: &Visit, entries: &mut [Entry]) {
     let mut titles = BTreeMap::<String, String>::new();
     for Entry { kind, envelope, row, .. } in entries {
         row.reason = reason(&waits, kind, &envelope.id, &row.reason);
+        // The column `alarm` says this in plain words.
+        let state = row.columns.get("alarm").and_then(|it| it.as_str()).map(|it| format!("{it}: "));
+        if let Some(rest) = state.and_then(|state| row.reason.strip_prefix(&state)) {
+            row.reason = rest.to_owned();
+        }
         let id = row.columns.get("experiment").map(coordinator_core::kinds::pipeline::text);
         let Some(id) = id else { continue };
         let title = match titles.remove(&id) {

@@ -107,8 +107,8 @@ kinds! {
     };
     mod tuning: "tuning" => pictures {
         children: Some(&[]),
-        hidden: &["request"],
-        form: Some(["/new/search", "New search"])
+        hidden: &["request", "strategy", "best_trial"],
+        form: Some(["/new/search", "New tuning job"])
     };
 }
 

@@ -20,12 +20,12 @@ use crate::visit::{Fields, Visit};
 /// The newest versions that a page lists.
 const VERSIONS_MAX: u32 = 30;
 /// The metrics that their table has.
-const METRICS_MAX: usize = 4;
+const METRICS_MAX: usize = 3;
 
-/// The columns that lists leave out: those for filters, and the version, which is in the id.
-pub(crate) const HIDDEN: [&str; 7] = {
+/// The columns that lists leave out: those for filters, and those that the id or the lineage shows.
+pub(crate) const HIDDEN: [&str; 10] = {
     let [a, b, c, d, e, f] = model::UNLISTED;
-    [a, b, c, d, e, f, "version"]
+    [a, b, c, d, e, f, "version", "from", "job", "run"]
 };
 
 type Version = RecordOf<Model>;

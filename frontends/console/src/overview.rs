@@ -77,7 +77,7 @@ impl Group {
             }
         };
         let table = parts::table(title, ["Name", "State", "User", time, "Why"], rows);
-        html! { @if !self.runs.is_empty() { section.card id=(id) { h2 { (title) } .aligned { (table) } (all) } } }
+        html! { @if !self.runs.is_empty() { section.card id=(id) { h2 { (title) } .aligned.stacked { (table) } (all) } } }
     }
 }
 

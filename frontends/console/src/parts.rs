@@ -71,7 +71,7 @@ pub(crate) fn clipped(text: &str, chars_max: usize) -> Markup {
 
 /// As [`clipped`], but a fraction with many digits is rounded. All of them are in the tooltip.
 pub(crate) fn rounded(text: &str, chars_max: usize) -> Markup {
-    let is_long = text.split_once('.').is_some_and(|(_, digits)| digits.len() > 8);
+    let is_long = text.split_once('.').is_some_and(|(_, digits)| digits.len() > 6);
     let short = match text.parse::<f64>().ok().filter(|value| is_long && value.abs() < 1e6) {
         // Such as learning rates, of which four places would leave two digits.
         Some(value) if (1e-3..0.1).contains(&value.abs()) => format!("{value:.6}"),

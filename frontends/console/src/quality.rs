@@ -2,11 +2,36 @@
 
 use std::collections::BTreeMap;
 
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::parts;
+
+/// How the fields of metrics begin.
+const METRICS: &str = "metrics.";
 /// The metrics with which a page begins.
 const QUALITY_MAX: usize = 6;
 
-/// The metrics whose names say that they measure a model. Those of held-out data come first, and losses after scores.
+/// The first of [`ranked`].
 pub(crate) fn quality(metrics: &BTreeMap<String, f64>) -> Vec<(&str, f64)> {
+    let names = ranked(metrics.keys().map(String::as_str)).into_iter().take(QUALITY_MAX);
+    names.map(|name| (name, metrics[name])).collect()
+}
+
+/// The first such metric among the fields of a record, for a table.
+pub(crate) fn cell(fields: &BTreeMap<String, Value>) -> Markup {
+    let names = ranked(fields.keys().filter_map(|field| field.strip_prefix(METRICS)));
+    let value = |name: &str| fields.get(&format!("{METRICS}{name}"))?.as_f64();
+    html! {
+        @match names.into_iter().find_map(|name| Some((name, value(name)?))) {
+            Some((name, value)) => { (api::shown::metric(value)) " " span.muted { (parts::clipped(name, 32)) } },
+            None => span.muted { "–" },
+        }
+    }
+}
+
+/// The metrics whose names say that they measure a model. Those of held-out data come first, and losses after scores.
+pub(crate) fn ranked<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     const ENDINGS: [&str; 7] = ["accuracy", "auc", "error", "loss", "mse", "perplexity", "score"];
     const WORDS: [&str; 14] = [
         "acc",
@@ -36,11 +61,9 @@ pub(crate) fn quality(metrics: &BTreeMap<String, f64>) -> Vec<(&str, f64)> {
         let data = HELD_OUT.iter().position(|it| words.contains(it)).unwrap_or(HELD_OUT.len());
         is_quality.then_some((data, lower.contains("loss")))
     };
-    let ranked =
-        metrics.iter().filter_map(|(name, value)| Some((rank(name)?, name.as_str(), *value)));
-    let mut ranked = Vec::from_iter(ranked);
-    ranked.sort_by_key(|(rank, ..)| *rank);
-    ranked.into_iter().take(QUALITY_MAX).map(|(_, name, value)| (name, value)).collect()
+    let mut ranked = Vec::from_iter(names.filter_map(|name| Some((rank(name)?, name))));
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, name)| name).collect()
 }
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
                 th scope="row" { a href=(path_of(&it.kind, it.id.as_str())) { (it.name) } }
                 td { (it.project) }
                 td { (it.user) }
-                td { (it.priority) }
-                td { (parts::span(it.waited_ms)) }
+                td data-label="Priority" { (it.priority) }
+                td data-label="Waited" { (parts::span(it.waited_ms)) }
                 td.prose { (parts::sentence(&it.reason)) }
             }
         }
@@ -38,7 +38,7 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
     };
     let header = ["Place", "Name", "Project", "User", "Priority", "Waited", "Why"];
     let line = html! {
-        @if view.waiting.is_empty() { p.muted { "Nothing waits." } } @else { (parts::table("Waiting", header, waiting)) }
+        @if view.waiting.is_empty() { p.muted { "Nothing waits." } } @else { .stacked { (parts::table("Waiting", header, waiting)) } }
         @if view.waiting.len() > SHOWN_MAX {
             p.muted { (parts::sentence(&format!("`cluster queue` lists all {}.", view.waiting.len()))) }
         }

@@ -16,7 +16,6 @@ use crate::explained::{self, EXPERIMENT_TITLE};
 use crate::list::List;
 use crate::page::{self, Page, Result};
 use crate::parts::{self, capital, card, path_of, title};
-use crate::quality::quality;
 use crate::visit::{Fields, Visit};
 use crate::{actions, look, pictures_of};
 
@@ -46,15 +45,18 @@ pub(crate) const PLAIN: Look =
 /// The kinds by the stage of the work. One that is neither here nor internal is listed after them.
 const STAGES: [(&str, &[&str]); 7] = [
     ("Prepare data", &["notebook", "flow", "feature-group", "labeling"]),
-    ("Train", &["job", "command", "run", "experiment", "tuning"]),
+    ("Train", &["experiment", "tuning"]),
     ("Keep models", &["model", "model-group", "logged-model", "optimization"]),
     ("Serve", &["endpoint", "transform", "recommendation"]),
     ("Monitor", &["monitor", "analysis", "alarm"]),
     ("Automate", &["pipeline", "pipeline-run", "schedule", "trigger"]),
     ("Team", &["user", "project", "key", "bucket"]),
 ];
-/// The kinds that the cluster keeps for other records, or for SageMaker's API.
-const INTERNAL: [&str; 12] = [
+/// The kinds that the cluster keeps for other records or for SageMaker's API, and those of runs, whose lists fold nothing.
+const INTERNAL: [&str; 15] = [
+    "job",
+    "command",
+    "run",
     "replicas",
     "event",
     "tuning-page",
@@ -71,6 +73,7 @@ const INTERNAL: [&str; 12] = [
 
 /// "Endpoint configs".
 fn plural(kind: &str) -> String {
+    let kind = if kind == KIND_TUNING { "tuning job" } else { kind };
     let regular = format!("{kind}{}", if kind.ends_with('s') { "" } else { "s" });
     capital(kinds::named(kind).and_then(|it| it.plural()).unwrap_or(&regular))
 }
@@ -86,7 +89,7 @@ pub(crate) async fn kinds() -> Page {
     let body = html! {
         @for (stage, kinds) in STAGES { section { h2 { (stage) } (tiles(kinds)) } }
         @if !others.is_empty() { section { h2 { "Others" } (tiles(&others)) } }
-        details #internal { summary { "Internal records" } (tiles(&INTERNAL)) }
+        details #internal { summary { "Internal records, and all runs by kind" } (tiles(&INTERNAL)) }
     };
     Page::new("All kinds of records", body).placed("/records", ["get", "--help"])
 }
@@ -133,7 +136,7 @@ pub(crate) async fn list(visit: Visit, Path(kind): Path<String>) -> Result<Page>
             @if !searches.0.is_empty() {
                 (searches)
                 p.muted #folded {
-                    "The models of trials are listed under their search. Filters include them. "
+                    "The models of trials are listed under their tuning job. Filters include them. "
                     a href=(fields.only(&["sort"]).with(UNFOLDED, Some("1")).at(&path)) { "List them here too" }
                 }
             }
@@ -159,9 +162,9 @@ pub(crate) async fn searches(visit: &Visit, condition: Option<Condition>) -> Res
     Ok(html! {
         @if !searches.is_empty() {
             section.card #searches {
-                h2 { "Searches" }
+                h2 { "Tuning jobs" }
                 (table(KIND_TUNING, &searches, None))
-                @if next.is_some() { p { a href="/records/tuning" { "Show all searches" } } }
+                @if next.is_some() { p { a href="/records/tuning" { "Show all" } } }
             }
         }
     })
@@ -176,7 +179,11 @@ fn columns(kind: &str) -> Vec<&'static str> {
 }
 
 fn column_name(column: &str) -> String {
-    capital(if column == "bytes" { "size" } else { column })
+    match column {
+        "bytes" => "Size".into(),
+        "gpus" => "GPUs".into(),
+        other => capital(other),
+    }
 }
 
 /// A field. One that names another record is a link.
@@ -184,7 +191,7 @@ fn cell(entry: &Entry, column: &str) -> Markup {
     let (value, text) = (entry.row.columns.get(column), entry.cell(column));
     match (column, value.and_then(|value| value.as_u64())) {
         ("bytes", Some(bytes)) => html! { (api::shown::bytes(bytes)) },
-        (QUALITY, _) => first_metric(entry),
+        (QUALITY, _) => crate::quality::cell(&entry.row.columns),
         ("alarm", _) if ["alarm", "monitor"].contains(&entry.kind.as_str()) => {
             crate::alarm::badge(&text)
         }
@@ -207,21 +214,6 @@ fn cell(entry: &Entry, column: &str) -> Markup {
     }
 }
 
-fn first_metric(entry: &Entry) -> Markup {
-    let metrics = entry.row.columns.iter();
-    let metrics = metrics
-        .filter_map(|(name, it)| Some((name.strip_prefix("metrics.")?.to_owned(), it.as_f64()?)));
-    let metrics = std::collections::BTreeMap::from_iter(metrics);
-    let first = quality(&metrics).first().copied();
-    let first = first.or(metrics.iter().next().map(|(name, value)| (name.as_str(), *value)));
-    html! {
-        @match first {
-            Some((name, value)) => { (api::shown::metric(value)) " " span.muted { (parts::clipped(name, 40)) } },
-            None => "-",
-        }
-    }
-}
-
 /// False for records that only describe something, such as experiments.
 fn has_state(kind: &str) -> bool {
     Spec::KINDS.contains(&kind)
@@ -240,6 +232,9 @@ pub(crate) fn table(kind: &str, entries: &[Entry], list: Option<List<'_>>) -> Ma
     if is_mixed && !team::SHARED.contains(&kind) {
         columns.push("project");
     }
+    if entries.iter().any(|entry| !entry.envelope.owner.is_empty()) {
+        columns.push("user");
+    }
     let heading = |field: &str| {
         let name = column_name(field);
         list.filter(|_| field != QUALITY)
@@ -250,24 +245,24 @@ pub(crate) fn table(kind: &str, entries: &[Entry], list: Option<List<'_>>) -> Ma
     } else {
         "name"
     };
-    let fields = [first, "state"]
-        .into_iter()
-        .chain(columns.iter().copied())
-        .chain(["user", "created", "reason"]);
+    let fields =
+        [first, "state"].into_iter().chain(columns.iter().copied()).chain(["created", "reason"]);
     let fields = fields.filter(|field| has_state(kind) || !["state", "reason"].contains(field));
     let rows = html! {
         @for entry in entries {
             tr id={ (kind) "-" (entry.envelope.id) } {
                 th scope="row" { a href=(path_of(kind, &entry.envelope.id)) { (clip(title(entry), 80)) } }
                 @if has_state(kind) { td { (parts::state(entry.row.phase)) } }
-                @for column in &columns { td { (cell(entry, column)) } }
-                td { (entry.cell("user")) }
+                @for column in &columns {
+                    @let is_absent = *column != QUALITY && entry.cell(column) == "-";
+                    td.absent[is_absent] data-label=(column_name(column)) { (cell(entry, column)) }
+                }
                 td { (parts::ago(entry.row.created_ms)) }
                 @if has_state(kind) { td.prose { (parts::sentence(&clip(&entry.row.reason, 300))) } }
             }
         }
     };
-    parts::table(&plural(kind), fields.map(heading), rows)
+    html! { .stacked { (parts::table(&plural(kind), fields.map(heading), rows)) } }
 }
 
 pub(crate) async fn show(

@@ -85,6 +85,8 @@ struct Table {
     parents: Vec<Row>,
     next: Option<String>,
     waits: Waits,
+    /// Whether it shows the first metric of each run, because they have none in common.
+    has_quality: bool,
     /// Its address. Links keep the default columns in `shown`, so that these do not change with the page or the order.
     fields: Fields,
 }
@@ -101,7 +103,10 @@ impl Table {
         let known = visit.client.fields(&query).await?;
         let wanted =
             if chosen.is_empty() { columns::candidates(&query, &known) } else { chosen.clone() };
-        let wanted = columns::fields_for(wanted.into_iter().chain([PARENT]));
+        let scores = if name == "column" { Vec::new() } else { columns::of_quality(&known) };
+        let wanted = columns::fields_for(
+            wanted.into_iter().chain([PARENT]).chain(scores.iter().map(String::as_str)),
+        );
         let (page, next) = rows(visit, &query, &wanted).await?;
         let mut columns: Vec<String> = chosen.iter().map(|it| (*it).to_owned()).collect();
         let mut fields = fields.clone();
@@ -116,10 +121,11 @@ impl Table {
             true => Vec::new(),
             false => rows(visit, &query_ids(parents), &["title".to_owned()]).await?.0,
         };
+        let has_quality = !scores.is_empty() && !columns.iter().any(|it| it.starts_with(METRICS));
         let has_queued = page.iter().any(|row| row.text("state") == "queued");
         let waits =
             if has_queued { crate::explained::waits(visit).await } else { Waits::default() };
-        Ok(Self { query, columns, known, rows: page, parents, next, waits, fields })
+        Ok(Self { query, columns, known, rows: page, parents, next, waits, has_quality, fields })
     }
 
     fn name(&self, row: &Row) -> Markup {
@@ -152,6 +158,7 @@ impl Table {
                         td { input #tick-page type="checkbox" aria-label="Tick all runs of this page"; }
                         (heading("title", ("Name", None)))
                         (heading("state", ("State", None)))
+                        @if self.has_quality { th scope="col" { "Quality" } }
                         @for column in &self.columns { (heading(column, columns::heading(column))) }
                     } }
                     tbody { @for row in &self.rows {
@@ -161,6 +168,7 @@ impl Table {
                             td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state(phase)) }
                                 @if let Some(why) = self.waits.of(row.text("kind"), row.text("id")) { small.why { (parts::sentence(&clip(why.trim_start_matches("queued: "), 300))) } }
                             }
+                            @if self.has_quality { td { (crate::quality::cell(&row.0)) } }
                             @for column in &self.columns { (row.cell(column, titles)) }
                         }
                     } }
@@ -335,7 +343,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
             @if !table.rows.is_empty() { (table.show(&Titles::new())) }
             @if has_more || has_folded {
                 p.muted #folded {
-                    @if has_folded { "Trials are listed under their search, and checks under their monitor. " }
+                    @if has_folded { "Trials are listed under their tuning job, and checks under their monitor. " }
                     a href=(fields.at(PATH)) { "Show all runs of this experiment" }
                 }
             }

@@ -23,8 +23,8 @@ fn form(fields: Markup, mistake: Option<&str>, verb: &str, back: &str) -> Markup
     html! {
         form.card.start method="post" {
             @if let Some(mistake) = mistake { (parts::mistake(mistake)) }
-            (parts::once())
             (fields)
+            (parts::once())
             p.row { button.primary { (verb) } a.button href=(back) { "Cancel" } }
         }
     }

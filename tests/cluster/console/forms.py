@@ -25,7 +25,7 @@ name = "greet"
 word = "hello"
 times = 1
 [steps.say]
-run = {{ command = ["sh", "-c", 'test -e {GATE} && echo "$0"', "{{word}} {{times}}"] }}
+run = {{ command = ["sh", "-c", 'test -e {GATE} && echo "$0"', "{{parameters.word}} {{parameters.times}}"] }}
 """
 
 
@@ -63,7 +63,8 @@ def refused(page, verb, why):
 def send(page, verb, state="succeeded"):
     """Sends the form twice, as a double click does. Both lead to the same record."""
     first = page.locator("form.start").evaluate("""async form => {
-        const body = new URLSearchParams(new FormData(form));
+        const sent = ([name, value]) => [name, value.replaceAll("\\n", "\\r\\n")];
+        const body = new URLSearchParams([...new FormData(form)].map(sent));
         const answer = await fetch(location.href, { method: "POST", body });
         return answer.ok ? answer.url : answer.text();
     }""")
@@ -117,9 +118,9 @@ def rerun(page):
 def tune(page):
     follow(page, "Runs", "second", "Tune")
     fill(page, {"name": "search", "trials": "2", "range.wd": "5..1"})
-    refused(page, "Start the search", "the range is empty")
+    refused(page, "Start tuning", "the range is empty")
     fill(page, {"range.wd": "log:1e-4..0.1"})
-    send(page, "Start the search")
+    send(page, "Start tuning")
     space = cluster("get", "tuning", "search")[-1]["spec"]["definitions"][0]["space"]
     assert sorted(space) == ["learning_rate", "wd"], space
     follow(page, "Models")
@@ -168,6 +169,9 @@ def monitor(page):
     send(page, "Create", "running")
     expect(page.locator("main")).to_contain_text("not enough data")
     address = page.url
+    follow(page, "Alarms")
+    expect(page.locator("#alarm-best")).to_contain_text("not enough data")
+    expect(page.locator("main")).not_to_contain_text("INSUFFICIENT_DATA")
     follow(page, "Endpoints", "best")
     expect(page.locator("#curl")).to_contain_text("size")
     line = page.locator("#curl").inner_text() + " --silent --noproxy '*'"
@@ -180,6 +184,7 @@ def monitor(page):
 
 
 def viewer(page):
+    cluster("user", "add", "boss", "--administrator")
     cluster("user", "add", "reader", "--role", "default=viewer")
     key = cluster("key", "create", "--user", "reader")[-1]["key"]
     cluster("roles", "on")
@@ -188,7 +193,8 @@ def viewer(page):
     page.get_by_role("button", name="Sign in").click()
     expect(page.locator("#who")).to_contain_text("reader")
     start = re.match(r"http://[^/]+", page.url)[0]
-    records = "tuning model/best:1 endpoint/best pipeline/greet pipeline-run/greet-1"
+    run = cluster("pipeline", "runs")[0]["run"]
+    records = f"tuning model/best:1 endpoint/best pipeline/greet pipeline-run/{run}"
     for path in ["", "runs", "runs/first", *[f"records/{it}" for it in records.split()]]:
         assert page.goto(f"{start}/{path}").ok, path
         expect(page.locator("a[href^='/new/'], main form[method=post]")).to_have_count(0)

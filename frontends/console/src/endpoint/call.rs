@@ -54,7 +54,11 @@ pub(super) async fn section(
 ) -> Result<Markup> {
     let Some(variant) = endpoint.status.all_variants().next() else { return Ok(html! {}) };
     let (id, serving) = (variant.spec.model.to_string(), &variant.spec.serving);
-    let version = visit.client.record::<Model>(&id).await.optional()?.map(|it| model::flat(&it));
+    let record = visit.client.record::<Model>(&id).await.optional()?;
+    // Only a tag names the algorithm of a library.
+    let library = record.as_ref().and_then(|it| it.tags.get("algorithm")).cloned();
+    let version = record.map(|it| model::flat(&it));
+    let own = version.as_ref().map(|it| it.algorithm.as_str()).filter(|it| !it.is_empty());
     let mut headers = Vec::new();
     if let Some(fact) = version.as_ref().map(|it| &it.fact) {
         let first =
@@ -67,11 +71,17 @@ pub(super) async fn section(
         None => None,
     };
     let raw = trained.and_then(|it| it.request());
-    let known = match version.as_ref().map_or("", |it| it.algorithm.as_str()) {
+    let known = match own.or(library.as_deref()).unwrap_or_default() {
         "transformer" => {
             Some(Example::new(JSON, r#"{"prompt": "Once upon a time", "max_tokens": 32}"#, ""))
         }
-        "image-classification" => Some(Example::new(
+        "blazingtext" => Some(Example::new(JSON, r#"{"instances": ["text"]}"#, "")),
+        "forecasting-deepar" => Some(Example::new(
+            JSON,
+            r#"{"instances": [{"start": "2024-01-01", "target": [4, 10, 6, 7]}]}"#,
+            "Send the history of each series, with `cat` and `dynamic_feat` if the training data had them.",
+        )),
+        "image-classification" | "object-detection" => Some(Example::new(
             "image/png",
             "@image.png",
             "Name your own image in place of `image.png`.",
@@ -115,7 +125,8 @@ pub(super) async fn section(
                 }
                 p.muted {
                     (parts::sentence(&example.note))
-                    @if needs_key { " " (parts::sentence("Set `KEY` to a key from `cluster key create`.")) }
+                    @if serving.asynchronous.is_some() { " " (parts::sentence("The answer has an `id`. Add `/ID` to the address to get the result.")) }
+                    @if needs_key { " " (parts::sentence("Set `KEY` to a key from `cluster key create`, or to the cluster's token.")) }
                     @if options.is_encrypted { " " (parts::sentence("If `curl` does not trust the cluster, add `--cacert` with its `ca.pem`.")) }
                     @if can_ask { " " a #ask href={ "?" (ASKS) "=1" } { "Ask the model for its columns" } " (this wakes an idle endpoint)." }
                 }

@@ -22,7 +22,9 @@ pub(super) async fn section(visit: &Visit, endpoint: &EndpointRecord) -> Result<
         curves.flat_map(|curve| &curve.points).map(|point| point.value).sum::<f64>() as u64
     });
     let span = format!("requests in the last {}", parts::span(minutes * 60_000));
-    let places = captures.iter().map(|it| (format!("{} % to", it.percent), it.destination()));
+    let places = captures
+        .iter()
+        .map(|it| (format!("{} % of the requests go to", it.percent), it.destination()));
     let content = html! {
         @if lost > 0 { p.notice.warning { "Captured requests were lost: they were too large, or could not be written. The log of the replicas names errors of the store." } }
         .figures {

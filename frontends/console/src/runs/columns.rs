@@ -136,7 +136,10 @@ pub(super) fn fields_for<'a>(columns: impl IntoIterator<Item = &'a str>) -> Vec<
 
 /// The columns that a query is about.
 fn asked(query: &Query) -> impl Iterator<Item = &str> {
-    let fields = query.order.iter().chain(query.filter.iter().map(|condition| &condition.field));
+    let fields = query
+        .order
+        .iter()
+        .chain(query.filter.iter().filter(|it| it.kind.is_none()).map(|it| &it.field));
     let unshown = ["title", "name", "state", "text", "discarded", "experiment", "parent"];
     fields.map(String::as_str).filter(move |field| !unshown.contains(field))
 }
@@ -148,6 +151,12 @@ pub(super) fn candidates<'a>(query: &'a Query, known: &'a [String]) -> Vec<&'a s
     metrics.sort_by_cached_key(|field| prominence(&field[METRICS.len()..]));
     metrics.truncate(CANDIDATES_MAX);
     metrics.into_iter().chain([PARAMETERS, "experiment", "duration"]).chain(asked(query)).collect()
+}
+
+/// The fields among which the column Quality chooses. `known`: the fields that the runs have.
+pub(super) fn of_quality(known: &[String]) -> Vec<String> {
+    let ranked = crate::quality::ranked(known.iter().filter_map(|it| it.strip_prefix(METRICS)));
+    ranked.into_iter().take(2 * CANDIDATES_MAX).map(|name| format!("{METRICS}{name}")).collect()
 }
 
 /// The columns that tell these runs apart, and those that the query is about.
@@ -162,6 +171,8 @@ pub(super) fn defaults(query: &Query, rows: &[Row]) -> Vec<String> {
         let mut fields: Vec<&str> =
             values.keys().copied().filter(|it| it.starts_with(prefix)).collect();
         fields.retain(|field| prefix == METRICS || rows.len() == 1 || differs(field));
+        // Runs of different kinds would leave most cells empty.
+        fields.retain(|field| 2 * values[field].len() >= rows.len());
         fields.sort_by_cached_key(|field| {
             let (is_of_machine, rank) = prominence(&field[prefix.len()..]);
             (is_of_machine, rows.len() - values[field].len(), rank)

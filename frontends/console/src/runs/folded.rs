@@ -71,7 +71,7 @@ impl Folded {
         Ok(html! {
             (records::searches(visit, None).await?)
             p.muted #folded {
-                "Trials are listed under their search, and checks under their monitor. Filters, comparisons and the export include them. "
+                "Trials are listed under their tuning job, and checks under their monitor. Filters, comparisons and the export include them. "
                 a href=(all.at(PATH)) { "List them here too" }
             }
         })

@@ -208,7 +208,11 @@ impl Draft {
         let section = if is_search { "/records/tuning" } else { "/runs" };
         let (title, lead, words) = match &self.source {
             Source::Algorithm(schema) => (
-                format!("New {} with {}", if is_search { "search" } else { "job" }, schema.name),
+                format!(
+                    "New {} with {}",
+                    if is_search { "tuning job" } else { "job" },
+                    schema.name
+                ),
                 parts::sentence(&schema.description),
                 vec!["algorithms".to_owned(), schema.name.clone()],
             ),
@@ -260,7 +264,7 @@ impl Draft {
             _ => section.to_owned(),
         };
         let verb = match (is_search, warnings) {
-            (true, _) => "Start the search",
+            (true, _) => "Start tuning",
             (_, []) => "Submit",
             _ => "Submit anyway",
         };
@@ -446,8 +450,9 @@ fn choose(what: &str) -> Page {
     };
     let body = html! { p.lead { (lead) } .tiles { @for schema in &all { (link(schema)) } } };
     let actions = html! { @if what == "job" { a.button href={ (path) "?" (FILE) "=1" } { "Paste a job file" } } };
-    let section = if what == "job" { "/runs" } else { "/records/tuning" };
-    Page { actions, ..Page::new(format!("New {what}"), body) }.placed(section, ["algorithms"])
+    let (section, title) =
+        if what == "job" { ("/runs", "New job") } else { ("/records/tuning", "New tuning job") };
+    Page { actions, ..Page::new(title, body) }.placed(section, ["algorithms"])
 }
 
 pub(crate) async fn ask(visit: Visit, Path(what): Path<String>) -> Result<Page> {
