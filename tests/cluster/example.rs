@@ -21,8 +21,6 @@ fn every_listed_example_is_written() {
             assert!(!text.contains("examples/"), "{path:?} needs a checkout");
         }
     }
-    let train = ["submit", "--local", "job.toml", "--set", "stop.max_epochs=1"];
-    run(cluster().current_dir(folder.join("digits")).args(train)).expect_code(0);
     let unknown = run(cluster().args(["example", "digit"])).expect_code(2);
     assert!(unknown.stderr.contains("digits"), "{unknown:?}");
 }

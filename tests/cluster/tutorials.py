@@ -5,7 +5,7 @@ Usage: tutorials.py CLUSTER PAGE
 - A block of `sh` is run, and must succeed in time. The next one starts in the folder in which it has ended.
 - A block with only `cluster up` keeps running. It gets a free port, which replaces 7080 in the later blocks.
 - A block of `python` begins with a comment that names its file, and is saved there.
-- Each line of a block of `text` must be among those that the commands before it have printed. Numbers and spaces may differ,
+- Each line of a block of `text` must be among those that the commands before it have printed. Numbers, bars and spaces may differ,
   but not the version of a model. `…` stands for any text.
 """
 
@@ -30,7 +30,7 @@ def missing(shown: str, printed: str) -> list[str]:
 
     def plain(line: str) -> str:
         line = re.sub(r"(?<![a-z]:)\d+([.,]\d+)*(e-\d+)?", "0", line)
-        return " ".join(line.split())
+        return " ".join(re.sub("█+", "█", line).split())
 
     lines = [plain(line) for line in printed.splitlines()]
 

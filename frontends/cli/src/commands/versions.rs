@@ -122,6 +122,16 @@ fn size(version: &Version) -> String {
     bytes.map_or_else(|| "-".into(), output::bytes)
 }
 
+/// A model of `cluster train` has each metric three times, which no line can hold. Its test matters most.
+fn main_metrics(version: &Version) -> String {
+    let mut metrics = model::metrics(version);
+    let has = |prefix: &str| metrics.keys().any(|name| name.starts_with(prefix));
+    if has("baseline:") && has("test:") {
+        metrics.retain(|name, _| name.starts_with("test:"));
+    }
+    output::metrics(&metrics)
+}
+
 fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &str) {
     let group = |version: &Version| groups.iter().find(|group| group.name == version.name);
     if global.json {
@@ -130,7 +140,7 @@ fn print_list(global: &Global, versions: &[Version], groups: &[Group], empty: &s
     let cells = |version: &Version| {
         let row = Model::row(version);
         let last = match row.phase {
-            Phase::Succeeded => output::metrics(&model::metrics(version)),
+            Phase::Succeeded => main_metrics(version),
             _ => format!("({})", row.reason),
         };
         vec![

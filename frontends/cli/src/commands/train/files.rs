@@ -151,7 +151,7 @@ impl Pipeline<'_> {
                 "# The store is encrypted, so the flow and the report of each run need a place.\noutputs = {uri}\n"
             );
         }
-        text += "\n# A run, a schedule or a trigger can change these, as with `-p data=new.csv`.\n[parameters]\n";
+        text += "\n# A run, a schedule or a trigger can change these, as with `-p data=../new.csv`. Paths start at this folder.\n[parameters]\n";
         if let Some(uri) = &training.data {
             let data = toml::Value::from(folder.reference(uri));
             text += &format!("data = {data}  # it replaces the `uri` of the flow's source\n");
