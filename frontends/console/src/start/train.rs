@@ -104,7 +104,11 @@ impl Draft {
             Input::new("metric", "Metric", "By default AUC, accuracy or R².")
                 .or("auto")
                 .among(METRICS),
-            Input::new("horizon", "Horizon", "Makes it a forecast of so many steps."),
+            Input::new(
+                "horizon",
+                "Horizon",
+                "Makes it a forecast of so many steps. A forecast gets no monitor.",
+            ),
             column("time-column", "Time column", "For a forecast, if several columns have dates."),
             Input::new(
                 "frequency",

@@ -59,7 +59,9 @@ pub(super) fn of(
         };
         let deploy = Child::Record(deploy.of(name.clone()));
         steps.push(lasting("deploy", &deploy, &join(vec![get("Steps.register.model")])));
-
+    }
+    // A monitor cannot watch a forecast.
+    if deploys && training.horizon.is_none() {
         let (endpoint, baseline) = (name.to_string(), LATER.to_owned());
         let options = Create { endpoint, baseline, min_rows: MIN_ROWS, ..Create::default() };
         let monitor = Child::Record(requests::monitor::apply(&options, files, None)?);
