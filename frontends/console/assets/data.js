@@ -17,8 +17,11 @@
     return new Promise((resolve) => {
       const request = new XMLHttpRequest();
       request.open("POST", `/data/upload?${new URLSearchParams(fields)}`);
-      request.responseType = "document";
-      request.onload = () => resolve({ status: request.status, why: request.response?.querySelector("main p")?.textContent ?? `status ${request.status}` });
+      request.onload = () => {
+        const { status, responseText } = request;
+        const said = new DOMParser().parseFromString(responseText, "text/html").querySelector("main p");
+        resolve({ status, why: said?.textContent ?? `status ${status}` });
+      };
       request.onerror = () => resolve({ why: "the file could not be read, or the connection broke: try again" });
       request.onabort = () => resolve({ why: "cancelled" });
       if (file) {
@@ -44,7 +47,9 @@
     if (answer.status === 409) {
       const replaces = await new Promise((resolve) => {
         const keep = button("Keep the old file", () => resolve(false));
-        show(say(answer.why), button("Replace", () => resolve(true)), keep);
+        const choice = make("span", { className: "row" });
+        choice.append(button("Replace", () => resolve(true)), keep);
+        show(say(answer.why), choice);
         keep.focus();
       });
       if (replaces) fields.replace = 1;

@@ -259,6 +259,7 @@ pub(crate) async fn of_pipeline(
             @if let Some(path) = made(steps, KIND_ENDPOINT) { a.button.primary href=(path) { "Try the endpoint" } }
             @if let Some(path) = made(steps, Monitor::NAME) { a.button href=(path) { "Monitor" } }
             @if let Some(path) = made(steps, KIND_MODEL) { a.button href=(path) { "Model" } }
+            (again(visit, &run, spec))
         }
         (trained.summary())
         (drawn)
@@ -300,8 +301,6 @@ fn unfinished(visit: &Visit, run: &Run, spec: &RunSpec) -> Markup {
             }
         };
     }
-    let data = spec.parameters.get("data").and_then(Value::as_str);
-    let data = data.filter(|uri| uri.starts_with("s3://") && visit.may_change(run.kind, &run.id));
     // The job's own line, without the process and its exit code.
     let why = match run
         .workload
@@ -319,13 +318,14 @@ fn unfinished(visit: &Visit, run: &Run, spec: &RunSpec) -> Markup {
     html! {
         @if run.phase == Phase::Failed {
             (parts::mistake(&for_form(why)))
-            p.row {
-                @if let Some(uri) = data {
-                    @let form = Fields::default().with("uri", Some(uri));
-                    a.button href=(form.at("/train")) { "Train with other settings" }
-                }
-                (log)
-            }
+            p.row { (again(visit, run, spec)) (log) }
         }
     }
+}
+
+/// Leads to the form for the same table.
+fn again(visit: &Visit, run: &Run, spec: &RunSpec) -> Markup {
+    let data = spec.parameters.get("data").and_then(Value::as_str);
+    let data = data.filter(|uri| uri.starts_with("s3://") && visit.may_change(run.kind, &run.id));
+    html! { @if data.is_some() { a.button href=(Fields::default().with("uri", data).at("/train")) { "Train with other settings" } } }
 }

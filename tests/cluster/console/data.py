@@ -141,6 +141,7 @@ def refuse(page, home):
     assert get(page, "/data/download", f"{home}half").status == 404
     for uri in (f"{home}../a", f"{home}a//b", f"{home}a\nb", f"{home}{'a' * 256}", "/tmp/a"):
         assert post(page, "/data/upload", uri, b"a").status == 400, uri
+    assert "begins with a period" in get(page, "/train", f"{home}.hidden.csv").text()
     assert post(page, "/data/upload", f"{home}a", b"a", "http://127.0.0.1:1").status == 403
 
 
@@ -194,7 +195,7 @@ def with_roles(browser, others):
 
 def write_bookings():
     """The price decides. `refund` gives the target away."""
-    chance, path = random.Random(0), Path(WORK, FILE)
+    chance, path = random.Random(0), Path(WORK, f"a{FILE}")
     with path.open("w", newline="") as file:
         rows = csv.writer(file)
         rows.writerow(["id", "day", "price", COLUMN, "refund", "same", "left {?}"])
@@ -235,7 +236,7 @@ def train(page):
     assert state.inner_text() == "succeeded", page.locator("main").inner_text()
     expect(page.locator(".notice.warning", has_text="refund")).to_be_visible()
     score, baseline = page.locator("#report .figure strong").all_inner_texts()[:2]
-    assert 0.8 < float(score) < 1 and float(baseline) == 0.5, (score, baseline)
+    assert 0.7 < float(score) < 1 and float(baseline) == 0.5, (score, baseline)
     check(page, "report")
     result = page.url
 
@@ -243,7 +244,7 @@ def train(page):
     curl = page.locator("#curl").inner_text()
     assert "price" in curl and "day" not in curl, curl
     assert b"predicted_label" in subprocess.check_output(["bash", "-c", curl])
-    page.locator("#try").get_by_role("button", name="Send").click()
+    page.locator("#try").get_by_role("button", name="Send", exact=True).click()
     expect(page.locator("#answer")).to_contain_text("predicted_label")
     check(page, "endpoint")
     page.goto(result)

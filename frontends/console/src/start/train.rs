@@ -53,6 +53,11 @@ impl Draft {
         let file = Address::file(&visit, Role::Viewer).await?;
         let visit = visit.in_project(&file.project(&visit));
         visit.pass.allow(Action::In(Role::Member, &visit.client.caller().project)).await?;
+        if file.name().starts_with(['.', '_']) {
+            return Err(Problem::invalid(
+                "jobs skip a file whose name begins with a period or `_`: upload it under another name",
+            ));
+        }
         let (bytes, content) = file.open(&visit).await?;
         let columns = match table::read(&visit, &file, bytes, content).await {
             Ok(table) => table.columns.into_iter().map(|(name, _)| name).collect(),
@@ -139,6 +144,10 @@ impl Draft {
         };
         let mut words = vec!["train".to_owned(), self.file.uri().to_owned()];
         words.extend(["--target".to_owned(), form.get("target").unwrap_or("COLUMN").to_owned()]);
+        let keys = usual[1..].iter().chain(&rare).map(|it| it.key.as_str());
+        for key in keys.chain(TICKS.map(|(key, _)| key)) {
+            words.extend(form.all(key).map(|value| format!("--{key}={value}")));
+        }
         words.extend(form.get("deploy").map(|_| "--deploy".to_owned()));
         let title = format!("Train on {}", api::shown::clip(self.file.name(), 100));
         Page { assets: vec!["data.css"], ..Page::new(title, body).placed(PATH, words) }
@@ -235,7 +244,7 @@ impl Draft {
         // A second click finds the pipeline of the first.
         let mark = form.get(crate::visit::ONCE).map(|it| (FORM_TAG.to_owned(), it.to_owned()));
         let saved = visit.client.record::<Pipeline>(name.as_str()).await.ok();
-        if !mark.as_ref().zip(saved).is_some_and(|((tag, own), it)| it.tags.get(tag) == Some(own)) {
+        if mark.as_ref().zip(saved).is_none_or(|((tag, own), it)| it.tags.get(tag) != Some(own)) {
             self.check_name(&name, form)?;
         }
         let (client, tags) = (visit.once(form, "pipeline"), mark.into_iter().collect());
