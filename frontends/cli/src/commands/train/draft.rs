@@ -93,8 +93,7 @@ pub(super) async fn run(
 }
 
 async fn end(client: &ClusterClient, id: &str) -> Result<JobStatus> {
-    let has_ended =
-        |it: &Workload<IgnoredAny>| it.status.phase.is_terminal() && it.status.gang.is_empty();
+    let has_ended = |it: &Workload<IgnoredAny>| it.status.phase.is_terminal();
     let ended = client.wait_until(KIND_COMMAND, id, has_ended).await?;
     Ok(ended.ok_or_else(|| ClientError::NotFound(format!("`{id}` was deleted")))?.status)
 }

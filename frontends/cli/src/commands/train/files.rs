@@ -114,7 +114,7 @@ impl Folder {
 }
 
 fn checksum(bytes: &[u8]) -> String {
-    api::hex(&Sha256::digest(bytes))
+    api::hex(Sha256::digest(bytes))
 }
 
 /// What the pipeline does.
