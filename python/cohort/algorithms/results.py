@@ -45,7 +45,9 @@ class Measured:
             squares = self.mean(errors**2)
             variance = self.mean((self.labels - self.mean(self.labels)) ** 2)
             found = {"rmse": squares**0.5, "mae": self.mean(abs(errors))}
-            return found | ({"r2": 1 - squares / variance} if variance else {})
+            # Equal labels can have a variance by rounding.
+            differ = variance and self.labels.min() < self.labels.max()
+            return found | ({"r2": 1 - squares / variance} if differ else {})
         found = {"accuracy": self.mean(self.predictions.argmax(axis=1) == self.labels)}
         if curves := self.curves():
             # As in XGBoost, a class counts by its rows.

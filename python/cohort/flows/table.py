@@ -53,6 +53,8 @@ class Table:
         self.is_strict = False
         # Why a request cannot be prepared like this.
         self.unserved = ""
+        # SQL for values that stay with the rows even if their columns are dropped.
+        self.carried: list[str] = []
         # Empty before the split.
         self.parts: list[str] = []
         # Makes the split of a later step now, because something is fitted.
@@ -147,7 +149,7 @@ class Table:
     def held(self) -> str:
         """What must be stored of a row, besides its place."""
         columns = (sql for it in self.columns.values() for sql in it.held())
-        return ", ".join([*dict.fromkeys(columns), "part"])
+        return ", ".join([*dict.fromkeys([*columns, *self.carried]), "part"])
 
     def store(self, rest: str) -> None:
         """Stores the rows of a query that can change their order. `rest` follows FROM."""

@@ -1,5 +1,6 @@
 """Drafts the flow for a raw table. Each step is applied at once, so the next sees its result."""
 
+import copy
 import itertools
 import json
 import re
@@ -64,10 +65,8 @@ class Draft:
         self.time, self.group = settings["split_time"], settings["split_group"]
         if self.time and self.group:
             raise Refusal("the test is kept apart by time or by group, not by both: choose one")
-        if self.time:
-            table.column(self.time, (*NUMBERS, "date", "timestamp"))
-        if self.group:
-            table.column(self.group)
+        if self.time or self.group:
+            table.column(self.time or self.group)
         self.ignored = names_in(table, settings["ignore"])
         if table.target in (*self.ignored, self.group):
             raise Refusal(f"{shown(table.target)} is the target, so it cannot be left out")
@@ -97,15 +96,12 @@ class Draft:
 
     def clean_rows(self) -> None:
         table, target = self.table, self.table.target or ""
+        self.mend_types()
+        if self.time:
+            table.column(self.time, (*NUMBERS, "date", "timestamp"))
         for name in filter(None, (target, self.time)):
-            before = table.rows
-            if name == target or self.each(lambda it: f"count({it})", [name])[name]:
-                self.add(
-                    "Rows without this value are of no use.",
-                    "fill",
-                    columns=[name],
-                    method="remove rows",
-                )
+            before, why = table.rows, "Rows without this value are of no use."
+            self.add(why, "fill", columns=[name], method="remove rows")
             if table.rows < before:
                 self.warn(
                     name,
@@ -118,7 +114,7 @@ class Draft:
             return
         distinct = self.each(lambda it: f"count(DISTINCT {it})", list(table.columns))
         # Without such a column, different cases can have equal rows.
-        if 2 * max(distinct.values()) > min(rows, ROWS):
+        if 2 * max(distinct.values()) >= min(table.rows, ROWS):
             self.add("A copy of a row could be in the training and in the test.", "duplicates")
             self.warnings.append(
                 {
@@ -134,7 +130,8 @@ class Draft:
     def mend_types(self) -> None:
         for column in self.table.source.layout["columns"]:
             name, usual = column["name"], column.get("usual")
-            if name not in self.features("text") or name in self.ignored or not column.get("doubt"):
+            is_used = name not in self.ignored or name == self.time
+            if not (column.get("doubt") and is_used and name in self.features("text")):
                 continue
             if usual:
                 kind = "number" if usual in NUMBERS else usual
@@ -156,30 +153,36 @@ class Draft:
 
         return [name for name, it in self.each(is_prose, self.features("text")).items() if it]
 
+    def constant(self, names: Sequence[str]) -> list[str]:
+        """Those that are the same in all rows. A sample could lack the rare values of a flag."""
+        columns = (self.table.columns[it].sql for it in names)
+        tests = ", ".join(
+            f"count({it}) = 0 OR (count({it}) = count(*) AND min({it}) = max({it}))"
+            for it in columns
+        )
+        found = self.table.db.one(f"SELECT {tests} FROM {self.table.sql}") if names else ()
+        return list(itertools.compress(names, found))
+
     def drop_misleading(self, texts: Sequence[str]) -> None:
         table, found = self.table, profile(self.table)
         described, rows = {it["name"]: it for it in found["profile"]}, min(table.rows, ROWS)
         warned = {it["column"]: it for it in found["warnings"] if it["kind"] != "identifier"}
         gone: dict[str, list[str]] = {"identifier": [], "constant": [], "leak": []}
+        constant = self.constant([name for name, it in described.items() if it["distinct"] < 2])
         self.warnings += [it for it in found["warnings"] if it["column"] == table.target]
         for name in self.features():
             own, warning = described[name], warned.get(name, {})
-            there = (
-                sum(self.each(lambda it: f"count({it})", [name]).values())
-                if own["distinct"] > 10
-                else rows
-            )
             is_unique = (
                 own["type"] == "text"
                 and name not in texts
-                and own["distinct"] >= 0.95 * max(there, rows / 2)
+                and own["distinct"] >= 0.95 * max(rows - own["missing"], rows / 2)
             )
             if name in (*self.kept, *self.ignored, self.time, self.group):
                 continue
             if is_unique or (2 * own["distinct"] > rows and counts_rows(table, name)):
                 gone["identifier"].append(name)
                 self.warn(name, "identifier", "looks like an id, and is left out")
-            elif own["distinct"] + bool(own["missing"]) < 2:
+            elif name in constant:
                 gone["constant"].append(name)
                 self.warn(name, "constant", "is the same in all rows, and is left out")
             elif warning.get("kind") == "leak":
@@ -222,6 +225,18 @@ class Draft:
             columns=[it for it in self.ignored if it != self.group],
         )
 
+    def check_spans(self, spans: Mapping[str, list[str]]) -> None:
+        """`spans`: the dates of each. Which of them is known only afterwards, the table does not say."""
+        if not spans:
+            return
+        table = copy.copy(self.table)
+        table.show({it: table.columns[it] for it in (table.target or "", *spans)})
+        for warning in profile(table)["warnings"]:
+            if score := warning.get("score"):
+                dates = " or ".join(map(shown, spans[warning["column"]]))
+                text = f"alone predicts the target ({score:.2f} of 1), and is used; if {dates} is known only afterwards, it is a leak: use --ignore"
+                self.warn(warning["column"], "leak", text)
+
     def make_numbers(self, texts: Sequence[str]) -> None:
         codes = [
             it for it in self.features("integer") if POSTCODE.fullmatch(it) or ID.fullmatch(it)
@@ -232,12 +247,15 @@ class Draft:
             columns=[it for it in codes if it not in (*self.kept, self.time)],
             to="text",
         )
+        spans = {}
         for first, second in itertools.combinations(
             self.features("date", "timestamp")[:DATES_MAX], 2
         ):
             name = unique(f"days from {first} to {second}", self.table.columns)
             expression = f"(epoch({quoted(second)}) - epoch({quoted(first)})) / 86400"
             self.add("The time between two dates.", "formula", name=name, expression=expression)
+            spans[name] = [it for it in (first, second) if it not in self.kept]
+        self.check_spans({name: dates for name, dates in spans.items() if dates})
         self.add("Dates become numbers.", "dates", columns=self.features("date"), parts=PARTS)
         self.add(
             "Times become numbers.",
@@ -255,7 +273,6 @@ class Draft:
 
     def complete(self, target: Target) -> None:
         """The steps after `clean_rows`."""
-        self.mend_types()
         texts = self.free_texts()
         self.drop_misleading(texts)
         self.split(target)

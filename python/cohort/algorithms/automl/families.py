@@ -122,7 +122,8 @@ def fit_catboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
         fold.train.for_catboost(fold.labels),
         eval_set=fold.held and fold.held.for_catboost(fold.held_labels),
         early_stopping_rounds=2 * patience(settings["learning_rate"]) if fold.held else None,
-        callbacks=[Watch()],
+        # Each call copies the losses of all rounds.
+        callbacks=[Watch()] if fold.deadline < math.inf else None,
     )
     # These would make equal models differ.
     for key in ("model_guid", "train_finish_time"):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import multiprocessing
-import os
 import secrets
 import signal
 import time
@@ -25,6 +24,7 @@ from .search import ALL_ROWS, Fit, Task
 
 # A fit gets one thread for so many cells. That also limits the copies of a large table.
 CELLS_PER_THREAD = 5_000_000
+ENDED = "its process has ended, perhaps for lack of memory"
 
 
 @dataclass
@@ -71,7 +71,10 @@ def perform(data: Data, task: Task, threads: int) -> Fit:
     return Fit(model, validated, tested, rounds, time.monotonic() - start)
 
 
-def work(data: Data, connection: Connection, threads: int) -> None:
+def work(data: Data, connection: Connection, threads: int, inherited: list[Connection]) -> None:
+    # Or it would wait forever if the job is killed.
+    for other in inherited:
+        other.close()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with threadpool_limits(threads), suppress(EOFError, OSError):
         while True:
@@ -88,6 +91,7 @@ class Lanes:
 
     def __init__(self, data: Data, peers: Peers, threads: int) -> None:
         each = max(1, min(threads, data.features.size // CELLS_PER_THREAD))
+        self.data, self.threads = data, each
         self.idle: list[Connection] = []
         self.busy: dict[Connection, Task] = {}
         self.processes: list[Any] = []
@@ -99,22 +103,25 @@ class Lanes:
         if peers.rank > 0:
             host, port, key = peers.gather(None)[0]
             for _ in range(threads // each):
-                self.start(data, Client((host, port), authkey=key.encode()), each)
+                self.start(Client((host, port), authkey=key.encode()))
             return
         for _ in range(threads // each):
-            own, other = multiprocessing.Pipe()
-            self.start(data, other, each)
-            self.idle.append(own)
+            self.add()
         if peers.count > 1:
             key = secrets.token_hex()
             with Listener((peers.host, 0), backlog=self.count, authkey=key.encode()) as listener:
                 peers.gather([*listener.address, key])
                 self.idle += [listener.accept() for _ in range(self.count - len(self.idle))]
 
-    def start(self, data: Data, connection: Connection, threads: int) -> None:
+    def add(self) -> None:
+        own, other = multiprocessing.Pipe()
+        self.idle.append(own)
+        self.start(other)
+
+    def start(self, connection: Connection) -> None:
         # A fork shares the rows and the libraries.
         process = multiprocessing.get_context("fork").Process(
-            target=work, args=(data, connection, threads)
+            target=work, args=(self.data, connection, self.threads, [*self.idle, *self.busy])
         )
         process.start()
         connection.close()
@@ -137,7 +144,11 @@ class Lanes:
                 answer = unpacked(lane.recv_bytes())
             except (EOFError, OSError):
                 self.count -= 1
-                found.append((task, "its process has ended, perhaps for lack of memory"))
+                found.append((task, ENDED))
+                # Fewer lanes need less memory, so only the last one is replaced.
+                if not self.count:
+                    self.count = 1
+                    self.add()
                 continue
             self.idle.append(lane)
             found.append((task, str(answer["error"]) if "error" in answer else Fit(**answer)))
@@ -145,6 +156,6 @@ class Lanes:
 
     def close(self) -> None:
         for process in self.processes:
-            os.kill(process.pid, signal.SIGKILL)
+            process.kill()
         for process in self.processes:
             process.join()

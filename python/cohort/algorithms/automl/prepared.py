@@ -24,9 +24,10 @@ from ...reading.sources import files_of
 from ...serving import tables
 from ...serving.formats import Refused
 from ..flow.serve import Served
+from ..preparation import LARGEST
 from . import target as targets
 from .draft import Draft, written
-from .features import Features
+from .features import CATEGORIES_MAX, Features
 from .target import Target
 
 MEMORY_MIB = 1024
@@ -135,6 +136,7 @@ def attempt(
             notes += [f"step {number}: {it}" for it in own]
             if step["type"] == "split" and step.get("method") in ("time", "group"):
                 method, order = step["method"], table.column(step["column"]).sql
+                table.carried.append(order)
             if step.get("method") == "oversample":
                 notes.append("repeated rows make the validation too easy; the test is not affected")
         with blamed(len(steps), "the result"):
@@ -149,8 +151,8 @@ def attempt(
                 )
             if settings["flow"]:
                 warnings = [it for it in profile(table)["warnings"] if it["kind"] != "missing"]
-            needed = model.save(table, folder)
             found = fetch(table, target, order, "test" in paths)
+            needed = model.save(table, folder)
         found.file, found.method = written(flow, reasons), method
         found.report |= {
             "warnings": warnings + found.report["warnings"],
@@ -160,9 +162,20 @@ def attempt(
         found.report["example"] = example(table, needed)
         if "test" in paths:
             found.test = read_test(found, table, paths["test"], folder)
+            check_copies(found)
     if not len(found.test.labels):
         raise Refusal(
             "no row is left for the test: keep a larger share, or split by another column"
+        )
+    if (largest := max(abs(it.labels).max() for it in (found.train, found.test))) > LARGEST:
+        raise Refusal(
+            f"the target {shown(target.name)} reaches {largest:g}, expected numbers up to {LARGEST:g}: "
+            "correct the table, or use a larger unit"
+        )
+    if found.classes and found.test.labels.max() < 0:
+        raise Refusal(
+            f"no row of the test has a class of the training ({listed(found.classes)}): "
+            "spell the classes alike, or split the rows in another way"
         )
     if unknown := int((found.test.labels < 0).sum() if found.classes else 0):
         text = f"the test has {counted(unknown, 'row')} of a class that training lacks: such rows count as wrong"
@@ -180,6 +193,22 @@ def attempt(
         "rows": rows,
     }
     return found
+
+
+def check_copies(found: Prepared) -> None:
+    """Warns if more rows of a test table equal rows of the training than chance explains."""
+
+    def digests(rows: Rows) -> Any:
+        digest = rows.labels.astype(float).view("uint64")
+        for cells in rows.features.T:
+            digest = (digest ^ digest >> 32) * 0x9E3779B97F4A7C15 + cells.view("uint32")
+        return digest
+
+    known, counts = numpy.unique(digests(found.train), return_counts=True)
+    is_copy = numpy.isin(digests(found.test), known)
+    if is_copy.sum() >= 5 and is_copy.mean() > 0.2 + counts[counts > 1].sum() / counts.sum():
+        text = f"{is_copy.mean():.0%} of the test's rows are also in the training, so its scores are too good"
+        found.report["warnings"].append({"column": "", "kind": "duplicates", "message": text})
 
 
 def example(table: Table, needed: list[str]) -> dict[str, Any]:
@@ -231,7 +260,11 @@ def fetch(table: Table, target: Target, order: str, has_test: bool) -> Prepared:
     train, test = (Rows(matrix[it], labels[it]) for it in (is_train, ~is_train))
     prepared = Prepared(target, "", {"warnings": warnings}, features, classes, train, test)
     prepared.ranks = Sample.of(found["rank"][is_train]).codes
+    raw = {it.sql: name for name, it in table.source.columns.items() if it.type == "text"}
     for at, (name, column) in enumerate(columns.items()):
+        # Then the reader finds them in a request by other spellings, such as 2134 for `02134`.
+        if column.sql in raw and 0 < len(known := features.categories[at] or []) < CATEGORIES_MAX:
+            table.categories[raw[column.sql]] = known
         # What is computed from several columns counts by itself.
         origin = min(column.origins) if len(column.origins) == 1 else name
         prepared.origins.setdefault(origin, []).append(at)
@@ -249,7 +282,8 @@ def read_test(found: Prepared, table: Table, path: Path, folder: Path) -> Rows:
     like: Keys = flow.inputs | {"needed": sorted([*flow.inputs["needed"], flow.inputs["label"]])}
     try:
         root = path if path.is_dir() else path.parent
-        cells = reader.read(files_of(path), None, root=root, like=like)
+        whole = {column: it for column, it in flow.types.items() if it == "integer"}
+        cells = reader.read(files_of(path), None, root=root, like=like, types=whole)
         at = cells.names.index(like["layout"]["columns"][like["label"]]["name"])
         rows = [
             pair

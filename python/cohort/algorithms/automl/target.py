@@ -12,7 +12,7 @@ FOLDS, ROWS_MIN = 8, 20
 GUESSED_CLASSES_MAX, CLASSES_MAX = 20, 1000
 OF_CLASSES = ("auc", "accuracy", "balanced_accuracy", "f1", "precision", "recall", "log_loss")
 USUAL = {"binary": "auc", "multiclass": "accuracy", "regression": "r2"}
-ID = re.compile(r"(?i:(.*[\W_])?(id|uuid|guid|key|index))|.*[a-z](Id|ID)")
+ID = re.compile(r"(?i:(.*[\W_])?(id|uuid|guid|key)|(row[\W_]?)?index)|.*[a-z](Id|ID)")
 
 
 @dataclass
@@ -81,6 +81,8 @@ def find(table: Table, problem: str | None, metric: str | None) -> Target:
         raise Refusal(
             f"{title} looks like an id, with {distinct:,} different values in {rows:,} rows "
             f"({values}): expected a column of classes or amounts"
+            + "; if these are amounts, use --problem regression"
+            * is_numeric
         )
     found = "regression" if is_regression else "binary" if distinct == 2 else "multiclass"
     if problem == "binary" and found != problem:

@@ -18,13 +18,14 @@ from ..peers import Peers
 from . import checkpoint, measures, mixing
 from .ensemble import MEMBERS, Ensemble, Member
 from .features import Dense
-from .lanes import Data, Lanes
+from .lanes import ENDED, Data, Lanes
 from .prepared import Prepared
 from .search import QUICK, TRIALS, Candidate, Fit, Search, Task, folds_of
 
 CHECKPOINT_SECONDS = 120
 # For the importances: the most rows in all, and for one column.
 SHUFFLED_ROWS, SHUFFLED_EACH = 8000, 400
+SHUFFLED_CELLS = 2_000_000
 
 
 @dataclass
@@ -71,6 +72,8 @@ class Training:
         )
         self.identity = f"{zlib.crc32(rows.train.features.tobytes())} {zlib.crc32(labels.tobytes())} {zlib.crc32(rows.test.features.tobytes())} {job.seed} {job.settings}"
         self.saved, self.failure = time.monotonic(), ""
+        # The fits whose process has ended.
+        self.lost = 0
 
     def left(self) -> float:
         """The seconds for fits. The rest is for the report and for storing the model."""
@@ -92,7 +95,7 @@ class Training:
     def record(self, task: Task, fit: Fit | str) -> None:
         search, metric = self.search, self.metric
         if isinstance(fit, str):
-            self.failure = fit
+            self.failure, self.lost = fit, self.lost + (fit == ENDED)
             self.job.say(f"trial {task.trial + 1} ({task.family}) has failed: {fit}")
         if not (candidate := search.record(task, None if isinstance(fit, str) else fit)):
             return
@@ -175,11 +178,15 @@ class Training:
         start, usual = time.monotonic(), predict(own)
         if self.limit:
             affordable = (0.3 + 0.015 * self.limit) / (time.monotonic() - start) / len(origins)
-            count = max(10, int(count * min(1, affordable)))
-        changed = numpy.tile(own[:count], (len(origins), 1, 1))
-        for block, columns in zip(changed, origins.values(), strict=True):
-            block[:, columns] = others[:count, columns]
-        moved = predict(changed.reshape(-1, own.shape[1])).reshape(len(origins), count, -1)
+            count = max(min(10, 1 + 2000 // len(origins)), int(count * min(1, affordable)))
+        groups, parts = list(origins.values()), []
+        size = max(1, SHUFFLED_CELLS // own[:count].size)
+        for some in (groups[at : at + size] for at in range(0, len(groups), size)):
+            changed = numpy.tile(own[:count], (len(some), 1, 1))
+            for block, columns in zip(changed, some, strict=True):
+                block[:, columns] = others[:count, columns]
+            parts.append(predict(changed.reshape(-1, own.shape[1])))
+        moved = numpy.concatenate(parts).reshape(len(origins), count, -1)
         amounts = abs(moved - usual[:count].reshape(count, -1)).mean(axis=(1, 2))
         shares = (amounts / (amounts.sum() or 1)).round(4).tolist()
         return sorted(zip(origins, shares, strict=True), key=lambda it: -it[1])
@@ -202,6 +209,18 @@ class Training:
         plain = Ensemble(self.model.dense, [], self.model.classes)
         return {"name": name, "test": measures.measure(plain, labels, predictions, self.shares)}
 
+    def tell_of_gaps(self) -> None:
+        """Of a search that was poorer than asked for."""
+        report, trials = self.rows.report, len(self.search.ranked())
+        if self.lost:
+            text = f"the search has lost {counted(self.lost, 'fit')}, perhaps for lack of memory: with more, the model may be better"
+            self.job.say(f"warning: {text}")
+            report["warnings"].append({"column": "", "kind": "trials", "message": text})
+        elif self.limit and trials < min(3, self.search.trials):
+            text = f"the time was enough for only {counted(trials, 'trial')}: with more, the model may be much better"
+            self.job.say(f"note: {text}")
+            report["notes"].append(text)
+
     def run(self) -> Result | None:
         """Saves the ensemble. Only the first instance has a result."""
         job, model, rows = self.job, self.model, self.rows
@@ -211,12 +230,18 @@ class Training:
         lanes = Lanes(self.data, peers, job.threads)
         try:
             if job.rank > 0:
-                peers.gather(None)
+                if peers.gather(None)[0] == STOPPED:
+                    sys.exit(STOPPED)
                 return None
-            chosen, folds = self.find(lanes)
+            try:
+                chosen, folds = self.find(lanes)
+            except SystemExit:
+                peers.gather(STOPPED)
+                raise
             peers.gather(None)
         finally:
             lanes.close()
+        self.tell_of_gaps()
         (job.model / MEMBERS).mkdir(exist_ok=True)
         for candidate, weight in chosen:
             model.members.append(
