@@ -260,7 +260,9 @@ impl<'a> Plan<'a> {
         let name = named::after(&format!("check-{}", self.name), "check")?;
         let command = Training { is_draft: true, ..training.clone() }.command(name);
         let secrets = run::encrypt(&cluster.access, &self.secrets).await?;
-        let command = CommandSpec { secrets, ..command.map_err(CliError::usage)? };
+        let mut command = CommandSpec { secrets, ..command.map_err(CliError::usage)? };
+        // Otherwise the other workers would install their packages in the time of the training.
+        python::automl::spread(&mut command, &cluster.client.workers().await?);
         let store = Store::open(&cluster.section, &cluster.section.uri)?;
         draft::run(&cluster.client, &store, &command, signals).await
     }
@@ -366,6 +368,7 @@ impl<'a> Plan<'a> {
         let tree = Tree::of_model(&store, &key).await?;
         let mut document = draft::report_in(&store, &tree).await?;
         report::merge(&mut document, &draft.report);
+        report::warn_of_short_search(&mut document, self.training.trials);
         document["model"] = json!(model);
         let pictures = draft::text_in(&store, &tree, "pictures.json").await?;
         let written = self.folder.write(PAGE_FILE, &report::page(&document, &pictures));

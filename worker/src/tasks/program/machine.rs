@@ -56,7 +56,9 @@ impl Machine<'_> {
     /// What it has asked for and does not get.
     pub(super) fn notes(&self, spec: &CommandSpec) -> Vec<String> {
         let mut notes = Vec::new();
-        notes.extend(spec.instance.as_ref().and_then(|instance| self.smaller(instance)));
+        // One without memory is no type of machine: it only spreads the processes over the workers.
+        let typed = spec.instance.as_ref().filter(|instance| instance.size.memory.0 > 0);
+        notes.extend(typed.and_then(|instance| self.smaller(instance)));
         let (asked, on_host) = (spec.gpus_wanted(), self.host.gpus.len());
         if self.gpus < asked && on_host > self.gpus as usize {
             notes.push(

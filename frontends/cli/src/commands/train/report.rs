@@ -7,13 +7,15 @@ use client::ClusterClient;
 use coordinator_core::kinds::pipeline::{PipelineRun, StepState, text};
 use history::curves::Selection;
 use indicatif::ProgressBar;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::output;
 
 /// The name of the pipeline's step that trains.
 pub(super) const STEP: &str = "train";
 const COLUMNS_SHOWN: usize = 10;
+/// With fewer, some kinds of models were not tried at all.
+const TRIALS_MIN: u32 = 4;
 const CLASSES_SHOWN: usize = 6;
 const BAR_CHARS: f64 = 30.0;
 /// How often the progress is read.
@@ -67,6 +69,19 @@ pub(super) fn merge(report: &mut Value, draft: &Value) {
         let new = new.filter(|it| !list(&draft[key]).contains(it));
         let all: Value = list(&draft[key]).iter().chain(new).cloned().collect();
         report[key] = all;
+    }
+}
+
+/// `most`: the trials that the user has allowed.
+pub(super) fn warn_of_short_search(report: &mut Value, most: Option<u32>) {
+    let wanted = u64::from(most.unwrap_or(TRIALS_MIN).min(TRIALS_MIN));
+    let trials = report["trials"].as_u64().filter(|trials| *trials < wanted);
+    if let Some((trials, warnings)) = trials.zip(report["warnings"].as_array_mut()) {
+        let trials = output::count(trials, "trial");
+        let text = format!(
+            "the search has ended after {trials}: a longer --time may give a much better model"
+        );
+        warnings.push(json!({ "column": "", "kind": "time", "message": text }));
     }
 }
 
