@@ -172,7 +172,7 @@ async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) 
         (trained)
         .columns #steps {
             (picture(&steps, true))
-            (card("Steps", parts::table("Steps", ["Step", "State", "Took", "Why"], rows)))
+            (card("Steps", html! { .stacked { (parts::table("Steps", ["Step", "State", "Took", "Why"], rows)) } }))
         }
         @if parameters.len() > 0 { (card("Parameters", parts::facts(parameters))) }
     };
