@@ -29,9 +29,9 @@ run = {{ command = ["sh", "-c", 'test -e {GATE} && echo "$0"', "{{parameters.wor
 """
 
 
-def cluster(*words):
+def cluster(*words, cwd=FOLDER):
     line = [PROGRAM, "--dir", DIR, "--json", *words]
-    return [json.loads(it) for it in subprocess.check_output(line, cwd=FOLDER).splitlines()]
+    return [json.loads(it) for it in subprocess.check_output(line, cwd=cwd).splitlines()]
 
 
 def fill(page, fields):
@@ -107,12 +107,19 @@ def rerun(page):
     assert (second["seed"], second["channels"]) == (1, first["channels"])
     assert second["origin"]["repeats"]["run"] == "first"
 
-    cluster("run", "--name", "own", "--", "sh", "-c", 'echo "$2"', "sh", "--word", "old")
+    script = Path(FOLDER) / "own/say.sh"
+    script.parent.mkdir()
+    script.write_text('echo "first code $2"')
+    cluster("run", "--name", "own", "--", "sh", "say.sh", "--word", "old", cwd=script.parent)
+    script.write_text("exit 1")
     follow(page, "Runs", "own", "Rerun")
     fill(page, {"hyperparameters.word": "$(new)"})
-    send(page, "Submit")
+    page.get_by_role("button", name="Submit").click()
+    expect(page.locator("form .warning").first).to_contain_text("has changed (say.sh)")
+    page.wait_for_load_state()
+    send(page, "Submit anyway")
     follow(page, "Logs")
-    expect(page.locator("main")).to_contain_text("$(new)")
+    expect(page.locator("main")).to_contain_text("first code $(new)")
 
 
 def tune(page):
