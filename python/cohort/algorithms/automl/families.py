@@ -77,6 +77,8 @@ def fit_lightgbm(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     keys |= settings | {
         "min_data_in_leaf": min(settings["min_data_in_leaf"], 1 + len(fold.labels) // 20)
     }
+    # With the usual 100, a small table could not split its categories.
+    keys["min_data_per_group"] = min(100, 1 + len(fold.labels) // 50)
     rows = lightgbm.Dataset(
         fold.train.features, fold.labels, categorical_feature=fold.train.categorical
     )
