@@ -136,6 +136,9 @@ fn a_dirty_table_becomes_a_model_without_a_cluster() {
     write(FILE, &bookings());
     let first = train(folder, FILE, &["--json"]).expect_code(0).last_json();
     assert_eq!(first["model"], format!("{NAME}:1"));
+    let fields = "baseline candidates classes endpoint example files importances job metric model needed notes problem \
+                  reason rows run seconds state target test trials validation warnings";
+    assert!(fields.split(' ').all(|it| first.get(it).is_some()), "{first}");
     let warnings = first["warnings"].as_array().expect("a list");
     assert!(warnings.iter().any(|it| it["kind"] == "leak" && it["column"] == "refund"), "{first}");
     let page = fs::read_to_string(folder.join(NAME).join("report.html")).expect("a page");

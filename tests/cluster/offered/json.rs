@@ -40,8 +40,8 @@ const OCCASIONAL: [&str; 8] = [
     "moving_ns",
     "started_ns",
 ];
-/// Commands that print no result.
-const SILENT: [&str; 3] = ["coordinator", "worker", "join"];
+/// Commands that print no result, and `train`, which needs large libraries: tests/cluster/train.rs checks its fields.
+const SILENT: [&str; 4] = ["coordinator", "worker", "join", "train"];
 /// Commands that stand for another one, and so print its fields.
 const SAME: [(&str, &str); 14] = [
     ("checkpoint list", "checkpoints"),
