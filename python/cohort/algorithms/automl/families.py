@@ -23,6 +23,8 @@ from .mixing import of_truth
 
 Settings = dict[str, Any]
 ROUNDS_MAX, EPOCHS_MAX, TREES = 5000, 400, 100
+# LightGBM gets these even if its time is up: it may be the only model.
+ROUNDS_MIN = 20
 
 
 @dataclass
@@ -42,6 +44,11 @@ class Fold:
     @property
     def is_late(self) -> bool:
         return time.monotonic() > self.deadline
+
+    @property
+    def most_rounds(self) -> int:
+        """On a few rows that are easy to separate, the loss would fall for ever."""
+        return self.rounds or min(ROUNDS_MAX, 100 + 2 * len(self.labels))
 
     def choice(self, amounts: str, two: str, more: str) -> str:
         return more if self.classes > 2 else two if self.classes else amounts
@@ -64,7 +71,8 @@ def fit_lightgbm(fold: Fold, settings: Settings) -> tuple[bytes, int]:
         results = round_.evaluation_result_list
         if not results or results[0][2] < best[0]:
             best[:] = results[0][2] if results else 0, round_.iteration + 1
-        if fold.is_late or round_.iteration - best[1] >= patience(settings["learning_rate"]):
+        is_late = fold.is_late and round_.iteration >= ROUNDS_MIN
+        if is_late or round_.iteration - best[1] >= patience(settings["learning_rate"]):
             raise lightgbm.callback.EarlyStopException(round_.iteration, results)
 
     best: list[Any] = [math.inf, 1]
@@ -84,7 +92,7 @@ def fit_lightgbm(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     )
     held = [rows.create_valid(fold.held.features, fold.held_labels)] if fold.held else []
     model = lightgbm.train(
-        keys, rows, fold.rounds or ROUNDS_MAX, held, callbacks=[watch], keep_training_booster=True
+        keys, rows, fold.most_rounds, held, callbacks=[watch], keep_training_booster=True
     )
     return model.model_to_string(num_iteration=best[1]).encode(), best[1]
 
@@ -95,7 +103,7 @@ def fit_xgboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     rows, held = fold.train.for_xgboost(fold.labels), fold.held and fold.held.for_xgboost()
     more = {"num_class": fold.classes} if fold.classes > 2 else {}
     model, least, best = xgboost.Booster(keys | more, [rows, held] if held else [rows]), math.inf, 1
-    for round_ in range(1, 1 + (fold.rounds or ROUNDS_MAX)):
+    for round_ in range(1, 1 + fold.most_rounds):
         model.update(rows, round_ - 1)
         loss = -round_
         if held:
@@ -117,7 +125,7 @@ def fit_catboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
         "loss_function": fold.choice("RMSE", "Logloss", "MultiClass"),
         "random_seed": fold.seed,
     }
-    keys |= {"iterations": fold.rounds or ROUNDS_MAX, "thread_count": fold.train.threads}
+    keys |= {"iterations": fold.most_rounds, "thread_count": fold.train.threads}
     keys |= {"allow_writing_files": False, "logging_level": "Silent", "boosting_type": "Plain"}
     model = catboost.CatBoost(keys | settings)
     model.fit(

@@ -12,12 +12,17 @@ MINIMIZED = ("log_loss", "rmse", "mse", "mae")
 BY_FACTORS = ("balanced_accuracy", "f1", "precision", "recall")
 
 
+def positive(shares: Any) -> int:
+    """Of two classes, the rarer one in training."""
+    return int(shares[1] <= shares[0])
+
+
 def of_guesses(labels: Any, guesses: Any, shares: Any) -> dict[str, float]:
-    """`shares`: of the classes in training. Of two classes, the rarer one is the positive one."""
+    """`shares`: of the classes in training."""
     known, count = labels[labels >= 0], len(shares)
     right = numpy.bincount(labels[labels == guesses], minlength=count)
     true, guessed = (numpy.bincount(it, minlength=count) for it in (known, guesses))
-    chosen = [int(shares[1] <= shares[0])] if count == 2 else true + guessed > 0
+    chosen = [positive(shares)] if count == 2 else true + guessed > 0
     recall, precision = right / true.clip(1), right / guessed.clip(1)
     found = {
         "accuracy": right.sum() / len(labels),

@@ -267,6 +267,9 @@ class Training:
             "test": measures.measure(model, rows.test.labels, test, self.shares),
             "baseline": self.baseline(),
             "importances": self.importances(),
+            "positive": rows.classes[measures.positive(self.shares)]
+            if rows.target.problem == "binary" and rows.classes
+            else None,
             "trials": len(ranked),
             "candidates": [
                 {
