@@ -11,7 +11,7 @@ use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use client::{ClientError, Entry};
 use coordinator_core::kinds;
-use coordinator_core::kinds::endpoint::{Edit, Endpoint};
+use coordinator_core::kinds::endpoint::{Count, Edit, Endpoint};
 use coordinator_core::kinds::model::{self, Approval};
 use coordinator_core::kinds::monitor::Monitor;
 use coordinator_core::kinds::notebook::Notebook;
@@ -20,6 +20,7 @@ use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::rights::Action;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use crate::page::{Page, Problem, Result, TEAM_PATH, check_kind};
 use crate::parts::{self, path_of, segment};
@@ -243,6 +244,13 @@ pub(crate) async fn carry_out(
     })
 }
 
+/// Lets an endpoint serve a model, and keeps its other settings.
+pub(crate) fn deployment(model: String, replicas: Option<Count>, capture: Option<Value>) -> Edit {
+    let serving = capture.map(|it| ("capture".to_owned(), it)).into_iter().collect();
+    let (listen, target_requests, targets, gpus, caution) = Default::default();
+    Edit::Deploy { model, listen, replicas, target_requests, targets, gpus, serving, caution }
+}
+
 async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
     let invalid = |error: &dyn std::fmt::Display| Problem::invalid(error.to_string());
     let name: Name =
@@ -254,17 +262,7 @@ async fn deploy(visit: &Visit, model: &Entry, form: &Fields) -> Result<Name> {
         .map_err(|e| invalid(&e))?;
     let client = visit.client.in_project(model.envelope.project());
     let model = client.version_of(client.model(&model.envelope.id, &|_| ()).await?).await?.id;
-    let (listen, target_requests, targets, gpus, serving) = Default::default();
-    let edit = Edit::Deploy {
-        model,
-        listen,
-        replicas,
-        target_requests,
-        targets,
-        gpus,
-        serving,
-        caution: None,
-    };
+    let edit = deployment(model, replicas, None);
     let client = visit.in_project(&client.caller().project).once(form, "deploy");
     client.applied::<Endpoint>(edit.of(name.clone())).await?;
     Ok(name)

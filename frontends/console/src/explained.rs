@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use api::Spec;
 use api::protocol::query::Query;
 use client::{Entry, Waits};
 
@@ -17,22 +16,10 @@ pub(crate) async fn waits(visit: &Visit) -> Waits {
     visit.client.waits().await.unwrap_or_default()
 }
 
-/// The reason of a record, with that of the queue if it waits there or has work that does.
-pub(crate) fn reason(waits: &Waits, kind: &str, id: &str, recorded: &str) -> String {
-    match waits.of(kind, id) {
-        Some(why) if Spec::KINDS.contains(&kind) || recorded.is_empty() => why.to_owned(),
-        // A notebook has the reason of its command.
-        Some(why) if !why.ends_with(recorded) => format!("{recorded}; {why}"),
-        _ => recorded.to_owned(),
-    }
-}
-
 pub(crate) async fn complete(visit: &Visit, entries: &mut [Entry]) {
-    let has_ended = entries.iter().all(|entry| entry.row.ended_ms.is_some());
-    let waits = if has_ended { Waits::default() } else { waits(visit).await };
+    visit.client.explain(entries).await;
     let mut titles = BTreeMap::<String, String>::new();
-    for Entry { kind, envelope, row, .. } in entries {
-        row.reason = reason(&waits, kind, &envelope.id, &row.reason);
+    for Entry { row, .. } in entries {
         // The column `alarm` says this in plain words.
         let state = row.columns.get("alarm").and_then(|it| it.as_str()).map(|it| format!("{it}: "));
         if let Some(rest) = state.and_then(|state| row.reason.strip_prefix(&state)) {

@@ -122,7 +122,7 @@ pub(crate) async fn group_pictures(visit: &Visit, entry: &Entry, page: &mut Page
         @for endpoint in &endpoints {
             tr {
                 th scope="row" { (link(KIND_ENDPOINT, &endpoint.id)) }
-                td.prose { (parts::sentence(&crate::explained::reason(&waits, KIND_ENDPOINT, &endpoint.id, &endpoint.status.reason))) }
+                td.prose { (parts::sentence(&waits.reason(KIND_ENDPOINT, &endpoint.id, &endpoint.status.reason))) }
                 td { (rollback(visit, endpoint)) }
             }
         }

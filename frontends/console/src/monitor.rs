@@ -108,7 +108,7 @@ pub(crate) async fn monitor(visit: &Visit, entry: &Entry, page: &mut Page) -> Re
     let mut runs = Vec::from_iter(found.records.into_iter().map(|it| it.record));
     let waits = explained::waits(visit).await;
     for run in &mut runs {
-        run.status.reason = explained::reason(&waits, Analysis::NAME, &run.id, &run.status.reason);
+        run.status.reason = waits.reason(Analysis::NAME, &run.id, &run.status.reason);
     }
     // What was found with an earlier baseline is history.
     let present = runs.iter().filter(|it| it.created_ms >= status.baseline_ms);
@@ -306,7 +306,7 @@ pub(crate) async fn of_endpoint(visit: &Visit, endpoint: &str) -> Result<Markup>
                 th scope="row" { a href=(path_of(Monitor::NAME, id)) { (id) } }
                 td { (spec.subject.name()) }
                 td { (alarm(status.alarm)) }
-                td.prose { (parts::sentence(&shown::clip(&explained::reason(&waits, Monitor::NAME, id, &status.reason), 300))) }
+                td.prose { (parts::sentence(&shown::clip(&waits.reason(Monitor::NAME, id, &status.reason), 300))) }
             }
         }
     };

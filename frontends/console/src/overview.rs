@@ -44,7 +44,7 @@ impl Group {
         if runs.iter().any(|run| run.phase == Phase::Queued) {
             let waits = explained::waits(visit).await;
             for run in &mut runs {
-                run.reason = explained::reason(&waits, run.kind, &run.id, &run.reason);
+                run.reason = waits.reason(run.kind, &run.id, &run.reason);
             }
         }
         Ok(Self { runs, has_more: next.is_some() })
@@ -99,15 +99,17 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         searches = records::searches(&visit, Some(is_recent())).await?;
     }
     let (queue, waits) = (visit.client.queue().await?.waiting, explained::waits(&visit).await);
+    let runs = || vec![is(json!(["starting", "running", "stopping"])), counts()];
+    let has_failed = || vec![is(json!(["failed"])), is_recent(), is_kept()];
+    // The figures also count what the lists fold.
+    let (all_running, all_failed) = tokio::try_join!(
+        read("created", COUNTED_MAX, runs(), &[]),
+        read("ended", COUNTED_MAX, has_failed(), &[]),
+    )?;
     let (running, waiting, failed, ended, paid, endpoints, workers) = tokio::try_join!(
-        read(
-            "created",
-            COUNTED_MAX,
-            vec![is(json!(["starting", "running", "stopping"])), counts()],
-            &plain
-        ),
+        read("created", COUNTED_MAX, runs(), &plain),
         read("created", COUNTED_MAX, vec![is(json!(["queued"])), counts()], &no_trial),
-        read("ended", COUNTED_MAX, vec![is(json!(["failed"])), is_recent(), is_kept()], &no_trial),
+        read("ended", COUNTED_MAX, has_failed(), &no_trial),
         read("ended", 5, vec![is(json!(["succeeded", "stopped"])), is_kept()], &plain),
         Group::read(&visit, &[KIND_JOB, KIND_COMMAND], "ended", COUNTED_MAX, vec![is_recent()]),
         crate::endpoint::all(&visit),
@@ -136,16 +138,16 @@ pub(crate) async fn show(visit: Visit) -> Result<Page> {
         .collect();
     let body = html! {
         .figures {
-            (figure("Running", running.count(), &format!("and {}", count(endpoints.len(), "endpoint"))))
+            (figure("Running", all_running.count(), &format!("and {}", count(endpoints.len(), "endpoint"))))
             (figure("Waiting", queue.len(), "in the queue"))
-            (figure("Failed", failed.count(), "in the last 24 hours"))
+            (figure("Failed", all_failed.count(), "in the last 24 hours"))
             (figure("Slots in use", format!("{used} of {slots}"), &price))
             (cost(&paid))
         }
         @for endpoint in troubled {
             p.notice.warning {
                 "Endpoint " a href=(path_of(KIND_ENDPOINT, &endpoint.id)) { (endpoint.id) } ": "
-                (parts::sentence(&clip(&explained::reason(&waits, KIND_ENDPOINT, &endpoint.id, endpoint.status.failure.as_ref().unwrap_or(&endpoint.status.reason)), 400)))
+                (parts::sentence(&clip(&waits.reason(KIND_ENDPOINT, &endpoint.id, endpoint.status.failure.as_ref().unwrap_or(&endpoint.status.reason)), 400)))
             }
         }
         @if is_new {

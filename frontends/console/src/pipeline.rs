@@ -119,7 +119,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
 
 async fn of_run(visit: &Visit, mut run: RecordOf<PipelineRun>, page: &mut Page) -> Result<()> {
     if run.status.ended_ms.is_none() {
-        visit.client.waits().await?.explain(&mut run.status);
+        crate::explained::waits(visit).await.explain(&mut run.status);
     }
     let copy = visit.client.record::<PipelineCopy>(&run.id).await?;
     let steps = pipeline::graph(&copy.spec.definition, Some(&run.status));

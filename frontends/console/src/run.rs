@@ -41,8 +41,7 @@ pub(crate) async fn show_tab(
 async fn render(visit: &Visit, id: &str, tab: &str) -> Result<Page> {
     let mut run = visit.client.run(&format!("@{id}")).await?;
     if run.phase == Phase::Queued {
-        run.reason =
-            explained::reason(&explained::waits(visit).await, run.kind, &run.id, &run.reason);
+        run.reason = explained::waits(visit).await.reason(run.kind, &run.id, &run.reason);
     }
     let (id, exact) = (run.id.as_str(), format!("@{}", run.id));
     let words =

@@ -47,6 +47,8 @@ struct Report {
     problem: String,
     target: String,
     classes: Option<Vec<Value>>,
+    /// Of two classes, the one that precision, recall and f1 are about.
+    positive: Option<Value>,
     rows: BTreeMap<String, u64>,
     metric: String,
     validation: Scores,
@@ -156,7 +158,7 @@ impl Trained {
                 .figures {
                     (figure(&format!("Test {name}"), score(&report.test, metric), &format!("on {} that it has not seen", rows("test"))))
                     (figure(&format!("Baseline {name}"), score(&baseline.test, metric), &clip(&baseline.name, 80)))
-                    (figure(&format!("Validation {name}"), score(&report.validation, metric), &format!("on the {} of the training", rows("train"))))
+                    (figure(&format!("Validation {name}"), score(&report.validation, metric), &format!("on parts of the {} for training", rows("train"))))
                     (figure("Candidates", report.trials, &format!("in {}; the model has {members}", parts::span((report.seconds * 1e3) as u64))))
                 }
                 p.muted {
@@ -168,6 +170,7 @@ impl Trained {
                         @if classes.len() > CLASSES_MAX { " and more" }
                     }
                     "."
+                    @if let Some(class) = &report.positive { " Precision, recall and f1 are those of " code { (clip(&text(class), 40)) } "." }
                 }
             }
             @for warning in report.warnings.iter().take(LINES_MAX) { p.notice.warning { (sentence(&for_form(&warning.message))) } }
@@ -326,6 +329,8 @@ fn unfinished(visit: &Visit, run: &Run, spec: &RunSpec) -> Markup {
 /// Leads to the form for the same table.
 fn again(visit: &Visit, run: &Run, spec: &RunSpec) -> Markup {
     let data = spec.parameters.get("data").and_then(Value::as_str);
-    let data = data.filter(|uri| uri.starts_with("s3://") && visit.may_change(run.kind, &run.id));
+    // The form takes one file.
+    let data = data.filter(|uri| uri.starts_with("s3://") && !uri.ends_with('/'));
+    let data = data.filter(|_| visit.may_change(run.kind, &run.id));
     html! { @if data.is_some() { a.button href=(Fields::default().with("uri", data).at("/train")) { "Train with other settings" } } }
 }

@@ -28,7 +28,7 @@ pub(crate) async fn pictures(visit: &Visit, entry: &Entry, page: &mut Page) -> R
         let waits = crate::explained::waits(visit).await;
         for trial in &mut trials {
             if let Some(run) = &trial.run {
-                trial.reason = crate::explained::reason(&waits, &run.kind, &run.id, &trial.reason);
+                trial.reason = waits.reason(&run.kind, &run.id, &trial.reason);
             }
         }
     }

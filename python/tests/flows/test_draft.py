@@ -124,6 +124,7 @@ def test_a_raw_table_is_cleaned_and_requests_are_prepared_like_its_rows(run):
 
     again = run(table(header, rows + rows[:9]), flow=json.dumps(tomllib.loads(found.file)))
     assert again.test.features.tobytes() == found.test.features.tobytes()
+    assert ("refund", "leak") in warned(again)
 
 
 def test_equal_rows_stay_if_they_are_different_cases(run):

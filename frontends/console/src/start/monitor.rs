@@ -10,7 +10,7 @@ use axum::response::Response;
 use client::Optional;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::child::Child;
-use coordinator_core::kinds::endpoint::{Edit, Endpoint, EndpointRecord};
+use coordinator_core::kinds::endpoint::{Endpoint, EndpointRecord};
 use coordinator_core::kinds::model::Model;
 use coordinator_core::kinds::monitor::Monitor;
 use coordinator_core::kinds::pipeline::{Pipeline, RunSpec};
@@ -207,21 +207,8 @@ impl Draft {
                 "the endpoint is changing to another model: wait until that has ended",
             ));
         };
-        let serving = [("capture".to_owned(), requests::monitor::capture(percent, files))]
-            .into_iter()
-            .collect();
-        let (listen, replicas, target_requests, targets, gpus, caution) = Default::default();
-        let model = first.spec.model.to_string();
-        let edit = Edit::Deploy {
-            model,
-            listen,
-            replicas,
-            target_requests,
-            targets,
-            gpus,
-            serving,
-            caution,
-        };
+        let capture = requests::monitor::capture(percent, files);
+        let edit = crate::actions::deployment(first.spec.model.to_string(), None, Some(capture));
         self.visit
             .once(form, "capture")
             .applied::<Endpoint>(edit.of(self.endpoint.name.clone()))

@@ -244,11 +244,13 @@ impl Draft {
         // A second click finds the pipeline of the first.
         let mark = form.get(crate::visit::ONCE).map(|it| (FORM_TAG.to_owned(), it.to_owned()));
         let saved = visit.client.record::<Pipeline>(name.as_str()).await.ok();
+        // Another user may take the name meanwhile.
+        let expected = if saved.is_some() { Expected::Any } else { Expected::Absent };
         if mark.as_ref().zip(saved).is_none_or(|((tag, own), it)| it.tags.get(tag) != Some(own)) {
             self.check_name(&name, form)?;
         }
         let (client, tags) = (visit.once(form, "pipeline"), mark.into_iter().collect());
-        client.apply::<Pipeline>(name.clone(), &spec, tags, Expected::Any).await?;
+        client.apply::<Pipeline>(name.clone(), &spec, tags, expected).await?;
         let run = RunSpec { is_fresh: true, ..RunSpec::new(name) };
         let run = visit.once(form, "run").applied::<PipelineRun>(run.start()).await?;
         Ok(path_of(KIND_PIPELINE_RUN, &run.id))

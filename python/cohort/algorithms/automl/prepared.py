@@ -1,5 +1,6 @@
 """Runs a flow, drafted or given, and takes its rows as arrays."""
 
+import copy
 import json
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -18,7 +19,7 @@ from ...flows.engine import Failure, Steps, blamed, in_fitting_reading, read_sou
 from ...flows.profile import Sample, profile
 from ...flows.settings import Keys
 from ...flows.table import Table
-from ...reading import Database, Frame, zones
+from ...reading import Column, Database, Frame, zones
 from ...reading.database import NUMBERS
 from ...reading.sources import files_of
 from ...serving import tables
@@ -107,6 +108,20 @@ def opened(
         yield db, frames
 
 
+def dropped_leaks(table: Table, before: Mapping[str, Column]) -> list[Keys]:
+    """Among the columns that a step has just dropped. So the report names them, also if the flow was drafted earlier."""
+    if table.target not in table.columns:
+        return []
+    own = copy.copy(table)
+    own.show({n: it for n, it in before.items() if n == table.target or n not in table.columns})
+    text = "alone predicts the target ({:.2f} of 1), as a leak does; the flow leaves it out"
+    return [
+        it | {"message": f"{shown(it['column'])} {text.format(it['score'])}"}
+        for it in profile(own)["warnings"]
+        if "score" in it
+    ]
+
+
 def attempt(
     settings: Mapping[str, Any],
     paths: Mapping[str, Path],
@@ -131,8 +146,12 @@ def attempt(
             notes += ["the flow has no split, so the rows for the test are drawn at random"] * (
                 "test" not in paths
             )
+        before = dict(table.columns)
         for number, own in Steps(table, steps):
             step = steps[number - 1]
+            if settings["flow"] and step["type"] == "drop":
+                warnings += dropped_leaks(table, before)
+            before = dict(table.columns)
             notes += [f"step {number}: {it}" for it in own]
             if step["type"] == "split" and step.get("method") in ("time", "group"):
                 method, order = step["method"], table.column(step["column"]).sql
@@ -150,7 +169,7 @@ def attempt(
                     "the split keeps no rows for the test: give it a share such as test = 0.2"
                 )
             if settings["flow"]:
-                warnings = [it for it in profile(table)["warnings"] if it["kind"] != "missing"]
+                warnings += [it for it in profile(table)["warnings"] if it["kind"] != "missing"]
             found = fetch(table, target, order, "test" in paths)
             needed = model.save(table, folder)
         found.file, found.method = written(flow, reasons), method

@@ -3,7 +3,6 @@
 use api::Name;
 use api::records::WorkerView;
 use coordinator_core::kinds::child::Child;
-use coordinator_core::kinds::endpoint;
 use coordinator_core::kinds::model::{self, ModelSpec};
 use coordinator_core::kinds::pipeline::{
     Cache, Definition, Parameter, PipelineSpec, Step, StepAction, Type, address, get, join,
@@ -44,19 +43,8 @@ pub(super) fn of(
         lasting("register", &register, &join(vec![get("Steps.train.model")])),
     ];
     if deploys {
-        let serving = [("capture".to_owned(), requests::monitor::capture(100, files))];
-        let (listen, replicas, target_requests, targets, gpus, caution) = Default::default();
-        let (model, serving) = (LATER.to_owned(), serving.into_iter().collect());
-        let deploy = endpoint::Edit::Deploy {
-            model,
-            listen,
-            replicas,
-            target_requests,
-            targets,
-            gpus,
-            serving,
-            caution,
-        };
+        let capture = requests::monitor::capture(100, files);
+        let deploy = crate::actions::deployment(LATER.to_owned(), None, Some(capture));
         let deploy = Child::Record(deploy.of(name.clone()));
         steps.push(lasting("deploy", &deploy, &join(vec![get("Steps.register.model")])));
     }
