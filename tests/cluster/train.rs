@@ -207,6 +207,12 @@ fn a_model_is_deployed_watched_and_trained_again_from_its_files() {
     // Requests do not have these.
     assert!(!violations.iter().any(|it| it.contains("refund") || it.contains("gone")), "{found}");
 
+    // A table of the same name in another folder must not take over the endpoint.
+    let other = folder.join("other");
+    fs::create_dir(&other).and_then(|()| fs::write(other.join(FILE), &table)).expect("written");
+    let refused = train(&other, FILE, &["--deploy"]).expect_code(4).stderr;
+    assert!(refused.contains(&format!("--name {NAME}")), "{refused}");
+
     let (flow, pipeline) = (folder.join(NAME).join("flow.toml"), format!("{NAME}/pipeline.toml"));
     let edited = fs::read_to_string(&flow).expect("a flow")
         + "\n[[steps]]\ntype = 'drop'\ncolumns = ['price']\n";

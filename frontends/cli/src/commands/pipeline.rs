@@ -236,6 +236,19 @@ fn pairs(option: &str, texts: &[String]) -> Result<BTreeMap<String, Value>> {
     texts.iter().map(pair).collect()
 }
 
+/// Warns of parameters that name a file of the current folder, which the steps of this pipeline would not find.
+fn warn_of_paths(file: &Path, parameters: &[String]) {
+    let folder = file.parent().unwrap_or(Path::new(""));
+    for (name, value) in parameters.iter().filter_map(|it| it.split_once('=')) {
+        let [meant, read] = [PathBuf::from(value), folder.join(value)].map(|it| it.canonicalize().ok());
+        if let Some(meant) = meant.filter(|it| it.is_file() && Some(it) != read.as_ref()) {
+            let (folder, meant) = (folder.display(), meant.display());
+            let text = format!("paths start in the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={meant}");
+            eprintln!("warning: {}", output::cell(&text));
+        }
+    }
+}
+
 async fn run(global: &Global, args: &Start) -> Result<()> {
     let global = &Global { is_local: args.local, ..global.clone() };
     let checked = read(global, &args.pipeline, &args.overrides).await?;
@@ -244,6 +257,7 @@ async fn run(global: &Global, args: &Start) -> Result<()> {
         let parameters = &checked.spec.definition.parameters;
         pipeline::parameters(parameters, &pairs("--param", &args.param)?)
             .map_err(CliError::usage)?;
+        warn_of_paths(Path::new(&args.pipeline), &args.param);
     }
     if !args.local {
         let client = connect(global).await?;

@@ -17,7 +17,9 @@ use api::{ExitClass, Name, Secret};
 use clap::Args;
 use client::{ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
+use coordinator_core::kinds::endpoint::Endpoint;
 use coordinator_core::kinds::model::{self, Model};
+use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::pipeline::{KIND_PIPELINE_RUN, Pipeline, PipelineRun, runs_folder};
 use python::automl::{FLOW_FILE, MODULE, Training};
 use python::flow::SOURCE;
@@ -175,6 +177,34 @@ impl<'a> Plan<'a> {
         Ok(Self { args, begun, name, folder, training, flow, secrets })
     }
 
+    /// Returns an error if the run would replace other work that has the same name.
+    async fn check_name(&self, client: &ClusterClient) -> Result<()> {
+        let name = self.name.as_str();
+        let taken = |what: &str, other: &str| {
+            let text = format!("the cluster has {what} named `{name}`: choose another --name{other}");
+            Err(CliError::new(ExitClass::Conflict, text))
+        };
+        let saved = client.record::<Pipeline>(name).await.optional()?;
+        if let Some(steps) = saved.as_ref().map(|it| &it.spec.definition.steps) {
+            let has_own_steps = steps.iter().any(|it| !files::STEPS.contains(&it.name.as_str()));
+            if has_own_steps || !json!(steps).to_string().contains(MODULE) {
+                return taken("another pipeline", "");
+            }
+        }
+        if self.args.deploy
+            && let Some(endpoint) = client.record::<Endpoint>(name).await.optional()?
+            && endpoint.spec.deployment.variants.iter().any(|it| it.model.name != self.name)
+        {
+            return taken("an endpoint of another model", "");
+        }
+        // Many tables are named `data.csv` or `train.csv`.
+        let is_by_chance = self.args.name.is_none() && !self.folder.has_pipeline();
+        if is_by_chance && (saved.is_some() || client.record::<ModelGroup>(name).await.optional()?.is_some()) {
+            return taken("a model or a pipeline", &format!(", or add `--name {name}` for its next version"));
+        }
+        Ok(())
+    }
+
     /// Checks the table and writes the files. Returns the draft and the seconds that are left, if there is more to do.
     async fn prepare(
         &self,
@@ -183,12 +213,7 @@ impl<'a> Plan<'a> {
         signals: &mut Signals,
     ) -> Result<Option<(Draft, Option<u64>)>> {
         let Self { name, folder, args, .. } = self;
-        let saved = cluster.client.record::<Pipeline>(name.as_str()).await.optional()?;
-        if saved.is_some_and(|it| !json!(it.spec.definition.steps).to_string().contains(MODULE)) {
-            let text =
-                format!("the cluster has another pipeline named `{name}`: choose another --name");
-            return Err(CliError::new(ExitClass::Conflict, text));
-        }
+        self.check_name(&cluster.client).await?;
         let mut uploads = Uploads::new(global, &cluster.section, name).await;
         let (mut training, mut tables) = (self.training.clone(), BTreeMap::new());
         let checked = async {
@@ -221,6 +246,7 @@ impl<'a> Plan<'a> {
             training: &training,
             flow: self.flow.as_deref(),
             tables: &tables,
+            is_copy: training.data != self.training.data,
             secrets: &args.options.secret,
             outputs,
             deploys: args.deploy,

@@ -54,6 +54,7 @@ pub async fn follow(
 ) -> Result<(RecordOf<PipelineRun>, Result<()>)> {
     let steps = client.record::<PipelineCopy>(id).await?.spec.definition.steps;
     let order: BTreeMap<&str, usize> = steps.iter().map(|step| &*step.name).zip(0..).collect();
+    let is_fresh = client.record::<PipelineRun>(id).await?.spec.is_fresh;
     let mut told = BTreeMap::new();
     let has_ended = |Record { status, .. }: &Record<IgnoredAny, RunStatus>| {
         let mut news = Vec::from_iter(status.steps.iter().filter(|(name, step)| {
@@ -67,7 +68,11 @@ pub async fn follow(
             (order.get(name.split('[').next().unwrap_or_default()), step.list().is_some())
         });
         for (name, step) in news {
-            let details = details(id, name, step);
+            let details = match is_fresh && !global.json {
+                // Nobody expects the cache.
+                true => details(id, name, &StepStatus { cache: String::new(), ..step.clone() }),
+                false => details(id, name, step),
+            };
             match global.json {
                 true => output::json(
                     &json!({ "event": "step", "step": name, "state": step.state, "details": details }),

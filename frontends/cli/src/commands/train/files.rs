@@ -14,6 +14,8 @@ use crate::output;
 
 pub(super) const PIPELINE_FILE: &str = "pipeline.toml";
 pub(super) const PAGE_FILE: &str = "report.html";
+/// The names of all steps that a written pipeline can have.
+pub(super) const STEPS: [&str; 4] = ["train", "register", "deploy", "monitor"];
 /// The checksums of the files as they were written. Only files that still have them are replaced.
 const CHECKSUMS_FILE: &str = ".written.json";
 /// Runs, steps and monitors add to the name.
@@ -79,6 +81,11 @@ impl Folder {
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
+    /// Whether an earlier training has written to it.
+    pub(super) fn has_pipeline(&self) -> bool {
+        self.checksums().contains_key(PIPELINE_FILE)
+    }
+
     /// Returns an error if a file exists, and is not as this command has written it.
     pub(super) fn check(&self, name: &str) -> Result<()> {
         let (path, written) = (self.file(name), self.checksums().remove(name));
@@ -126,6 +133,8 @@ pub(super) struct Pipeline<'a> {
     pub(super) flow: Option<&'a str>,
     /// The copies of the flow's other tables.
     pub(super) tables: &'a BTreeMap<String, String>,
+    /// Whether `data` is the copy of a local table.
+    pub(super) is_copy: bool,
     pub(super) secrets: &'a [String],
     /// Where the files of its steps are, if the cluster does not choose that.
     pub(super) outputs: Option<String>,
@@ -154,6 +163,9 @@ impl Pipeline<'_> {
         text += "\n# A run, a schedule or a trigger can change these, as with `-p data=../new.csv`. Paths start at this folder.\n[parameters]\n";
         if let Some(uri) = &training.data {
             let data = toml::Value::from(folder.reference(uri));
+            if self.is_copy {
+                text += "# This is a copy of your table. Later changes of your file reach it only with another `cluster train`.\n";
+            }
             text += &format!("data = {data}  # it replaces the `uri` of the flow's source\n");
         }
         text.extend(limit(training).map(|seconds| format!("seconds = {seconds}\n")));

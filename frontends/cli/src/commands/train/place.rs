@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::Name;
 use api::config::{ClusterConfig, StoreSection};
 use store::objects::Objects;
-use store::{Buckets, Inputs, Outputs, buckets};
+use store::{Buckets, Inputs};
 use tokio_stream::StreamExt;
 
 use crate::args::{Global, Up};
@@ -95,14 +95,9 @@ impl<'a> Uploads<'a> {
 
     /// Deletes the new copies, after a table was refused. That error is the one to report.
     pub(super) async fn discard(self) {
+        let objects = Objects::of(self.section);
         for uri in &self.new {
-            let all = buckets::folder_of(uri, self.section);
-            if let Some(path) = all.and_then(|all| buckets::path_of(&all, uri)) {
-                let _ = std::fs::remove_file(&path);
-                let _ = path.ancestors().skip(1).take(2).try_for_each(std::fs::remove_dir);
-            } else if let Ok(Outputs::Server(bucket, key)) = Outputs::open(uri, self.section) {
-                let _ = bucket.delete(&key).await;
-            }
+            let _ = objects.delete(uri).await;
         }
     }
 }
