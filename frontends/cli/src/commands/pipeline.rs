@@ -240,10 +240,13 @@ fn pairs(option: &str, texts: &[String]) -> Result<BTreeMap<String, Value>> {
 fn warn_of_paths(file: &Path, parameters: &[String]) {
     let folder = file.parent().unwrap_or(Path::new(""));
     for (name, value) in parameters.iter().filter_map(|it| it.split_once('=')) {
-        let [meant, read] = [PathBuf::from(value), folder.join(value)].map(|it| it.canonicalize().ok());
+        let [meant, read] =
+            [PathBuf::from(value), folder.join(value)].map(|it| it.canonicalize().ok());
         if let Some(meant) = meant.filter(|it| it.is_file() && Some(it) != read.as_ref()) {
             let (folder, meant) = (folder.display(), meant.display());
-            let text = format!("paths start in the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={meant}");
+            let text = format!(
+                "paths start in the pipeline's folder `{folder}`; for the file in this folder, use -p {name}={meant}"
+            );
             eprintln!("warning: {}", output::cell(&text));
         }
     }

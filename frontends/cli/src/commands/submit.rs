@@ -193,7 +193,7 @@ async fn run_local(global: &Global, dir: PathBuf, slots: u32, what: What<'_>) ->
             client.delete(KIND_JOB, name).await?;
             return Err(error);
         }
-        let concluded = conclude(global, name, &status, &access).await;
+        let concluded = conclude(&global.local(), name, &status, &access).await;
         if status.phase == Phase::Stopped && !global.json {
             eprintln!("continue with: cluster resume {name} --local --dir {}", dir.display());
         }
@@ -305,12 +305,11 @@ pub(super) async fn conclude(
         let (step, metrics) = (fact.step.0, output::metrics(&fact.metrics));
         output::line(&format!("job `{name}` succeeded at step {step}: {metrics}"));
         // A login cannot open the files of the store.
-        let (model, command) = match is_login {
-            true => {
-                let model = format!("{name}:{}", status.model_version.unwrap_or(1));
-                (model.clone(), format!("deploy {model}"))
-            }
-            false => (format!("{folder}/model.safetensors"), format!("serve {folder}")),
+        let version = format!("{name}:{}", status.model_version.unwrap_or(1));
+        let model = if is_login { version.clone() } else { format!("{folder}/model.safetensors") };
+        let command = match is_login || (!global.is_local && status.model_version.is_some()) {
+            true => format!("deploy {version}"),
+            false => format!("serve {folder}"),
         };
         output::line(&format!("model: {model}"));
         output::line(&format!("sha256: {}", fact.sha256));

@@ -181,7 +181,8 @@ impl<'a> Plan<'a> {
     async fn check_name(&self, client: &ClusterClient) -> Result<()> {
         let name = self.name.as_str();
         let taken = |what: &str, other: &str| {
-            let text = format!("the cluster has {what} named `{name}`: choose another --name{other}");
+            let text =
+                format!("the cluster has {what} named `{name}`: choose another --name{other}");
             Err(CliError::new(ExitClass::Conflict, text))
         };
         let saved = client.record::<Pipeline>(name).await.optional()?;
@@ -199,8 +200,13 @@ impl<'a> Plan<'a> {
         }
         // Many tables are named `data.csv` or `train.csv`.
         let is_by_chance = self.args.name.is_none() && !self.folder.has_pipeline();
-        if is_by_chance && (saved.is_some() || client.record::<ModelGroup>(name).await.optional()?.is_some()) {
-            return taken("a model or a pipeline", &format!(", or add `--name {name}` for its next version"));
+        if is_by_chance
+            && (saved.is_some() || client.record::<ModelGroup>(name).await.optional()?.is_some())
+        {
+            return taken(
+                "a model or a pipeline",
+                &format!(", or add `--name {name}` for its next version"),
+            );
         }
         Ok(())
     }
