@@ -41,6 +41,10 @@ pub const METRICS: [&str; 12] = [
     "mse",
     "mae",
 ];
+/// Why a pipeline does not deploy a model, with the placeholders of `pipeline.toml`.
+pub const NOT_DEPLOYED: &str = "{steps.register.model} is not deployed: its test score is {steps.train.metrics.score}, and the \
+    baseline's {steps.train.metrics.baseline}. Its gain of {steps.train.metrics.gain} is below min_gain = \
+    {parameters.min_gain}; a run with min_gain=-1 deploys any model";
 const TRAIN: &str = "train";
 const TEST: &str = "test";
 
@@ -117,6 +121,12 @@ impl Training {
             environment: [(SEED_VARIABLE.to_owned(), self.seed.to_string())].into(),
             ..CommandSpec::of_module(name, MODULE, [""; 0])
         })
+    }
+
+    /// The least value of the job's metric `gain` with which a pipeline deploys the model.
+    pub fn min_gain(&self) -> f64 {
+        // The naive forecast is often the best, and the test of an equal one can be a little worse.
+        if self.horizon.is_some() { -0.1 } else { 0.01 }
     }
 
     fn check(&self) -> Result<(), String> {

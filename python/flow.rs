@@ -143,6 +143,9 @@ fn check_source(keys: &Keys) -> Result<(), String> {
 fn check_step(keys: &Keys) -> Result<(), String> {
     let (all, name) = (&description().steps, text(keys, "type"));
     let Some(found) = all.iter().find(|step| step.name == name) else {
+        if ["remove", "delete"].contains(&name) {
+            return Err(format!("unknown type `{name}`: did you mean `drop`?"));
+        }
         return Err(unknown("type", name, &Vec::from_iter(all.iter().map(|it| it.name.as_str()))));
     };
     check_keys(keys.keys().filter(|key| *key != "type"), &found.fields)

@@ -152,8 +152,10 @@ fn a_dirty_table_becomes_a_model_without_a_cluster() {
     // The same name, so it is the next version.
     run(Command::new(python).args(["-c", TO_WORKBOOK, FILE]).current_dir(folder)).expect_code(0);
     let shown = train(folder, "book.xlsx", &["--name", NAME]).expect_code(0).stdout;
-    let parts: [&str; 4] =
-        [&format!("`{NAME}:2`"), "warning: `refund`", "█", &format!("{:.4}", auc(&first))];
+    let again = format!("cluster train {NAME}/flow.toml --name {NAME} --trials 3");
+    let (model, score) = (format!("`{NAME}:2`"), format!("{:.4}", auc(&first)));
+    let parts: [&str; 7] =
+        [&model, "warning: `refund`", "█", &score, "use --ignore", "--join", &again];
     assert!(parts.iter().all(|it| shown.contains(*it)), "{shown}");
 
     write(
@@ -226,4 +228,43 @@ fn a_model_is_deployed_watched_and_trained_again_from_its_files() {
     assert_eq!(again()["state"], "cached");
     fs::write(folder.join(FILE), table.replacen("B-0001", "B-9001", 1)).expect("written");
     assert_eq!(again()["state"], "succeeded");
+
+    // Nothing predicts this target, so its model must not replace the one that serves.
+    let same = String::from_iter(
+        (0..200).map(|row| format!("{},{}\n", row % 2, ["no", "yes"][row / 2 % 2])),
+    );
+    fs::write(other.join("noise.csv"), format!("size,gone\n{same}")).expect("written");
+    let typed = |line: &str| ask(folder, &Vec::from_iter(line.split(' ')));
+    let served = || json(&["get", "endpoint", NAME])["spec"].clone();
+    let before = served();
+    fs::remove_file(&flow).expect("removed");
+    let refused =
+        typed(&format!("train other/noise.csv --target gone --trials 1 --deploy --name {NAME}"));
+    let Finished { stdout, stderr, .. } = refused.expect_code(7);
+    assert!(stdout.contains("BASELINE") && stdout.contains("-p min_gain=-1"), "{stdout}");
+    assert!(stderr.contains("is not deployed: its test score is 0."), "{stderr}");
+    assert!(stderr.contains("test auc 0.") && stderr.contains("baseline 0.5000"), "{stderr}");
+    assert!(!before.is_null() && served() == before, "{before}");
+    typed(&format!("pipeline run {pipeline} -p min_gain=-1")).expect_code(0);
+    assert_ne!(served(), before);
+
+    let says = |line: String, code, expected: &str| {
+        let said = typed(&line).expect_code(code).stderr;
+        assert!(said.contains(expected), "{line}: {said}");
+    };
+    says(format!("transform {NAME} --data other/noise.csv --output s.csv"), 0, "--accept text/csv");
+    says(format!("schedule submit {pipeline} --every 1w"), 2, "7d");
+    says(format!("schedule submit {pipeline} --every 7d"), 0, "cluster pipeline save");
+    says(format!("download {NAME}:1"), 3, "--format files");
+    for undo in [
+        "schedule delete",
+        "monitor delete",
+        "stop --kind endpoint",
+        "delete --kind endpoint",
+        "pipeline delete",
+    ] {
+        typed(&format!("{undo} {NAME}")).expect_code(0);
+    }
+    let gone = typed(&format!("pipeline delete {NAME}")).expect_code(3).stderr;
+    assert!(!gone.contains("endpoint"), "{gone}");
 }

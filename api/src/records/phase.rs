@@ -29,6 +29,11 @@ impl Phase {
         matches!(self, Self::Stopped | Self::Succeeded | Self::Failed)
     }
 
+    /// What to tell a user who needs the workload to have ended.
+    pub fn how_to_end(self) -> &'static str {
+        if self == Self::Stopping { "wait for its end" } else { "stop it first" }
+    }
+
     /// Whether the workload should have processes.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Starting | Self::Running | Self::Stopping)

@@ -228,9 +228,9 @@ fn explain(records: &Records, kind: &str, text: &str) -> Option<String> {
     let text: String = text.chars().take(80).collect();
     let what = noun(kind);
     let exists = |other: &&&str| {
-        noun(other) != what
-            && (records.get(other, &text).is_some()
-                || !read(records, other, &text).newest.is_empty())
+        // A name outlives its workload, which still explains why there is no model.
+        let was_there = || kind == KIND_MODEL && !read(records, other, &text).newest.is_empty();
+        noun(other) != what && (locate(records, other, &text).is_some() || was_there())
     };
     let other = Spec::KINDS.iter().find(exists)?;
     Some(match kind {
@@ -263,7 +263,11 @@ pub fn miss(records: &Records, kind: &str, text: &str) -> Miss {
     if Spec::KINDS.contains(&kind)
         && let Some(other) = Spec::KINDS.iter().copied().chain(records.kinds()).find(has_it)
     {
-        return miss(format!("did you mean the {} `{lower}`?", noun(other)), Some((other, &lower)));
+        let hint = match other == KIND_MODEL && lower == text {
+            true => "that is a model".to_owned(),
+            false => format!("did you mean the {} `{lower}`?", noun(other)),
+        };
+        return miss(hint, Some((other, &lower)));
     }
     // For a checkpoint, only those of the same job are suggested.
     let owner = text.split_once('/').map_or("", |(owner, _)| owner);

@@ -89,7 +89,14 @@ impl Asker {
                         {
                             eprintln!("cluster: {legend}");
                         }
-                        return group.lines(batch, &answers, self.has_fields);
+                        let lines = group.lines(batch, &answers, self.has_fields)?;
+                        let is_chosen = batch.joins || batch.is_verbatim || batch.accept.is_some();
+                        if !is_chosen && lines.starts_with(b"{") && batch.output.ends_with(".csv") {
+                            let note = "the output has JSON lines, although it is named .csv: `--accept text/csv` asks for CSV, and `--join` adds the predictions to the rows";
+                            let notes = vec![note.to_owned()];
+                            super::remark(&self.remarks, Remarks { notes, ..Remarks::default() });
+                        }
+                        return Ok(lines);
                     }
                     Err(text) => Fault { text, may_pass: false, has_cause: true },
                 }

@@ -469,11 +469,8 @@ impl Leader {
             )));
         }
         if !workload.phase().is_terminal() {
-            let text = format!(
-                "{} `{name}` is {}: stop it first",
-                api::records::noun(kind),
-                workload.phase()
-            );
+            let (what, phase) = (api::records::noun(kind), workload.phase());
+            let text = format!("{what} `{name}` is {phase}: {}", phase.how_to_end());
             return Err(Refusal::Conflict(text));
         }
         if workload.has_results_to_publish() {

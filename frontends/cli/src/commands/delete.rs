@@ -1,10 +1,10 @@
 //! `cluster delete`: deletes records of any kind.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::ExitClass;
-use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, noun};
+use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, Phase, noun};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::KIND_RUN;
 use clap::Args;
@@ -68,9 +68,22 @@ async fn find(client: &ClusterClient, name: &str, kind: Option<&str>) -> Result<
     // An endpoint has the name of its model, and so of the command that has trained it.
     default.sort_by_key(|kind| [KIND_ENDPOINT, KIND_REPLICAS].contains(kind));
     let kinds = named::selected(kind, &named::or_run(&default, name));
-    match named::find(client, &kinds, name, |_| true).await {
+    // `cluster stop` returns before an endpoint has stopped.
+    let is_stopping = |it: &Entry| {
+        [KIND_ENDPOINT, KIND_REPLICAS].contains(&it.kind.as_str())
+            && it.row.phase == Phase::Stopping
+    };
+    let begun = Instant::now();
+    let found = loop {
+        let found = named::find(client, &kinds, name, |_| true).await;
+        if !found.as_ref().is_ok_and(is_stopping) || begun.elapsed() > CHILDREN_WAIT {
+            break found;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    };
+    match found {
         Ok(Entry { kind, row, .. }) if kind == KIND_ENDPOINT && !row.phase.is_terminal() => {
-            let text = format!("endpoint `{name}` is {}: stop it first", row.phase);
+            let text = format!("endpoint `{name}` is {}: {}", row.phase, row.phase.how_to_end());
             Err(CliError::new(ExitClass::Conflict, text))
         }
         Ok(found) => Ok((found.kind, found.envelope.id)),

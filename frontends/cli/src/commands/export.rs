@@ -5,10 +5,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use algorithms::{Adapting, ExportedFile};
+use api::records::KIND_MODEL;
 use api::schema::Engine;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Name};
 use history::artifacts::{self, ArtifactError, Artifacts};
+use serde::de::IgnoredAny;
 use serve::{ModelFiles, ServeError};
 use store::{Store, Tree};
 use tokio_stream::StreamExt;
@@ -130,7 +132,16 @@ pub async fn download(global: &Global, args: &Download) -> Result<()> {
     let (id, is_command): (Name, bool) = match client.workload(KIND_COMMAND, &args.name).await {
         Ok(command) => (command.id, true),
         Err(missing) => {
-            let run = named::listed_run(&client, &args.name, missing).await?;
+            let run = match named::listed_run(&client, &args.name, missing).await {
+                Err(error) if client.get::<IgnoredAny>(KIND_MODEL, &args.name).await.is_ok() => {
+                    let hint = format!(
+                        "`cluster export {} --format files` copies the model's files; --help lists other formats",
+                        args.name
+                    );
+                    return Err(error.with_hint(hint));
+                }
+                found => found?,
+            };
             (run.id.parse()?, run.kind == KIND_COMMAND)
         }
     };

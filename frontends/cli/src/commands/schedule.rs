@@ -76,7 +76,7 @@ pub struct When {
     #[arg(long, value_name = "EXPRESSION", required_unless_present_any = ["every", "at"])]
     cron: Option<String>,
     /// The time between two runs, such as 15m or 1d. The first run is that long from now.
-    #[arg(long, value_name = "TIME", conflicts_with = "cron")]
+    #[arg(long, value_name = "TIME", conflicts_with = "cron", value_parser = interval)]
     every: Option<Span>,
     /// Run only once, at a time such as 2026-03-30T02:30.
     #[arg(long, value_name = "TIME", conflicts_with_all = ["cron", "every", "start", "end"])]
@@ -104,6 +104,11 @@ pub struct When {
     update: bool,
 }
 
+fn interval(text: &str) -> Result<Span, String> {
+    let hint = "a week is 7d, and --cron takes @daily, @weekly and @monthly";
+    text.parse::<Span>().map_err(|error| format!("{error}; {hint}"))
+}
+
 /// Runs a subcommand.
 pub async fn execute(global: &Global, command: ScheduleCommand) -> Result<()> {
     if let ScheduleCommand::Submit { when, .. } | ScheduleCommand::Run { when, .. } = &command {
@@ -117,7 +122,14 @@ pub async fn execute(global: &Global, command: ScheduleCommand) -> Result<()> {
     match command {
         ScheduleCommand::Submit { job, experiment, param, name, when } => {
             let args = Submit { job, experiment, local: false, follow: false };
-            create(global, name, template::of_file(global, &args, &param).await?, when).await
+            create(global, name, template::of_file(global, &args, &param).await?, when).await?;
+            if !global.json && super::pipeline::is_file(&args.job.path) {
+                let file = output::cell(&args.job.path.to_string_lossy());
+                eprintln!(
+                    "note: it runs a copy of the pipeline and its files; after an edit, `cluster pipeline save {file}` updates that"
+                );
+            }
+            Ok(())
         }
         ScheduleCommand::Run { when, run } => {
             create(global, None, template::of_command(global, &run).await?, when).await

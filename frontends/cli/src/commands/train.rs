@@ -20,7 +20,9 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::endpoint::Endpoint;
 use coordinator_core::kinds::model::{self, Model};
 use coordinator_core::kinds::model_group::ModelGroup;
-use coordinator_core::kinds::pipeline::{KIND_PIPELINE_RUN, Pipeline, PipelineRun, runs_folder};
+use coordinator_core::kinds::pipeline::{
+    KIND_PIPELINE_RUN, Pipeline, PipelineRun, StepState, runs_folder,
+};
 use python::automl::{FLOW_FILE, MODULE, Training};
 use python::flow::SOURCE;
 use serde::de::IgnoredAny;
@@ -374,7 +376,13 @@ impl<'a> Plan<'a> {
             true => output::json(&document),
             false => {
                 report::show(&document);
-                self.tell_next(cluster, &document).await?;
+                let is_refused =
+                    run.status.steps.get("refuse").is_some_and(|it| it.state == StepState::Failed);
+                // With the same time, the model comes from the cache.
+                let time = seconds.map(|it| format!(" -p seconds={it}")).unwrap_or_default();
+                let anyway =
+                    is_refused.then(|| format!("{}{time} -p min_gain=-1", self.folder.command()));
+                self.tell_next(cluster, &document, anyway).await?;
             }
         }
         outcome.map_err(CliError::told_by_result)?;
@@ -421,7 +429,38 @@ impl<'a> Plan<'a> {
         Ok(document)
     }
 
-    async fn tell_next(&self, cluster: &Cluster, document: &Value) -> Result<()> {
+    /// This command for the flow. The options for the draft are in the flow by now.
+    fn again(&self) -> String {
+        let (args, options) = (self.args, &self.args.options);
+        let number = |given: Option<u32>| given.map(|it| it.to_string());
+        let single = [
+            ("name", args.name.as_ref().map(ToString::to_string)),
+            ("target", options.target.clone().filter(|_| self.flow.is_some())),
+            ("time", options.time.map(|it| format!("{it}s"))),
+            ("trials", number(options.trials)),
+            ("problem", options.problem.clone()),
+            ("metric", options.metric.clone()),
+            ("seed", number(options.seed)),
+            ("test", options.test.clone()),
+            ("horizon", number(options.horizon)),
+            ("time-column", options.time_column.clone()),
+            ("frequency", options.frequency.clone()),
+        ];
+        let all = (single.into_iter().filter_map(|(key, value)| Some((key, value?))))
+            .chain(options.series.iter().map(|it| ("series", it.clone())))
+            .chain(options.secret.iter().map(|it| ("secret", it.clone())));
+        let flags = String::from_iter(all.map(|(key, value)| format!(" --{key} {}", word(&value))));
+        let flow = word(self.files(false)["flow"].as_str().unwrap_or_default());
+        format!("cluster train {flow}{flags}{}", if args.deploy { " --deploy" } else { "" })
+    }
+
+    /// `anyway`: the command that deploys a model which the pipeline has refused.
+    async fn tell_next(
+        &self,
+        cluster: &Cluster,
+        document: &Value,
+        anyway: Option<String>,
+    ) -> Result<()> {
         let (name, endpoint) = (&self.name, &document["endpoint"]);
         output::line(&format!("\nwrote {}", self.listed(!document["files"]["report"].is_null())));
         if let Some(url) = endpoint["url"].as_str() {
@@ -438,16 +477,27 @@ impl<'a> Plan<'a> {
             }
         }
         let is_stopping = cluster.is_own && endpoint.is_null();
+        // A forecast has no answer for each row.
+        let join = if self.training.horizon.is_none() { " --join" } else { "" };
+        let deploy = match anyway {
+            Some(line) => (true, line, "deploy it anyway"),
+            None => (endpoint.is_null(), format!("cluster deploy {name}"), "serve the model"),
+        };
         let next = [
             (true, format!("cluster predict {name} --input rows.csv"), "predict for new rows"),
             (is_stopping, "cluster up".to_owned(), "start the cluster, for the commands below"),
-            (endpoint.is_null(), format!("cluster deploy {name}"), "serve the model"),
+            (
+                true,
+                format!("cluster transform {name} --data rows.csv --output scores.csv{join}"),
+                "write the predictions to a file",
+            ),
+            deploy,
             (
                 !endpoint["monitor"].is_null(),
                 format!("cluster monitor run {name}"),
                 "check the requests for drift now",
             ),
-            (true, self.folder.command(), "train again, after you have edited the files"),
+            (true, self.again(), "train again, after you have edited the flow"),
         ];
         output::line("\nnext:");
         let rows =

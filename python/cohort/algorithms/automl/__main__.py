@@ -22,6 +22,9 @@ from .forecast import prepared as forecast
 from .measures import MINIMIZED
 from .prepared import Prepared, attempt, prepare
 
+# On a test of a few hundred rows, guessing often reaches it.
+AUC_OF_CHANCE = 0.55
+
 
 def describe(job: Job, rows: Prepared) -> None:
     report = rows.report
@@ -36,6 +39,25 @@ def describe(job: Job, rows: Prepared) -> None:
         job.say(f"warning: {warning['message']}")
 
 
+def compare(metric: str, test: dict[str, float], baseline: dict[str, float]) -> dict[str, float]:
+    """The metrics for a pipeline's condition. `gain`: the share of the baseline's error that the model removes."""
+
+    def gain(name: str, own: float, usual: float) -> float:
+        error, most = (own, usual) if name in MINIMIZED else (1 - own, 1 - usual)
+        return max(-1.0, 1 - error / most) if most > 0 else 0.0 if error <= 0 else -1.0
+
+    own, usual = (float(f"{it[metric]:.5g}") for it in (test, baseline))
+    found = gain(metric, own, usual)
+    # Guessing also beats the most frequent class in metrics such as recall.
+    if "auc" in test:
+        found = min(found, gain("auc", test["auc"], AUC_OF_CHANCE))
+    # Only rounding keeps such a forecast from a baseline that is perfect.
+    if test.get("wape", 1) < 1e-4:
+        found = max(found, 0.0)
+    found = round(found, 4)
+    return {"score": own, "baseline": usual, "gain": found, f"gain:{metric}": found}
+
+
 def judge(job: Job, report: dict[str, Any]) -> None:
     """Records the scores, and warns if they say nothing, or nothing good."""
     metric, baseline = report["metric"], report["baseline"]
@@ -45,21 +67,27 @@ def judge(job: Job, report: dict[str, Any]) -> None:
         "baseline": baseline["test"],
     }
     metrics = {f"{part}:{name}": it for part, own in scores.items() for name, it in own.items()}
+    known = [
+        it for it in (metric, "accuracy", "mae") if it in report["test"] and it in baseline["test"]
+    ]
+    if known:
+        metrics |= compare(known[0], report["test"], baseline["test"])
     job.report(report["trials"] + 1, metrics, "")
     own, usual, text = report["test"].get(metric), baseline["test"].get(metric), ""
     if own is None or usual is None:
         text = f"the rows of the test all have the same target, so they have no {metric}"
     else:
         job.say(f"test {metric}: {own:.4g}; {baseline['name']}: {usual:.4g}")
-        if (own >= usual if metric in MINIMIZED else own <= usual) or (
-            metric == "auc" and own < 0.55
-        ):
-            text = f"the model is hardly better than {baseline['name']}"
+        if metrics["gain"] < 0.01:
+            lead = (metrics["score"] - metrics["baseline"]) * (-1 if metric in MINIMIZED else 1)
+            text = (
+                f"the model is {'worse' if lead < 0 else 'hardly better'} than {baseline['name']}"
+            )
         elif (
             max(report["test"].get(it, 0) for it in ("auc", "r2")) > 0.9999
             and report["problem"] != "multiclass"
         ):
-            text = f"the model is almost perfect: check that {listed([it for it, _ in report['importances'][:3]])} are known beforehand"
+            text = f"the model is almost perfect: check that {listed([it for it, _ in report['importances'][:3]])} are known beforehand, or else use --ignore"
     if text:
         job.say(f"warning: {text}")
         report["warnings"].append({"column": "", "kind": "score", "message": text})

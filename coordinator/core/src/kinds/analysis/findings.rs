@@ -161,7 +161,13 @@ impl fmt::Display for Findings {
         let rows = self.rows.map(|rows| count(rows, "row"));
         match self.outcome {
             Outcome::Described => write!(f, "analysed {}", rows.as_deref().unwrap_or("the data"))?,
-            Outcome::NoData | Outcome::Failed => write!(f, "{}: {}", self.outcome, self.message)?,
+            Outcome::NoData | Outcome::Failed => {
+                // The program says it in SageMaker's words, too.
+                match self.message.strip_prefix("Job inputs had no data") {
+                    Some(why) => write!(f, "{}{why}", self.outcome)?,
+                    None => write!(f, "{}: {}", self.outcome, self.message)?,
+                }
+            }
             Outcome::Passed | Outcome::Violations => {
                 match (self.outcome, self.count) {
                     (Outcome::Passed, _) => f.write_str("no violations")?,

@@ -108,7 +108,7 @@ pub async fn follow(
         |name| run.status.steps.get(name).is_some_and(|it| it.state == StepState::Failed);
     let next = match steps.iter().any(|it| matches!(it.action, StepAction::Fail(_)) && has_failed(&it.name)) {
         true => "a retry would reach the same `fail` step: start a new run with other parameters, code or data".into(),
-        false => format!("`cluster pipeline retry {id}` continues the run"),
+        false => format!("`cluster pipeline retry {id}` continues the run with the same files; after an edit, `cluster pipeline run FILE` starts a new one"),
     };
     let hint = logs.unwrap_or_default() + &next;
     let error = CliError::new(class, ending(&run)).with_hint(hint);
@@ -142,6 +142,16 @@ async fn tell_waits(client: &ClusterClient, bar: &ProgressBar, id: &str, json: b
     }
 }
 
+/// "test auc 0.9313, baseline 0.5000", for a step that trains with `automl`.
+fn score(step: &StepStatus) -> Option<String> {
+    // The step that registers the model has the same metrics.
+    step.properties.get("output")?;
+    let metrics = step.properties["metrics"].as_object()?;
+    let name = metrics.keys().find_map(|name| name.strip_prefix("gain:"))?;
+    let of = |part: &str| metrics.get(&format!("{part}:{name}"))?.as_f64().map(output::metric);
+    Some(format!("test {name} {}, baseline {}", of("test")?, of("baseline")?))
+}
+
 /// What a user wants to know of a step besides its state.
 fn details(run: &str, name: &str, step: &StepStatus) -> String {
     let record = step.record.iter().map(|record| format!("{} `{}`", record.kind, record.id));
@@ -164,11 +174,11 @@ fn details(run: &str, name: &str, step: &StepStatus) -> String {
                 .chain([format!("`cluster pipeline answer {run} {name}` continues")])
                 .collect()
         }
-        StepState::Cached => vec![step.cache.clone()],
+        StepState::Cached => vec![step.cache.clone(), score(step).unwrap_or_default()],
         StepState::Reused => step.from_run.iter().map(|run| format!("from run `{run}`")).collect(),
         StepState::Succeeded => {
-            let unkept = [step.unkept.clone()];
-            record.chain(["best", "model"].into_iter().filter_map(result)).chain(unkept).collect()
+            let last = [score(step).unwrap_or_default(), step.unkept.clone()];
+            record.chain(["best", "model"].into_iter().filter_map(result)).chain(last).collect()
         }
         _ => Vec::new(),
     };

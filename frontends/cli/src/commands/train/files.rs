@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::{ExitClass, Name};
-use python::automl::{FLOW_FILE, SECONDS_DEFAULT, Training};
+use python::automl::{FLOW_FILE, NOT_DEPLOYED, SECONDS_DEFAULT, Training};
 use sha2::{Digest, Sha256};
 
 use crate::commands::pipeline::literal;
@@ -15,7 +15,7 @@ use crate::output;
 pub(super) const PIPELINE_FILE: &str = "pipeline.toml";
 pub(super) const PAGE_FILE: &str = "report.html";
 /// The names of all steps that a written pipeline can have.
-pub(super) const STEPS: [&str; 4] = ["train", "register", "deploy", "monitor"];
+pub(super) const STEPS: [&str; 6] = ["train", "register", "good", "refuse", "deploy", "monitor"];
 /// The checksums of the files as they were written. Only files that still have them are replaced.
 const CHECKSUMS_FILE: &str = ".written.json";
 /// Runs, steps and monitors add to the name.
@@ -170,6 +170,7 @@ impl Pipeline<'_> {
         }
         text.extend(limit(training).map(|seconds| format!("seconds = {seconds}\n")));
         text.extend(training.trials.map(|trials| format!("trials = {trials}\n")));
+        text.extend(self.deploys.then(|| format!("min_gain = {}\n", training.min_gain())));
         text += "\n# Prepares the table with the flow, searches for the best models, and combines them.\n[steps.train.train]\n";
         text.extend(self.keys().into_iter().map(|(key, value)| format!("{key} = {value}\n")));
         text += &format!(
@@ -177,7 +178,11 @@ impl Pipeline<'_> {
         );
         if self.deploys {
             text += &format!(
-                "\n[steps.deploy.deploy]\nmodel = \"{{steps.register.model}}\"\nname = \"{name}\"\ncapture = 100\n"
+                "\n# `gain` is the share of the baseline's error that the model removes on the test: 1 is perfect, and 0 no better.\n\
+                 # To demand more, raise `min_gain`, or compare another metric, such as `test:auc`.\n\
+                 [steps.good]\nafter = \"register\"\ncondition = \"{{steps.train.metrics.gain}} >= {{parameters.min_gain}}\"\n\
+                 \n[steps.refuse]\nunless = \"good\"\nfail = \"{NOT_DEPLOYED}\"\n\
+                 \n[steps.deploy]\nif = \"good\"\n[steps.deploy.deploy]\nmodel = \"{{steps.register.model}}\"\nname = \"{name}\"\ncapture = 100\n"
             );
         }
         if self.monitors() {

@@ -135,6 +135,14 @@ fn importances(report: &Value) -> Rows {
     std::iter::once(header).chain(all.iter().take(COLUMNS_SHOWN).map(row)).collect()
 }
 
+/// Not every leak is found, so the user is asked, unless a warning does that.
+fn question(report: &Value) -> Option<&'static str> {
+    let is_asked = warnings(report).iter().any(|it| it.contains("almost perfect"));
+    (!is_asked && report["problem"] != "forecast").then_some(
+        "Are the most important columns known when you predict? If not, use --ignore, or drop them in the flow.",
+    )
+}
+
 /// Prints it.
 pub(super) fn show(report: &Value) {
     let table = |mut rows: Rows| {
@@ -152,6 +160,9 @@ pub(super) fn show(report: &Value) {
         output::line(&format!("{gap}warning: {}", output::cell(warning)));
     }
     table(importances(report));
+    if let Some(question) = question(report) {
+        output::line(&format!("\n{question}"));
+    }
     table(members(report));
 }
 
@@ -162,7 +173,11 @@ pub(super) fn page(report: &Value, pictures: &str) -> String {
         summary: summary(report),
         warnings: warnings(report),
         tables: vec![("Scores", scores(report)), ("Members of the model", members(report))],
-        notes: list(&report["notes"]).iter().map(text).collect(),
+        notes: list(&report["notes"])
+            .iter()
+            .map(text)
+            .chain(question(report).map(String::from))
+            .collect(),
     };
     page.html(pictures)
 }

@@ -5,10 +5,10 @@ use api::records::WorkerView;
 use coordinator_core::kinds::child::Child;
 use coordinator_core::kinds::model::{self, ModelSpec};
 use coordinator_core::kinds::pipeline::{
-    Cache, Definition, Parameter, PipelineSpec, Step, StepAction, Type, address, get, join,
-    runs_folder,
+    Branch, Cache, Condition, Definition, Operator, Parameter, PipelineSpec, Step, StepAction,
+    Type, address, get, join, runs_folder,
 };
-use python::automl::{SECONDS_DEFAULT, Training, spread};
+use python::automl::{NOT_DEPLOYED, SECONDS_DEFAULT, Training, spread};
 use requests::monitor::{Create, MIN_ROWS};
 use serde_json::{Value, json};
 
@@ -46,7 +46,17 @@ pub(super) fn of(
         let capture = requests::monitor::capture(100, files);
         let deploy = crate::actions::deployment(LATER.to_owned(), None, Some(capture));
         let deploy = Child::Record(deploy.of(name.clone()));
-        steps.push(lasting("deploy", &deploy, &join(vec![get("Steps.register.model")])));
+        let deploy = lasting("deploy", &deploy, &join(vec![get("Steps.register.model")]));
+        let (gain, least) = (get("Steps.train.metrics.gain"), get("Parameters.min_gain"));
+        let good =
+            StepAction::Condition(vec![Condition::Compare(gain, Operator::GreaterOrEqual, least)]);
+        let refuse = Step::new("refuse".into(), StepAction::Fail(message(NOT_DEPLOYED)));
+        let side = |outcome| Some(Branch { step: "good".into(), outcome });
+        steps.extend([
+            Step { after: vec!["register".into()], ..Step::new("good".into(), good) },
+            Step { branch: side(false), ..refuse },
+            Step { branch: side(true), ..deploy },
+        ]);
     }
     // A monitor cannot watch a forecast.
     if deploys && training.horizon.is_none() {
@@ -61,13 +71,24 @@ pub(super) fn of(
         default: Some(default),
         choices: Vec::new(),
     };
-    let parameters = vec![
+    let mut parameters = vec![
         parameter("data", Type::String, json!(training.data)),
         parameter("seconds", Type::Integer, json!(training.seconds.unwrap_or(SECONDS_DEFAULT))),
     ];
+    parameters
+        .extend(deploys.then(|| parameter("min_gain", Type::Float, json!(training.min_gain()))));
     let outputs = Some(format!("{files}{}", runs_folder(name)));
     let definition = Definition { parameters, steps, outputs, ..Definition::default() };
     Ok(PipelineSpec { definition, ..PipelineSpec::default() })
+}
+
+/// The expression for a text of ours with `{steps.…}` and `{parameters.…}`.
+fn message(text: &str) -> Value {
+    let part = |(at, part): (usize, &str)| match at % 2 {
+        0 => json!(part),
+        _ => get(&(part[..1].to_uppercase() + &part[1..])),
+    };
+    join(text.split(['{', '}']).enumerate().map(part).collect())
 }
 
 /// A step whose record outlives the run. `later` takes the place of [`LATER`].
