@@ -23,6 +23,8 @@ from .mixing import of_truth
 
 Settings = dict[str, Any]
 ROUNDS_MAX, EPOCHS_MAX, TREES = 5000, 400, 100
+# These limit the size of a forest: for one tree, and for all.
+LEAVES_MAX, NODES_MAX = 20_000, 800_000
 # LightGBM gets these even if its time is up: it may be the only model.
 ROUNDS_MIN = 20
 
@@ -201,8 +203,7 @@ def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
 
 def fit_forest(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     kind = ensemble.ExtraTreesClassifier if fold.classes else ensemble.ExtraTreesRegressor
-    # The size of the model grows with its leaves.
-    leaf = max(settings["min_samples_leaf"], len(fold.labels) // (20_000 if fold.classes else 4000))
+    leaf = max(settings["min_samples_leaf"], len(fold.labels) // LEAVES_MAX)
     model = kind(
         random_state=fold.seed,
         n_jobs=fold.train.threads,
@@ -211,7 +212,7 @@ def fit_forest(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     )
     for count in range(TREES // 10, TREES + 1, TREES // 10):
         model.set_params(n_estimators=count).fit(fold.train.dense(0), fold.labels)
-        if fold.is_late:
+        if fold.is_late or sum(it.tree_.node_count for it in model.estimators_) > NODES_MAX:
             break
     trees = [it.tree_ for it in model.estimators_]
     roots = numpy.cumsum([0] + [it.node_count for it in trees[:-1]])
