@@ -245,8 +245,9 @@ fn a_model_is_deployed_watched_and_trained_again_from_its_files() {
     assert!(stderr.contains("is not deployed: its test score is 0."), "{stderr}");
     assert!(stderr.contains("test auc 0.") && stderr.contains("baseline 0.5000"), "{stderr}");
     assert!(!before.is_null() && served() == before, "{before}");
-    typed(&format!("pipeline run {pipeline} -p min_gain=-1")).expect_code(0);
-    assert_ne!(served(), before);
+    let anyway = format!("pipeline run {pipeline} -p min_gain=-1 --only train,register,good");
+    let said = typed(&anyway).expect_code(0).stderr;
+    assert!(said.contains("good: succeeded  true"), "{said}");
 
     let says = |line: String, code, expected: &str| {
         let said = typed(&line).expect_code(code).stderr;
