@@ -9,6 +9,7 @@ use std::mem::ManuallyDrop;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use api::config::{ClusterConfig, StoreSection, TlsSection};
@@ -146,12 +147,20 @@ pub fn serve(handle: impl AsyncFnOnce(Order) -> Result<Value, TaskError>) -> io:
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     let order: Order = serde_json::from_str(&line)?;
-    // At the limit no thread can start, and tokio would wait for ever. So one for blocking work starts now, and stays.
+    // At the limit no thread can start, and tokio would wait for ever. So those for blocking work start now, and stay.
+    // One is too few: the task itself takes it, and then waits for files.
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(THREADS).thread_keep_alive(Duration::from_secs(u32::MAX.into()));
     // Dropping it, as a panic would, waits for blocking work.
     let runtime = ManuallyDrop::new(runtime.enable_all().build()?);
-    runtime.block_on(runtime.spawn_blocking(|| ()))?;
+    let together = Arc::new(Barrier::new(THREADS));
+    let start = |_| {
+        let together = together.clone();
+        runtime.spawn_blocking(move || together.wait())
+    };
+    for thread in Vec::from_iter((0..THREADS).map(start)) {
+        runtime.block_on(thread)?;
+    }
     let (cancel, cancelled) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || {
         let _ = io::stdin().read(&mut [0]);
