@@ -139,7 +139,7 @@ def summarize(results: dict[str, dict[str, list[float]]], seconds: int) -> bool:
 
 
 def main() -> None:
-    tables = automl_tables.MEASURED | automl_tables.OTHERS
+    tables = automl_tables.MEASURED | automl_tables.DISTINCT | automl_tables.OTHERS
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=Path)
     parser.add_argument("folder", type=Path)

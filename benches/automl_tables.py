@@ -25,6 +25,8 @@ MEASURED = {
     "california": ("california_housing.parquet.brotli", "MedHouseVal"),
     "bikes": ("Bike_Sharing.csv", "count"),
 }
+# Half the rows of `bikes` are copies, so most of its test is also in its training. This has each row once.
+DISTINCT = {"bikes-distinct": MEASURED["bikes"]}
 # The defaults of `automl` were chosen on these.
 OTHERS = {
     "satellite": ("Satellite.rda", "classes"),
@@ -80,9 +82,10 @@ def fetch(folder: Path, name: str, seed: int) -> tuple[Path, str]:
     """A folder with train.csv and test.csv, which has a quarter of the rows; and the target."""
     from sklearn.model_selection import train_test_split
 
-    (source, target), found = (MEASURED | OTHERS)[name], folder / f"{name}-{seed}"
+    (source, target), found = (MEASURED | DISTINCT | OTHERS)[name], folder / f"{name}-{seed}"
     if not (found / "test.csv").exists():
         table = read(folder / "packages", source).rename(columns=str)
+        table = table.drop_duplicates() if name in DISTINCT else table
         table = table.dropna(subset=[target]).drop(columns=LEFT_OUT, errors="ignore")
         classes = table[target] if table[target].nunique() < 30 else None
         parts = train_test_split(table, test_size=0.25, random_state=seed, stratify=classes)
