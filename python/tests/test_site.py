@@ -16,6 +16,9 @@ LIBRARIES = {
     "botocore/session.py": "class Session:\n def create_client(self, _, endpoint_url): return endpoint_url",
     "sagemaker/__init__.py": "",
     "sagemaker/session.py": f"import botocore.session\ndef sts(): return {STS}\ndef get_execution_role(): 1/0",
+    "copy/_cohort/__init__.py": "",
+    "copy/_cohort/torch/__init__.py": "",
+    "copy/_cohort/recover/__init__.py": "def install(): print('installed')",
 }
 
 
@@ -26,6 +29,7 @@ def run(folder, hooks, code, *options, own=None, **variables):
         shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", folder / name / "sitecustomize.py")
     if "job" in hooks:
         shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "job/cohort_local_rank.py")
+        (folder / "job/cohort_package").write_text(str(folder / "user/copy"))
     for path, text in (LIBRARIES | ({"sitecustomize.py": own} if own else {})).items():
         (folder / "user" / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / "user" / path).write_text(text)
@@ -80,3 +84,22 @@ def test_nobody_is_asked_for_the_role_and_a_guess_is_told(tmp_path, variables):
 def test_a_job_keeps_the_server_that_it_names_itself(tmp_path, hooks, endpoint, expected):
     code = f"import botocore.session, sagemaker.session as it; print(it.sts(), {STS})"
     assert run(tmp_path, hooks, code, AWS_ENDPOINT_URL=endpoint) == (expected, "")
+
+
+def test_a_job_finds_the_package_and_recovers_only_if_asked(tmp_path):
+    code = (
+        "import sys; print('_cohort' in sys.modules); import cohort.torch as it; print(it.__name__)"
+    )
+    (tmp_path / "a").mkdir(), (tmp_path / "b").mkdir()
+    assert run(tmp_path / "a", ["job"], code) == (["False", "cohort.torch"], "")
+    printed = run(tmp_path / "b", ["shell", "job"], code, COHORT_RECOVER="1")
+    assert printed == (["installed", "True", "cohort.torch"], "")
+
+
+@pytest.mark.parametrize("own", ["cohort.py", "cohort/__init__.py", "cohort/part.py"])
+def test_the_users_own_cohort_wins_and_is_named_if_it_hides_ours(tmp_path, own):
+    (tmp_path / "user" / own).parent.mkdir(parents=True)
+    (tmp_path / "user" / own).touch()
+    with pytest.raises(subprocess.CalledProcessError) as ended:
+        run(tmp_path, ["job"], "import cohort.torch")
+    assert ended.value.stderr.splitlines()[-1].startswith(f"cluster: `{tmp_path}/user/cohort")

@@ -124,6 +124,9 @@ pub struct ExecPlan {
     /// The folder for its `sitecustomize.py`.
     #[serde(default)]
     pub(crate) site: Option<PathBuf>,
+    /// The copies of our Python package, which that file lets it import.
+    #[serde(default)]
+    pub(crate) package: Option<HostCache>,
     /// How it gives up the rights of the worker, if roles are on.
     #[serde(default)]
     pub(crate) confinement: Option<Confinement>,
@@ -373,8 +376,14 @@ impl ExecPlan {
             std::fs::create_dir_all(path.parent()?).and_then(|()| File::create(path)).ok()
         });
         let installers = python::installer_variables();
+        let package = module.as_ref().map(|it| it.folder.clone());
+        let package =
+            package.or_else(|| module::offer(self.package.as_ref()?, self.site.as_ref()?));
         if let Some(container) = &self.container {
-            let entered = container.enter(&argv, channels.values().chain(&self.models))?;
+            let data = channels.values().chain(&self.models).chain(&package);
+            let entered = container.enter(&argv, data)?;
+            // Programs outside of the image run these files, too.
+            let _ = package.as_deref().map(namespace::protect);
             (argv, environment, own_folder) = (entered.argv, entered.environment, entered.folder);
             image = Some(entered.image);
         }
@@ -405,7 +414,9 @@ impl ExecPlan {
             // Nor must files in the working folder.
             environment.insert("PYTHONSAFEPATH".into(), "1".into());
         }
-        if let Some(site) = self.site.as_ref().filter(|site| module::write_site(site)) {
+        if let Some(site) =
+            self.site.as_ref().filter(|site| module::write_site(site, package.as_deref()))
+        {
             if self.container.is_some() {
                 // The worker's folders are not in the image.
                 environment.entry(module::PATH.into()).or_default();

@@ -2,6 +2,8 @@
 module sends the questions to the cluster, and the reports nowhere. Python loads it at its start: as `sitecustomize` in a job
 and after `cluster env`, and as `cohort_sdk` in an environment that takes the place of an image of AWS.
 
+In a job, it also lets the program import the worker's package as `cohort`, and starts `cluster run --recover`.
+
 Every Python of the user gets it, even Python 2. So it needs no newer syntax, and imports little."""
 
 import os
@@ -13,6 +15,9 @@ SETTINGS = os.path.join(HERE, "sagemaker.yaml")
 # A worker puts `local_rank.py` beside this file.
 LOCAL_RANK = "cohort_local_rank"
 IS_OF_WORKER = os.path.exists(os.path.join(HERE, LOCAL_RANK + ".py"))
+# Another file beside this one names the folder with the worker's package.
+PACKAGE = os.path.join(HERE, "cohort_package")
+PACKAGE_NAMES = ("cohort", "_cohort") if IS_OF_WORKER else ()
 
 
 def endpoint():
@@ -77,12 +82,36 @@ CHANGES = {
 }
 
 
+def find_package(name):
+    import importlib.util
+
+    try:
+        with open(PACKAGE, "rb") as file:
+            folder = os.fsdecode(file.read())
+    except OSError:
+        return None
+    return importlib.util.spec_from_file_location(name, os.path.join(folder, "_cohort", "__init__.py"))
+
+
+def explain_hidden_package(spec):
+    """The user has a `cohort`, too. Python would only say that it has no `torch`."""
+    show = sys.excepthook
+    place = spec.origin if spec.has_location else ", ".join(spec.submodule_search_locations or ())
+
+    def excepthook(kind, error, traceback):
+        show(kind, error, traceback)
+        if isinstance(error, ImportError) and error.name == "cohort.torch":
+            sys.stderr.write("cluster: `" + place + "` hides Cohort's package `cohort`; rename or uninstall it\n")
+
+    sys.excepthook = excepthook
+
+
 class Finder:
     def __init__(self):
         self.searching = set()
 
     def find_spec(self, name, path, target=None):
-        if name not in CHANGES or name in self.searching:
+        if name not in CHANGES and name not in PACKAGE_NAMES or name in self.searching:
             return None
         import importlib.util
 
@@ -91,6 +120,11 @@ class Finder:
             spec = importlib.util.find_spec(name)
         finally:
             self.searching.discard(name)
+        if name in PACKAGE_NAMES:
+            # Ours comes last, even after a folder without `__init__.py`. At the end of `sys.path` it would not.
+            if spec and name == "cohort":
+                explain_hidden_package(spec)
+            return spec or find_package(name)
         load = getattr(spec and spec.loader, "exec_module", None)
 
         def exec_module(module):
@@ -121,6 +155,12 @@ if sys.version_info >= (3, 4):
     sys.meta_path.insert(0, Finder())
     if IS_OF_WORKER and "COHORT_UNLAUNCHED" in os.environ:
         __import__(LOCAL_RANK)
+
+if IS_OF_WORKER and os.environ.get("COHORT_RECOVER", "") not in ("", "0"):
+    if sys.version_info >= (3, 10):
+        __import__("_cohort.recover").recover.install()
+    else:
+        sys.stderr.write("cluster: --recover has no effect on Python %d.%d; use 3.10 or later\n" % sys.version_info[:2])
 
 if __name__ == "sitecustomize":
     load_next()

@@ -1,8 +1,9 @@
-//! A module of Cohort's own Python package as the program of a command.
+//! Cohort's own Python package on a host: a module of it as the program of a command, and what every program can import.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::spec::command::OWN_PACKAGE;
@@ -47,43 +48,59 @@ pub(super) fn search_first(folder: &Path, variables: &mut BTreeMap<String, OsStr
 }
 
 /// Puts the module for SageMaker's SDK into a folder as `sitecustomize.py`, and beside it `local_rank.py`, which it loads.
-/// Most programs need neither, so a full disk does not stop them.
-pub(super) fn write_site(folder: &Path) -> bool {
+/// A third file names the folder with the `package`. Most programs need none of them, so a full disk does not stop them.
+pub(super) fn write_site(folder: &Path, package: Option<&Path>) -> bool {
     // The processes of a replica share the folder.
     let new = folder.join(std::process::id().to_string());
-    let write = |name: &str, text: &str| {
+    let write = |name: &str, text: &[u8]| {
         fs::write(&new, text).and_then(|()| fs::rename(&new, folder.join(name)))
     };
     let fits = std::env::join_paths([folder]).map_err(std::io::Error::other);
     let written = fits
         .and_then(|_| fs::create_dir_all(folder))
         .and_then(|()| {
-            write("cohort_local_rank.py", python::file("local_rank.py").unwrap_or_default())
+            write(
+                "cohort_local_rank.py",
+                python::file("local_rank.py").unwrap_or_default().as_bytes(),
+            )
         })
-        .and_then(|()| write("sitecustomize.py", python::script("sdk.py")));
+        .and_then(|()| {
+            package.map_or(Ok(()), |it| write("cohort_package", it.as_os_str().as_bytes()))
+        })
+        .and_then(|()| write("sitecustomize.py", python::script("sdk.py").as_bytes()));
     if let Err(error) = &written {
         eprintln!(
-            "cluster: Lightning may hang, and SageMaker's SDK may call AWS: cannot put `{}` on PYTHONPATH: {error}",
+            "cluster: Lightning may hang, `import cohort` may fail, and SageMaker's SDK may call AWS: cannot put `{}` on PYTHONPATH: {error}",
             folder.display()
         );
     }
     written.is_ok()
 }
 
+/// The folder in which Python finds this version of the package. Programs add its bytecode.
+fn unpack(copies: &HostCache) -> Result<PathBuf, ExecError> {
+    let mut hash = Sha256::new();
+    for (path, text) in python::below("") {
+        [path, "\0", text, "\0"].iter().for_each(|part| hash.update(part));
+    }
+    let write = |folder: &Path| {
+        python::below("").try_for_each(|(path, text)| {
+            let path = folder.join(OWN_PACKAGE).join(path);
+            let made = fs::create_dir_all(path.with_file_name(""));
+            made.and_then(|()| fs::write(&path, text)).map_err(file_error(&path))
+        })
+    };
+    copies.hold(&api::hex(&hash.finalize()[..16]), |_| true, write)
+}
+
+/// The same for a program that may not need it. If the host's cache is not writable, it gets a copy in its `site`.
+pub(super) fn offer(copies: &HostCache, site: &Path) -> Option<PathBuf> {
+    unpack(copies).or_else(|_| unpack(&HostCache(site.to_owned()))).ok()
+}
+
 impl Module {
     pub(super) fn unpack(&self) -> Result<Unpacked, ExecError> {
-        let mut hash = Sha256::new();
-        for (path, text) in python::below("") {
-            [path, "\0", text, "\0"].iter().for_each(|part| hash.update(part));
-        }
-        let write = |folder: &Path| {
-            python::below("").try_for_each(|(path, text)| {
-                let path = folder.join(OWN_PACKAGE).join(path);
-                let made = fs::create_dir_all(path.with_file_name(""));
-                made.and_then(|()| fs::write(&path, text)).map_err(file_error(&path))
-            })
-        };
-        let folder = self.copies.hold(&api::hex(&hash.finalize()[..16]), |_| true, write)?;
+        let folder = unpack(&self.copies)?;
         let python = python::requirements(&self.name).map(|path| PythonEnvironment {
             cache: self.environments.clone(),
             requirements: folder.join(OWN_PACKAGE).join(path),
