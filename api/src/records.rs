@@ -3,6 +3,7 @@
 //! They are stored as JSON. Every field of a status has a default, so that a record of an older
 //! version can still be read.
 
+pub(crate) mod checkpoint;
 mod envelope;
 pub(crate) mod phase;
 mod timeline;
@@ -12,6 +13,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::checkpoint::CheckpointFact;
 pub use self::envelope::{
     AnyRecord, DEFAULT_PROJECT, Desired, Record, Reference, place, project_name, stored_project,
 };
@@ -171,6 +173,19 @@ impl JobStatus {
     }
 }
 
+/// What the processes of a command are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Processes {
+    /// They know nothing of the cluster. If one is lost, all start again.
+    #[default]
+    Plain,
+    /// They follow the same orders as the ranks of a job.
+    Ranks,
+    /// They were ranks, and their training loop has ended.
+    Released,
+}
+
 /// The status of a workload. Fields that only matter for training are empty for other workloads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -192,6 +207,12 @@ pub struct JobStatus {
     /// Failures since the job last made progress. Progress is a new checkpoint, or steps that the
     /// remaining ranks had in memory.
     pub failures: u32,
+    /// How many of its `retries` a command has used. Progress does not give them back.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub retried: u32,
+    /// What the processes of a command are in the current or last generation.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub processes: Processes,
     /// A user stopped the job while its ranks were not connected. They connect once more to write a
     /// checkpoint.
     #[serde(default)]
@@ -432,24 +453,6 @@ pub struct Moment {
     pub phase: Phase,
     /// Why.
     pub text: String,
-}
-
-/// A complete checkpoint in the store.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct CheckpointFact {
-    /// Number of completed steps.
-    pub step: Step,
-    /// The generation that wrote it.
-    pub generation: Generation,
-    /// The key of its manifest in the store.
-    pub manifest_key: String,
-    /// BLAKE3 hash of the manifest, in hexadecimal digits.
-    pub manifest_digest: String,
-    /// Number of bytes that were written for it.
-    pub bytes: u64,
-    /// Metrics at its step, by which the best checkpoints are kept.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub metrics: BTreeMap<String, f64>,
 }
 
 /// A committed checkpoint.

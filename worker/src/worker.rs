@@ -237,6 +237,8 @@ fn session_options(
         unhealthy: None,
         takes_offloads: true,
         holds_points: true,
+        has_rank_sockets: true,
+        saving: Vec::new(),
         incarnation,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tasks: Vec::new(),

@@ -176,6 +176,12 @@ pub struct WorkerHello {
     /// Whether it needs [`CoordinatorMessage::Upload`]. Workers of earlier releases upload all points at once.
     #[serde(default)]
     pub holds_points: bool,
+    /// Whether the programs of its commands can be ranks, and save checkpoints through it. Not in earlier releases.
+    #[serde(default)]
+    pub has_rank_sockets: bool,
+    /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub saving: Vec<TaskId>,
     /// The tasks that it runs now.
     pub tasks: Vec<TaskView>,
 }
@@ -231,6 +237,14 @@ pub enum TaskEvent {
     Exited {
         /// How.
         cause: ExitCause,
+        /// Whether the worker still uploads a checkpoint that the process has left. [`TaskEvent::Saved`] follows.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        saving: bool,
+    },
+    /// The upload that went on after the end of its process is over.
+    Saved {
+        /// The checkpoint; absent: it is not complete in the store.
+        fact: Option<CheckpointFact>,
     },
 }
 
@@ -379,6 +393,41 @@ impl Assignment {
     /// Whether it starts as a spare.
     pub fn is_spare(&self) -> bool {
         matches!(self, Self::Train(train) if train.spare)
+            || matches!(self, Self::Command(command) if command.spare)
+    }
+
+    /// Changes the assignment of a rank or a spare whose process has not started yet to a newer generation.
+    pub fn joins(&mut self, regroup: &Regroup) {
+        match self {
+            Self::Train(train) => train.joins(regroup),
+            Self::Command(command) => command.joins(regroup),
+            Self::Serve(_) => {}
+        }
+    }
+}
+
+impl CommandAssignment {
+    /// Changes it to a newer generation. `peers` stay those of the former one.
+    pub fn joins(&mut self, regroup: &Regroup) {
+        self.generation = regroup.generation;
+        self.rank = regroup.rank;
+        self.world_size = regroup.world_size;
+        self.restore = regroup.restore.clone();
+        self.secret = Some(regroup.secret.clone());
+        self.spare = false;
+    }
+
+    /// Its place as a rank. `None`: it is a spare, or its leader knows no such ranks.
+    pub fn place(&self) -> Option<Regroup> {
+        Some(Regroup {
+            generation: self.generation,
+            rank: self.rank,
+            world_size: self.world_size,
+            restore: self.restore.clone(),
+            secret: self.secret.clone().filter(|_| !self.spare)?,
+            elapsed: Span::millis(0),
+            reason: "the process has started".into(),
+        })
     }
 }
 
@@ -626,8 +675,15 @@ pub enum RankReport {
         /// Those that it has reached since the last report.
         marks: Vec<Mark>,
     },
-    /// A checkpoint is complete in the store (rank 0 only).
+    /// A checkpoint is complete in the store (rank 0 of a job, or any process of a command).
     Checkpoint(CheckpointFact),
+    /// The program of a command has saved a file among its checkpoints in this generation. Its worker finds this.
+    Progressed,
+    /// The training loop of a program has ended on all ranks. Its process is an ordinary one of a command again.
+    Released {
+        /// Completed steps.
+        step: Step,
+    },
     /// The model is written (rank 0 only).
     Finished(ModelFact),
     /// It ends before the last step, after it has reported its last checkpoint.
@@ -695,7 +751,8 @@ mod tests {
         let limit = ByteSize(512 << 20);
         let text = ExitCause::OutOfMemory { limit }.to_string();
         assert_eq!(text, "out of memory: it used more than 512 MiB");
-        let message = WorkerMessage::Task { task, event: TaskEvent::Exited { cause } };
+        let message =
+            WorkerMessage::Task { task, event: TaskEvent::Exited { cause, saving: false } };
         let json = serde_json::to_string(&message).expect("serialises");
         assert_eq!(serde_json::from_str::<WorkerMessage>(&json).expect("parses"), message);
         let stopped = RankReport::Stopped { step: Step(7), why: StopCause::MaxTime };

@@ -10,9 +10,10 @@ use api_job::origin::Origin;
 use api_job::request;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Generation, Name, Rank};
-use crate::job::Ranks;
+use crate::ids::{Generation, Name, Rank, Secret};
+use crate::job::{CheckpointPolicy, Ranks, Recovery};
 use crate::queue::Queueing;
+use crate::records::checkpoint::CheckpointFact;
 use crate::resources::{Instance, TaskResources};
 use crate::rules::{Marks, Rules, Watch};
 pub use crate::spec::buckets::SourceId;
@@ -31,6 +32,17 @@ pub const GIT_SECRET: &str = "git ";
 
 /// The seconds within which the program of a replica must be ready. Without this variable, only the leader's limit applies.
 pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
+
+/// If it is set, every start of the program is an ordinary one. `--cold` sets it.
+pub const COLD_VARIABLE: &str = "COHORT_COLD";
+/// If it is set, Hugging Face's Trainer and Lightning save and resume by themselves. `--recover` sets it.
+pub const RECOVER_VARIABLE: &str = "COHORT_RECOVER";
+/// The path of the socket through which a program talks to its worker.
+pub const RANK_SOCKET_VARIABLE: &str = "COHORT_RANK_SOCKET";
+/// The address at which a program that is a rank listens for the others, without a port.
+pub const RANK_HOST_VARIABLE: &str = "COHORT_RANK_HOST";
+/// What a program that is a rank reports in place of a numeric fingerprint.
+pub const PROGRAM_FINGERPRINT: &str = "program";
 
 /// The name under which Python finds `python/cohort`. Another project has the name `cohort`.
 pub const OWN_PACKAGE: &str = "_cohort";
@@ -61,6 +73,12 @@ pub struct CommandSpec {
     /// lost hosts do not count.
     #[serde(default)]
     pub retries: u32,
+    /// What happens when one of its processes fails, if they are ranks; absent: [`CommandSpec::USUAL_RECOVERY`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Box<Recovery>>,
+    /// Which of the checkpoints that it saves through its worker are kept; absent: as for a job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<Box<CheckpointPolicy>>,
     /// It is stopped when it reaches one of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<Limit, Span>,
@@ -161,6 +179,17 @@ pub struct CommandSpec {
 }
 
 impl CommandSpec {
+    /// A program may do anything between two steps. So a hang is only reported, unless the user sets a time.
+    pub const USUAL_RECOVERY: Recovery = Recovery {
+        max_failures: 5,
+        wait_for_replacement: Span::millis(0),
+        spares: 0,
+        hang_min: Span::millis(0),
+        stragglers: crate::job::Stragglers::Tell,
+        straggler_min: Span::seconds(20),
+        join_behind_above: crate::retired::Retired,
+    };
+
     /// One process that runs a program on its host, and needs nothing more.
     pub fn new(name: Name, argv: Vec<String>) -> Self {
         Self {
@@ -169,6 +198,8 @@ impl CommandSpec {
             argv,
             ranks: Ranks::Fixed(NonZeroU32::MIN),
             retries: 0,
+            recovery: None,
+            keep: None,
             limits: BTreeMap::new(),
             folder: None,
             apart: None,
@@ -352,6 +383,22 @@ pub struct CommandAssignment {
     /// If it is a step, the address below which its pipeline keeps the outputs of all runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outputs: Option<String>,
+    /// Number of processes in its generation; 0: as many as `peers`.
+    #[serde(default)]
+    pub world_size: u32,
+    /// The newest committed checkpoint that the program has saved through a worker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<CheckpointFact>,
+    /// The secret of its generation. Absent: the leader is of an earlier release, which knows neither programs that are
+    /// ranks nor their checkpoints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
+    /// Whether it is a spare, as in a job. `rank` is then above those of the gang.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spare: bool,
+    /// Whether it starts beside processes that run already, as a spare or as a new rank. Their folders are in use.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_joining: bool,
 }
 
 /// The hyperparameters of a command line: of `--epochs 3 --lr=0.1`, 3 and 0.1.

@@ -437,7 +437,7 @@ impl Ledger {
         if let Some(known) = inner.tasks.get_mut(task) {
             known.exited = true;
         }
-        inner.push_fact(task.clone(), TaskEvent::Exited { cause });
+        inner.push_fact(task.clone(), TaskEvent::Exited { cause, saving: false });
         drop(inner);
         self.changed();
     }

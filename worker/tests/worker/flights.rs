@@ -72,7 +72,7 @@ async fn questions_pass_through_and_last_words_are_kept() {
     }
     session.run(&failing).await;
     let (_, event) = session.fact().await;
-    assert!(matches!(event, TaskEvent::Exited { cause: ExitCause::Code { .. } }), "{event:?}");
+    assert!(matches!(event, TaskEvent::Exited { cause: ExitCause::Code { .. }, .. }), "{event:?}");
     worker.stops_well(&session).await;
 
     let kept = |rank: u32| -> Option<FlightLog> {

@@ -248,7 +248,7 @@ impl Attachment {
     /// Expects the exit of this task. Returns the cause.
     pub async fn exited(&mut self, task: &TaskId) -> ExitCause {
         match self.fact().await {
-            (who, TaskEvent::Exited { cause }) if who == *task => cause,
+            (who, TaskEvent::Exited { cause, .. }) if who == *task => cause,
             other => panic!("expected {task} to exit, found {other:?}"),
         }
     }

@@ -199,7 +199,7 @@ async fn a_rank_that_is_stopped_by_a_signal_is_killed_and_says_so() {
     let pid = pid.expect("it runs");
     kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("it runs");
     let cause = loop {
-        if let (who, TaskEvent::Exited { cause }) = session.fact().await {
+        if let (who, TaskEvent::Exited { cause, .. }) = session.fact().await {
             assert_eq!(who, stopped, "the other one runs");
             break cause;
         }

@@ -135,7 +135,7 @@ async fn a_flood_of_output_is_bounded_and_stalls_nothing() {
         match session.message().await {
             WorkerMessage::Logs { lines: more, .. } => lines.extend(more),
             WorkerMessage::Task { event, .. } => {
-                assert_eq!(event, TaskEvent::Exited { cause: ExitCause::Completed });
+                assert_eq!(event, TaskEvent::Exited { cause: ExitCause::Completed, saving: false });
                 break;
             }
             other => panic!("unexpected {other:?}"),
@@ -284,7 +284,7 @@ async fn starts_are_bounded_idempotent_and_superseded_by_a_newer_generation() {
     ended.sort_by_key(|(task, _)| task.rank);
     for ((who, event), rank) in ended.into_iter().zip(&old) {
         let cause = ExitCause::Killed { reason: "superseded by g2".into() };
-        assert_eq!((&who, event), (rank, TaskEvent::Exited { cause }));
+        assert_eq!((&who, event), (rank, TaskEvent::Exited { cause, saving: false }));
     }
     session.started(&new).await;
     session.listening(&new).await;
@@ -341,7 +341,7 @@ async fn shutting_down_asks_first_and_kills_later() {
     let mut exits = Vec::new();
     for _ in 0..3 {
         match session.fact().await {
-            (who, TaskEvent::Exited { cause }) => exits.push((who, cause.to_string())),
+            (who, TaskEvent::Exited { cause, .. }) => exits.push((who, cause.to_string())),
             other => panic!("expected exits, found {other:?}"),
         }
     }

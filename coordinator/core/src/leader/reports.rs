@@ -83,11 +83,12 @@ impl Leader {
     ) -> bool {
         let now = self.now;
         let (generation, report) = match event {
-            TaskEvent::Exited { cause } => {
+            TaskEvent::Exited { cause, .. } => {
                 let state = self.workers.get_mut(worker).and_then(|w| w.tasks.remove(task));
                 self.ended(draft, worker, task, state, cause);
                 return true;
             }
+            TaskEvent::Saved { .. } => return false,
             TaskEvent::Started { .. } => {
                 self.reached(worker, task, Stage::Started);
                 // A command runs from now on, and may end before the next tick.
@@ -338,6 +339,8 @@ impl Leader {
             RankReport::Step(_)
             | RankReport::Evaluation(_)
             | RankReport::Points(_)
+            | RankReport::Progressed
+            | RankReport::Released { .. }
             | RankReport::Busy { .. }
             | RankReport::Ready { .. }
             | RankReport::Flight { .. }

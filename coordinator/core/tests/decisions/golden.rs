@@ -671,6 +671,8 @@ impl Stage {
             incarnation: words.number("incarnation").unwrap_or(1),
             takes_offloads: !words.pairs.contains_key("release"),
             holds_points: true,
+            has_rank_sockets: true,
+            saving: Vec::new(),
             tasks,
             ..hello(worker, slots)
         };
@@ -777,7 +779,13 @@ impl Stage {
                 blames: words.number("blames").map(|rank| api::Rank(rank as u32)),
                 damaged: words.number("damaged").map(TrainStep),
             },
-            "exit" => return self.say(words, task, TaskEvent::Exited { cause: cause(words) }),
+            "exit" => {
+                return self.say(
+                    words,
+                    task,
+                    TaskEvent::Exited { cause: cause(words), saving: false },
+                );
+            }
             "started" => return self.say(words, task, TaskEvent::Started { pid: 1 }),
             other => panic!("`{other}` is not a command"),
         };

@@ -217,7 +217,7 @@ impl SimWorker {
 
     fn end(&mut self, task: &TaskId, cause: ExitCause) {
         self.tasks.remove(task);
-        self.facts.push_back((task.clone(), TaskEvent::Exited { cause }));
+        self.facts.push_back((task.clone(), TaskEvent::Exited { cause, saving: false }));
     }
 }
 
@@ -1018,7 +1018,10 @@ impl History {
                     let reason = "the worker is leaving".to_owned();
                     worker.facts.push_back((
                         task,
-                        TaskEvent::Exited { cause: ExitCause::NotStarted { reason } },
+                        TaskEvent::Exited {
+                            cause: ExitCause::NotStarted { reason },
+                            saving: false,
+                        },
                     ));
                     return;
                 }
@@ -1101,7 +1104,7 @@ impl History {
                 } else if !worker.exits().any(|exited| *exited == task) {
                     worker.facts.push_back((
                         task,
-                        TaskEvent::Exited { cause: ExitCause::Killed { reason } },
+                        TaskEvent::Exited { cause: ExitCause::Killed { reason }, saving: false },
                     ));
                 }
             }

@@ -239,7 +239,8 @@ impl Cluster {
         let (session, task, gpus) = self.jobs[number].tasks.remove(at);
         gpus.into_iter().for_each(|gpu| assert!(self.taken.remove(&(session, gpu))));
         self.waiting += usize::from(self.jobs[number].tasks.is_empty());
-        let message = WorkerMessage::Task { task, event: TaskEvent::Exited { cause } };
+        let message =
+            WorkerMessage::Task { task, event: TaskEvent::Exited { cause, saving: false } };
         Input::WorkerMessage { session, message }
     }
 

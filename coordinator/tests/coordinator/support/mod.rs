@@ -185,6 +185,8 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
         takes_offloads: false,
         holds_points: false,
+        has_rank_sockets: true,
+        saving: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(TOKEN),
         name: name(worker),
@@ -283,7 +285,7 @@ impl FakeWorker {
     }
 
     pub async fn exited(&mut self, task: &TaskId, cause: ExitCause) -> u64 {
-        let event = TaskEvent::Exited { cause };
+        let event = TaskEvent::Exited { cause, saving: false };
         self.say(WorkerMessage::Task { task: task.clone(), event }).await
     }
 

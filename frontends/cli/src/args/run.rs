@@ -1,8 +1,9 @@
 //! The flags of `cluster run`.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use api::job::Ranks;
+use api::job::{BestMode, KeepBest, Ranks};
 use api::rules::Rule;
 use api::units::{ByteSize, Span};
 use clap::{ArgGroup, Args};
@@ -12,13 +13,35 @@ use clap::{ArgGroup, Args};
 #[command(group = ArgGroup::new("environment").multiple(true))]
 pub struct Run {
     /// Number of processes. They run at the same time, on any workers. With MIN..MAX, each start uses the free slots
-    /// that there are.
+    /// that there are, and a program that uses cohort.torch also grows and shrinks while it runs.
     #[arg(long, default_value = "1")]
     pub ranks: Ranks,
     /// Start all processes again up to so many times after one has failed. Lost hosts and kills from outside do not
     /// count as failures.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub retries: u32,
+    /// After a failure, start Python anew instead of forking a process that has done the imports.
+    #[arg(long)]
+    pub cold: bool,
+    /// Let Hugging Face's Trainer and Lightning save when a process or a host is lost, and resume by themselves.
+    #[arg(long)]
+    pub recover: bool,
+    /// For a program that uses cohort.torch: further processes that wait on free slots, and replace a lost rank at once.
+    #[arg(long, default_value_t = 0, value_name = "N")]
+    pub spares: u32,
+    /// For a program that uses cohort.torch: replace the rank that the others wait for, if there is no step for this time
+    /// and for ten times the longest pause so far [default: only report it].
+    #[arg(long, value_name = "TIME", value_parser = limit)]
+    pub hang_min: Option<Span>,
+    /// Keep the newest N of the checkpoints that the program saves with cohort.torch [default: 3].
+    #[arg(long, value_name = "N")]
+    pub keep: Option<NonZeroU32>,
+    /// Also keep those whose step is a multiple of N.
+    #[arg(long, value_name = "N")]
+    pub keep_every_steps: Option<u64>,
+    /// Also keep the best one by a metric, such as val_loss:min. accuracy:max:2 keeps the best two.
+    #[arg(long, value_name = "METRIC:min|max[:N]", value_parser = keep_best)]
+    pub keep_best: Option<KeepBest>,
     /// Stop it when its processes have run for so long, such as 2h. `cluster resume` allows as much again [default: no
     /// limit].
     #[arg(long, value_name = "TIME", value_parser = limit)]
@@ -111,4 +134,16 @@ fn limit(text: &str) -> Result<Span, String> {
         }
         span => Ok(span),
     }
+}
+
+fn keep_best(text: &str) -> Result<KeepBest, String> {
+    // The name of a metric may have colons.
+    let counted = text.rsplit_once(':').and_then(|(rest, count)| Some((rest, count.parse().ok()?)));
+    let (rest, count) = counted.unwrap_or((text, NonZeroU32::MIN));
+    let (metric, mode) = match rest.rsplit_once(':').filter(|(metric, _)| !metric.is_empty()) {
+        Some((metric, "min")) => (metric, BestMode::Min),
+        Some((metric, "max")) => (metric, BestMode::Max),
+        _ => return Err("expected a metric and min or max, such as val_loss:min".into()),
+    };
+    Ok(KeepBest { metric: metric.to_owned(), mode, count })
 }

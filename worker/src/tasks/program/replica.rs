@@ -121,6 +121,11 @@ fn program(
         apart: None,
         parent: None,
         outputs: None,
+        world_size: 1,
+        restore: None,
+        secret: None,
+        spare: false,
+        is_joining: false,
     };
     command::program(task, command, Some(serve), tenancy, shared)
 }

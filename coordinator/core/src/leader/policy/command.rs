@@ -70,6 +70,8 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
             outputs: Vec::new(),
             rules: Default::default(),
             marks: None,
+            recovery: None,
+            keep: None,
             apart: None,
             queue: Default::default(),
             origin,
@@ -89,6 +91,11 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
         apart: spec.apart,
         parent,
         outputs,
+        world_size: workload.gang().len() as u32,
+        restore: workload.status.checkpoint.clone(),
+        secret: None,
+        spare: false,
+        is_joining: false,
     })
 }
 

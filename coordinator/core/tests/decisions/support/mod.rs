@@ -335,6 +335,8 @@ pub fn hello(name: &str, slots: u32) -> WorkerHello {
     WorkerHello {
         takes_offloads: true,
         holds_points: true,
+        has_rank_sockets: true,
+        saving: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(""),
         name: name.parse().expect("a name"),

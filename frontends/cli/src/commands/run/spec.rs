@@ -3,9 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use api::job::{CheckpointPolicy, Recovery};
 use api::resources::TaskResources;
 use api::rules::{Rule, Rules};
-use api::spec::command::{ACTIVE_ENVIRONMENT, CommandSpec, ImageSpec, PythonSpec, SEARCH_PATHS};
+use api::spec::command::{
+    ACTIVE_ENVIRONMENT, COLD_VARIABLE, CommandSpec, ImageSpec, PythonSpec, RECOVER_VARIABLE,
+    SEARCH_PATHS,
+};
 use api::spec::limit::Limit;
 use api::{JobSpec, Name, Secret};
 use regex::Regex;
@@ -48,7 +52,11 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
             .with_hint("with one rank, `mpirun -np N` starts N processes that share its limits"));
     }
     let folder = std::env::current_dir().ok();
-    let environment = args.env.iter().map(|text| variable(text)).collect::<Result<_>>()?;
+    let switches = [(COLD_VARIABLE, args.cold), (RECOVER_VARIABLE, args.recover)];
+    let switches = switches.into_iter().filter(|(_, is_on)| *is_on);
+    let switches = switches.map(|(name, _)| Ok((name.to_owned(), "1".to_owned())));
+    let environment =
+        args.env.iter().map(|text| variable(text)).chain(switches).collect::<Result<_>>()?;
     let (ranks, retries) = (args.ranks, args.retries);
     let metrics = args.metric.iter().map(|text| metric(text)).collect::<Result<_>>()?;
     let python = args.requirements.as_ref().map(|file| python(file, args.fresh)).transpose()?;
@@ -63,6 +71,8 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
         experiment: args.experiment.clone(),
         ranks,
         retries,
+        recovery: recovery(args),
+        keep: keep(args),
         limits: limits.into_iter().filter_map(|(limit, span)| Some((limit, span?))).collect(),
         folder,
         channels,
@@ -79,6 +89,24 @@ pub fn spec(args: &Run) -> Result<CommandSpec> {
         tags: args.tag.iter().map(|text| tag(text)).collect::<Result<_>>()?,
         ..CommandSpec::new(name, args.command.clone())
     })
+}
+
+fn recovery(args: &Run) -> Option<Box<Recovery>> {
+    let usual = CommandSpec::USUAL_RECOVERY;
+    let hang_min = args.hang_min.unwrap_or(usual.hang_min);
+    let chosen = Recovery { spares: args.spares, hang_min, ..usual.clone() };
+    (chosen != usual).then(|| Box::new(chosen))
+}
+
+fn keep(args: &Run) -> Option<Box<CheckpointPolicy>> {
+    let usual = CheckpointPolicy::default();
+    let chosen = CheckpointPolicy {
+        keep: args.keep.unwrap_or(usual.keep),
+        keep_every_steps: args.keep_every_steps.unwrap_or(usual.keep_every_steps),
+        keep_best: args.keep_best.clone(),
+        ..usual.clone()
+    };
+    (chosen != usual).then(|| Box::new(chosen))
 }
 
 /// The variables with which a program on this machine finds the same programs and packages as this shell, unless it has an

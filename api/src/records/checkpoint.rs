@@ -1,0 +1,25 @@
+//! Where a checkpoint is.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Generation, Step};
+
+/// A complete checkpoint in the store.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct CheckpointFact {
+    /// Number of completed steps.
+    pub step: Step,
+    /// The generation that wrote it.
+    pub generation: Generation,
+    /// The key of its manifest in the store.
+    pub manifest_key: String,
+    /// BLAKE3 hash of the manifest, in hexadecimal digits.
+    pub manifest_digest: String,
+    /// Number of bytes that were written for it.
+    pub bytes: u64,
+    /// Metrics at its step, by which the best checkpoints are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metrics: BTreeMap<String, f64>,
+}
