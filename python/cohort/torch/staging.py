@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from .transfer import CheckpointError, Piece, Worker, bytes_of, check_tensor, tensor_of
+from .transfer import CheckpointError, Piece, Worker, bytes_of, check_step, check_tensor, tensor_of
 
 __all__ = ["CheckpointError", "Checkpoints", "check_same"]
 
@@ -77,6 +77,7 @@ class Checkpoints:
         False if it is skipped, because the earlier ones are still being uploaded. With `wait` it
         is never skipped, and is in the store when this returns.
         """
+        check_step(step)
         state = {**tensors, EXTRA: tensor_of(extra)}
         pieces = _pieces(state)
         if self._worker:

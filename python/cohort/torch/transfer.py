@@ -4,6 +4,7 @@ The other end is `worker/src/tasks/staged.rs`. Each request is a line of JSON, p
 descriptor of a buffer, and has one answer.
 """
 
+import contextlib
 import json
 import math
 import mmap
@@ -11,6 +12,7 @@ import os
 import resource
 import socket
 import threading
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -77,7 +79,12 @@ class Piece(NamedTuple):
     @property
     def size(self) -> int:
         """The bytes that it takes in a buffer."""
-        return -(-math.prod(self.length) * self.dtype.itemsize // ALIGNMENT) * ALIGNMENT
+        return -(-math.prod(self.length) * int(self.dtype.itemsize) // ALIGNMENT) * ALIGNMENT
+
+
+def check_step(step: int) -> None:
+    if not isinstance(step, int) or not 0 <= step < 1 << 63:
+        raise CheckpointError(f"the step of a checkpoint is {step!r}, expected an integer >= 0")
 
 
 def check_tensor(name: str, tensor: torch.Tensor) -> None:
@@ -131,26 +138,19 @@ class Buffer:
             found = f"this process's files are limited to {_shown(limit)}"
             raise _too_little(size, found, "raise `ulimit -f` for the worker and the program")
         flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
-        self.file = open(os.memfd_create("cohort-checkpoint", flags), "r+b", buffering=0)
+        self.descriptor = os.memfd_create("cohort-checkpoint", flags)
+        weakref.finalize(self, os.close, self.descriptor).atexit = False
         try:
             for start in range(0, size, ALLOCATED_AT_ONCE):
                 worker.require(size, start)
-                os.posix_fallocate(self.file.fileno(), start, min(size - start, ALLOCATED_AT_ONCE))
-            memory = mmap.mmap(self.file.fileno(), size, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+                os.posix_fallocate(self.descriptor, start, min(size - start, ALLOCATED_AT_ONCE))
+            memory = mmap.mmap(self.descriptor, size, mmap.MAP_SHARED | mmap.MAP_POPULATE)
         except OSError as error:
-            self.file.close()
             found = f"the system refuses it ({error.strerror})"
             raise _too_little(size, found, "raise `ulimit -v`, or free memory") from None
-        except CheckpointError:
-            self.file.close()
-            raise
         with torch.inference_mode(False):
             self._bytes = torch.frombuffer(memory, dtype=torch.uint8)
         self._places: dict[tuple[int, Piece], tuple[torch.Tensor, str]] = {}
-
-    def __del__(self) -> None:
-        if hasattr(self, "file"):
-            self.file.close()
 
     def arrange(self, pieces: Sequence[Piece]) -> tuple[list[torch.Tensor], str]:
         """A view for each piece, and the JSON that tells the worker where they are."""
@@ -185,6 +185,7 @@ class Worker:
         self._buffers: list[Buffer] = []
         self._preparing: threading.Thread | None = None
         self._lock = threading.Lock()
+        weakref.finalize(self, connection.close).atexit = False
 
     @classmethod
     def connect(cls) -> "Worker | None":
@@ -205,7 +206,7 @@ class Worker:
             try:
                 sent = 0
                 if buffer:
-                    sent = socket.send_fds(self._socket, [line[:1]], [buffer.file.fileno()])
+                    sent = socket.send_fds(self._socket, [line[:1]], [buffer.descriptor])
                 self._socket.sendall(line[sent:])
             except OSError:
                 pass  # A worker that closes the connection says why.
@@ -249,8 +250,11 @@ class Worker:
                 pass  # `save` reports it if the buffer is needed.
 
         if self._preparing is None and len(self._buffers) < count:
-            self._preparing = threading.Thread(target=allocate, name="cohort-buffer")
-            self._preparing.start()
+            thread = threading.Thread(target=allocate, name="cohort-buffer")
+            # No thread can start while the interpreter ends.
+            with contextlib.suppress(RuntimeError):
+                thread.start()
+                self._preparing = thread
 
     def _finish_preparing(self) -> None:
         if self._preparing:
@@ -284,8 +288,6 @@ class Worker:
 
         With `last`, it waits until they are in the store, and prepares no further buffer.
         """
-        if not isinstance(step, int) or not 0 <= step < 1 << 63:
-            raise CheckpointError(f"the step of a checkpoint is {step!r}, expected an integer >= 0")
         size = sum(piece.size for piece in pieces)
         buffer = self._free_buffer(size, block)
         if buffer is None:
