@@ -30,6 +30,7 @@ use crate::host::examine::Examiner;
 use crate::offload::Host;
 use crate::tasks::ledger::{Ledger, frame};
 use crate::tasks::run_folder::{RunFolders, free_deleted};
+use crate::tasks::warm::Servers;
 use crate::tracking::Relay;
 
 /// Time limit for a coordinator's answer to the first message.
@@ -85,6 +86,7 @@ pub(crate) struct Session {
     examiner: Examiner,
     ledger: Arc<Ledger>,
     folders: Arc<RunFolders>,
+    warm: Arc<Servers>,
     relay: Relay,
     orders: mpsc::Sender<CoordinatorMessage>,
     /// Whether a coordinator has ever accepted this worker.
@@ -99,10 +101,21 @@ impl Session {
         examiner: Examiner,
         ledger: Arc<Ledger>,
         folders: Arc<RunFolders>,
+        warm: Arc<Servers>,
         relay: Relay,
         orders: mpsc::Sender<CoordinatorMessage>,
     ) -> Self {
-        Self { options, examiner, ledger, folders, relay, orders, was_welcome: false, away: None }
+        Self {
+            options,
+            examiner,
+            ledger,
+            folders,
+            warm,
+            relay,
+            orders,
+            was_welcome: false,
+            away: None,
+        }
     }
 
     /// Keeps the worker connected until `stop`. Fails only if the cluster refuses the worker.
@@ -184,7 +197,9 @@ impl Session {
         (*welcomed, self.was_welcome, self.away) = (true, true, None);
         self.ledger.attached(true);
         let (folders, token) = (Arc::clone(&self.folders), self.options.hello.token.clone());
-        let _freeing = AbortOnDropHandle::new(tokio::spawn(free_deleted(folders, channel, token)));
+        let warm = Arc::clone(&self.warm);
+        let freeing = free_deleted(folders, channel, token, move |command| warm.end(command));
+        let _freeing = AbortOnDropHandle::new(tokio::spawn(freeing));
         self.relay.leader.send_replace(Link::new(address, &self.options.tls).ok());
         let ended = self.converse(inbound, frames, heartbeat, stop).await;
         self.relay.leader.send_replace(None);

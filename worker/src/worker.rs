@@ -150,6 +150,7 @@ impl Worker {
         let access = access.map_err(|error| {
             WorkerError::Options(format!("cannot open a port on 127.0.0.1 for programs: {error}"))
         })?;
+        let warm = Arc::default();
         let shared = Arc::new(Surroundings {
             version: options.version.clone(),
             resources,
@@ -167,6 +168,7 @@ impl Worker {
             tracking_url: relay.url.clone(),
             tracking_secret: relay.secret.clone(),
             watched: relay.watched.clone(),
+            warm: Arc::clone(&warm),
             spawner: Spawner::start().map_err(thread)?,
             ledger: ledger.clone(),
             spooler,
@@ -177,7 +179,7 @@ impl Worker {
         });
         let agent = Agent::new(folder, options.slots + options.endpoint_slots, shared);
         let (orders, inbox) = mpsc::channel(ORDER_QUEUE);
-        let session = Session::new(hello, examiner, ledger.clone(), folders, relay, orders);
+        let session = Session::new(hello, examiner, ledger.clone(), folders, warm, relay, orders);
         let stop_timeout = config.worker.stop_timeout.0;
         let notices = Notices::start(&config.worker.notices);
         info!(worker = %options.name, slots = options.slots, "worker starts");

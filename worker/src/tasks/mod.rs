@@ -14,3 +14,4 @@ pub(crate) mod strays;
 pub(crate) mod surroundings;
 pub(crate) mod task;
 pub(crate) mod threads;
+pub(crate) mod warm;

@@ -33,6 +33,7 @@ use crate::tasks::strays::RankRecord;
 const START_QUEUE: usize = 64;
 
 /// What to start.
+#[derive(Clone)]
 pub(crate) struct Launch {
     pub(crate) task: TaskId,
     pub(crate) program: PathBuf,
@@ -179,14 +180,19 @@ impl Group {
         signal_group(&lock(&self.pid), Signal::SIGTERM);
     }
 
+    /// The first process moves to another group, which gets the signals from now on.
+    pub(crate) fn follow(&self, group: u32) {
+        if let Some(pid) = lock(&self.pid).as_mut() {
+            *pid = Pid::from_raw(group.cast_signed());
+        }
+    }
+
     /// Waits for the end of the first process, and then kills the others. Only afterwards the
     /// kernel may use the id of the group again.
     fn wait(&self, mut child: Child) -> ExitStatus {
-        let pid = *lock(&self.pid);
-        if let Some(pid) = pid {
-            let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
-            while waitid(Id::Pid(pid), flags) == Err(Errno::EINTR) {}
-        }
+        let pid = Pid::from_raw(child.id().cast_signed());
+        let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        while waitid(Id::Pid(pid), flags) == Err(Errno::EINTR) {}
         let mut held = lock(&self.pid);
         signal_group(&held, Signal::SIGKILL);
         let status = child.wait();

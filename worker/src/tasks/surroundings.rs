@@ -19,6 +19,7 @@ use crate::tasks::app::Access;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
 use crate::tasks::run_folder::RunFolders;
+use crate::tasks::warm::Servers;
 use crate::tracking::Watched;
 
 pub(crate) struct Surroundings {
@@ -50,6 +51,8 @@ pub(crate) struct Surroundings {
     /// The tasks whose rules see what they log there.
     pub(crate) watched: Watched,
     pub(crate) spawner: Spawner,
+    /// The processes from which Python programs are forked.
+    pub(crate) warm: Arc<Servers>,
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) spooler: Spooler,
     pub(crate) archive: Archive,

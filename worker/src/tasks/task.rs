@@ -54,6 +54,7 @@ use crate::tasks::stacks::{self};
 use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
+use crate::tasks::warm;
 use crate::tenant::acting::Acting;
 
 /// Longest report. It must fit into one frame of the session.
@@ -318,7 +319,9 @@ impl Task {
             }
             None => None,
         };
-        let started = shared.spawner.spawn(launch).await?;
+        let (folder, kill) = (shared.folders.folder(&id.workload), self.kill.clone());
+        let (started, _warm) =
+            warm::spawn(&shared.spawner, &shared.warm, launch, &folder, kill).await?;
         let Started { pid, record, guard, control, stdout, stderr, ended } = started;
 
         self.record(record).await?;

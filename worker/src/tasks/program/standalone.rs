@@ -133,6 +133,7 @@ async fn surroundings(
         tracking_url: String::new(),
         tracking_secret: Secret::new(""),
         watched: Default::default(),
+        warm: Arc::default(),
         spawner: Spawner::start().map_err(thread)?,
         ledger: Arc::new(Ledger::new()),
         archive: Archive::start(store.clone(), dir.join("logs"), spooler.grown.clone()),

@@ -9,9 +9,11 @@ use api::pb::cluster_client::ClusterClient;
 use api::protocol::command::Command;
 use api::protocol::connect::{TOKEN_KEY, token_metadata};
 use api::random::random_hex;
-use api::records::KIND_REPLICAS;
+use api::records::{KIND_REPLICAS, Phase};
 use api::spec::command::KIND_COMMAND;
 use api::{Name, Secret};
+use serde::Deserialize;
+use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
@@ -23,13 +25,22 @@ const RECENT: Duration = Duration::from_secs(600);
 /// The others are included once in so many times, because an idle cluster should be quiet.
 const ROUNDS: u64 = 15;
 
-/// Runs for as long as the worker is connected to this leader.
-pub(crate) async fn free_deleted(folders: Arc<RunFolders>, leader: Channel, token: Secret) {
+/// Runs for as long as the worker is connected to this leader. `ended` hears of the commands that have ended.
+pub(crate) async fn free_deleted(
+    folders: Arc<RunFolders>,
+    leader: Channel,
+    token: Secret,
+    ended: impl Fn(&Name),
+) {
     let mut leader = ClusterClient::new(leader);
     for round in 0_u64.. {
         for (id, age) in folders.unused() {
             let is_due = age < RECENT || round % ROUNDS == 0;
-            if is_due && is_deleted(&mut leader, &token, &id).await {
+            let fate = if is_due { ask(&mut leader, &token, &id).await } else { Fate::Open };
+            if fate != Fate::Open {
+                ended(&id);
+            }
+            if fate == Fate::Deleted {
                 let folders = Arc::clone(&folders);
                 drop(tokio::task::spawn_blocking(move || folders.forget(&id)).await);
             }
@@ -38,20 +49,35 @@ pub(crate) async fn free_deleted(folders: Arc<RunFolders>, leader: Channel, toke
     }
 }
 
-async fn is_deleted(leader: &mut ClusterClient<Channel>, token: &Secret, id: &Name) -> bool {
+#[derive(PartialEq, Eq)]
+enum Fate {
+    /// It goes on, or the leader has not answered.
+    Open,
+    Ended,
+    Deleted,
+}
+
+async fn ask(leader: &mut ClusterClient<Channel>, token: &Secret, id: &Name) -> Fate {
     for kind in [KIND_COMMAND, KIND_REPLICAS] {
         let command = Command::Get { kind: kind.to_owned(), id: format!("@{id}") };
         let (Ok(request_id), Ok(command_json)) = (random_hex::<16>(), serde_json::to_vec(&command))
         else {
-            return false;
+            return Fate::Open;
         };
         let mut request = Request::new(ExecuteRequest { request_id, command_json, user: None });
         if let Some(token) = token_metadata(token) {
             request.metadata_mut().insert(TOKEN_KEY, token);
         }
-        if !leader.execute(request).await.is_err_and(|status| status.code() == Code::NotFound) {
-            return false;
+        match leader.execute(request).await {
+            Err(status) if status.code() == Code::NotFound => {}
+            Ok(reply) if has_ended(&reply.get_ref().json) => return Fate::Ended,
+            _ => return Fate::Open,
         }
     }
-    true
+    Fate::Deleted
+}
+
+fn has_ended(listed: &[u8]) -> bool {
+    let listed: Value = serde_json::from_slice(listed).unwrap_or_default();
+    Phase::deserialize(&listed["record"]["status"]["phase"]).is_ok_and(Phase::is_terminal)
 }

@@ -71,6 +71,7 @@ fn surroundings(folder: &TempDir, control_groups: ControlGroups) -> Arc<Surround
         store: config.store,
         serve: config.serve,
         token: Secret::new("token"),
+        warm: Arc::default(),
         spawner: Spawner::start().expect("starts"),
         ledger: Arc::new(Ledger::new()),
         spooler,
