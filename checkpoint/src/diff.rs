@@ -130,26 +130,56 @@ fn values(dtype: Dtype, one: &[u8], two: &[u8]) -> Option<Difference> {
     for (a, b) in one.chunks_exact(size).zip(two.chunks_exact(size)) {
         if a != b {
             differing += 1;
-            let distance = (number(dtype, a) - number(dtype, b)).abs();
+            let distance = distance(dtype, a, b);
             largest = largest.filter(|_| distance.is_finite()).map(|known| known.max(distance));
         }
     }
     Some(Difference::Values { elements: (one.len() / size) as u64, differing, largest })
 }
 
-/// The value of an element. Large integers are rounded.
+fn distance(dtype: Dtype, a: &[u8], b: &[u8]) -> f64 {
+    let of = |a: &[u8], b: &[u8]| (number(dtype, a) - number(dtype, b)).abs();
+    match dtype {
+        Dtype::C64 | Dtype::C128 => {
+            let half = a.len() / 2;
+            of(&a[..half], &b[..half]).hypot(of(&a[half..], &b[half..]))
+        }
+        _ => of(a, b),
+    }
+}
+
+/// The value of a byte with a sign, an exponent with this bias, and so many bits of a mantissa.
+fn small_float(byte: u8, mantissa_bits: i32, bias: i32) -> f64 {
+    let sign = if byte < 0x80 { 1.0 } else { -1.0 };
+    let (bits, one) = (i32::from(byte & 0x7f), 1 << mantissa_bits);
+    let (exponent, mantissa) = (bits / one, bits % one);
+    let mantissa = if exponent == 0 { mantissa } else { mantissa + one };
+    sign * f64::from(mantissa) * 2f64.powi(exponent.max(1) - bias - mantissa_bits)
+}
+
+/// The value of an element, or of one half of a complex one. Large integers are rounded.
 fn number(dtype: Dtype, bytes: &[u8]) -> f64 {
     let mut word = [0; 8];
     word[..bytes.len()].copy_from_slice(bytes);
     let word = u64::from_le_bytes(word);
     match dtype {
-        Dtype::F64 => f64::from_bits(word),
-        Dtype::F32 => f32::from_bits(word as u32).into(),
+        Dtype::F64 | Dtype::C128 => f64::from_bits(word),
+        Dtype::F32 | Dtype::C64 => f32::from_bits(word as u32).into(),
         Dtype::F16 => f16::from_bits(word as u16).into(),
         Dtype::BF16 => bf16::from_bits(word as u16).into(),
         Dtype::I64 => word as i64 as f64,
         Dtype::I32 => (word as u32 as i32).into(),
-        Dtype::U8 => word as f64,
+        Dtype::I16 => (word as u16 as i16).into(),
+        Dtype::I8 => (word as u8 as i8).into(),
+        Dtype::U64 | Dtype::U32 | Dtype::U16 | Dtype::U8 | Dtype::Bool => word as f64,
+        Dtype::F8E4M3 if word & 0x7f == 0x7f => f64::NAN,
+        Dtype::F8E4M3Fnuz | Dtype::F8E5M2Fnuz if word == 0x80 => f64::NAN,
+        Dtype::F8E8M0 if word == 0xff => f64::NAN,
+        Dtype::F8E4M3 => small_float(word as u8, 3, 7),
+        Dtype::F8E5M2 => f16::from_bits((word as u16) << 8).into(),
+        Dtype::F8E4M3Fnuz => small_float(word as u8, 3, 8),
+        Dtype::F8E5M2Fnuz => small_float(word as u8, 2, 16),
+        Dtype::F8E8M0 => 2f64.powi(word as i32 - 127),
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) const HEADER_BYTES_MAX: usize = 100_000_000;
 /// Longest tensor name. Names of parameters are far shorter.
 const NAME_BYTES_MAX: usize = 1024;
 /// Most dimensions of a tensor that tensor libraries support.
-const DIMENSIONS_MAX: usize = 16;
+pub(crate) const DIMENSIONS_MAX: usize = 16;
 /// Name of the last entry in a file, which holds the checksums of the other tensors.
 const CHECKS_NAME: &str = "__crc32c__";
 
@@ -79,16 +79,50 @@ pub enum Dtype {
     I32,
     /// Unsigned 8 bits.
     U8,
+    /// Signed 16 bits.
+    I16,
+    /// Signed 8 bits.
+    I8,
+    /// Unsigned 64 bits.
+    U64,
+    /// Unsigned 32 bits.
+    U32,
+    /// Unsigned 16 bits.
+    U16,
+    /// A byte that is 0 or 1.
+    #[serde(rename = "BOOL")]
+    Bool,
+    /// 8 bits, of which 4 are the exponent.
+    #[serde(rename = "F8_E4M3")]
+    F8E4M3,
+    /// 8 bits, of which 5 are the exponent.
+    #[serde(rename = "F8_E5M2")]
+    F8E5M2,
+    /// AMD's variant of `F8E4M3`.
+    #[serde(rename = "F8_E4M3FNUZ")]
+    F8E4M3Fnuz,
+    /// AMD's variant of `F8E5M2`.
+    #[serde(rename = "F8_E5M2FNUZ")]
+    F8E5M2Fnuz,
+    /// A power of two.
+    #[serde(rename = "F8_E8M0")]
+    F8E8M0,
+    /// A complex number of two `F32`.
+    C64,
+    /// A complex number of two `F64`. Other readers of safetensors do not know it.
+    C128,
 }
 
 impl Dtype {
     /// Bytes of one element.
     pub fn bytes(self) -> u64 {
         match self {
-            Self::F64 | Self::I64 => 8,
-            Self::F32 | Self::I32 => 4,
-            Self::F16 | Self::BF16 => 2,
-            Self::U8 => 1,
+            Self::C128 => 16,
+            Self::F64 | Self::I64 | Self::U64 | Self::C64 => 8,
+            Self::F32 | Self::I32 | Self::U32 => 4,
+            Self::F16 | Self::BF16 | Self::I16 | Self::U16 => 2,
+            Self::U8 | Self::I8 | Self::Bool => 1,
+            Self::F8E4M3 | Self::F8E5M2 | Self::F8E4M3Fnuz | Self::F8E5M2Fnuz | Self::F8E8M0 => 1,
         }
     }
 }
@@ -183,7 +217,7 @@ impl TensorEntry {
 /// Why tensors cannot be written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct FormatError(String);
+pub struct FormatError(pub(crate) String);
 
 /// The number of elements, or `None` if it is too large.
 pub(crate) fn elements(shape: &[u64]) -> Option<u64> {

@@ -9,13 +9,15 @@
 //! parts.
 //!
 //! The functions in `tools` are asynchronous, for coordinator, worker and command line.
-//! [`Saver`] and [`Restore`] block and have their own threads, for a rank's step loop.
+//! [`Saver`] and [`Restore`] block and have their own threads, for a rank's step loop. [`PlacedShard`] and
+//! [`read_placed`] are for the worker, which saves and restores for users' programs.
 
 #![deny(unsafe_code)]
 
 mod diff;
 mod export;
 mod format;
+mod placed;
 mod references;
 mod restore;
 mod save;
@@ -26,9 +28,10 @@ pub use export::{ExportReport, export};
 pub use format::manifest::{MANIFEST_VERSION, Manifest, ManifestInfo, ShardEntry};
 pub use format::slice::{Runs, Slice};
 pub use format::{Checks, Dtype, FormatError, TensorEntry, TensorPiece, TensorSlice};
+pub use placed::{PlacedPiece, PlacedShard, read_placed};
 pub use references::{References, Stays, delete_orphans, find_orphans};
 pub use restore::read::{PieceTarget, ReadOptions, ReadStats};
-pub use restore::{Restore, RestoreError};
+pub use restore::{Restore, RestoreError, read_recorded};
 pub use save::plan::share_tensors;
 pub use save::saver::{SaveError, Saver, SaverOptions};
 pub use tools::{

@@ -170,10 +170,10 @@ impl Drop for Restore {
 }
 
 /// Reads the manifest of a recorded checkpoint, and refuses any other.
-pub(crate) async fn read_recorded(
-    store: &Store,
-    fact: &CheckpointFact,
-) -> Result<Manifest, RestoreError> {
+///
+/// # Errors
+/// As for a restore.
+pub async fn read_recorded(store: &Store, fact: &CheckpointFact) -> Result<Manifest, RestoreError> {
     let key = &fact.manifest_key;
     let other = |found: String, expected: String| RestoreError::NotRecorded {
         key: key.clone(),

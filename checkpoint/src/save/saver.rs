@@ -349,7 +349,7 @@ impl Saver {
     /// shard. The result is returned by [`poll_committed`](Self::poll_committed), or as an error by any
     /// call.
     pub fn commit(&mut self, step: Step, shards: Vec<ShardEntry>, info: ManifestInfo) {
-        let manifest = self.manifest(step, shards, info);
+        let manifest = manifest_of(&self.options, &self.writer, step, shards, info);
         drop(self.shared.wait_while(|state| state.manifests.running.len() >= COMMITS_MAX));
         let store = self.store.clone();
         let known = next_in_turn(&mut self.known);
@@ -369,33 +369,6 @@ impl Saver {
             let _ = next.map(|next| next.send(known));
             written
         });
-    }
-
-    fn manifest(
-        &self,
-        step: Step,
-        mut shards: Vec<ShardEntry>,
-        info: ManifestInfo,
-    ) -> Result<Manifest, SaveError> {
-        shards.sort_by_key(|shard| shard.rank);
-        let finite = |(name, value): (String, f64)| value.is_finite().then_some((name, value));
-        let manifest = Manifest {
-            version: Manifest::version_of(&shards),
-            job: self.options.job.clone(),
-            step,
-            generation: self.options.generation,
-            world_size: self.options.world_size,
-            lanes: info.lanes,
-            fingerprint: info.fingerprint,
-            data_digest: info.data_digest,
-            spec_digest: info.spec_digest,
-            metrics: info.metrics.into_iter().filter_map(finite).collect(),
-            samples: info.samples,
-            writer: self.writer.to_string(),
-            shards,
-        };
-        manifest.validate().map_err(|problem| SaveError::Commit { step: step.0, problem })?;
-        Ok(manifest)
     }
 
     /// Checkpoints whose manifest was written since the last call.
@@ -510,6 +483,35 @@ impl Drop for Saver {
             runtime.shutdown_background();
         }
     }
+}
+
+/// The manifest for the shards of all ranks, if they make whole tensors.
+pub(crate) fn manifest_of(
+    options: &SaverOptions,
+    writer: &str,
+    step: Step,
+    mut shards: Vec<ShardEntry>,
+    info: ManifestInfo,
+) -> Result<Manifest, SaveError> {
+    shards.sort_by_key(|shard| shard.rank);
+    let finite = |(name, value): (String, f64)| value.is_finite().then_some((name, value));
+    let manifest = Manifest {
+        version: Manifest::version_of(&shards),
+        job: options.job.clone(),
+        step,
+        generation: options.generation,
+        world_size: options.world_size,
+        lanes: info.lanes,
+        fingerprint: info.fingerprint,
+        data_digest: info.data_digest,
+        spec_digest: info.spec_digest,
+        metrics: info.metrics.into_iter().filter_map(finite).collect(),
+        samples: info.samples,
+        writer: writer.to_owned(),
+        shards,
+    };
+    manifest.validate().map_err(|problem| SaveError::Commit { step: step.0, problem })?;
+    Ok(manifest)
 }
 
 /// A runtime with few threads, which have a lower priority than training if `is_background`.

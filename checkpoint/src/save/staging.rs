@@ -85,6 +85,27 @@ impl Staged {
         Ok(Self { header: header.into(), arena: arena.freeze(), tensors: entries, spans })
     }
 
+    /// Uses pieces where they are, at these `spans` of `arena`. The file ends with [`Checksums`].
+    pub fn in_place(
+        pieces: &[TensorPiece<'_>],
+        spans: &[Range<usize>],
+        arena: Bytes,
+    ) -> Result<Self, FormatError> {
+        let (order, mut entries): (Vec<usize>, Vec<TensorEntry>) =
+            format::order(pieces)?.into_iter().unzip();
+        let spans: Vec<Range<usize>> = order.iter().map(|index| spans[*index].clone()).collect();
+        for (entry, span) in entries.iter_mut().zip(&spans).filter(|(_, span)| !span.is_empty()) {
+            let ways = tiles::ways(&entry.place().length, entry.dtype.bytes());
+            entry.checks = ways.into_iter().map(|tile| Checks { tile, crc32c: 0 }).collect();
+            // With very short dimensions, the checksums of narrow tiles can be larger than the tensor.
+            if entry.check_bytes() > span.len() as u64 / 8 {
+                entry.checks.truncate(1);
+            }
+        }
+        let (header, tensors) = format::layout(entries)?;
+        Ok(Self { header: header.into(), arena, tensors, spans })
+    }
+
     /// Adds the hash of every tensor's bytes to its entry.
     pub fn hash(&mut self) {
         for (entry, span) in self.tensors.iter_mut().zip(&self.spans) {

@@ -25,8 +25,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tracing::warn;
 
-pub(crate) use self::own::memory_limit;
 use self::own::{Controller, Group, OWN_LEAF, Own};
+pub(crate) use self::own::{memory_left, memory_limit};
 use crate::tasks::strays::members;
 
 /// Period in which the kernel counts CPU time, in microseconds. This is its default.
@@ -217,6 +217,11 @@ impl TaskGroup {
             }
         }
         Ok(())
+    }
+
+    /// The limit of memory and the bytes in use, if a control group limits it.
+    pub(crate) fn memory_used(&self) -> Option<(ByteSize, u64)> {
+        self.memory.as_ref().map(|(group, limit)| (*limit, own::used(&group.folder)))
     }
 
     /// The limit, if the kernel has killed a process of this group because of it.

@@ -35,6 +35,11 @@ fn uses_more(group: u32, limit: ByteSize) -> bool {
     sum(resident) > limit.0 && sum(needed) > limit.0
 }
 
+/// The bytes that the processes of a group need.
+pub(crate) fn used(group: u32) -> u64 {
+    members(group).into_iter().map(needed).sum()
+}
+
 fn resident(pid: i32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     kilobytes(&status, "VmRSS:").map_or(0, |size| size.0)

@@ -9,6 +9,7 @@ pub(crate) mod program;
 pub(crate) mod run_folder;
 pub(crate) mod saved_files;
 pub(crate) mod stacks;
+pub(crate) mod staged;
 pub(crate) mod stopped;
 pub(crate) mod strays;
 pub(crate) mod surroundings;

@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use api::config::StoreSection;
-use api::records::{CheckpointRecord, JobRecord, JobStatus, WorkerView};
+use api::records::{CheckpointRecord, JobStatus, KIND_JOB, WorkerView, Workload};
+use api::spec::Spec;
+use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Generation, Name, Step};
 use checkpoint::{Difference, VerifyReport};
 use client::ClusterClient;
@@ -11,9 +13,10 @@ use serde_json::json;
 use store::{Store, StoreError};
 
 use super::export::check_folder;
+use super::named;
 use crate::args::{CheckpointCommand, Global};
 use crate::context::Access;
-use crate::error::{CliError, Result};
+use crate::error::{CliError, Context, Result};
 use crate::output;
 use crate::reader::Reader;
 
@@ -140,7 +143,7 @@ fn verdict(report: &VerifyReport) -> String {
 async fn gc(global: &Global, job: &str, delete: bool) -> Result<()> {
     let (access, section) = Access::find(global)?;
     let client = Reader::open(global, &access).await?;
-    let JobRecord { id: name, status, .. } = client.job(job).await?.1;
+    let Workload { id: name, status, .. } = find(&client, job).await?;
     let phase = status.phase;
     if delete && !phase.is_terminal() {
         let text =
@@ -290,9 +293,15 @@ impl Opened {
     }
 }
 
+/// A job or a command, by its name or id.
+async fn find(client: &ClusterClient, name: &str) -> Result<Workload<Spec>> {
+    let found = named::find(client, &[KIND_JOB, KIND_COMMAND], name, |_| true).await?;
+    found.record().or_internal(format!("cannot read the record of `{name}`"))
+}
+
 /// A job's id and its recorded checkpoints, in step order.
 async fn records(client: &ClusterClient, job: &str) -> Result<(Name, Vec<CheckpointRecord>)> {
-    let id = client.job(job).await?.1.id;
+    let id = find(client, job).await?.id;
     let found = client.checkpoints(&id).await?;
     Ok((id, found.into_iter().map(|(_, record)| record).collect()))
 }

@@ -97,13 +97,35 @@ fn is_delegated(folder: &Path) -> bool {
     })
 }
 
-/// The memory limit of the control groups that this process is in.
-pub(crate) fn memory_limit(root: &Path) -> Option<ByteSize> {
-    let own = Own::find(root, Controller::Memory)?;
+/// The control groups with a memory limit that this process is in.
+fn limited(root: &Path) -> Vec<(PathBuf, ByteSize)> {
+    let Some(own) = Own::find(root, Controller::Memory) else { return Vec::new() };
     let file = if own.is_unified { "memory.max" } else { "memory.limit_in_bytes" };
     let limit = |path: &Path| {
-        let text = fs::read_to_string(own.mount.join(path).join(file)).ok()?;
-        text.trim().parse().ok().map(ByteSize)
+        let folder = own.mount.join(path);
+        let text = fs::read_to_string(folder.join(file)).ok()?;
+        Some((folder, ByteSize(text.trim().parse().ok()?)))
     };
-    own.path.ancestors().filter_map(limit).min()
+    own.path.ancestors().filter_map(limit).collect()
+}
+
+/// The memory limit of the control groups that this process is in.
+pub(crate) fn memory_limit(root: &Path) -> Option<ByteSize> {
+    limited(root).into_iter().map(|(_, limit)| limit).min()
+}
+
+/// The bytes that these groups can still take.
+pub(crate) fn memory_left(root: &Path) -> Option<u64> {
+    limited(root).into_iter().map(|(folder, limit)| limit.0.saturating_sub(used(&folder))).min()
+}
+
+/// The memory of a group and those below it, without files that the kernel can drop.
+pub(super) fn used(folder: &Path) -> u64 {
+    let text = fs::read_to_string(folder.join("memory.stat")).unwrap_or_default();
+    let value = |key: &str| -> Option<u64> {
+        text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok())
+    };
+    let of = |first: &str, second: &str| value(first).or_else(|| value(second)).unwrap_or(0);
+    // The names of version 1, then those of version 2.
+    of("total_rss", "anon") + of("total_shmem", "shmem")
 }

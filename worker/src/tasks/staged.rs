@@ -1,0 +1,242 @@
+//! Uploads the checkpoints that a program has copied to shared memory, and reads them back for it.
+//!
+//! A program hands a buffer over only when it is complete, and leaves it alone until its upload is over. The memory
+//! outlives the program, so the upload continues after a crash. The other end is `python/cohort/torch/transfer.py`.
+
+mod connection;
+mod mapping;
+mod request;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use api::protocol::events::CheckpointFact;
+use api::protocol::session::{RankLine, RankReport};
+use api::{Generation, Step, TaskId, lock};
+use checkpoint::{Manifest, PlacedShard, RestoreError, SaveError};
+use store::{Store, off_runtime};
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch};
+use tracing::warn;
+
+use crate::host::cgroup::TaskGroup;
+use crate::tasks::ledger::Ledger;
+use crate::tasks::run_folder::Notes;
+use crate::tasks::surroundings::Surroundings;
+
+/// The requests of a task that the worker holds at once, in bytes. That is enough for 400,000 tensors.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+/// Reads of a task at once. Each takes about 32 MiB.
+const READS_MAX: usize = 8;
+/// The time between two attempts to upload a checkpoint.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The checkpoints of one task. It has several connections if a launcher starts its ranks.
+#[derive(Clone)]
+pub(crate) struct Staged(Arc<Shared>);
+
+struct Shared {
+    id: TaskId,
+    pid: u32,
+    limits: TaskGroup,
+    store: Store,
+    ledger: Arc<Ledger>,
+    notes: Notes,
+    state: Mutex<State>,
+    /// The number of uploads that are not over.
+    pending: watch::Sender<usize>,
+    /// One permit for each byte of requests.
+    budget: Arc<Semaphore>,
+    reads: Semaphore,
+    /// The manifest that was read last, which all connections share.
+    opened: AsyncMutex<Option<Arc<Manifest>>>,
+}
+
+#[derive(Default)]
+struct State {
+    generation: Generation,
+    restore: Option<CheckpointFact>,
+    has_ended: bool,
+    /// The newest checkpoint that was completed after the end of the process.
+    unreported: Option<CheckpointFact>,
+    damaged: Option<Step>,
+}
+
+impl Staged {
+    pub(crate) fn new(
+        id: TaskId,
+        generation: Generation,
+        restore: Option<CheckpointFact>,
+        pid: u32,
+        limits: &TaskGroup,
+        shared: &Surroundings,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            pid,
+            limits: limits.clone(),
+            store: shared.folders.store().clone(),
+            ledger: shared.ledger.clone(),
+            notes: shared.folders.notes(&id).unwrap_or_default(),
+            state: Mutex::new(State { generation, restore, ..State::default() }),
+            pending: watch::Sender::new(0),
+            budget: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
+            reads: Semaphore::new(READS_MAX),
+            opened: AsyncMutex::default(),
+            id,
+        }))
+    }
+
+    /// Answers a connection in the background.
+    pub(crate) fn serve(&self, stream: UnixStream) {
+        tokio::spawn(connection::serve(self.0.clone(), stream));
+    }
+
+    /// The process now belongs to another generation.
+    pub(crate) fn joins(&self, generation: Generation, restore: Option<CheckpointFact>) {
+        let mut state = lock(&self.0.state);
+        (state.generation, state.restore) = (generation, restore);
+    }
+
+    /// The process has ended. Returns whether an upload continues.
+    pub(crate) fn end(&self) -> bool {
+        let mut state = lock(&self.0.state);
+        state.has_ended = true;
+        *self.0.pending.borrow() > 0 || state.unreported.is_some()
+    }
+
+    /// Waits for the uploads. Returns the newest checkpoint that they have completed since [`Self::end`].
+    pub(crate) async fn saved(&self) -> Option<CheckpointFact> {
+        // Cannot fail: the sender is here.
+        let _ = self.0.pending.subscribe().wait_for(|pending| *pending == 0).await.is_ok();
+        lock(&self.0.state).unreported.take()
+    }
+
+    /// The checkpoint that the program could not load because it is damaged.
+    pub(crate) fn damaged(&self) -> Option<Step> {
+        lock(&self.0.state).damaged
+    }
+}
+
+impl Shared {
+    fn report(&self, report: RankReport) {
+        let generation = lock(&self.state).generation;
+        self.ledger.report(&self.id, RankLine { generation, report });
+    }
+
+    /// Writes a line to the log of the task, and to that of the worker, because the task's may be closed.
+    fn say(&self, text: String) {
+        warn!(task = %self.id, "{text}");
+        self.notes.add(text);
+    }
+
+    /// Uploads a shard, and tries for as long as the store's patience lasts. The error is one line.
+    async fn upload(&self, step: Step, mut shard: PlacedShard) -> Result<(), String> {
+        // The first failures must be in the log at once.
+        let mut impatient = self.store.clone();
+        impatient.patience = Duration::ZERO;
+        let (step, mut failing) = (step.0, None);
+        let outcome = loop {
+            let store = impatient.clone();
+            let outcome;
+            (shard, outcome) = off_runtime(move || async move {
+                let outcome = shard.write(&store).await;
+                (shard, outcome)
+            })
+            .await;
+            let Err(SaveError::Store(error)) = &outcome else { break outcome };
+            let since: Instant = *failing.get_or_insert_with(|| {
+                self.say(format!("cannot store the checkpoint of step {step}, retrying: {error}"));
+                Instant::now()
+            });
+            if since.elapsed() >= self.store.patience {
+                break outcome;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        };
+        // Takes a while if the program is gone, because all pages are freed.
+        drop(tokio::task::spawn_blocking(move || drop(shard)).await);
+        match outcome {
+            Ok(fact) => {
+                if failing.is_some() {
+                    self.say(format!("the store has taken the checkpoint of step {step} now"));
+                }
+                fact.into_iter().for_each(|fact| self.completed(fact));
+                Ok(())
+            }
+            // A launcher has started the program again.
+            Err(SaveError::Superseded(_)) => {
+                self.say(format!("step {step} has a checkpoint already, which is kept"));
+                Ok(())
+            }
+            Err(error) => {
+                let text = format!("the checkpoint of step {step} is not saved: {error}");
+                self.say(text.clone());
+                self.report(RankReport::Warning { text: text.clone() });
+                Err(text)
+            }
+        }
+    }
+
+    fn completed(&self, fact: CheckpointFact) {
+        let mut state = lock(&self.state);
+        if !state.has_ended {
+            // With the lock, so that it comes before the exit.
+            let (generation, report) = (state.generation, RankReport::Checkpoint(fact));
+            self.ledger.report(&self.id, RankLine { generation, report });
+        } else if state.unreported.as_ref().is_none_or(|known| known.step < fact.step) {
+            state.unreported = Some(fact);
+        }
+    }
+
+    /// The manifest of the checkpoint from which the program continues: the one that the leader has named, or a newer
+    /// one of this generation. A launcher can start the program again without a new generation.
+    async fn open(&self) -> Result<Option<Arc<Manifest>>, Refusal> {
+        let mut opened = self.opened.lock().await;
+        let (generation, restore) = {
+            let state = lock(&self.state);
+            (state.generation, state.restore.clone())
+        };
+        let (store, job) = (self.store.clone(), self.id.workload.clone());
+        let own = off_runtime(move || async move {
+            let find = || checkpoint::find_complete(&store, &job, Some(generation));
+            store::with_retries(find).await
+        });
+        let own = own.await.map_err(|error| self.unread(None, &error.into()))?;
+        let Some(fact) = own.into_iter().chain(restore).max_by_key(|fact| fact.step) else {
+            return Ok(None);
+        };
+        if opened.as_ref().is_none_or(|known| known.key() != fact.manifest_key) {
+            let (store, step) = (self.store.clone(), fact.step);
+            let read =
+                off_runtime(move || async move { checkpoint::read_recorded(&store, &fact).await });
+            *opened = Some(Arc::new(read.await.map_err(|error| self.unread(Some(step), &error))?));
+        }
+        Ok(opened.clone())
+    }
+
+    /// Tells the leader of a damaged checkpoint, so that it goes back to the one before.
+    fn unread(&self, step: Option<Step>, error: &RestoreError) -> Refusal {
+        let Some(step) = step.filter(|_| error.is_damage()) else {
+            let message = format!("cannot load the checkpoint: {error}");
+            return Refusal { message, is_retryable: error.is_retryable() };
+        };
+        let message = format!("the checkpoint of step {} is damaged: {error}", step.0);
+        if lock(&self.state).damaged.replace(step).is_none() {
+            let (message, damaged) = (message.clone(), Some(step));
+            self.report(RankReport::Failed { message, retryable: false, blames: None, damaged });
+        }
+        Refusal { message, is_retryable: true }
+    }
+}
+
+/// Why a request is refused.
+struct Refusal {
+    message: String,
+    is_retryable: bool,
+}
+
+impl From<String> for Refusal {
+    fn from(message: String) -> Self {
+        Self { message, is_retryable: false }
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads a request of a checkpoint connection: a line of JSON, perhaps with the descriptor of a buffer.
+
+#![allow(unsafe_code, reason = "`nix` returns received descriptors as numbers")]
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::sync::Arc;
+
+use api::Step;
+use checkpoint::PlacedPiece;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+use serde::Deserialize;
+use tokio::io::Interest;
+use tokio::net::UnixStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Bytes that are read at once. Each request counts as at least so many.
+const CHUNK_BYTES: u32 = 32 << 10;
+/// Most descriptors in one message of Linux. With less room, some could be opened and never closed.
+const DESCRIPTORS_MAX: usize = 253;
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Ask {
+    /// How much memory the program may still take.
+    Room,
+    /// Upload the `pieces` in the buffer, as number `shard` of the `shards` of `step`. The answer comes at once.
+    Save,
+    /// Answer when at most `pending` uploads of this connection are left.
+    Wait,
+    /// The step and the tensors of the checkpoint from which the program continues.
+    Open,
+    /// Fill the buffer with these `pieces` of that checkpoint.
+    Read,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Request {
+    pub(super) ask: Ask,
+    #[serde(default)]
+    pub(super) pieces: Vec<PlacedPiece>,
+    #[serde(default)]
+    pub(super) step: Step,
+    #[serde(default)]
+    pub(super) metrics: BTreeMap<String, f64>,
+    #[serde(default)]
+    pub(super) shard: u32,
+    pub(super) shards: Option<u32>,
+    /// What the shards of one checkpoint have in common.
+    pub(super) writer: Option<String>,
+    #[serde(default)]
+    pub(super) pending: usize,
+}
+
+pub(super) struct Received {
+    pub(super) request: Request,
+    pub(super) buffer: Option<File>,
+    /// Its share of the task's budget, for as long as the worker keeps what it says.
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// `None` at the end of the connection, also in the middle of a line: the program was killed.
+pub(super) async fn receive(
+    stream: &UnixStream,
+    budget: &Arc<Semaphore>,
+) -> Result<Option<Received>, String> {
+    let take = || {
+        let taken = budget.clone().try_acquire_many_owned(CHUNK_BYTES);
+        taken.map_err(|_| "the checkpoints that wait for their upload have too many tensors")
+    };
+    let (mut line, mut buffer, mut permit) = (Vec::new(), None, take()?);
+    let mut chunk = vec![0; CHUNK_BYTES as usize];
+    while line.last() != Some(&b'\n') {
+        let read = stream.async_io(Interest::READABLE, || read(stream, &mut chunk)).await;
+        let Ok((bytes @ 1.., mut files)) = read else { return Ok(None) };
+        if buffer.is_none() {
+            buffer = files.pop_if(|file| fcntl(&*file, FcntlArg::F_GET_SEALS).is_ok());
+        }
+        if !files.is_empty() {
+            // To close another kind of file can take any time.
+            tokio::task::spawn_blocking(move || drop(files));
+            return Err("expected at most one descriptor, of a memfd".into());
+        }
+        if line.len() + bytes > permit.num_permits() {
+            permit.merge(take()?);
+        }
+        line.extend_from_slice(&chunk[..bytes]);
+    }
+    let parse = move || serde_json::from_slice::<Request>(&line).map_err(|it| it.to_string());
+    let request = tokio::task::spawn_blocking(parse).await.map_err(|error| error.to_string())?;
+    let request = request.map_err(|error| format!("this is no request: {error:.300}"))?;
+    Ok(Some(Received { request, buffer, permit }))
+}
+
+fn read(stream: &UnixStream, chunk: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
+    let mut space = nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]);
+    let mut chunks = [IoSliceMut::new(chunk)];
+    let flags = MsgFlags::MSG_CMSG_CLOEXEC;
+    let message = recvmsg::<()>(stream.as_raw_fd(), &mut chunks, Some(&mut space[..]), flags)?;
+    let mut files = Vec::new();
+    for control in message.cmsgs()? {
+        if let ControlMessageOwned::ScmRights(descriptors) = control {
+            // SAFETY: the kernel has just opened them for this call, so nothing else owns them.
+            files.extend(descriptors.into_iter().map(|it| unsafe { File::from_raw_fd(it) }));
+        }
+    }
+    Ok((message.bytes, files))
+}
