@@ -15,8 +15,8 @@ use api::diagnosis::stacks::{STACKS_BYTES_MAX, StackDump};
 use api::job::LANES_MAX;
 use api::lock;
 use api::protocol::session::FLIGHT_LAST;
-use api::records::JobRecord;
-use api::{Generation, Name, Rank, TaskId};
+use api::records::Workload;
+use api::{Generation, Name, Rank, Spec, TaskId};
 use coordinator_core::TaskPlace;
 use coordinator_core::flight::findings;
 use futures::stream::{self, StreamExt as _};
@@ -144,7 +144,7 @@ impl FlightLogCollector {
     pub(crate) async fn report(
         &self,
         leadership: &Leadership,
-        job: &JobRecord,
+        job: &Workload<Spec>,
         wanted: Option<Generation>,
         stacks: WantedStacks,
     ) -> Result<FlightReport, Status> {
@@ -307,7 +307,7 @@ impl FlightLogCollector {
     /// Reads the kept logs of ranks that have not answered.
     async fn read_kept(
         &self,
-        job: &JobRecord,
+        job: &Workload<Spec>,
         generation: Generation,
         kept: &Kept,
         entries: usize,
@@ -384,16 +384,18 @@ async fn in_time<T>(work: impl Future<Output = Result<T, StoreError>>) -> Result
 
 /// The number of ranks of a generation. For a former one it is not recorded: then it is what the job needs, or
 /// what it has now.
-fn ranks_in(job: &JobRecord, generation: Generation) -> u32 {
+fn ranks_in(job: &Workload<Spec>, generation: Generation) -> u32 {
     let present = u32::try_from(job.status.gang.len()).unwrap_or(u32::MAX);
-    match present > 0 && generation == job.status.generation {
-        true => present,
-        false => present.max(job.spec.resources.ranks.min()),
+    match &job.spec {
+        _ if present > 0 && generation == job.status.generation => present,
+        Spec::Job(spec) => present.max(spec.resources.ranks.min()),
+        Spec::Command(spec) => present.max(spec.ranks.min()),
+        Spec::Replicas(_) => present.max(1),
     }
 }
 
 /// A rank of which only the place is known.
-fn unknown(job: &JobRecord, rank: Rank) -> RankFlight {
+fn unknown(job: &Workload<Spec>, rank: Rank) -> RankFlight {
     let place = job.status.gang.iter().find(|place| place.rank == rank);
     RankFlight {
         rank,
@@ -406,7 +408,7 @@ fn unknown(job: &JobRecord, rank: Rank) -> RankFlight {
 }
 
 /// How a rank ended, if the job's record says so.
-fn known_end(job: &JobRecord, generation: Generation, rank: Rank) -> Option<String> {
+fn known_end(job: &Workload<Spec>, generation: Generation, rank: Rank) -> Option<String> {
     let cause = job.status.first_cause.as_ref()?;
     let is_it = cause.generation == generation && cause.rank == Some(rank);
     is_it.then(|| format!("it failed first: {}", cause.cause))
@@ -429,7 +431,8 @@ mod tests {
         let left = Placement::new(Rank(0), "w1".parse().expect("a name"), 0);
         let status =
             JobStatus { generation: Generation(4), gang: vec![left], ..JobStatus::default() };
-        let mut job = JobRecord::new(spec, status);
+        let name = spec.name.clone();
+        let mut job = Workload::of(name.clone(), name, Spec::Job(spec), status);
         assert_eq!((ranks_in(&job, Generation(4)), ranks_in(&job, Generation(3))), (1, 3));
         job.status.gang.clear();
         assert_eq!(ranks_in(&job, Generation(4)), 3);

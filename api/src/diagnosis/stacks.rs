@@ -106,6 +106,10 @@ impl StackFrame {
     /// with a version number, or belong to the compiler.
     pub fn is_useful(&self) -> bool {
         let name = self.function.as_str();
+        if let Some(file) = self.file.as_ref().filter(|file| file.ends_with(".py")) {
+            let libraries = ["site-packages/", "dist-packages/", "lib/python", "_cohort/"];
+            return !libraries.iter().any(|folder| file.contains(folder));
+        }
         if let Some(file) = &self.file {
             let folder = file.split('/').next().unwrap_or_default();
             let is_versioned =
@@ -231,6 +235,8 @@ mod tests {
         for (file, is_useful) in [
             ("trainer/src/train.rs", true),
             ("cli/main.rs", true),
+            ("/home/ann/train.py", true),
+            ("/env/lib/python3.12/site-packages/torch/nn/functional.py", false),
             ("rayon-core-1.13.0/src/scope/mod.rs", false),
             ("std/src/sync/condvar.rs", false),
             ("./nptl/pthread_create.c", false),

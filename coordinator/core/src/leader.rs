@@ -37,6 +37,7 @@ mod owners;
 mod policy;
 mod preempt;
 mod presence;
+mod program;
 mod queue;
 mod reconcile;
 mod regroup;

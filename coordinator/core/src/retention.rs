@@ -7,12 +7,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{Generation, Name, Step};
-use api::job::{BestMode, KeepBest};
+use api::job::{BestMode, CheckpointPolicy, KeepBest};
 use api::protocol::events::CheckpointFact;
-use api::records::{CheckpointRecord, JobRecord, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL};
+use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, Workload};
+use api::spec::Spec;
+use api::spec::command::KIND_COMMAND;
 
 use crate::kinds::model;
 use crate::records::{RecordError, Records};
+
+/// Which checkpoints of a workload are kept.
+pub(crate) fn policy(spec: &Spec) -> CheckpointPolicy {
+    match spec {
+        Spec::Job(job) => job.checkpoint.clone(),
+        Spec::Command(command) => command.keep.as_deref().cloned().unwrap_or_default(),
+        Spec::Replicas(_) => CheckpointPolicy::default(),
+    }
+}
+
+/// The oldest generation of which a checkpoint may still be recorded. The workers of a command go on storing one while its ranks
+/// regroup, so for it that is the generation in which its oldest process began.
+pub(crate) fn oldest_open(spec: &Spec, status: &JobStatus) -> Generation {
+    let began = status.gang.iter().filter_map(|place| Some(place.started_as?.generation));
+    match spec {
+        // Everything of the last generation is recorded.
+        _ if status.gang.is_empty() => status.generation.next(),
+        Spec::Command(_) => began.min().unwrap_or(status.generation),
+        _ => status.generation,
+    }
+}
 
 /// The steps of the best checkpoints, from the values of the policy's metric. Of equal ones, the older is
 /// better, so that the best one only changes for a better one.
@@ -42,7 +65,8 @@ pub struct Retention {
     /// The oldest checkpoint that `checkpoint.keep` keeps.
     window: Option<(Step, Generation)>,
     /// The folders of its recorded models. There are several if it was resumed after it had succeeded.
-    models: BTreeSet<String>,
+    /// Absent: it is a command, whose models all stay.
+    models: Option<BTreeSet<String>>,
     /// Nothing that this generation or an earlier one wrote will be recorded any more.
     cleared: Generation,
     /// The newest generation in the records. A later generation may begin at an earlier step, if the newest
@@ -51,18 +75,22 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// The checkpoints that `job` needs according to `records`; `None` if there is no such job.
+    /// The checkpoints that `job` needs according to `records`; `None` if there is no such job or command.
     ///
     /// # Errors
     /// If one of its records cannot be read. Then nothing can be deleted.
     pub fn of(records: &Records, job: &Name) -> Result<Option<Self>, RecordError> {
         // With faults of its own.
         let records = &records.clone();
-        let Some((_, JobRecord { name, spec, status, .. })) =
-            records.read(KIND_JOB, job.as_str())?
-        else {
+        let found = match records.read::<Workload<Spec>>(KIND_JOB, job.as_str())? {
+            None => records.read(KIND_COMMAND, job.as_str())?,
+            found => found,
+        };
+        let Some((_, Workload::<Spec> { name, spec, status, .. })) = found else {
             return Ok(None);
         };
+        let is_job = matches!(spec, Spec::Job(_));
+        let cleared = Generation(oldest_open(&spec, &status).0.saturating_sub(1));
         let (mut recorded, mut sound) = (BTreeMap::new(), BTreeSet::new());
         let entry = |fact: &CheckpointFact| {
             (
@@ -82,19 +110,14 @@ impl Retention {
         }
         recorded.extend(status.checkpoint.as_ref().map(entry));
         sound.extend(status.checkpoint.map(|fact| (fact.step, fact.generation)));
-        // A generation only starts after everything of the previous one is recorded, and `gang` is empty when
-        // everything of the last one is recorded.
-        let cleared = match status.gang.is_empty() {
-            true => status.generation,
-            false => Generation(status.generation.0.saturating_sub(1)),
-        };
-        let keep = spec.checkpoint.keep.get() as usize;
+        let keep = policy(&spec).keep.get() as usize;
         let window = sound.iter().rev().take(keep).next_back().copied();
         let (newest, known) = (sound.last().copied(), status.generation);
         let mut models: BTreeSet<String> =
             status.model.map(|model| model.key).into_iter().collect();
         // The name may have very many versions. They are not read if the status has every model that could go.
-        let may_have_more = cleared > Generation(u64::from(known.0 == 1 && !models.is_empty()));
+        let may_have_more =
+            is_job && cleared > Generation(u64::from(known.0 == 1 && !models.is_empty()));
         let versions = may_have_more.then(|| records.list(KIND_MODEL, &format!("{name}:")));
         for (key, _) in versions.into_iter().flatten() {
             let found = records.read(KIND_MODEL, &key.id)?.map(|(_, it)| model::flat(&it));
@@ -106,6 +129,7 @@ impl Retention {
             models.extend(shared.into_iter().map(|(folder, _)| folder));
         }
         records.sound().map_err(|fault| fault.about(KIND_JOB, job.as_str()))?;
+        let models = is_job.then_some(models);
         Ok(Some(Self { recorded, newest, window, models, cleared, known }))
     }
 
@@ -116,7 +140,7 @@ impl Retention {
 
     /// Whether the model in `folder`, which a generation wrote, can be deleted.
     pub fn model_may_go(&self, folder: &str, generation: Generation) -> bool {
-        generation <= self.cleared && !self.models.contains(folder)
+        generation <= self.cleared && self.models.as_ref().is_some_and(|it| !it.contains(folder))
     }
 
     /// Whether a checkpoint in the store can be deleted. `is_complete`: it has a manifest. `ended`: a generation

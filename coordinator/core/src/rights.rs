@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use api::caller::{Caller, Proof, Role};
 use api::ids::{Name, TaskId};
 use api::protocol::query::{Condition, Operator, PAGE_RECORDS_MAX, Query, Wanted};
-use api::records::{DEFAULT_PROJECT, KIND_CHECKPOINT, KIND_ENDPOINT, Workload};
+use api::records::{DEFAULT_PROJECT, KIND_CHECKPOINT, KIND_ENDPOINT, Processes, Workload};
 use api::spec::Spec;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, KIND_RUN};
@@ -184,8 +184,9 @@ impl Rights {
             let found: Workload<IgnoredAny> =
                 serde_json::from_slice(&records.get_live(kind, id)?.json).ok()?;
             // Ranks and replicas outlive the generation in which they began.
+            let is_plain = kind == KIND_COMMAND && found.status.processes == Processes::Plain;
             let is_over = found.status.phase.is_terminal()
-                || (kind == KIND_COMMAND && found.status.generation > task.generation);
+                || (is_plain && found.status.generation > task.generation);
             (!is_over).then_some(found)
         });
         let ended = || {

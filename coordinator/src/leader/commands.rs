@@ -10,14 +10,15 @@ use api::caller::{Caller, Proof, Role};
 use api::config::StoreSection;
 use api::protocol::command::{COMMAND_BYTES_MAX, Command};
 use api::protocol::query::{Condition, Operator, Page, Query, Wanted};
-use api::records::{JobRecord, KIND_JOB, KIND_WORKLOAD};
+use api::records::{KIND_JOB, KIND_WORKLOAD, Workload};
 use api::spec::Spec;
+use api::spec::command::KIND_COMMAND;
 use api::tracking::KIND_ANY_RUN;
 use api::{Generation, JobSpec, pb};
 use coordinator_core::kinds::team::{Key, Project};
 use coordinator_core::kinds::{KINDS, Kind, run};
 use coordinator_core::rights::{Action, Rights};
-use coordinator_core::{Records, Refusal};
+use coordinator_core::{RecordKey, Records, Refusal};
 use tonic::Status;
 
 use crate::audit::{AuditLog, AuditRecorder};
@@ -140,7 +141,7 @@ impl Commands {
                 return reply(to_json(&workers));
             }
             Command::Flight { job, generation, stacks } => {
-                let key = entrance.find(&rights, what, |records| find(records, KIND_JOB, job))?;
+                let key = entrance.find(&rights, what, |records| job_key(records, job))?;
                 return self
                     .flight(&leadership, &format!("@{}", key.id), *generation, *stacks)
                     .await;
@@ -239,10 +240,15 @@ pub(crate) fn target(command: &Command) -> String {
     }
 }
 
-/// The job with this name or id.
-fn find_job(records: &Records, name: &str) -> Result<JobRecord, Status> {
-    let key = find(records, KIND_JOB, name)?;
-    let job = records.read::<JobRecord>(KIND_JOB, &key.id);
+/// The key of the job with this name or id, or else of the command.
+fn job_key(records: &Records, name: &str) -> Result<RecordKey, Status> {
+    let command = |missing| find(records, KIND_COMMAND, name).map_err(|_| missing);
+    find(records, KIND_JOB, name).or_else(command)
+}
+
+fn find_job(records: &Records, name: &str) -> Result<Workload<Spec>, Status> {
+    let key = job_key(records, name)?;
+    let job = records.read::<Workload<Spec>>(&key.kind, &key.id);
     let job = job.map_err(|error| Status::internal(error.to_string()))?;
     job.map(|(_, job)| job).ok_or_else(|| Status::not_found("it was deleted"))
 }

@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::lock;
-use api::records::{JobRecord, KIND_JOB, KIND_MODEL};
-use api::{Generation, Name};
+use api::records::{KIND_JOB, KIND_MODEL, Workload};
+use api::spec::command::KIND_COMMAND;
+use api::{Generation, Name, Spec};
 use checkpoint::{References, Stays, StoredCheckpoint, delete_checkpoint, list_checkpoints};
 use coordinator_core::kinds::KINDS;
 use coordinator_core::kinds::model;
@@ -156,10 +157,12 @@ impl GarbageCollector {
         self.0.tasks.spawn_blocking(move || {
             let records = (gc.0.records)();
             let ended = |(key, _): (&RecordKey, _)| {
-                let (_, job) = records.read::<JobRecord>(KIND_JOB, &key.id).ok()??;
-                Some((job.status.ended_ms?, job.id))
+                let (_, job) = records.read::<Workload<Spec>>(&key.kind, &key.id).ok()??;
+                let has_some = key.kind == KIND_JOB || job.status.checkpoint.is_some();
+                has_some.then_some((job.status.ended_ms?, job.id))
             };
-            let mut jobs: Vec<(u64, Name)> = records.live(KIND_JOB, "").filter_map(ended).collect();
+            let all = records.live(KIND_JOB, "").chain(records.live(KIND_COMMAND, ""));
+            let mut jobs: Vec<(u64, Name)> = all.filter_map(ended).collect();
             jobs.sort();
             for (_, job) in jobs.into_iter().rev().take(REPEATED_MAX) {
                 gc.ask(job, None);

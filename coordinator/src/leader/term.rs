@@ -18,8 +18,8 @@ use api::protocol::command::Command;
 use api::protocol::events::{CheckpointFact, JobEvent};
 use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
 use api::random::RandomError;
-use api::records::{JobRecord, KIND_JOB, KIND_WORKER};
-use api::{Generation, Name};
+use api::records::{KIND_WORKER, Workload};
+use api::{Generation, Name, Spec};
 
 use coordinator_core::flight::{evidence, suspect};
 use coordinator_core::kinds::experiment;
@@ -553,6 +553,12 @@ impl Term {
                 }
             }
             Effect::Publish { job, event } => {
+                // Every command gets a secret, because its processes may turn out to be ranks.
+                if let JobEvent::Status(status) = &event
+                    && !status.phase.is_active()
+                {
+                    self.secrets.forget(&job, status.generation);
+                }
                 let version = matches!(event, JobEvent::Status(_)).then_some(version);
                 self.leadership.feeds.publish(&job, event, version);
             }
@@ -580,10 +586,14 @@ impl Term {
             *tenant =
                 coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
         }
-        if let CoordinatorMessage::Start { assignment, .. } = &mut message
-            && let Assignment::Train(train) = assignment.as_mut()
-        {
-            train.secret = self.secrets.of(&train.spec.name, train.generation)?;
+        if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
+            let generation = assignment.generation();
+            let mut secret = || self.secrets.of(&task.workload, generation);
+            match assignment.as_mut() {
+                Assignment::Train(train) => train.secret = secret()?,
+                Assignment::Command(command) => command.secret = Some(secret()?),
+                Assignment::Serve(_) => {}
+            }
         }
         if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
             &mut message
@@ -600,7 +610,8 @@ impl Term {
     /// Compares the flight logs of a gang that hangs. The result comes back as an input.
     fn diagnose(&self, job: Name, generation: Generation) {
         let records = self.options.raft.records();
-        let Ok(Some((_, record))) = records.read::<JobRecord>(KIND_JOB, job.as_str()) else {
+        let read = |kind| records.read::<Workload<Spec>>(kind, job.as_str()).ok().flatten();
+        let Some((_, record)) = Spec::KINDS.into_iter().find_map(read) else {
             return;
         };
         let (flight_logs, leadership) =

@@ -95,7 +95,8 @@ fn model_of(run: &Run) -> Option<String> {
 }
 
 async fn checkpoints(visit: &Visit, run: &Run) -> Result<Vec<CheckpointRecord>> {
-    let Some(id) = run.id.parse::<api::Name>().ok().filter(|_| run.kind == KIND_JOB) else {
+    let has_some = run.workload.as_ref().is_some_and(|(_, status)| status.checkpoint.is_some());
+    let Some(id) = run.id.parse::<api::Name>().ok().filter(|_| has_some) else {
         return Ok(Vec::new());
     };
     Ok(visit.client.checkpoints(&id).await?.into_iter().map(|(_, record)| record).collect())

@@ -441,7 +441,7 @@ impl Leader {
         let status = &mut record.status;
         status.phase = Phase::Queued;
         status.reason = "resumed".into();
-        status.failures = 0;
+        (status.failures, status.retried) = (0, 0);
         status.stop_asked = false;
         status.fails_with = None;
         (status.ended_ms, status.published) = (None, None);

@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use api::ids::{Generation, Name, Rank, TaskId};
 use api::protocol::events::{JobEvent, ModelFact};
 use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrder};
-use api::records::{self, JobStatus, Phase, Placement};
+use api::records::{self, JobStatus, Phase, Placement, Processes};
 use api::resources::GrantedResources;
 use api::spec::Spec;
 
 use super::Leader;
 use super::gang::{Gang, Verdict};
-use super::index::Workload;
+use super::index::{Job, Workload};
 use super::room;
 use super::train::saved_at;
 use super::workers::{Stage, Task};
@@ -144,17 +144,16 @@ impl Leader {
         self.charge_daily(draft, workload);
     }
 
-    /// Waits until no task of the former generation is left. Then the store is searched for checkpoints of a
-    /// job.
+    /// Waits until no task of the former generation is left. Then the store is searched for checkpoints.
     fn clear(&mut self, draft: &mut Draft, workload: &Workload) {
         let now = self.now;
         let left = self.left_over(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
         gang.clearing_since.get_or_insert(now);
-        match (left, workload.job()) {
-            (Some(left), _) => draft.waits(&workload.id, &format!("waiting for {left}")),
-            (None, Some(job)) => self.adopt(draft, job),
-            (None, None) => self.change(draft, workload, |status| status.gang.clear()),
+        match left {
+            Some(left) => draft.waits(&workload.id, &format!("waiting for {left}")),
+            None if workload.has_checkpoints() => self.adopt(draft, workload),
+            None => self.change(draft, workload, |status| status.gang.clear()),
         }
     }
 
@@ -186,6 +185,10 @@ impl Leader {
         status.app = None;
         status.progress.clear();
         status.spares_started = 0;
+        status.processes = Processes::Plain;
+        if let Spec::Command(_) = &record.spec {
+            status.model = None;
+        }
         // Steps after the checkpoint are computed again.
         status.furthest = status.checkpoint.as_ref().map(|fact| fact.step).unwrap_or_default();
         let workload = self.put(draft, record);
@@ -268,12 +271,12 @@ impl Leader {
     }
 
     fn advance_stop(&mut self, draft: &mut Draft, records: &Records, workload: &Workload) {
-        let now = self.now;
+        let (now, is_saving) = (self.now, self.is_saving(&workload.id));
         let mut presence = self.presence(workload, now);
         let Some(gang) = self.gangs.get_mut(&workload.id) else { return };
         // A task that ended while no coordinator was leading had been asked to.
         presence.note_ends(gang, &ExitCause::Completed, now);
-        if let Some(job) = workload.job().filter(|job| job.status.model.is_some()) {
+        if let Some(job) = workload.job().filter(Job::has_finished) {
             return self.advance_finish(draft, job, &presence);
         }
         // Once tasks are killed, every end looks like a failure. Only one before that is a cause.
@@ -294,7 +297,7 @@ impl Leader {
                 )
             });
         let failure = failure.filter(|_| !has_obeyed);
-        if !presence.is_empty() {
+        if !presence.is_empty() || is_saving {
             let since = *gang.ending_since.get_or_insert(now);
             gang.must_be_killed |= failure.is_some() || now.since(since) >= STOP_WAIT_MS;
             return self.repeat_stop(draft, workload);
@@ -303,8 +306,8 @@ impl Leader {
         let model = model.filter(|_| is_library && workload.status.fails_with.is_none());
         let model = model.map(|it| ModelFact { metrics: workload.status.metrics.clone(), ..it });
         let version = model.clone().and_then(|it| self.register(draft, records, workload, it));
-        let at =
-            workload.job().map(|job| format!(" {}", saved_at(&job.status))).unwrap_or_default();
+        let at = workload.has_checkpoints().then(|| format!(" {}", saved_at(&workload.status)));
+        let at = at.unwrap_or_default();
         let how = failure.as_ref().map(|failure| format!("; {}", workload.describe(failure)));
         let how =
             workload.limit_reached().map(|why| format!("; it {why}")).or(how).unwrap_or_default();
@@ -328,7 +331,7 @@ impl Leader {
         let why = workload.status.fails_with.clone().or_else(|| workload.limit_reached());
         let by = kinds::parent_hooks(workload.parent.as_ref()).stopped_by;
         // SageMaker's clients expect the model of a job that was stopped.
-        let with_model = workload.job().is_some_and(|job| job.spec.requested.is_some())
+        let with_model = matches!(&workload.spec, Spec::Job(job) if job.requested.is_some())
             && workload.status.fails_with.is_none();
         let reason = why.unwrap_or_else(|| by.to_owned());
         self.send_stop(draft, workload, &RankOrder::Stop { reason, with_model });
@@ -341,6 +344,9 @@ impl Leader {
 
     fn send_stop(&mut self, draft: &mut Draft, workload: &Workload, order: &RankOrder) {
         let generation = workload.generation();
+        if let Some(gang) = self.gangs.get_mut(&workload.id) {
+            gang.is_stop_ordered = true;
+        }
         for (name, worker) in &mut self.workers {
             let Some(session) = worker.session else { continue };
             for (task, state) in worker.tasks.iter_mut().filter(|(_, state)| !state.stop_sent) {

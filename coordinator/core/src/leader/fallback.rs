@@ -11,7 +11,7 @@ use api::records::{CheckpointRecord, Failure, KIND_CHECKPOINT, Phase, Placement}
 use super::Leader;
 use super::engine::leave_gang;
 use super::gang::{End, START_WAIT_MS};
-use super::index::Job;
+use super::index::{Job, Workload};
 use super::retain::checkpoints;
 use crate::decision::Millis;
 use crate::draft::Draft;
@@ -29,7 +29,7 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        job: Job<'_>,
+        job: &Workload,
         mut failure: Failure,
     ) -> Option<Failure> {
         let now = self.now;
@@ -41,29 +41,33 @@ impl Leader {
         {
             return Some(failure);
         }
-        // Ranks read a checkpoint only after they have dropped what they held. So an earlier state proves nothing,
-        // and only ranks that have ended or reported since count.
-        let has_restored = |end: &End| {
-            self.has_held(job, end.rank)
-                && !matches!(end.cause(), ExitCause::Code { damaged: Some(_), .. })
-        };
-        if self.gangs.get(&job.id).is_some_and(|gang| gang.ends.iter().any(has_restored)) {
-            // It is tried again, unless the others can go on without this rank's host.
-            if (self.members(job, failure.rank).holders == 0
-                || failure.rank.is_some_and(|rank| self.has_held(job, rank)))
-                && let ExitCause::Code { retryable, damaged, .. } = &mut failure.cause
-            {
-                (*retryable, *damaged) = (true, None);
-            }
-            return Some(failure);
-        }
         let what = job.describe(&failure);
-        let is_patient = now.since(Millis(failure.time_ms)) < START_WAIT_MS;
-        if let Some(other) = self.still_restores(job, failure.rank, now).filter(|_| is_patient) {
-            let text =
-                format!("{what}; waiting whether rank {} can restore the checkpoint", other.0);
-            draft.waits(&job.id, &text);
-            return None;
+        // The processes of a command do not all read it, so the others can tell nothing.
+        if let Some(job) = job.job().filter(|job| !job.is_program()) {
+            // Ranks read a checkpoint only after they have dropped what they held. So an earlier state proves nothing,
+            // and only ranks that have ended or reported since count.
+            let has_restored = |end: &End| {
+                self.has_held(job, end.rank)
+                    && !matches!(end.cause(), ExitCause::Code { damaged: Some(_), .. })
+            };
+            if self.gangs.get(&job.id).is_some_and(|gang| gang.ends.iter().any(has_restored)) {
+                // It is tried again, unless the others can go on without this rank's host.
+                if (self.members(job, failure.rank).holders == 0
+                    || failure.rank.is_some_and(|rank| self.has_held(job, rank)))
+                    && let ExitCause::Code { retryable, damaged, .. } = &mut failure.cause
+                {
+                    (*retryable, *damaged) = (true, None);
+                }
+                return Some(failure);
+            }
+            let is_patient = now.since(Millis(failure.time_ms)) < START_WAIT_MS;
+            if let Some(other) = self.still_restores(job, failure.rank, now).filter(|_| is_patient)
+            {
+                let text =
+                    format!("{what}; waiting whether rank {} can restore the checkpoint", other.0);
+                draft.waits(&job.id, &text);
+                return None;
+            }
         }
         let all = checkpoints(records, &job.id);
         let all: Vec<CheckpointRecord> = all.into_iter().filter_map(|(_, record)| record).collect();
@@ -96,14 +100,14 @@ impl Leader {
             }
         };
         let generation = failure.generation;
-        self.change(draft, &job, |status| {
+        self.change(draft, job, |status| {
             leave_gang(status, phase, reason.clone(), now);
             status.checkpoint = from;
             status.add_failure(&failure);
             status.first_cause = Some(failure);
         });
         draft.note(&job.id, generation, None, reason);
-        self.forget_secret(draft, &job);
+        self.forget_secret(draft, job);
         None
     }
 

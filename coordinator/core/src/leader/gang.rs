@@ -140,6 +140,8 @@ pub(super) struct Gang {
     leaving: BTreeMap<Rank, Name>,
     /// Its tasks were asked to make room. If they do not end in time, that is not a failure.
     pub(super) is_preempted: bool,
+    /// This leader has ordered its tasks to stop.
+    pub(super) is_stop_ordered: bool,
     /// Why all ranks saved their state and ended before the last step, as rank 0 reported it.
     pub(super) stopped: Option<StopCause>,
     /// Processes that may become ranks of the next generation.
@@ -200,6 +202,24 @@ impl Gang {
     /// Ranks that have ended or are about to: no members of the next generation.
     pub(super) fn gone(&self) -> impl Iterator<Item = Rank> {
         self.ends.iter().filter(|end| !end.is_alive()).map(|end| end.rank)
+    }
+
+    /// Whether a rank lives and waits for the next generation.
+    pub(super) fn has_waiting(&self) -> bool {
+        self.ends.iter().any(End::is_alive)
+    }
+
+    /// The failure of a process that has found its checkpoint damaged, however it has ended after that.
+    pub(super) fn damage(&self) -> Option<Failure> {
+        self.ends.iter().find_map(|end| {
+            let mut failure = self.failure(end);
+            if let Some(FailureReport { message, retryable, damaged: damaged @ Some(_), .. }) =
+                end.report.clone()
+            {
+                failure.cause = ExitCause::Code { code: 1, message, retryable, damaged };
+            }
+            matches!(failure.cause, ExitCause::Code { damaged: Some(_), .. }).then_some(failure)
+        })
     }
 
     /// Ranks that living ones blame for their broken group.
@@ -321,7 +341,9 @@ impl Gang {
                 }
             };
         };
-        if let Some(own) = failures.iter().find(|end| end.blames().is_none()) {
+        // The others may notice the end of a process before its worker does.
+        let own = failures.iter().filter(|end| end.blames().is_none());
+        if let Some(own) = own.min_by_key(|end| end.is_alive()) {
             // Where not all ranks wait, one of them may have ended and caused this.
             let is_known = own.exit.is_some() || own.is_alive() && all_wait || is_over(own);
             return match is_known {

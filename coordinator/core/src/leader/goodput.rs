@@ -196,6 +196,15 @@ fn add(sum: &mut u64, more: u64) {
     *sum = sum.saturating_add(more);
 }
 
+/// The processes of a command turn out to be ranks, so they have only been starting.
+pub(super) fn count_as_start(status: &mut JobStatus, now: Millis) {
+    let ran = status.running_since_ms.map_or(0, |since| now.since(Millis(since)));
+    let book = &mut status.goodput;
+    let spent = ran.saturating_mul(status.gang.len() as u64).min(book.other_ms);
+    book.other_ms -= spent;
+    add(if status.restarts > 0 { &mut book.recovery_ms } else { &mut book.starting_ms }, spent);
+}
+
 /// A running gang broke: the work since its last reported step is lost.
 fn count_broken_step(status: &mut JobStatus, unwritten: &Unwritten, now: Millis) {
     if let Some((_, at)) = unwritten.last {

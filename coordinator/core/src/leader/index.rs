@@ -9,9 +9,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use api::ids::{Generation, Name, TaskId};
-use api::job::JobSpec;
-use api::records::{self, Phase, Placement};
+use api::job::{Determinism, JobSpec, Recovery};
+use api::records::{self, Phase, Placement, Processes};
 use api::spec::Spec;
+use api::spec::command::CommandSpec;
 
 use crate::kinds::publish::is_unpublished;
 use crate::records::Records;
@@ -86,28 +87,54 @@ impl Workload {
         is_unpublished(self.spec.outputs(), &self.status)
     }
 
-    /// The training job, if it is one.
+    /// The gang of ranks, if it is a training job or a command whose processes are ranks.
     pub(super) fn job(&self) -> Option<Job<'_>> {
-        match &self.spec {
-            Spec::Job(spec) => Some(Job { workload: self, spec }),
-            _ => None,
-        }
+        let spec = match &self.spec {
+            Spec::Job(spec) => Some(spec),
+            Spec::Command(_) if self.status.processes == Processes::Ranks => None,
+            _ => return None,
+        };
+        Some(Job { workload: self, spec })
+    }
+
+    /// Whether the store may have checkpoints of it that the leader keeps records of.
+    pub(super) fn has_checkpoints(&self) -> bool {
+        matches!(self.spec, Spec::Job(_))
+            || self.status.processes != Processes::Plain
+            || self.status.checkpoint.is_some()
     }
 }
 
-/// A training job: the workload and its specification.
+/// A workload whose tasks are ranks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Job<'a> {
     workload: &'a Workload,
-    pub(super) spec: &'a JobSpec,
+    /// Absent: it is a command.
+    pub(super) spec: Option<&'a JobSpec>,
 }
 
 impl Job<'_> {
-    /// The specification with the job's id as its name. Ranks store what they write under this name, which
-    /// no other job ever has.
-    pub(super) fn spec_by_id(&self) -> JobSpec {
-        let (origin, rules, marks, queue) = Default::default();
-        JobSpec { name: self.id.clone(), origin, rules, marks, queue, ..self.spec.clone() }
+    /// Whether its ranks run a user's program.
+    pub(super) fn is_program(&self) -> bool {
+        self.spec.is_none()
+    }
+
+    pub(super) fn recovery(&self) -> &Recovery {
+        match &self.workload.spec {
+            Spec::Job(spec) => &spec.recovery,
+            Spec::Command(CommandSpec { recovery: Some(recovery), .. }) => recovery,
+            _ => &CommandSpec::USUAL_RECOVERY,
+        }
+    }
+
+    /// Whether all its ranks must have one numeric fingerprint.
+    pub(super) fn is_strict(&self) -> bool {
+        self.spec.is_some_and(|spec| spec.parallel.determinism == Determinism::Strict)
+    }
+
+    /// Whether its ranks have written the model, and only have to end. A program may save one at any time.
+    pub(super) fn has_finished(&self) -> bool {
+        !self.is_program() && self.status.model.is_some()
     }
 }
 

@@ -18,7 +18,7 @@ use super::Leader;
 use super::client::{check_endpoint, check_job};
 use super::index::Workload;
 use super::room::Asks;
-use super::train::begins_at;
+use super::train::{begins_at, rank_assignment};
 use crate::decision::{Millis, Refusal};
 use crate::draft::Draft;
 use crate::kinds::{self, model};
@@ -100,6 +100,7 @@ impl Workload {
     pub(super) fn last_work(&self) -> &'static str {
         match &self.spec {
             Spec::Job(_) => "saving a checkpoint",
+            Spec::Command(_) if self.is_group() => "saving a checkpoint",
             Spec::Replicas(_) => "finishing open requests",
             Spec::Command(_) => "waiting for its processes to end",
         }
@@ -119,9 +120,9 @@ impl Workload {
         let Failure { rank, worker, cause, .. } = failure;
         let who = match (rank, &self.spec) {
             (None, _) => format!("worker `{worker}`"),
-            (Some(rank), Spec::Job(_)) => format!("rank {} on `{worker}`", rank.0),
+            (Some(rank), _) if self.is_group() => format!("rank {} on `{worker}`", rank.0),
             (Some(rank), Spec::Replicas(_)) => format!("replica {} on `{worker}`", rank.0),
-            (Some(rank), Spec::Command(_)) => format!("process {} on `{worker}`", rank.0),
+            (Some(rank), _) => format!("process {} on `{worker}`", rank.0),
         };
         let verb = match cause {
             ExitCause::Signal { .. } | ExitCause::Killed { .. } | ExitCause::WorkerLost { .. } => {
@@ -145,8 +146,9 @@ impl Workload {
                 format!("training continues {from} on {on} with {ranks}")
             }
             (Spec::Replicas(spec), _) => format!("a replica of `{}` starts on {on}", spec.model),
-            (Spec::Command(_), _) => {
-                format!("{} on {on}", count(gang.len(), "process"))
+            (Spec::Command(_), None) => format!("{} on {on}", count(gang.len(), "process")),
+            (Spec::Command(_), Some(_)) => {
+                format!("{} on {on}, {}", count(gang.len(), "process"), begins_at(&self.status))
             }
         }
     }
@@ -166,7 +168,7 @@ impl Workload {
 
     /// Whether its tasks form one group.
     pub(super) fn is_group(&self) -> bool {
-        matches!(self.spec, Spec::Job(_))
+        self.job().is_some()
     }
 
     /// Whether the order to start a task may not have reached its worker yet.
@@ -183,23 +185,18 @@ impl Leader {
         records: &Records,
         workload: &Workload,
     ) {
-        match &workload.spec {
-            Spec::Job(_) => {
-                if let Some(job) = workload.job() {
-                    self.advance_job(draft, records, job);
-                }
-            }
-            Spec::Replicas(spec) => self.advance_replicas(draft, workload, spec),
-            Spec::Command(spec) => self.advance_command(draft, records, workload, spec),
+        match (workload.job(), &workload.spec) {
+            (Some(job), _) => self.advance_job(draft, records, job),
+            (None, Spec::Replicas(spec)) => self.advance_replicas(draft, workload, spec),
+            (None, Spec::Command(spec)) => self.advance_command(draft, records, workload, spec),
+            (None, Spec::Job(_)) => {}
         }
     }
 
     /// What the process of a place is to do.
     pub(super) fn assignment(&self, workload: &Workload, place: &Placement) -> Option<Assignment> {
         match &workload.spec {
-            Spec::Job(_) => {
-                workload.job().map(|job| Assignment::Train(self.rank_assignment(job, place)))
-            }
+            Spec::Job(spec) => Some(Assignment::Train(rank_assignment(workload, spec, place))),
             Spec::Replicas(spec) => workload.status.model.clone().map(|model| {
                 let (endpoint, generation) = (workload.name.clone(), workload.generation());
                 // A request that lacks some of the new model's features is no test for it.

@@ -2,6 +2,7 @@
 //!
 //! Nothing is decided here: see `train.rs` and `replicas.rs`.
 
+use api::ids::Name;
 use api::protocol::session::ExitCause;
 use api::records::Placement;
 use api::units::Span;
@@ -11,6 +12,9 @@ use super::gang::Gang;
 use super::index::Workload;
 use super::workers::Task;
 use crate::decision::Millis;
+
+/// What a workload waits for while [`Leader::is_saving`].
+pub(super) const SAVING: &str = "its workers to store what its processes have left";
 
 /// Where the ranks of a current gang are.
 #[derive(Debug, Default)]
@@ -99,8 +103,16 @@ impl Leader {
         presence.present.iter().min_by_key(stage).cloned()
     }
 
+    /// Whether a worker still stores a checkpoint or files of a process that has ended.
+    pub(super) fn is_saving(&self, workload: &Name) -> bool {
+        self.workers.values().any(|worker| worker.is_saving(workload))
+    }
+
     /// What is left of a generation that is over, in words.
     pub(super) fn left_over(&self, workload: &Workload, now: Millis) -> Option<String> {
+        if self.is_saving(&workload.id) {
+            return Some(SAVING.into());
+        }
         workload.gang().iter().find_map(|place| {
             let worker = &place.worker;
             if self.task(workload, place).is_some() {

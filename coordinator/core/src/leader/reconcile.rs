@@ -88,7 +88,8 @@ impl Leader {
     ) -> Option<u32> {
         // Nor does a lagging index: the name record is in Raft, see `archive.rs`.
         let records = &records.live_only();
-        let algorithm = workload.job().map_or(String::new(), |job| job.spec.algorithm.clone());
+        let spec = workload.job().and_then(|job| job.spec);
+        let algorithm = spec.map_or(String::new(), |spec| spec.algorithm.clone());
         let (job, files) = (Some(workload.id.clone()), Some(Files { algorithm, fact }));
         let spec = json!(ModelSpec { job, files, ..ModelSpec::default() });
         let apply = Apply::new(KIND_MODEL, workload.name.clone(), spec);

@@ -119,6 +119,15 @@ impl Leader {
         job.gang().iter().find(is_away).map(|place| place.worker.clone())
     }
 
+    /// How many further ranks each worker has room for.
+    pub(super) fn free_for(&self, job: Job<'_>) -> BTreeMap<Name, u32> {
+        let mut free = room::fits(&self.rooms(), &job.asks());
+        if job.is_program() {
+            free.retain(|name, _| self.workers.get(name).is_some_and(|it| it.has_rank_sockets));
+        }
+        free
+    }
+
     /// Spares that live on workers that stay; the ready ones first.
     pub(super) fn spares(&self, job: &Name) -> Vec<Spare> {
         let is_usable = |spare: &&Spare| {
@@ -160,9 +169,8 @@ impl Leader {
             // Only those that hold a state are needed to save it.
             members.retain(|place| self.task(&job, place).is_some_and(|task| task.holds_state));
         }
-        let ranks = job.spec.resources.ranks;
-        let (min, max) = (ranks.min() as usize, ranks.max() as usize);
-        let mut free = room::fits(&self.rooms(), &job.asks());
+        let (min, max) = (job.tasks().0 as usize, job.tasks().1 as usize);
+        let mut free = self.free_for(job);
         if let Some(gang) = self.gangs.get(&name) {
             free.retain(|worker, _| gang.excluded.fits(worker));
         }
@@ -174,7 +182,7 @@ impl Leader {
             Why::Failed(failure) => now.since(Millis(failure.time_ms)),
             _ => u64::MAX,
         };
-        let wait = job.spec.recovery.wait_for_replacement.as_millis();
+        let wait = job.recovery().wait_for_replacement.as_millis();
         let former = job.gang().len();
         let size = if job.status.stop_asked {
             members.len()
@@ -235,6 +243,7 @@ impl Leader {
             let task = worker.and_then(|w| w.tasks.get(&place.task(&name, generation)));
             place.gpus = task.map(|task| task.granted.gpus.clone()).unwrap_or_default();
         }
+        self.lease_addresses(&job, &mut gang);
         let what = match &why {
             Why::Failed(failure) => job.describe(failure),
             Why::Broken(text) | Why::Reshape(text) => text.clone(),
@@ -296,6 +305,8 @@ impl Leader {
         status.reason = reason.clone();
         status.gang = gang;
         status.completed.clear();
+        // What a process of a command has left at its end is no result.
+        status.model = None;
         if let Why::Failed(failure) = why {
             if failures > status.failures {
                 status.first_cause = Some(failure);
@@ -376,8 +387,7 @@ impl Leader {
         }
         let Some(gang) = self.gangs.get(&name) else { return false };
         let leaving = gang.leaving_worker().cloned();
-        let ranks = job.spec.resources.ranks;
-        let (min, max) = (ranks.min() as usize, ranks.max() as usize);
+        let (min, max) = (job.tasks().0 as usize, job.tasks().1 as usize);
         let former = job.gang().len();
         if leaving.is_none() && former < min {
             let why = "too few ranks are left: saving the state until there are slots";

@@ -10,16 +10,18 @@ use api::protocol::events::{CheckpointFact, JobEvent, ModelFact};
 use api::protocol::session::{CoordinatorMessage, RankLine, RankReport, TaskEvent, WorkerMessage};
 use api::records::{CheckpointRecord, KIND_CHECKPOINT, Phase};
 use api::spec::Spec;
+use api::spec::command::PROGRAM_FINGERPRINT;
 use api::tracking::Dataset;
 
 use super::Leader;
 use super::gang::FailureReport;
-use super::index::{Job, Workload};
+use super::index::Workload;
 use super::retain::surplus_checkpoints;
 use super::workers::{Stage, Task};
 use crate::decision::Millis;
 use crate::draft::Draft;
 use crate::records::Records;
+use crate::retention::{oldest_open, policy};
 use crate::transaction::RecordKey;
 
 /// Longest key of a manifest or model taken from a rank, in bytes: S3's own limit for keys.
@@ -83,12 +85,23 @@ impl Leader {
     ) -> bool {
         let now = self.now;
         let (generation, report) = match event {
-            TaskEvent::Exited { cause, .. } => {
-                let state = self.workers.get_mut(worker).and_then(|w| w.tasks.remove(task));
+            TaskEvent::Exited { cause, saving } => {
+                let state = self.workers.get_mut(worker).and_then(|host| {
+                    host.saving.extend(saving.then(|| (task.clone(), now)));
+                    host.tasks.remove(task)
+                });
                 self.ended(draft, worker, task, state, cause);
                 return true;
             }
-            TaskEvent::Saved { .. } => return false,
+            TaskEvent::Saved { fact } => {
+                if let Some(host) = self.workers.get_mut(worker) {
+                    host.saving.remove(task);
+                }
+                if let Some((command, fact)) = self.index.get(&task.workload).cloned().zip(fact) {
+                    self.checkpoint(draft, records, &command, Rank(0), fact);
+                }
+                return true;
+            }
             TaskEvent::Started { .. } => {
                 self.reached(worker, task, Stage::Started);
                 // A command runs from now on, and may end before the next tick.
@@ -157,13 +170,20 @@ impl Leader {
             }
             return;
         }
+        let found = self.index.get(&task.workload).cloned();
+        let command = found.filter(|it| matches!(it.spec, Spec::Command(_)));
+        // Any of its workers may complete one, also for a process that is no longer a rank.
+        if let (Some(command), RankReport::Checkpoint(fact)) = (&command, &report) {
+            return self.checkpoint(draft, records, command, Rank(0), fact.clone());
+        }
         let Some(rank) = self.rank_of(worker, task) else {
             self.kill_unknown(draft, worker, task);
             return draft.because(format!("ignored a report of {task}, which is no current task"));
         };
-        // Replicas and commands are not told of later generations.
+        // Only ranks are told of later generations.
         let current = match self.index.get(&task.workload) {
             Some(workload) if workload.is_group() => workload.generation(),
+            _ if command.is_some() => generation,
             _ => task.generation,
         };
         let sender = Sender { worker, task, rank, is_current: generation == current };
@@ -171,6 +191,14 @@ impl Leader {
             match report {
                 // That a process ends always counts, and so does what its worker has found.
                 RankReport::Failed { .. } | RankReport::Judged { .. } => {}
+                RankReport::Found { .. } | RankReport::Warning { .. } if command.is_some() => {}
+                // It no longer follows the order to regroup, and the others would wait for it.
+                RankReport::Released { .. } | RankReport::Stopped { .. } if command.is_some() => {
+                    if let Some(job) = command.as_ref().and_then(Workload::job) {
+                        self.start_all_again(draft, job);
+                    }
+                    return;
+                }
                 // A process keeps the state that it holds, whatever it was ordered to join since.
                 RankReport::Running { .. } => {
                     let worker = self.workers.get_mut(worker);
@@ -201,6 +229,7 @@ impl Leader {
         let Some(host) = self.workers.get(worker) else { return };
         if let Some(session) = host.session
             && !host.tasks.contains_key(task)
+            && !host.saving.contains_key(task)
         {
             let (task, reason) = (task.clone(), "it is not needed".to_owned());
             draft.send(session, CoordinatorMessage::Kill { task, reason });
@@ -220,6 +249,11 @@ impl Leader {
         let job = workload.as_ref().and_then(Workload::job);
         match report {
             RankReport::Listening { address, fingerprint } => {
+                if let Some(command) =
+                    workload.as_ref().filter(|_| fingerprint == PROGRAM_FINGERPRINT)
+                {
+                    self.become_ranks(draft, command);
+                }
                 if let Some(state) = self.reached(worker, task, Stage::Listening) {
                     state.address = Some(address);
                     state.fingerprint = Some(fingerprint);
@@ -290,7 +324,23 @@ impl Leader {
             }
             RankReport::Checkpoint(fact) => {
                 if let Some(job) = job {
-                    self.checkpoint(draft, records, job, rank, fact);
+                    self.checkpoint(draft, records, &job, rank, fact);
+                }
+            }
+            RankReport::Released { step } => {
+                if let Some(job) = job.filter(|job| job.is_program() && job.phase().is_active()) {
+                    self.release(
+                        draft,
+                        job,
+                        format!("the training loop has ended at step {}", step.0),
+                    );
+                }
+            }
+            // Ranks tell their progress more exactly.
+            RankReport::Progressed if job.is_some() => {}
+            RankReport::Progressed => {
+                if let Some(command) = workload.as_ref().filter(|it| it.status.failures > 0) {
+                    self.change(draft, command, |status| status.failures = 0);
                 }
             }
             RankReport::Measured { metrics } => {
@@ -316,6 +366,7 @@ impl Leader {
                         status.progress = all;
                         // Only failures without any progress between them end a transform.
                         status.failures *= u32::from(progress.sent == 0);
+                        status.retried *= u32::from(progress.sent == 0);
                     });
                 }
             }
@@ -339,8 +390,6 @@ impl Leader {
             RankReport::Step(_)
             | RankReport::Evaluation(_)
             | RankReport::Points(_)
-            | RankReport::Progressed
-            | RankReport::Released { .. }
             | RankReport::Busy { .. }
             | RankReport::Ready { .. }
             | RankReport::Flight { .. }
@@ -354,14 +403,14 @@ impl Leader {
         &mut self,
         draft: &mut Draft,
         records: &Records,
-        job: Job<'_>,
+        job: &Workload,
         rank: Rank,
         fact: CheckpointFact,
     ) {
         let now = self.now;
         let (name, step) = (&job.id, fact.step);
         let fact = CheckpointFact { metrics: finite(fact.metrics), ..fact };
-        if let Err(found) = check_checkpoint(job.generation(), rank, &fact) {
+        if let Err(found) = check_checkpoint(job, rank, &fact) {
             return draft.because(format!("refused a checkpoint of `{name}`: {found}"));
         }
         if let Some(newest) = job.status.checkpoint.as_ref().filter(|newest| newest.step >= step) {
@@ -374,7 +423,7 @@ impl Leader {
         draft.decided(format!("recorded the checkpoint of `{name}` at step {}", step.0));
         // After a damaged checkpoint a job goes back: it makes progress only beyond that one.
         let is_beyond = is_beyond_recorded(records, name, step);
-        self.change(draft, &job, |status| {
+        self.change(draft, job, |status| {
             status.checkpoint = Some(fact.clone());
             status.timeline.add_checkpoint(now.0, step);
             if is_beyond {
@@ -442,24 +491,24 @@ impl Leader {
         let is_waiting =
             |job: &&Workload| is_awaited && job.phase() == Phase::Queued && !job.gang().is_empty();
         let workload = self.index.get(name).filter(is_waiting).cloned();
-        let Some(job) = workload.as_ref().and_then(Workload::job) else {
+        let Some(job) = &workload else {
             return draft.because(format!("`{name}` no longer waits for a search of the store"));
         };
         let newest = job.status.checkpoint.as_ref().map(|fact| fact.step);
         let is_new = |fact: &CheckpointFact| {
-            check_checkpoint(generation, Rank(0), fact).is_ok()
+            check_checkpoint(job, Rank(0), fact).is_ok()
                 && newest.is_none_or(|newest| fact.step > newest)
         };
         let mut facts: Vec<CheckpointFact> = facts.into_iter().filter(is_new).collect();
         facts.sort_by_key(|fact| fact.step);
         facts.dedup_by_key(|fact| fact.step);
-        let kept = ADOPTED_MAX.min(job.spec.checkpoint.keep.get() as usize);
+        let kept = ADOPTED_MAX.min(policy(&job.spec).keep.get() as usize);
         let facts = facts.split_off(facts.len().saturating_sub(kept));
         let surplus = surplus_checkpoints(records, job, &facts);
         let text = facts.last().map(|newest| {
             format!("found a newer checkpoint in the store, at step {}", newest.step.0)
         });
-        self.change(draft, &job, |status| {
+        self.change(draft, job, |status| {
             status.gang.clear();
             if let Some((newest, text)) = facts.last().zip(text.clone()) {
                 status.checkpoint = Some(newest.clone());
@@ -504,12 +553,9 @@ fn is_beyond_recorded(records: &Records, job: &Name, step: Step) -> bool {
     newest.is_none_or(|newest| *newest < CheckpointRecord::id(job, step))
 }
 
-fn check_checkpoint(
-    generation: Generation,
-    rank: Rank,
-    fact: &CheckpointFact,
-) -> Result<(), String> {
-    if fact.generation != generation {
+fn check_checkpoint(job: &Workload, rank: Rank, fact: &CheckpointFact) -> Result<(), String> {
+    let generation = job.generation();
+    if !(oldest_open(&job.spec, &job.status)..=generation).contains(&fact.generation) {
         return Err(format!("found {}, expected {generation}", fact.generation));
     }
     if rank != Rank(0) {

@@ -11,12 +11,12 @@ use api::protocol::events::CheckpointFact;
 use api::records::{CheckpointRecord, KIND_CHECKPOINT};
 
 use super::Leader;
-use super::index::{Job, Workload};
+use super::index::Workload;
 use super::workers::Worker;
 use crate::decision::Effect;
 use crate::draft::Draft;
 use crate::records::Records;
-use crate::retention::best;
+use crate::retention::{best, policy};
 use crate::transaction::RecordKey;
 
 /// Ended jobs whose last ranks are waited for, the newest. Of one that is forgotten, an incomplete checkpoint
@@ -30,7 +30,7 @@ impl Leader {
         self.uncollected.retain(|other| other.id != job.id);
         // Nothing was ever written for a job that was never placed.
         let was_placed = job.generation() > Generation(0);
-        if job.job().is_none() || !job.phase().is_terminal() || !was_placed {
+        if !job.has_checkpoints() || !job.phase().is_terminal() || !was_placed {
             return;
         }
         if has_left(&self.workers, job) {
@@ -60,10 +60,11 @@ impl Leader {
 /// Whether no rank of the job's generation runs any more. This is unknown, and thus false, while one of its
 /// workers is not connected: a gang that is cut off there may still be writing.
 fn has_left(workers: &BTreeMap<Name, Worker>, job: &Workload) -> bool {
-    job.gang().iter().all(|place| {
-        let worker = workers.get(&place.worker).filter(|worker| !worker.is_lost);
-        worker.is_some_and(|worker| !worker.tasks.contains_key(&job.task(place)))
-    })
+    !workers.values().any(|worker| worker.is_saving(&job.id))
+        && job.gang().iter().all(|place| {
+            let worker = workers.get(&place.worker).filter(|worker| !worker.is_lost);
+            worker.is_some_and(|worker| !worker.tasks.contains_key(&job.task(place)))
+        })
 }
 
 /// The recorded checkpoints of a job that has not ended, in order of their steps. `None`: the record cannot be read.
@@ -80,10 +81,10 @@ pub(super) fn checkpoints<'a>(
 /// Never those, nor the ones that `checkpoint.keep_every_steps` or `checkpoint.keep_best` keeps.
 pub(super) fn surplus_checkpoints(
     records: &Records,
-    job: Job<'_>,
+    job: &Workload,
     written: &[CheckpointFact],
 ) -> Vec<RecordKey> {
-    let policy = &job.spec.checkpoint;
+    let policy = policy(&job.spec);
     let written_ids: BTreeSet<String> =
         written.iter().map(|fact| CheckpointRecord::id(&job.id, fact.step)).collect();
     let mut all = checkpoints(records, &job.id);

@@ -158,7 +158,7 @@ impl Workload {
         !matches!(status.phase, Phase::Starting | Phase::Running)
             || status.preempted.is_some()
             || status.stop_asked
-            || self.is_group() && status.model.is_some()
+            || self.job().is_some_and(|job| job.has_finished())
     }
 
     /// Whether it has started while the other one was before it in the queue.

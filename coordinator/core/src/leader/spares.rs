@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 
 use api::fingerprint::{Change, change};
 use api::ids::{Name, Rank, TaskId};
-use api::job::Determinism;
-use api::protocol::session::{Assignment, ExitCause, TrainAssignment};
+use api::protocol::session::{Assignment, ExitCause};
 use api::records::Placement;
 
 use super::Leader;
@@ -27,7 +26,7 @@ impl Leader {
     /// may be decided about the job.
     pub(super) fn tend_spares(&mut self, draft: &mut Draft, job: Job<'_>, lacks: usize) {
         let now = self.now;
-        let asked = job.spec.recovery.spares as usize;
+        let asked = job.recovery().spares as usize;
         let wanted = match asked == 0 || self.has_queue() {
             true => lacks,
             false => (lacks + asked).min(lacks.max(self.allowance(&job) as usize)),
@@ -36,7 +35,7 @@ impl Leader {
         if wanted == 0 && self.gangs.get(&job.id).is_none_or(|gang| gang.spares.is_empty()) {
             return;
         }
-        let mut free = room::fits(&self.rooms(), &job.asks());
+        let mut free = self.free_for(job);
         let usable = self.spares(&job.id);
         let Some(gang) = self.gangs.get_mut(&job.id) else { return };
         gang.spares.retain(|spare| usable.iter().any(|other| other.task == spare.task));
@@ -62,7 +61,7 @@ impl Leader {
             let here = members.chain(spares).filter(|(other, _)| *other == worker);
             let local_rank = lowest_free(&here.map(|(_, local_rank)| local_rank).collect());
             // Above every rank of the gang, so that no two tasks have the same name.
-            let rank = job.spec.resources.ranks.max() + job.status.spares_started + number;
+            let rank = job.tasks().1 + job.status.spares_started + number;
             let (workload, generation) = (job.id.clone(), job.generation());
             let task = TaskId { workload, generation, rank: Rank(rank) };
             let worker = worker.clone();
@@ -86,12 +85,26 @@ impl Leader {
         let mut place = [Placement::new(spare.task.rank, spare.worker, spare.local_rank)];
         room::assign(&mut self.rooms(), &mut place, &job.asks());
         let [place] = place;
-        let assignment = Assignment::Train(TrainAssignment {
-            local_world_size: place.local_rank + 1,
-            restore: None,
-            spare: true,
-            ..self.rank_assignment(job, &place)
-        });
+        let Some(mut assignment) = self.assignment(&job, &place) else { return };
+        let here = place.local_rank + 1;
+        match &mut assignment {
+            Assignment::Train(it) => {
+                (it.local_world_size, it.restore, it.spare) = (here, None, true)
+            }
+            Assignment::Command(it) => {
+                (it.local_world_size, it.restore, it.spare) = (here, None, true);
+                if it.spec.resources.gpus == 1 {
+                    // A program selects its GPU by its local rank.
+                    let tasks =
+                        self.workers.get(&place.worker).into_iter().flat_map(|it| &it.tasks);
+                    let others = tasks.filter(|(task, _)| task.workload == job.id);
+                    let others = others.flat_map(|(_, task)| &task.granted.gpus);
+                    let before = others.take(place.local_rank as usize);
+                    it.local_gpus = before.chain(&place.gpus).copied().collect();
+                }
+            }
+            Assignment::Serve(_) => return,
+        }
         let granted = room::granted(&job.asks(), &place);
         self.start_task(draft, spare.task, &place.worker, granted, assignment);
     }
@@ -110,7 +123,7 @@ impl Leader {
         }
         let Some(workload) = self.index.get(&task.workload).cloned() else { return };
         let Some(job) = workload.job() else { return };
-        let is_strict = job.spec.parallel.determinism == Determinism::Strict;
+        let is_strict = job.is_strict();
         let differs = |former: &&String| change(former, &fingerprint) == Change::Other;
         let expected = job.status.fingerprint.as_ref().filter(|_| is_strict).filter(differs);
         if let Some(expected) = expected {

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 
 use api::fingerprint::{Change, change};
 use api::ids::{Generation, Name, Step};
-use api::job::Determinism;
 use api::protocol::session::{ExitCause, RankOrder};
 use api::records::{Phase, Placement};
 
@@ -103,7 +102,7 @@ impl Leader {
             Agreement::Unknown => self.await_fingerprints(draft, job),
             Agreement::Reached { fingerprint, note } => {
                 draft.decided(format!("`{}`: all ranks are ready to connect", job.id));
-                if job.status.fingerprint.is_none() {
+                if job.status.fingerprint.is_none() && !job.is_program() {
                     self.change(draft, &job, |status| status.fingerprint = Some(fingerprint));
                 }
                 if let Some(note) = note {
@@ -141,10 +140,10 @@ impl Leader {
     /// ranks look for orders between the blocks of their model. True when there was one.
     fn give_up_unresponsive(&mut self, job: Job<'_>, presence: &Presence) -> bool {
         let now = self.now;
-        let min = job.spec.recovery.hang_min.as_millis();
+        let min = job.recovery().hang_min.as_millis();
         let Some(gang) = self.gangs.get(&job.id) else { return false };
         let waited = gang.placed_at.map_or(0, |placed| now.since(placed));
-        if min == 0 || waited < gang.pace.limit_of_orders(min) {
+        if min == 0 || waited < gang.pace.limit_of_orders(min, job.is_program()) {
             return false;
         }
         let hangs = |place: &&Placement| {
@@ -230,7 +229,7 @@ fn unfit_ranks<'a>(
     present: &'a [Placement],
     ranks: &[&Task],
 ) -> Vec<(&'a Placement, String)> {
-    let is_strict = job.spec.parallel.determinism == Determinism::Strict;
+    let is_strict = job.is_strict();
     let is_new = ranks.iter().all(|task| !task.holds_state);
     let Some(expected) = job.status.fingerprint.as_ref().filter(|_| is_strict && !is_new) else {
         return Vec::new();
@@ -283,12 +282,12 @@ fn agree(job: Job<'_>, ranks: &[&Task]) -> Agreement {
             .map(|it| format!("{it}; an upgrade has changed the last bits of the result"));
         return Agreement::Reached { fingerprint: first.to_owned(), note };
     };
-    match job.spec.parallel.determinism {
-        Determinism::Relaxed => Agreement::Reached {
+    match job.is_strict() {
+        false => Agreement::Reached {
             fingerprint: first.to_owned(),
             note: Some(format!("{difference}; the result is no longer bit-identical")),
         },
-        Determinism::Strict => Agreement::Refused(format!(
+        true => Agreement::Refused(format!(
             "{difference}; the result would not be bit-identical: use hosts of one kind, or set \
              parallel.determinism = \"relaxed\""
         )),

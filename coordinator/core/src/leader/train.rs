@@ -3,9 +3,10 @@
 //!
 //! [`Leader::advance_job`] follows the order of events: a rank dies, the first failure is found, and the next
 //! generation continues with what the surviving ranks hold (`regroup.rs`), or a new gang starts from the last
-//! checkpoint.
+//! checkpoint. The same holds for a command while its processes are ranks (`program.rs`).
 
 use api::ids::{Name, Rank, Secret};
+use api::job::JobSpec;
 use api::protocol::session::{ExitCause, StopCause, TrainAssignment};
 use api::records::{Failure, JobStatus, Phase, Placement};
 use api::spec::limit::Limit;
@@ -15,7 +16,7 @@ use super::Leader;
 use super::engine::leave_gang;
 use super::gang::{Gang, Verdict, Why};
 use super::index::{Job, Workload};
-use super::presence::{Presence, ended_unseen};
+use super::presence::{Presence, SAVING, ended_unseen};
 use crate::decision::{Effect, Millis};
 use crate::draft::Draft;
 use crate::records::Records;
@@ -33,10 +34,10 @@ impl Leader {
     /// Moves a job whose ranks start or run one step further.
     pub(super) fn advance_job(&mut self, draft: &mut Draft, records: &Records, job: Job<'_>) {
         let Some(presence) = self.locate_ranks(job) else { return };
-        if job.status.model.is_some() {
+        if job.has_finished() {
             return self.advance_finish(draft, job, &presence);
         }
-        if self.recover(draft, records, job, &presence) {
+        if self.follow_exit(draft, job, &presence) || self.recover(draft, records, job, &presence) {
             return;
         }
         let is_starting = job.phase() == Phase::Starting;
@@ -78,20 +79,27 @@ impl Leader {
         let slowest = self.slowest(&job, &presence).filter(|_| job.phase() == Phase::Starting);
         let is_inherited = self.is_inherited(job);
         let gang = self.gangs.get_mut(&job.id)?;
-        if job.status.model.is_some() {
+        if job.has_finished() {
             presence.note_ends(gang, &ExitCause::Completed, now);
             return Some(presence);
         }
         if !is_inherited {
             presence.note_ends(gang, &ended_unseen(), now);
         }
-        if let Some(place) = slowest {
-            gang.give_up_if_overdue(&place, now, 0);
+        // Only the user knows how long a program may take to start.
+        let more = if job.is_program() { job.recovery().hang_min.as_millis() } else { 0 };
+        if let Some(place) = slowest.filter(|_| !job.is_program() || more > 0) {
+            gang.give_up_if_overdue(&place, now, more);
         }
         // If a worker has no session and the other ranks have lost its ranks, too, then it is not only out of
         // the leader's reach: the end of its lease is not waited for.
         let is_cut = |name: &&Name| self.workers.get(*name).is_some_and(|w| w.session.is_none());
-        for blamed in gang.all_blamed() {
+        let blamed = match job.is_program() && gang.has_waiting() {
+            // PyTorch does not say which peer it has lost.
+            true => job.gang().iter().map(|place| place.rank).collect(),
+            false => gang.all_blamed(),
+        };
+        for blamed in blamed {
             let place = job.gang().iter().find(|place| place.rank == blamed);
             let Some(worker) = place.map(|place| &place.worker).filter(is_cut) else { continue };
             for place in job.gang().iter().filter(|place| place.worker == *worker) {
@@ -113,10 +121,14 @@ impl Leader {
     ) -> bool {
         let Some(gang) = self.gangs.get(&job.id) else { return true };
         let (is_broken, was_stopped) = (gang.is_broken(), gang.stopped.is_some());
-        match gang.verdict(&presence.present, self.now, self.options.lease_ms) {
+        let verdict = match gang.damage().filter(|_| job.is_program()) {
+            Some(failure) => Verdict::Cause(failure),
+            None => gang.verdict(&presence.present, self.now, self.options.lease_ms),
+        };
+        match verdict {
             Verdict::Await(text) => draft.waits(&job.id, &text),
             Verdict::Cause(failure) => {
-                if let Some(failure) = self.go_back(draft, records, job, failure) {
+                if let Some(failure) = self.go_back(draft, records, &job, failure) {
                     self.fail_job(draft, job, failure);
                 }
             }
@@ -160,7 +172,7 @@ impl Leader {
     }
 
     /// The former gang is gone: asks the store for its checkpoints that are not recorded.
-    pub(super) fn adopt(&mut self, draft: &mut Draft, job: Job<'_>) {
+    pub(super) fn adopt(&mut self, draft: &mut Draft, job: &Workload) {
         let now = self.now;
         let (name, generation) = (job.id.clone(), job.generation());
         let Some(gang) = self.gangs.get_mut(&name) else { return };
@@ -178,28 +190,10 @@ impl Leader {
                      last recorded one"
                 );
                 draft.note(&name, generation, None, text);
-                self.change(draft, &job, |status| status.gang.clear());
+                self.change(draft, job, |status| status.gang.clear());
                 draft.collect_garbage(&name);
             }
             Some(_) => {}
-        }
-    }
-
-    /// The assignment of a new process that becomes a rank.
-    pub(super) fn rank_assignment(&self, job: Job<'_>, place: &Placement) -> TrainAssignment {
-        let here = job.gang().iter().filter(|other| other.worker == place.worker).count();
-        TrainAssignment {
-            spec: job.spec_by_id(),
-            generation: job.generation(),
-            rank: place.rank,
-            world_size: job.gang().len() as u32,
-            local_rank: place.local_rank,
-            local_world_size: here as u32,
-            restore: job.status.checkpoint.clone(),
-            secret: Secret::new(""),
-            elapsed: Span::millis(budget_used(&job.status)),
-            spare: false,
-            watch: job.spec.watch(),
         }
     }
 
@@ -215,6 +209,10 @@ impl Leader {
     fn end_without_model(&mut self, draft: &mut Draft, job: Job<'_>) {
         let now = self.now;
         let Some(gang) = self.gangs.get(&job.id) else { return };
+        // Otherwise it would have been released, and the leader keeps its time limits.
+        if job.is_program() {
+            return self.requeue_job(draft, job);
+        }
         if gang.stopped == Some(StopCause::MaxTime) || job.has_reached(Limit::Running, now) {
             let reason = format!("reached stop.max_time {}", saved_at(&job.status));
             self.change(draft, &job, |status| {
@@ -270,12 +268,16 @@ impl Leader {
         let now = self.now;
         let what = job.describe(&failure);
         let failures = self.failures_with(job, &failure);
-        let allowed = job.spec.recovery.max_failures;
+        let retries = job.program().map_or(0, |command| command.retries);
+        let allowed = job.recovery().max_failures.max(retries);
         if let Some(place) = self.joining_rank_at_fault(job, &failure) {
             self.exclude(draft, &job.id, &place.worker, &failure.cause.to_string());
             if self.regroup_job(draft, job, Why::Broken(what.clone())) {
                 return;
             }
+        }
+        if self.fail_program(draft, job, &failure) {
+            return;
         }
         if let ExitCause::Code { .. } | ExitCause::NotStarted { .. } = failure.cause
             && let Some(gang) = self.gangs.get_mut(&job.id)
@@ -292,8 +294,10 @@ impl Leader {
             return;
         }
         let too_many = || {
+            let setting = job.spec.map(|_| format!(" (recovery.max_failures = {allowed})"));
+            let setting = setting.unwrap_or_default();
             format!(
-                "{what}; {} without progress{} (recovery.max_failures = {allowed})",
+                "{what}; {} without progress{}{setting}",
                 count(failures as usize, "failure"),
                 // If no generation has begun since, the last step of the one before.
                 match job.status.furthest.max(job.status.reported).0 {
@@ -313,6 +317,11 @@ impl Leader {
             if last.job().is_some_and(|last| self.regroup_job(draft, last, why)) {
                 return;
             }
+        }
+        // What its workers still store may be the progress that it lacks.
+        let ends = !is_retryable || failures > allowed || job.status.stop_asked;
+        if ends && self.is_saving(&job.id) {
+            return draft.waits(&job.id, &format!("{what}; waiting for {SAVING}"));
         }
         let (phase, reason) = if let Some(reason) = &job.status.fails_with {
             (Phase::Failed, format!("{reason}; its state could not be saved: {what}"))
@@ -389,7 +398,7 @@ impl Leader {
             let remark = failed.map(|rank| format!(" (rank {rank} failed after that)"));
             let (step, remark) = (step.0, remark.unwrap_or_default());
             let (phase, reason) = match job.phase() == Phase::Stopping
-                && job.spec.requested.is_some()
+                && job.spec.is_some_and(|spec| spec.requested.is_some())
             {
                 true => {
                     let why =
@@ -406,6 +415,30 @@ impl Leader {
         }
         let since = *gang.ending_since.get_or_insert(now);
         gang.must_be_killed |= failed.is_some() || now.since(since) >= FINISH_WAIT_MS;
+    }
+}
+
+/// The assignment of a new process that becomes a rank of a training job.
+pub(super) fn rank_assignment(
+    job: &Workload,
+    spec: &JobSpec,
+    place: &Placement,
+) -> TrainAssignment {
+    let here = job.gang().iter().filter(|other| other.worker == place.worker).count();
+    let (origin, rules, marks, queue) = Default::default();
+    TrainAssignment {
+        // Ranks store what they write under the id, which no other job ever has.
+        spec: JobSpec { name: job.id.clone(), origin, rules, marks, queue, ..spec.clone() },
+        generation: job.generation(),
+        rank: place.rank,
+        world_size: job.gang().len() as u32,
+        local_rank: place.local_rank,
+        local_world_size: here as u32,
+        restore: job.status.checkpoint.clone(),
+        secret: Secret::new(""),
+        elapsed: Span::millis(budget_used(&job.status)),
+        spare: false,
+        watch: spec.watch(),
     }
 }
 

@@ -121,7 +121,8 @@ impl Leader {
     ) {
         let now = self.now;
         let waited = Span::millis(used_ms(Limit::Queued, &workload.status, now) / 1_000 * 1_000);
-        let setting = if workload.is_group() { "stop.max_wait =" } else { "--max-wait" };
+        let is_job = matches!(workload.spec, Spec::Job(_));
+        let setting = if is_job { "stop.max_wait =" } else { "--max-wait" };
         let limit = workload.limit(Limit::Queued).unwrap_or(waited);
         let there = match free.len() {
             0 => "no worker accepts tasks".to_owned(),

@@ -4,12 +4,14 @@
 //! reported nothing for many times its own longest pause. Then its flight logs are compared, and the rank that
 //! the others wait for is replaced. A rank that is slower than the others in many steps is reported, and
 //! replaced if the job says so.
+//!
+//! A user's program may do anything between two steps. Unless the user has set a time, its hang is only reported.
 
 use std::collections::BTreeSet;
 
 use api::ids::{Generation, Name, Rank};
-use api::job::Stragglers;
-use api::protocol::events::StepMetrics;
+use api::job::{Recovery, Stragglers};
+use api::protocol::events::{JobEvent, StepMetrics};
 use api::protocol::session::ExitCause;
 use api::queue::Cause;
 use api::records::{Moment, Phase, Wait};
@@ -48,6 +50,10 @@ pub(super) struct Pace {
     beats: u64,
     /// What it does instead of steps, such as validation.
     busy: Option<String>,
+    /// Whether it was busy when the former generation ended.
+    was_busy: bool,
+    /// Whether the user has been told of the present pause.
+    is_told: bool,
     /// When the flight logs were asked for.
     asked: Option<Millis>,
     /// How many pauses of the leader have extended the limit since the last step.
@@ -76,7 +82,7 @@ impl Pace {
             self.longest_ms = self.longest_ms.max(now.since(last));
             self.beats += 1;
         }
-        (self.asked, self.excused) = (None, 0);
+        (self.asked, self.excused, self.is_told, self.was_busy) = (None, 0, false, false);
     }
 
     /// Whether another pause of the leader may extend the limit; at most `times` in a row.
@@ -106,7 +112,8 @@ impl Pace {
 
     /// For the next generation: the known pauses count, the one between the generations does not.
     pub(super) fn carried(&self) -> Self {
-        Self { longest_ms: self.longest_ms, beats: self.beats, ..Self::default() }
+        let was_busy = self.was_busy || self.busy.is_some();
+        Self { longest_ms: self.longest_ms, beats: self.beats, was_busy, ..Self::default() }
     }
 
     /// If the gang hangs: for how long it has reported nothing.
@@ -117,12 +124,13 @@ impl Pace {
             true => min_ms.saturating_mul(BUSY_TIMES),
             false => min_ms.max(self.longest_ms.saturating_mul(PAUSES)),
         };
-        (min_ms > 0 && silent >= limit).then_some(silent)
+        (min_ms > 0 && silent >= limit && !self.is_told).then_some(silent)
     }
 
-    /// How long a rank may take to follow an order to reconnect.
-    pub(super) fn limit_of_orders(&self, min_ms: u64) -> u64 {
-        min_ms.max(self.longest_ms.saturating_mul(PAUSES)).saturating_mul(ORDER_TIMES)
+    /// How long a rank may take to follow an order to reconnect. A program first finishes what it is busy with.
+    pub(super) fn limit_of_orders(&self, min_ms: u64, is_program: bool) -> u64 {
+        let times = if is_program && self.was_busy { BUSY_TIMES } else { ORDER_TIMES };
+        min_ms.max(self.longest_ms.saturating_mul(PAUSES)).saturating_mul(times)
     }
 
     /// Notes which rank was the slowest in a step.
@@ -158,11 +166,21 @@ impl Gang {
     }
 }
 
+impl Job<'_> {
+    fn only_reports_hangs(&self) -> bool {
+        self.is_program() && self.recovery().hang_min.as_millis() == 0
+    }
+}
+
 impl Leader {
     /// Looks whether a running gang hangs or has a slow rank. True when something was recorded.
     pub(super) fn watch_pace(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
         let now = self.now;
-        let (name, min) = (&job.id, job.spec.recovery.hang_min.as_millis());
+        let min = match job.only_reports_hangs() {
+            true => Recovery::default().hang_min,
+            false => job.recovery().hang_min,
+        };
+        let (name, min) = (&job.id, min.as_millis());
         let Some(gang) = self.gangs.get_mut(name) else { return false };
         // A new leader knows nothing of the time before it.
         gang.pace.last.get_or_insert(now);
@@ -215,7 +233,7 @@ impl Leader {
 
     fn report_straggler(&mut self, draft: &mut Draft, job: Job<'_>) -> bool {
         let now = self.now;
-        let (name, policy) = (&job.id, job.spec.recovery.stragglers);
+        let (name, policy) = (&job.id, job.recovery().stragglers);
         let Some(gang) = self.gangs.get_mut(name) else { return false };
         let generation = gang.generation;
         if gang.has_recovered() {
@@ -231,7 +249,7 @@ impl Leader {
         let Some(Straggler { rank, since, steps, ratio }) = gang.pace.straggler.clone() else {
             return false;
         };
-        let min = job.spec.recovery.straggler_min.as_millis();
+        let min = job.recovery().straggler_min.as_millis();
         let is_lasting = now.since(since) >= min && steps >= SLOW_STEPS;
         if !is_lasting || policy == Stragglers::Ignore || !gang.pace.reported.insert(rank) {
             return false;
@@ -240,6 +258,7 @@ impl Leader {
         let worker = worker.map(|place| place.worker.to_string()).unwrap_or_default();
         let then = match policy {
             Stragglers::Replace => "it is replaced as soon as another process is ready",
+            _ if job.is_program() => "draining its worker moves it",
             _ => "set recovery.stragglers = \"replace\" to replace such ranks",
         };
         let text = format!(
@@ -272,11 +291,22 @@ impl Leader {
         let now = self.now;
         let current = self.index.get(name).filter(|job| job.generation() == generation);
         let places = current.map(|job| job.gang().to_vec()).unwrap_or_default();
+        let only_reports =
+            current.is_some_and(|it| it.job().is_none_or(|job| job.only_reports_hangs()));
         let waits = |gang: &&mut Gang| gang.pace.asked.is_some() && gang.generation == generation;
         let Some(gang) = self.gangs.get_mut(name).filter(waits).filter(|_| !places.is_empty())
         else {
             return draft.because(format!("ignored an old comparison of flight logs of `{name}`"));
         };
+        if only_reports {
+            (gang.pace.asked, gang.pace.is_told) = (None, true);
+            let silent = gang.pace.last.map_or(0, |last| now.since(last)) / 1000;
+            let text = format!(
+                "warning: no step for {silent} s: {text}; with --hang-min, a rank that hangs is replaced"
+            );
+            let note = JobEvent::Note { generation, rank: suspect, text, is_warning: true };
+            return draft.publish(name, note);
+        }
         (gang.pace.asked, gang.pace.last) = (None, None);
         draft.note(name, generation, suspect, format!("training hangs: {text}"));
         // A suspect that is no rank of the gang is ignored.

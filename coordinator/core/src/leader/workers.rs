@@ -33,6 +33,9 @@ const EXCUSES_MAX: u32 = 16;
 /// How long a lost worker is still listed, so that people can see what became of it.
 const LOST_SHOWN_MS: u64 = 600_000;
 
+/// How long a workload waits for what a worker still stores of a process that has ended.
+const SAVING_WAIT_MS: u64 = 1_800_000;
+
 /// How far a task has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
@@ -129,6 +132,8 @@ pub(super) struct Worker {
     pub(super) slots: u32,
     /// Whether its release can run the heavy tasks of the leader.
     pub(super) takes_offloads: bool,
+    /// Whether its release lets programs be ranks.
+    pub(super) has_rank_sockets: bool,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
     pub(super) incarnation: u64,
@@ -146,9 +151,16 @@ pub(super) struct Worker {
     /// Whether its host may be given work.
     pub(super) health: Health,
     pub(super) tasks: BTreeMap<TaskId, Task>,
+    /// Tasks that have ended and of which it still stores something, and since when. They use no slot.
+    pub(super) saving: BTreeMap<TaskId, Millis>,
 }
 
 impl Worker {
+    /// Whether it still stores something of a process of the workload that has ended.
+    pub(super) fn is_saving(&self, workload: &Name) -> bool {
+        !self.is_lost && self.saving.keys().any(|task| task.workload == *workload)
+    }
+
     /// What one of its slots costs.
     pub(super) fn rate(&self) -> SlotRate {
         self.price.per_slot(self.slots)
@@ -226,6 +238,8 @@ impl Leader {
             host,
             slots,
             takes_offloads: hello.takes_offloads,
+            has_rank_sockets: hello.has_rank_sockets,
+            saving: hello.saving.into_iter().map(|task| (task, now)).collect(),
             resources: Arc::new(resources),
             price,
             incarnation,
@@ -385,6 +399,9 @@ impl Leader {
             if !worker.health.is_fit() {
                 self.remember_lost(name);
             }
+        }
+        for worker in self.workers.values_mut() {
+            worker.saving.retain(|_, since| now.since(*since) < SAVING_WAIT_MS);
         }
         let lease = self.options.lease_ms;
         let is_silent = |(_, w): &(&Name, &Worker)| !w.is_lost && now.since(w.heard) > lease;

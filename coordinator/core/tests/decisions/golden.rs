@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
-//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [publishes] [app] [program=TEXT]     started TASK
+//! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [spares=1] [hang_min=30s] [keep=1] [publishes] [app] [program=TEXT]     started TASK
 //! [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100] with both; [gpus=1] with command; [zone=a] [kinds=A100,L4] with hello
 //! cost [REQUEST as JSON] | cleanup     what was spent and is idle; what the rules would do
 //! queue     what waits and why
@@ -22,7 +22,7 @@
 //! steps RUN     of a pipeline, with their attempts
 //! task TICKET JSON | task TICKET ERROR …     ends a task
 //! attempt TICKET [host=H|none] [after-error | WHY THE LAST ONE WAS LOST …]     a heavy task is ready
-//! hello WORKER [release=earlier] [slots=2] [endpoint_slots=8] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
+//! hello WORKER [release=earlier] [slots=2] [endpoint_slots=8] [cpus=4] [gpus=2] [spot=0.3/1.2] [on_demand=1.2] [unhealthy=WHY] [host=H] [incarnation=1] [cluster=ID] [saving=TASK] [TASK[@PORT][~GENERATION][+peers][+state][+waits] …]
 //! detach WORKER | heartbeat WORKER | staying WORKER
 //! leaving WORKER [scope=drains|avoided] [CAUSE …]
 //! drain WORKER [deadline=120000] [if-idle] | undrain WORKER
@@ -35,7 +35,8 @@
 //! [of=g1] with any report: the generation it was made in; else the newest its process is part of
 //! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]
 //! failed TASK [blames=r1] [fatal] MESSAGE …
-//! exit TASK completed|killed|signal=9|code=1|not-started [fatal] [MESSAGE …]
+//! exit TASK completed|killed|signal=9|code=1|not-started [fatal] [saving=yes] [MESSAGE …]
+//! saved TASK [100]    progressed TASK    released TASK 100     of a command
 //! adopted NAME g1 [200 300 …]    diagnosed NAME g1 [suspect=r1] TEXT …
 //! tick [+MILLISECONDS] | wait +MILLISECONDS (with heartbeats and ticks) | new-leader | workers | record NAME | goodput NAME | timeline NAME
 //! archive [STEPS]    the archiver's three steps, or fewer: write a segment, record it, evict
@@ -43,7 +44,7 @@
 //! [as=USER | key=NUMBER, from 0 | job=TASK | as=nobody] [in=PROJECT] with any request: its caller, in place of the token
 //! request JSON     any command
 //! quiet COMMAND      runs a command without its trace, for what another script shows in full
-//! run NAME           quiet: every rank of the current gang listens, then runs
+//! run NAME [STEP]       quiet: every rank of the current gang listens, then runs
 //! ```
 
 use std::collections::BTreeMap;
@@ -71,7 +72,7 @@ use api::records::{
 };
 use api::resources::{GpuList, GrantedResources, HostResources};
 use api::spec::Spec;
-use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::spec::command::{CommandSpec, KIND_COMMAND, PROGRAM_FINGERPRINT};
 use api::spec::limit::Limit;
 use api::spec::transform::Progress;
 use api::units::Span;
@@ -241,7 +242,7 @@ impl Stage {
         let words = Words::of(&line);
         match words.at(0) {
             "run" => {
-                self.run(words.at(1));
+                self.run(words.at(1), words.plain.get(2).unwrap_or(&"0"));
                 Vec::new()
             }
             "new-leader" => {
@@ -401,26 +402,22 @@ impl Stage {
         }
     }
 
-    fn run(&mut self, name: &str) {
-        let job = self.shell.job(name).expect("a job to run");
-        let tasks: Vec<String> = job
-            .status
-            .gang
-            .iter()
-            .map(|place| place.task(&job.id, job.status.generation).to_string())
-            .collect();
+    fn run(&mut self, name: &str, step: &str) {
+        let job = self.workload(name).expect("a job to run");
+        let tasks = job.status.gang.iter().map(|place| place.task(&job.id, job.status.generation));
         for command in ["listening", "running"] {
-            for task in &tasks {
-                self.command(&format!("{command} {task}"));
+            for task in tasks.clone() {
+                self.command(&format!("{command} {task} {step}"));
             }
         }
-        let job = self.shell.job(name).expect("a job to run");
-        assert_eq!(
-            job.status.phase,
-            api::records::Phase::Running,
-            "`run {name}`: {:?}",
-            job.status
-        );
+        let status = self.workload(name).expect("a job to run").status;
+        assert_eq!(status.phase, api::records::Phase::Running, "`run {name}`: {status:?}");
+    }
+
+    /// A job or a command.
+    fn workload(&self, id: &str) -> Option<Workload<Spec>> {
+        let read = |kind| self.shell.records.read(kind, id).expect("readable");
+        Some(read(KIND_JOB).or_else(|| read(KIND_COMMAND))?.1)
     }
 
     /// Time goes by and every attached worker sends its heartbeats.
@@ -671,8 +668,8 @@ impl Stage {
             incarnation: words.number("incarnation").unwrap_or(1),
             takes_offloads: !words.pairs.contains_key("release"),
             holds_points: true,
-            has_rank_sockets: true,
-            saving: Vec::new(),
+            has_rank_sockets: !words.pairs.contains_key("release"),
+            saving: words.pairs.get("saving").map(|id| task(id)).into_iter().collect(),
             tasks,
             ..hello(worker, slots)
         };
@@ -684,10 +681,21 @@ impl Stage {
         let step = || TrainStep(number(words.at(2)));
         let generation = words.number("of").map(Generation);
         let generation = generation.unwrap_or_else(|| self.generation_of(&task));
+        let is_rank = |it: Workload<Spec>| matches!(it.spec, Spec::Command(spec) if !spec.app);
+        let is_program = self.workload(task.workload.as_str()).is_some_and(is_rank);
+        let usual = if is_program { PROGRAM_FINGERPRINT } else { "avx2/1" };
         let report = match words.at(0) {
+            "progressed" => RankReport::Progressed,
+            "released" => RankReport::Released { step: step() },
+            "saved" => {
+                let generation = words.number("generation").map_or(generation, Generation);
+                let saved = |step| fact(task.workload.as_str(), generation, number(step), "aa");
+                let fact = words.plain.get(2).copied().map(saved);
+                return self.say(words, task, TaskEvent::Saved { fact });
+            }
             "listening" => RankReport::Listening {
                 address: SocketAddr::from(([127, 0, 0, 1], 4_000 + task.rank.0 as u16)),
-                fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&"avx2/1")).to_owned(),
+                fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&usual)).to_owned(),
             },
             "running" => {
                 let step = words.plain.get(2).map_or(0, |step| number(step));
@@ -730,7 +738,7 @@ impl Stage {
             "busy" => RankReport::Busy { what: "validation".into() },
             "paused" => RankReport::Paused { step: step() },
             "ready" => RankReport::Ready {
-                fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&"avx2/1")).to_owned(),
+                fingerprint: (*words.pairs.get("fingerprint").unwrap_or(&usual)).to_owned(),
             },
             "broken" => RankReport::Broken {
                 step: words.plain.get(2).map(|step| TrainStep(number(step))),
@@ -783,7 +791,10 @@ impl Stage {
                 return self.say(
                     words,
                     task,
-                    TaskEvent::Exited { cause: cause(words), saving: false },
+                    TaskEvent::Exited {
+                        cause: cause(words),
+                        saving: words.pairs.contains_key("saving"),
+                    },
                 );
             }
             "started" => return self.say(words, task, TaskEvent::Started { pid: 1 }),
@@ -794,8 +805,8 @@ impl Stage {
 
     /// The newest generation that a process is part of.
     fn generation_of(&self, task: &TaskId) -> Generation {
-        let job = self.shell.job(task.workload.as_str());
-        let current = job.map(|job| (job.status.generation, job.status.gang.clone()));
+        let job = self.workload(task.workload.as_str());
+        let current = job.map(|job| (job.status.generation, job.status.gang));
         match current {
             Some((generation, gang))
                 if gang.iter().any(|place| place.task(&task.workload, generation) == *task) =>
@@ -959,7 +970,7 @@ impl Stage {
 
     /// Where the job's time went, but for what is nothing.
     fn goodput(&self, name: &str) -> Vec<String> {
-        let job = self.shell.job(name).expect("a job");
+        let job = self.workload(name).expect("a job");
         let json = serde_json::to_value(job.status.goodput).expect("a book");
         let fields = json.as_object().expect("an object").iter().filter(|(_, value)| **value != 0);
         let parts: Vec<String> = fields.map(|(key, value)| format!("{key} {value}")).collect();
@@ -967,8 +978,8 @@ impl Stage {
     }
 
     fn record(&self, name: &str) -> Vec<String> {
-        let status = match self.shell.job(name) {
-            Some(job) => job.status.clone(),
+        let status = match self.workload(name) {
+            Some(job) => job.status,
             None => self.shell.endpoint(name).expect("a job or an endpoint").status,
         };
         let json = serde_json::to_value(&status).expect("a status");
@@ -1030,7 +1041,15 @@ fn command(name: &str, words: &Words<'_>) -> CommandSpec {
         "limits": limits, "rules": rules(words), "app": words.has("app"),
         "queue": queueing(words), "resources": { "gpus": words.number("gpus").unwrap_or(0) },
     });
-    let spec: CommandSpec = serde_json::from_value(spec).expect("a command");
+    let mut spec: CommandSpec = serde_json::from_value(spec).expect("a command");
+    let mut recovery = CommandSpec::USUAL_RECOVERY;
+    recovery.spares = words.number("spares").unwrap_or_default() as u32;
+    if let Some(time) = words.pairs.get("hang_min") {
+        recovery.hang_min = time.parse().expect("a time");
+    }
+    spec.recovery = (recovery != CommandSpec::USUAL_RECOVERY).then(|| Box::new(recovery));
+    spec.keep = nonzero(words, "keep")
+        .map(|keep| Box::new(api::job::CheckpointPolicy { keep, ..Default::default() }));
     let request = serde_json::json!({
         "TrainingJobName": name, "OutputDataConfig": { "S3OutputPath": "s3://b" },
         "CheckpointConfig": { "S3Uri": "s3://b/c" },
@@ -1256,7 +1275,19 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                     )
                 }
                 Assignment::Command(command) => {
-                    format!("start {task}: {}{}", command.spec.argv.join(" "), on_gpus(resources))
+                    assert_eq!(command.secret, None, "the core knows no secret");
+                    assert!(command.spec.recovery.is_none() && command.spec.keep.is_none());
+                    let mut text = format!("start {task}: {}", command.spec.argv.join(" "));
+                    if command.is_joining {
+                        let role = if command.spare { "a spare" } else { "a new rank" };
+                        let (local, sees) = (command.local_rank, &command.local_gpus);
+                        write!(text, " as {role}, local {local}, sees GPUs {sees:?}")
+                            .expect("memory");
+                    }
+                    if let Some(fact) = &command.restore {
+                        write!(text, " restoring {}", fact.step).expect("memory");
+                    }
+                    text + &on_gpus(resources)
                 }
             }
         }

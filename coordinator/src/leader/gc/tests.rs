@@ -7,7 +7,7 @@ use std::sync::mpsc;
 
 use api::config::StoreSection;
 use api::protocol::events::CheckpointFact;
-use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, Phase, Placement};
+use api::records::{CheckpointRecord, JobRecord, JobStatus, KIND_CHECKPOINT, Phase, Placement};
 use api::{JobSpec, Rank, Step};
 use coordinator_core::{RecordKey, Transaction, Write};
 use store::keys;

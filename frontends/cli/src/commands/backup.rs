@@ -11,7 +11,7 @@ pub mod restore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use api::records::{JobRecord, KIND_JOB};
+use api::records::{KIND_JOB, Workload};
 use api::spec::buckets::is_outside_s3;
 use api::spec::command::KIND_COMMAND;
 use api::{ExitClass, Name};
@@ -98,8 +98,8 @@ impl Copy {
         readable: Option<&Store>,
     ) -> Result<Vec<String>> {
         let mut missing = Vec::new();
-        for (key, found) in records.live(KIND_JOB, "") {
-            let job: JobRecord = serde_json::from_slice(&found.json).or_internal(key)?;
+        for (key, found) in records.live(KIND_JOB, "").chain(records.live(KIND_COMMAND, "")) {
+            let job: Workload<api::Spec> = serde_json::from_slice(&found.json).or_internal(key)?;
             let newest = job.status.checkpoint.filter(|_| !job.status.phase.is_terminal());
             let Some((newest, readable)) = newest.zip(readable) else { continue };
             self.add(&keys::checkpoints(&job.id)).await?;

@@ -71,8 +71,8 @@ pub async fn show(global: &Global, name: &str) -> Result<()> {
         _ => Waits::default(),
     };
     let (status, algorithm) = (&job.status, library::algorithm(&job.spec));
-    // Only the ranks of a job report their steps.
-    let has_steps = matches!(job.spec, Spec::Job(_));
+    // Only ranks report their steps.
+    let has_steps = matches!(job.spec, Spec::Job(_)) || status.goodput.steps > 0;
     if global.json {
         let mut document = json!({
             "id": job.id,

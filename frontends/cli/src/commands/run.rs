@@ -244,6 +244,7 @@ pub(super) async fn follow(
     let mut lines = client.logs(id, None, true).await?;
     let (mut is_stopping, mut is_whole) = (false, true);
     let (mut are_over, mut is_queued, mut told) = (false, false, String::new());
+    let mut generation = *known;
     let mut tell = |reason: String| {
         if reason != told {
             eprintln!("`{name}` is queued: {reason}");
@@ -276,8 +277,12 @@ pub(super) async fn follow(
                 Some(Ok(JobEvent::Status(status))) => {
                     is_queued = status.phase == Phase::Queued;
                     let is_new = status.wait.is_none() && status.generation.0 == 0;
+                    let has_survivors = status.gang.iter().any(|place| place.started_as.is_some());
                     if is_queued && !is_new {
                         tell(status.reason);
+                    } else if has_survivors && status.phase == Phase::Starting && status.generation.0 > generation {
+                        generation = status.generation.0;
+                        eprintln!("`{name}`: {}", status.reason);
                     }
                 }
                 Some(_) => {}

@@ -90,7 +90,7 @@ pub(super) async fn fill(visit: &Visit, run: &Run, page: &mut Page) -> Result<()
                 (folded("Tags", run.tags.clone().into_iter().collect(), UNFOLDED_MAX))
             }
             div {
-                @if let Some(status) = status.filter(|it| run.kind == KIND_JOB && it.goodput.total_ms() > 0) { (goodput(&status.goodput)) }
+                @if let Some(status) = status.filter(|it| has_steps(run) && it.goodput.total_ms() > 0) { (goodput(&status.goodput)) }
                 (cards(&[Section::Cost, Section::Settings, Section::Packages], UNFOLDED_MAX / 3))
             }
         }
@@ -162,6 +162,11 @@ async fn first_cause(visit: &Visit, run: &Run) -> Markup {
     }
 }
 
+/// Whether its processes report their steps, as ranks do.
+fn has_steps(run: &Run) -> bool {
+    run.kind == KIND_JOB || run.workload.as_ref().is_some_and(|(_, it)| it.goodput.steps > 0)
+}
+
 /// The newest step of a running job. The record is some seconds behind, and does not know the last step.
 async fn last_step(visit: &Visit, run: &Run) -> Option<StepMetrics> {
     if run.kind != KIND_JOB || run.phase != Phase::Running {
@@ -192,7 +197,7 @@ fn figures(run: &Run, step: Option<&StepMetrics>) -> Markup {
         @if let Spec::Job(job) = spec { (progress(status, step, job.stop.max_steps)) }
         (figure("Time", took, &status.started_ms.map_or("not started".to_owned(), |at| format!("started after {}", span(at.saturating_sub(run.created_ms))))))
         (figure("Restarts", status.restarts, &format!("{} on its timeline", count(failures, "failure"))))
-        @if let Some(fraction) = status.goodput.fraction().filter(|_| run.kind == KIND_JOB) {
+        @if let Some(fraction) = status.goodput.fraction().filter(|_| has_steps(run)) {
             (figure("Goodput", format!("{:.1} %", fraction * 100.0), &format!("{} computed again", count(status.goodput.steps_redone, "step"))))
         }
         @if cost.priced_ms == 0 { (figure("Time of ranks", span(cost.rank_ms), "its workers have no price")) }

@@ -1,5 +1,7 @@
 //! Commands: all processes start together. If one is lost or fails, the others are asked to end, and have time to
 //! save what they hold. When the last one has ended, all of them start again, or the command has failed.
+//!
+//! While the processes are ranks, `program.rs` applies instead.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,7 +15,7 @@ use api::spec::command::{CommandAssignment, CommandSpec};
 use super::super::Leader;
 use super::super::engine::leave_gang;
 use super::super::index::Workload;
-use super::super::presence::ended_unseen;
+use super::super::presence::{SAVING, ended_unseen};
 use super::super::workers::Stage;
 use crate::decision::Refusal;
 use crate::draft::Draft;
@@ -95,12 +97,12 @@ pub(super) fn assignment(workload: &Workload, spec: &CommandSpec, place: &Placem
         restore: workload.status.checkpoint.clone(),
         secret: None,
         spare: false,
-        is_joining: false,
+        is_joining: workload.is_group(),
     })
 }
 
 impl Leader {
-    /// Gives each process of a command an address at which it may listen for the others. The port is one that no
+    /// Gives each new process of a command an address at which it may listen for the others. The port is one that no
     /// other command uses. Which one is tried first depends on the time and the generation, so that processes
     /// of an earlier one are not met by mistake.
     pub(in super::super) fn lease_addresses(&self, workload: &Workload, gang: &mut [Placement]) {
@@ -111,7 +113,8 @@ impl Leader {
         let first = workload.status.submitted_ms.saturating_add(started);
         let ports =
             (0..u64::from(PORTS)).map(|at| PORT_MIN + ((first + at) % u64::from(PORTS)) as u16);
-        for (place, port) in gang.iter_mut().zip(ports.filter(|port| !taken.contains(port))) {
+        let new = gang.iter_mut().filter(|place| place.address.is_none());
+        for (place, port) in new.zip(ports.filter(|port| !taken.contains(port))) {
             let host = self.workers.get(&place.worker).and_then(|worker| worker.resources.address);
             let host = host.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
             place.address = Some(SocketAddr::new(host, port));
@@ -126,7 +129,7 @@ impl Leader {
         command: &Workload,
         spec: &CommandSpec,
     ) {
-        let now = self.now;
+        let (now, is_saving) = (self.now, self.is_saving(&command.id));
         let mut presence = self.presence(command, now);
         let Some(gang) = self.gangs.get_mut(&command.id) else { return };
         if !gang.is_mine() && command.phase() == Phase::Starting {
@@ -139,19 +142,31 @@ impl Leader {
         let leaves = leaves.map(|place| place.worker.clone());
         gang.is_preempted = command.status.preempted.is_some();
         let failures: Vec<Failure> = gang.failures().collect();
+        // A rank that has stopped exits with code 0, but has not finished.
+        let stopped = gang.stopped.map(|_| "the ranks were stopped".to_owned());
+        let damage = gang.damage();
         let leaves = leaves.map(|worker| self.how_it_leaves(&worker));
-        let leaves = command.status.preempted.clone().or(leaves);
+        let leaves = command.status.preempted.clone().or(leaves).or(stopped);
         if let Some(end) = End::of(command, spec, &failures, leaves.is_some()) {
             let failed = || end.cause.as_ref().map(|failure| command.describe(failure));
             let what = leaves.or_else(failed).unwrap_or_default();
             let still = presence.present.len() + presence.away.len();
+            if still == 0 {
+                // One that starts again waits in the queue.
+                if is_saving && !end.restarts {
+                    return draft.waits(&command.id, &format!("{what}; waiting for {SAVING}"));
+                }
+                if damage.is_some_and(|it| self.go_back(draft, records, command, it).is_none()) {
+                    return;
+                }
+            }
             return self.end_processes(draft, command, spec, end, &what, still);
         }
         for place in &presence.unstarted {
             self.start(draft, command, place);
         }
         let processes = count(command.gang().len(), "process");
-        if presence.is_empty() {
+        if presence.is_empty() && !is_saving {
             let model = command.status.model.clone();
             let metrics = command.status.metrics.clone();
             let model = model.map(|model| ModelFact { metrics, ..model });
@@ -204,6 +219,8 @@ impl Leader {
             let Some(gang) = self.gangs.get_mut(&command.id) else { return };
             let since = *gang.ending_since.get_or_insert(now);
             gang.must_be_killed |= !end.restarts && now.since(since) >= FAILED_WAIT_MS;
+            // A rank that waits for its next group does not end by itself.
+            gang.must_be_killed |= gang.has_waiting();
             self.order_stop(draft, command, what);
             let reason = format!("{what}; waiting for the remaining processes to end");
             if command.status.reason != reason {
@@ -218,7 +235,7 @@ impl Leader {
                     format!("{what}; {failures} processes were killed soon after their start");
                 (Phase::Failed, format!("{often}: the host may have too little memory for them"))
             }
-            (false, failures) if spec.retries > 0 && failures > spec.retries => {
+            (false, _) if spec.retries > 0 && end.retried > spec.retries => {
                 (Phase::Failed, format!("{what}; no retries are left of {}", spec.retries))
             }
             (false, _) => (Phase::Failed, what.to_owned()),
@@ -226,7 +243,7 @@ impl Leader {
         draft.note(&command.id, command.generation(), None, reason.clone());
         self.change(draft, command, |status| {
             leave_gang(status, phase, reason, now);
-            status.failures = end.failures;
+            (status.failures, status.retried) = (end.failures, end.retried);
             status.model = None;
             end.cause.iter().for_each(|failure| status.add_failure(failure));
             status.first_cause = end.cause.or(status.first_cause.take());
@@ -239,8 +256,10 @@ impl Leader {
 struct End {
     /// Absent: a worker leaves, or the command is preempted.
     cause: Option<Failure>,
-    /// The failures of the command, including this one.
+    /// The failures of the command since its last progress, including this one.
     failures: u32,
+    /// The errors of its program, including this one.
+    retried: u32,
     /// Whether the processes start again.
     restarts: bool,
 }
@@ -265,17 +284,16 @@ impl End {
             let since = command.status.running_since_ms.unwrap_or(failure.time_ms);
             failure.time_ms.saturating_sub(since) < SOON_MS
         };
-        let (counts, allowed) = match loss {
-            _ if leaves => (false, 0),
-            Some(loss) => {
-                let was_killed = matches!(loss.cause, ExitCause::Signal { .. });
-                (was_killed && is_soon(&loss), spec.retries.max(SOON_KILLS_MAX))
-            }
-            None if cause.is_some_and(|it| !it.cause.is_retryable()) => (true, 0),
-            None => (true, spec.retries),
+        let is_error = !leaves && loss.is_none();
+        let was_killed = |loss: &&Failure| matches!(loss.cause, ExitCause::Signal { .. });
+        let is_soon_kill = !leaves && loss.filter(was_killed).filter(is_soon).is_some();
+        let failures = command.status.failures.saturating_add(u32::from(is_error || is_soon_kill));
+        let retried = command.status.retried.saturating_add(u32::from(is_error));
+        let restarts = match is_error {
+            true => retried <= spec.retries && cause.is_some_and(|it| it.cause.is_retryable()),
+            false => !is_soon_kill || failures <= spec.retries.max(SOON_KILLS_MAX),
         };
-        let failures = command.status.failures.saturating_add(u32::from(counts));
-        Some(Self { cause: cause.cloned(), failures, restarts: !counts || failures <= allowed })
+        Some(Self { cause: cause.cloned(), failures, retried, restarts })
     }
 }
 
