@@ -217,6 +217,13 @@ def find(names: Sequence[str], name: str) -> int | None:
     return found
 
 
+def spellings(files: Sequence[Path], root: Path, column: str) -> dict[str, str]:
+    """For each clean value of a column, its first cell as CSV has it, even with spaces."""
+    paths = [os.path.abspath(file) for file in files]
+    question = {"files": paths, "root": os.path.abspath(root), "spellings": column}
+    return dict(_READER.ask(question, {}, b"")["spellings"])
+
+
 def inputs(layout: Mapping[str, Any], needed: Sequence[int], label: int | None) -> dict[str, Any]:
     """What a model stores in `INPUTS_FILE`, and gives as `like`."""
     return {"layout": dict(layout), "needed": list(needed), "label": label}

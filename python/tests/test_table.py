@@ -82,3 +82,13 @@ def test_a_clean_row_is_read_as_by_the_reader_without_asking_it(monkeypatch):
                 assert found == outcome(body, kind, options | {"like": dict(like)}), (body, like)
                 assert asked
     assert spared > 500
+
+
+def test_values_are_told_as_they_were_first_written(tmp_path):
+    files = [tmp_path / "rows.csv"]
+    rows = 'name;größe;ok\r\n né ;1,50; TRUE\r\n" a;b";2;"false "\r\nné;1,50;true\r\n"x""y";;\r\n'
+    files[0].write_bytes(rows.encode("utf-16"))
+    names = {"né": " né ", "a;b": " a;b", 'x"y': 'x"y'}
+    assert table.spellings(files, tmp_path, "name") == names
+    assert table.spellings(files, tmp_path, "ok") == {"true": " TRUE", "false": "false "}
+    assert table.spellings(files, tmp_path, "absent") == {}

@@ -70,6 +70,7 @@ mod object_store;
 mod offered;
 mod offline;
 mod ownership;
+mod package;
 mod pipelines;
 mod points;
 mod poison;

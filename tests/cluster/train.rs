@@ -257,6 +257,8 @@ fn a_model_is_deployed_watched_and_trained_again_from_its_files() {
     says(format!("schedule submit {pipeline} --every 1w"), 2, "7d");
     says(format!("schedule submit {pipeline} --every 7d"), 0, "cluster pipeline save");
     says(format!("download {NAME}:1"), 3, "--format files");
+    let without = format!("train other/noise.csv --target gone --write-only --name {NAME}");
+    says(without, 0, "no longer deploys");
     for undo in [
         "schedule delete",
         "monitor delete",

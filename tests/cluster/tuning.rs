@@ -44,6 +44,10 @@ fn a_search_finds_the_best_trial_of_a_program() {
         "{shown}"
     );
 
+    // Scripts find the reruns of trials by the same tags.
+    ask(dir, &["rerun", model.trim_end_matches(":1")]).expect_code(0);
+    assert_eq!(ask_json(dir, &["runs", "--tag", "tuning=grid"]).stdout.lines().count(), 5);
+
     // A warm start repeats no trial.
     let options = "--param x=int:1..5 --warm-start grid";
     let result = tune(dir, options, script).expect_code(0).last_json();

@@ -19,7 +19,6 @@ use coordinator_core::kinds::model::Model;
 use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::schedule::{SCHEDULE_TAG, TIME_TAG};
 use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
-use coordinator_core::kinds::tuning::{TRIAL_TAG, TUNING_TAG};
 
 pub use self::source::{Restored, where_files_go};
 use crate::error::{Error, Result};
@@ -141,13 +140,10 @@ async fn check_base(client: &ClusterClient, job: &JobSpec) -> Result<()> {
         .with_hint("if it was deleted, import it again, and add --set model.from=NAME"))
 }
 
-/// No schedule, trigger or search has started a rerun.
+/// No schedule or trigger has started a rerun.
 fn unschedule(tags: &mut BTreeMap<String, String>) {
     if tags.remove(TIME_TAG).is_some() {
         tags.remove(SCHEDULE_TAG);
-    }
-    if tags.contains_key(TUNING_TAG) && tags.remove(TRIAL_TAG).is_some() {
-        tags.remove(TUNING_TAG);
     }
     if tags.remove(CHAIN_TAG).is_some() {
         tags.retain(|name, _| ![TRIGGER_TAG, EVENT_TAG].contains(&name.as_str()));

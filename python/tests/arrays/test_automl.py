@@ -2,6 +2,8 @@
 
 import math
 import random
+import subprocess
+import sys
 
 import numpy
 import pytest
@@ -121,3 +123,10 @@ def test_any_name_stays_text_in_the_drafted_flow():
     flow = {"target": name, "seed": 1, "source": {"uri": name, "types": {name: "text"}}}
     flow["steps"] = [{"type": "drop", "columns": [name]}]
     assert tomllib.loads(written(flow, ["why"])) == flow
+
+
+def test_a_crash_has_another_exit_code_than_bad_input():
+    # Outside of a job, it fails on a missing variable.
+    words = [sys.executable, "-m", "cohort.algorithms.automl"]
+    ended = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stderr[:9]) == (70, "Traceback")

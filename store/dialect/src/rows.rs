@@ -120,6 +120,19 @@ impl Row<'_> {
             Place::Absent => "",
         }
     }
+
+    /// The same with the spaces around it.
+    pub(crate) fn as_written(&self, column: usize) -> &str {
+        let cell = self.as_typed(column);
+        // A cell that had to be unescaped is a copy, and no part of the line.
+        let start = cell.as_ptr().addr().wrapping_sub(self.written.as_ptr().addr());
+        let with_spaces = || {
+            let (before, rest) = self.written.split_at_checked(start)?;
+            let after = rest.get(cell.len()..)?.trim_start_matches(' ');
+            self.written.get(before.trim_end_matches(' ').len()..self.written.len() - after.len())
+        };
+        with_spaces().filter(|_| self.part.separator != b' ').unwrap_or(cell)
+    }
 }
 
 /// What has happened while the rows were read.

@@ -2,6 +2,7 @@
 //!
 //! A question is a line of JSON, a line with the options, and the bytes of a body. The answer is a line of JSON.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -33,6 +34,8 @@ struct Question {
     find: Option<[Vec<String>; 2]>,
     /// Instead of a table: a file of text, which is written to `output` in UTF-8.
     text: Option<PathBuf>,
+    /// Instead of the cells: how the values of this column are written.
+    spellings: Option<String>,
 }
 
 /// What follows the cells.
@@ -122,6 +125,23 @@ fn text(path: &Path, output: Option<&Path>) -> io::Result<Value> {
     Ok(json!({"is_json": is_json, "encoding": text.converted_from()}))
 }
 
+/// For each clean value of a column, its first cell as CSV has it.
+fn spellings(table: &Table, column: &str) -> Result<Value, String> {
+    let mut found = BTreeMap::<String, String>::new();
+    let has_csv = table.parts.iter().any(|part| part.format == Format::Csv);
+    let at = table.layout.columns.iter().position(|it| it.name == column);
+    if let Some(at) = at.filter(|_| has_csv) {
+        table.for_each_row(|row| {
+            let clean = row.cells().nth(at).unwrap_or_default();
+            if row.part.format == Format::Csv && !clean.is_empty() && !found.contains_key(clean) {
+                found.insert(clean.to_owned(), row.as_written(at).to_owned());
+            }
+            Ok(())
+        })?;
+    }
+    Ok(json!({"spellings": found}))
+}
+
 /// `last`: the layout of the last request.
 fn answer(
     question: &Question,
@@ -150,6 +170,9 @@ fn answer(
             Some((files, table)) => (table, files),
             None => (Table::open(sources, &options)?, Value::Null),
         };
+    if let Some(column) = &question.spellings {
+        return Ok(spellings(&table, column)?.to_string());
+    }
     let mut cells = Vec::new();
     let read = match &question.output {
         _ if !direct.is_null() => crate::Read::default(),

@@ -2,6 +2,7 @@
 
 mod json;
 mod list;
+mod package;
 mod rights;
 mod routes;
 mod settings;

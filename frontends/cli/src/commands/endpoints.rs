@@ -154,8 +154,8 @@ pub async fn deploy(global: &Global, args: &Deploy) -> Result<()> {
     let begun =
         client.applied::<Endpoint>(edit(args, model.to_string(), &files).of(name.clone())).await?;
     tokio::select! {
-        ended = caution::follow(global, &client, &begun) => ended?,
-        never = tell_waits(&client, &name), if !global.json => match never {},
+        ended = caution::follow(&client, &begun) => ended?,
+        never = tell_waits(&client, &name) => match never {},
     }
     conclude(global, &access, &client, &name, args.caution.is_shadow()).await
 }
@@ -179,7 +179,7 @@ async fn conclude(
         |text: String| CliError::new(ExitClass::JobFailed, format!("endpoint `{name}` {text}"));
     let endpoint = tokio::select! {
         endpoint = wait(client, name, |endpoint| endpoint.status.change.is_none()) => endpoint?,
-        never = tell_waits(client, name), if !global.json => match never {},
+        never = tell_waits(client, name) => match never {},
     };
     let endpoint = endpoint.filter(|endpoint| endpoint.desired == Desired::Running);
     let endpoint = endpoint.ok_or_else(|| failed("was stopped".into()))?;

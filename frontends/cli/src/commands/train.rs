@@ -266,6 +266,12 @@ impl<'a> Plan<'a> {
             };
             eprintln!("warning: the endpoint gets no monitor, because {why}");
         }
+        if !args.deploy && folder.deploys() {
+            eprintln!(
+                "warning: {} no longer deploys or monitors, so the endpoint `{name}` does not get the new model; add --deploy to keep these steps",
+                output::cell(&folder.file(PIPELINE_FILE).to_string_lossy())
+            );
+        }
         if self.flow.is_none() {
             let note = format!(
                 "# In a run of {PIPELINE_FILE}, its parameter `data` replaces the `uri` of the source.\n"

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use coordinator_core::kinds::model::{self, State};
 use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::tuning::Tuning;
+use coordinator_core::kinds::tuning::{TRIAL_TAG, TUNING_TAG};
 use coordinator_core::kinds::{Kind, workload};
 use coordinator_core::rights::{self, Action};
 use maud::{Markup, html};
@@ -371,6 +372,7 @@ async fn repeat(visit: &Visit, wish: Wish<'_>) -> Result<(Spec, Vec<String>)> {
         Some((Spec::Job(job), status)) => {
             let mut changed = wish.of_job(&visit.client, job, status).await?;
             resolve(visit, &mut changed.job, changed.has_other_model).await?;
+            leave_search(&mut changed.job.tags);
             settle(visit, changed.finish())
         }
         Some((Spec::Command(command), status)) => {
@@ -386,15 +388,23 @@ async fn repeat(visit: &Visit, wish: Wish<'_>) -> Result<(Spec, Vec<String>)> {
                 folder: command.folder.clone().filter(|_| may_read),
                 ..command.clone()
             };
-            let (new, mut restored) = wish
+            let (mut new, mut restored) = wish
                 .of_command(&shown, status, &visit.options.section, visit.is_on_one_host())
                 .await?;
             restored
                 .warnings
                 .extend(restored.has_links.then(|| rerun::where_files_go(new.name.as_str())));
+            leave_search(&mut new.tags);
             Ok((CommandSpec { folder: command.folder.clone(), ..new }.into(), restored.warnings))
         }
         _ => Err(Problem::invalid("only jobs and commands can be repeated")),
+    }
+}
+
+/// With the tags of a trial, the page of models would leave out the new one. `cluster rerun` keeps them, as released.
+fn leave_search(tags: &mut BTreeMap<String, String>) {
+    if tags.contains_key(TUNING_TAG) && tags.remove(TRIAL_TAG).is_some() {
+        tags.remove(TUNING_TAG);
     }
 }
 

@@ -1,12 +1,24 @@
 """Trains a model on a raw table."""
 
+import sys
 import time
+from types import TracebackType
 
 STARTED = time.monotonic()
+# EX_SOFTWARE. `cluster train` takes the code 1 for bad input, shows only the last line, and deletes the log.
+CRASHED = 70
+
+
+def crash(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    sys.__excepthook__(kind, error, trace)
+    sys.exit(CRASHED)
+
+
+# Imports can fail, too.
+sys.excepthook = crash
 
 import json
 import os
-import sys
 import tempfile
 from importlib.metadata import version
 from pathlib import Path

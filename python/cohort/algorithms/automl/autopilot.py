@@ -1,6 +1,5 @@
 """What only SageMaker's AutoML needs: its feature specification, labels as they were written, and its documents."""
 
-import csv
 import json
 import os
 from collections.abc import Sequence
@@ -8,12 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...files import Refusal, listed, opened
+from ...files import Refusal, listed
 from ...flows.engine import Failure, read_source, start
 from ...flows.profile import profile
 from ...flows.settings import Keys
 from ...reading import Database
 from ...reading.sources import files_of
+from ...table import spellings
 from ..job import Job
 from . import LABELS, documents
 from .prepared import MEMORY_MIB
@@ -39,33 +39,18 @@ def specified(files: Sequence[Path]) -> list[str]:
     return [str(it) for it in names]
 
 
-def means(text: str, label: Any) -> bool:
-    """Whether the reader of tables makes this label of a cell."""
-    if isinstance(label, str):
-        return label in (text.strip(), text.strip().lower() * (label in ("true", "false")))
-    try:
-        return bool(float(text) == label)
-    except ValueError:
-        return False
-
-
-def spellings(files: Sequence[Path], target: str, classes: list[Any]) -> list[Any]:
+def as_written(source: Path, target: str, classes: list[Any]) -> list[Any]:
     """Programs compare answers with their own cells, such as ` >50K`, but the reader cleans those.
 
-    This looks only into plain CSV. Other tables keep the clean labels.
+    Other tables than CSV keep the clean labels.
     """
-    found, seen = dict[int, str](), set[str]()
-    for path in files:
-        with suppress(Refusal, ValueError, IndexError, csv.Error), opened(path) as stream:
-            rows = csv.reader(line.decode("utf-8-sig") for line in stream)
-            column = [it.strip() for it in next(rows, [])].index(target)
-            for text in (row[column] for row in rows if row):
-                if text not in seen:
-                    seen.add(text)
-                    found = {at: text for at, it in enumerate(classes) if means(text, it)} | found
-                if len(found) == len(classes):
-                    break
-    return [it if found.get(at, str(it)) == str(it) else found[at] for at, it in enumerate(classes)]
+    found: dict[Any, str] = {}
+    with suppress(Refusal):
+        found |= spellings(files_of(source), source, target)
+    for clean, written in list(found.items()):
+        with suppress(ValueError):
+            found.setdefault(float(clean), written)
+    return [it if found.get(it, str(it)) == str(it) else found[it] for it in classes]
 
 
 class Autopilot:
@@ -114,7 +99,7 @@ class Autopilot:
                 f"insights/ensemble/{key}": it for key, it in documents.insights(report).items()
             }
             if classes := report.get("classes"):
-                labels = spellings(files_of(self.source), report["target"], classes)
+                labels = as_written(self.source, report["target"], classes)
                 (self.job.model / LABELS).write_text(json.dumps(labels))
         for path, text in files.items():
             (output / path).parent.mkdir(parents=True, exist_ok=True)

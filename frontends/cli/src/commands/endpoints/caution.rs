@@ -81,18 +81,14 @@ impl Options {
 }
 
 /// Waits until the rollout of an endpoint has ended, if it has one, and prints its steps.
-pub(super) async fn follow(
-    global: &Global,
-    client: &ClusterClient,
-    begun: &EndpointRecord,
-) -> Result<()> {
+pub(super) async fn follow(client: &ClusterClient, begun: &EndpointRecord) -> Result<()> {
     if begun.status.rollout().is_none() {
         return Ok(());
     }
     let (name, number, mut said) = (&begun.id, begun.spec.deployment.number, String::new());
     let has_ended = |now: &EndpointRecord| {
         let rollout = now.status.rollout().filter(|_| now.spec.deployment.number == number);
-        if let Some(rollout) = rollout.filter(|_| !global.json && said != now.status.reason) {
+        if let Some(rollout) = rollout.filter(|_| said != now.status.reason) {
             said.clone_from(&now.status.reason);
             let (requests, errors) = (rollout.new.requests, rollout.new.errors());
             let seen = format!(

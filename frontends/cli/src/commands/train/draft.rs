@@ -12,12 +12,14 @@ use python::automl::{FLOW_FILE, REPORT_FILE};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use store::{SAVED_OUTPUT, Store, Tree};
-use tokio_stream::StreamExt;
 
 use crate::error::{CliError, Context, Result};
 use crate::signals::Signals;
 use crate::{follow, output};
 
+/// The last line says it all: the job has refused the table, or the worker has not found it. A crash of the job has
+/// another code (`automl/__main__.py`).
+const EXIT_REFUSED: i32 = 1;
 const FILE_BYTES_MAX: u64 = 32 << 20;
 /// The start and the end of a command take no longer, unless it waits for a slot or installs packages.
 const START_MAX: Duration = Duration::from_secs(2);
@@ -77,7 +79,7 @@ pub(super) async fn run(
         (Phase::Stopped, _) => {
             Err(CliError::new(ExitClass::JobStopped, "stopped before the training"))
         }
-        (_, Some(ExitCause::Code { code: 1, message, .. })) if is_refusal(client, &at).await? => {
+        (_, Some(ExitCause::Code { code: EXIT_REFUSED, message, .. })) => {
             Err(CliError::usage(output::cell(message)))
         }
         // The record stays, for its log.
@@ -96,15 +98,4 @@ async fn end(client: &ClusterClient, id: &str) -> Result<JobStatus> {
     let has_ended = |it: &Workload<IgnoredAny>| it.status.phase.is_terminal();
     let ended = client.wait_until(KIND_COMMAND, id, has_ended).await?;
     Ok(ended.ok_or_else(|| ClientError::NotFound(format!("`{id}` was deleted")))?.status)
-}
-
-/// Whether the last line says it all. A crash has more to tell.
-async fn is_refusal(client: &ClusterClient, command: &str) -> Result<bool> {
-    let mut lines = client.logs(command, None, false).await?;
-    while let Some(line) = lines.next().await {
-        if line?.text.starts_with("Traceback (most recent call last)") {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

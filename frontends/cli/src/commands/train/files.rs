@@ -86,6 +86,13 @@ impl Folder {
         self.checksums().contains_key(PIPELINE_FILE)
     }
 
+    /// Whether its pipeline deploys the model.
+    pub(super) fn deploys(&self) -> bool {
+        let text = fs::read_to_string(self.file(PIPELINE_FILE)).unwrap_or_default();
+        let pipeline = text.parse::<toml::Table>().unwrap_or_default();
+        pipeline.get("steps").and_then(|steps| steps.get("deploy")).is_some()
+    }
+
     /// Returns an error if a file exists, and is not as this command has written it.
     pub(super) fn check(&self, name: &str) -> Result<()> {
         let (path, written) = (self.file(name), self.checksums().remove(name));
