@@ -78,6 +78,7 @@ mod programs;
 mod provenance;
 mod pythons;
 mod queue;
+mod recover;
 mod recovery;
 mod registry;
 mod releases;

@@ -29,6 +29,10 @@ const SETTLED: Duration = Duration::from_millis(10);
 /// How long content stays that only an earlier tree needs. The next generation may just read that tree.
 const DROPPED_STAYS: Duration = Duration::from_secs(10);
 
+/// The folder of `--recover`. Survivors write there just when a process is killed, and its reader knows what is complete
+/// (`python/cohort/recover/folder.py`).
+const RECOVERED: &str = "cohort-recover";
+
 /// The store refuses to read a larger tree, so none must replace one that it can read.
 const TREE_BYTES_MAX: usize = 256 << 20;
 
@@ -185,6 +189,7 @@ impl SavedFiles {
                     open.rewritten.contains(&id)
                         || (begun - SETTLED..SystemTime::now() + SETTLED).contains(written)
                 }
+                Some(_) if Path::new(path).iter().any(|name| name == RECOVERED) => false,
                 Some(ends) => {
                     ends.may_be_incomplete(id, *written, self.open.rewritten.contains(&id))
                 }

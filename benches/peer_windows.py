@@ -1,0 +1,51 @@
+"""What peer_trainer.py and peer_lightning.py share: their options, data, model and log.
+
+Every rank appends "rank step seconds-since-the-epoch pid world_size sample sample ..." to --begun when a
+forward pass begins. `step` counts the finished steps of the optimiser.
+"""
+
+import argparse
+import os
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from peer_train import Gpt
+
+
+def options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--data", required=True)
+    parser.add_argument("--batch", type=int, required=True, help="samples per process and step")
+    parser.add_argument("--begun", required=True)
+    parser.add_argument("--saved", required=True, help="the folder of the script's own checkpoints")
+    parser.add_argument("--every", type=int, default=5)
+    parser.add_argument("--steps", type=int, default=1_000_000)
+    return parser.parse_args()
+
+
+class Windows(torch.utils.data.Dataset):  # type: ignore[misc]
+    def __init__(self, path: str) -> None:
+        self.text = np.fromfile(path, dtype=np.uint8).astype(np.int64)
+
+    def __len__(self) -> int:
+        return (len(self.text) - 1) // 128
+
+    def __getitem__(self, sample: int) -> dict[str, Any]:
+        return {"tokens": torch.tensor(self.text[sample * 128 :][:129]), "sample": sample}
+
+
+class Model(torch.nn.Module):  # type: ignore[misc]
+    def __init__(self, begun: str, step: Callable[[], int]) -> None:
+        super().__init__()
+        self.net, self.begun, self.step = Gpt(6, 384, 6, 128, 256), begun, step
+
+    def forward(self, tokens: Any, sample: Any) -> dict[str, Any]:
+        rank, size = os.environ.get("RANK", "0"), os.environ.get("WORLD_SIZE", "1")
+        fields = [rank, self.step(), time.time(), os.getpid(), size, *sample.tolist()]
+        with open(self.begun, "a") as log:
+            log.write(" ".join(map(str, fields)) + "\n")
+        return {"loss": F.cross_entropy(self.net(tokens[:, :-1]), tokens[:, 1:].flatten())}
