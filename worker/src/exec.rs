@@ -124,6 +124,9 @@ pub struct ExecPlan {
     /// The folder for its `sitecustomize.py`.
     #[serde(default)]
     pub(crate) site: Option<PathBuf>,
+    /// Whether it must not start without that file: the server of warm restarts would run the user's program.
+    #[serde(default)]
+    pub(crate) needs_site: bool,
     /// The copies of our Python package, which that file lets it import.
     #[serde(default)]
     pub(crate) package: Option<HostCache>,
@@ -422,6 +425,8 @@ impl ExecPlan {
                 environment.entry(module::PATH.into()).or_default();
             }
             module::search_first(site, &mut environment);
+        } else if self.needs_site {
+            std::process::exit(1);
         }
         let has_server = environment.contains_key(Identity::URI_VARIABLE);
         if !has_server {

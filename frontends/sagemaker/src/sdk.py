@@ -2,7 +2,8 @@
 module sends the questions to the cluster, and the reports nowhere. Python loads it at its start: as `sitecustomize` in a job
 and after `cluster env`, and as `cohort_sdk` in an environment that takes the place of an image of AWS.
 
-In a job, it also lets the program import the worker's package as `cohort`, and starts `cluster run --recover`.
+In a job, it also lets the program import the worker's package as `cohort`, and starts `cluster run --recover`
+and warm restarts.
 
 Every Python of the user gets it, even Python 2. So it needs no newer syntax, and imports little."""
 
@@ -80,6 +81,35 @@ CHANGES = {
     "sagemaker.serve.utils.telemetry_logger": send_no_reports,
     "sagemaker.core.telemetry.telemetry_logging": send_no_reports,
 }
+
+
+def notice_saves(module):
+    __import__("_cohort.warm.progress").warm.progress.watch(module)
+
+
+if IS_OF_WORKER and "COHORT_RANK_SOCKET" in os.environ and os.path.exists(PACKAGE) and sys.version_info >= (3, 10):
+    for saver in (
+        "torch.serialization",
+        "torch.distributed.checkpoint.filesystem",
+        "safetensors.torch",
+        "lightning.fabric.utilities.cloud_io",
+        "lightning_fabric.utilities.cloud_io",
+    ):
+        CHANGES[saver] = notice_saves
+
+
+def start_warm(order):
+    try:
+        if sys.version_info >= (3, 10):
+            __import__("_cohort.warm").warm.start(order)
+        elif order.startswith("serve"):
+            os._exit(1)
+    except BaseException as error:
+        # The process that imports in advance has the program's command line, but must never run it.
+        if order.startswith("serve"):
+            os._exit(1)
+        if not isinstance(error, ImportError):
+            raise
 
 
 def find_package(name):
@@ -161,6 +191,9 @@ if IS_OF_WORKER and os.environ.get("COHORT_RECOVER", "") not in ("", "0"):
         __import__("_cohort.recover").recover.install()
     else:
         sys.stderr.write("cluster: --recover has no effect on Python %d.%d; use 3.10 or later\n" % sys.version_info[:2])
+
+if IS_OF_WORKER and "COHORT_WARM" in os.environ:
+    start_warm(os.environ.pop("COHORT_WARM"))
 
 if __name__ == "sitecustomize":
     load_next()

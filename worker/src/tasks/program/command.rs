@@ -193,6 +193,7 @@ pub(super) fn program(
         former_packages,
         prepared,
         site: Some(folders.changes(task).join("site")),
+        needs_site: false,
         package: Some(site.cache("modules")),
         confinement: tenancy.map(|it| it.confinement(folder.clone(), shared)),
         environment: tenancy.map(|_| environment.clone()).unwrap_or_default(),

@@ -138,8 +138,15 @@ impl Recipe {
     pub(super) fn new(spawner: Spawner, launch: &Launch, plan: ExecPlan, folder: &Path) -> Self {
         let mut launch = Launch { limits: TaskGroup::default(), ..launch.clone() };
         let site = Some(folder.join("site"));
-        let mut plan =
-            ExecPlan { site, prepared: None, client: None, kept: None, stored: None, ..plan };
+        let mut plan = ExecPlan {
+            site,
+            needs_site: true,
+            prepared: None,
+            client: None,
+            kept: None,
+            stored: None,
+            ..plan
+        };
         // By this variable, the worker finds and kills what a process has left behind.
         for variables in [&mut launch.environment, &mut plan.environment] {
             if let Some(file) = variables.get_mut(METRICS_FILE) {
