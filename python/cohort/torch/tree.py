@@ -1,0 +1,149 @@
+"""A state as JSON and named tensors. Nothing is pickled, so reading a peer's state or a checkpoint runs no code."""
+
+import collections
+import hashlib
+import json
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from .errors import refuse
+
+Tensors = dict[str, torch.Tensor]
+SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "Size": torch.Size}
+MAPPINGS: dict[str, Any] = {
+    "dict": dict,
+    "OrderedDict": collections.OrderedDict,
+    "Counter": collections.Counter,
+}
+
+
+class Packer:
+    """Turns values into trees. A node is a plain value, or a list that starts with its kind. Tensors are not copied."""
+
+    def __init__(self, shares: bool) -> None:
+        # Whether tied weights are kept only once.
+        self._shares = shares
+        self.tensors: Tensors = {}
+        self._names: dict[object, str] = {}
+
+    def pack(self, value: Any, path: str) -> Any:
+        kind = type(value).__name__
+        if value is None or type(value) in (bool, int, float, str):
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value.detach(), path)
+        if type(value) is SEQUENCES.get(kind):
+            return [kind, [self.pack(item, f"{path}.{index}") for index, item in enumerate(value)]]
+        if type(value) is MAPPINGS.get(kind):
+            return [
+                kind,
+                [
+                    [self.pack(key, path), self.pack(item, f"{path}.{key}")]
+                    for key, item in value.items()
+                ],
+            ]
+        if type(value) is collections.deque:
+            return [kind, self.pack(list(value), path), value.maxlen]
+        if isinstance(value, bytes):
+            return ["bytes", value.hex()]
+        if isinstance(value, torch.dtype):
+            return ["dtype", dtype_name(value)]
+        numpy = sys.modules.get("numpy")
+        if (
+            numpy
+            and isinstance(value, numpy.ndarray | numpy.generic)
+            and value.dtype.kind in "biufc"
+        ):
+            return [
+                "numpy",
+                self._tensor(torch.from_numpy(numpy.array(value)), path),
+                kind == "ndarray",
+            ]
+        refuse(
+            f"`{path}` is a {kind}, which cannot be saved; expected tensors, arrays, numbers, strings, lists or dicts: "
+            "convert it in state_dict()"
+        )
+
+    def _tensor(self, tensor: torch.Tensor, path: str) -> Any:
+        if tensor.is_sparse:
+            tensor = tensor.coalesce()
+            return ["sparse", self.pack([tensor.indices(), tensor.values(), tensor.shape], path)]
+        memory = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
+        if memory not in self._names or not self._shares:
+            while path in self.tensors:
+                path += "'"
+            self._names[memory], self.tensors[path] = path, tensor
+        return ["tensor", self._names[memory], tensor.device.type != "cpu"]
+
+
+def unpack(node: Any, tensors: Mapping[str, torch.Tensor], device: torch.device | None) -> Any:
+    """The reverse of `Packer.pack`. Tensors that were on an accelerator move to `device`, if there is one."""
+    if not isinstance(node, list):
+        return node
+    kind, content = node[:2]
+    if kind == "tensor":
+        return tensors[content].to(device) if node[2] and device else tensors[content]
+    if kind in SEQUENCES:
+        return SEQUENCES[kind]([unpack(item, tensors, device) for item in content])
+    if kind in MAPPINGS:
+        return MAPPINGS[kind](
+            {unpack(key, tensors, device): unpack(item, tensors, device) for key, item in content}
+        )
+    inner = unpack(content, tensors, device)
+    if kind == "deque":
+        return collections.deque(inner, node[2])
+    if kind == "sparse":
+        return torch.sparse_coo_tensor(*inner, check_invariants=True).coalesce()
+    if kind == "numpy":
+        return inner.numpy() if node[2] else inner.numpy()[()]
+    return bytes.fromhex(inner) if kind == "bytes" else dtype_named(inner)
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def dtype_named(name: str) -> torch.dtype:
+    dtype = vars(torch).get(name)
+    if not isinstance(dtype, torch.dtype):
+        refuse(
+            f"the state has a tensor of type `{name}`, which PyTorch {torch.__version__} does not know"
+        )
+    return dtype
+
+
+def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Its elements in order; the same memory if it is contiguous."""
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def checksum(tensor: torch.Tensor) -> int:
+    """The sum of its 64-bit words, which is as fast as reading them."""
+    data = as_bytes(tensor)
+    if data.storage_offset() % 8:
+        data = data.clone()
+    whole = len(data) // 8 * 8
+    total = int(data[:whole].view(torch.int64).sum()) if whole else 0
+    return total + int.from_bytes(bytes(data[whole:].tolist()), "little")
+
+
+def digest(node: Any, tensors: Mapping[str, torch.Tensor]) -> str:
+    """Equal for equal values, in whatever order their dicts are."""
+
+    def canonical(node: Any) -> Any:
+        if not isinstance(node, list) or not node:
+            return node
+        kind = node[0]
+        if kind == "tensor":
+            return checksum(tensors[node[1]])
+        if kind in MAPPINGS:
+            return sorted(json.dumps([canonical(key), canonical(item)]) for key, item in node[1])
+        if kind in SEQUENCES:
+            items = [canonical(item) for item in node[1]]
+            return sorted(items, key=repr) if kind == "set" else items
+        return canonical(node[1])
+
+    return hashlib.blake2b(json.dumps(canonical(node)).encode(), digest_size=8).hexdigest()
