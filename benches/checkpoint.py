@@ -1,8 +1,9 @@
 """What a checkpoint of about 430 MB costs the steps: Cohort beside PyTorch DCP's async save, by turns.
 
-Usage: benches/checkpoint.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--batch N] [--steps N] [--every N]
+Usage: benches/checkpoint.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--batch N] [--steps N] [--every N] [--program]
 One process of two threads on either side, the same GPT and batch, a folder as store. A stall is how long
 the call that saves holds up the step loop; the slow-down compares the same steps with and without saving.
+With --program, a PyTorch program saves through its worker and with `async_save`, by turns. That takes a minute.
 """
 
 import argparse
@@ -41,15 +42,40 @@ def peer(venv, text, args):
     return json.loads(done.stdout.splitlines()[-1])
 
 
+def program(args):
+    rounds = args.rounds or 7
+    with tempfile.TemporaryDirectory() as folder:
+        command = [os.path.abspath(args.binary), "--dir", os.path.join(folder, "cluster"), "run", "--local",
+                   "--keep", "1", "--shared-folder", "--", os.path.join(os.path.abspath(args.venv), "bin", "python"),
+                   os.path.join(HERE, "peer_checkpoint.py"), "--data", text_file(folder), "--layers", str(LAYERS),
+                   "--width", str(WIDTH), "--heads", str(HEADS), "--batch", "2", "--turns", str(rounds)]
+        done = subprocess.run(command, capture_output=True, text=True, cwd=folder)
+    if done.returncode != 0:
+        sys.exit(f"{' '.join(command)}: {done.stdout}{done.stderr}")
+    result = json.loads(next(line[line.index("{"):] for line in done.stdout.splitlines() if '{"stalls"' in line))
+    peer = statistics.median(next(iter(result["stalls"].values())))
+    print(f"{result['bytes'] / 1e6:.0f} MB, {rounds} rounds\n")
+    print("| | stall ms, median (range) | first save ms | share of `async_save`'s stall |")
+    print("|---|---|---|---|")
+    for name, stalls in result["stalls"].items():
+        median = statistics.median(stalls)
+        print(f"| {name} | {1e3 * median:.0f} ({1e3 * min(stalls):.0f} to {1e3 * max(stalls):.0f}) | "
+              f"{1e3 * stalls[0]:.0f} | {median / peer:.2f} |")
+
+
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("binary")
     parser.add_argument("venv")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, help="default: 3, or 7 with --program")
+    parser.add_argument("--program", action="store_true")
     parser.add_argument("--batch", type=int, default=8)
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--every", type=int, default=10)
     args = parser.parse_args()
+    if args.program:
+        return program(args)
+    args.rounds = args.rounds or 3
     rows = {"Cohort": [], "PyTorch DCP async": []}
     with tempfile.TemporaryDirectory() as folder:
         text = text_file(folder)

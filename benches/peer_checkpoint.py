@@ -2,7 +2,8 @@
 asynchronously, every so many steps.
 
 One process. Prints one JSON line: how long each call held up the steps, the mean time from step to step
-with and without saving, and the state's size.
+with and without saving, and the state's size. With `--turns`, it must run as a command of a cluster, and
+compares the stalls of PyTorch's own saves with those through the worker.
 """
 
 import argparse
@@ -25,6 +26,61 @@ from peer_train import Gpt
 WARMUP = 3
 
 
+def by_turns(step, net, optimizer, rounds):
+    """The stalls of each way to save. Each save follows a step, and is stored before the next step."""
+    import cohort.torch
+    from cohort.torch.staging import Checkpoints
+    from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
+
+    folder, checkpoints = tempfile.mkdtemp(prefix="peer-checkpoint-"), Checkpoints()
+    stager = DefaultStager(StagingOptions(False, False, False, False))
+
+    def nested():
+        return {"model": net.state_dict(), "optimizer": optimizer.state_dict()}
+
+    def flat():
+        tensors = {f"model.{name}": tensor for name, tensor in net.state_dict().items()}
+        for index, values in optimizer.state_dict()["state"].items():
+            tensors.update({f"optimizer.{index}.{name}": value for name, value in values.items()})
+        return tensors
+
+    def peer(number, **options):
+        return dcp.async_save(nested(), checkpoint_id=os.path.join(folder, "peer"), **options).result
+
+    def stored(number):
+        while cohort.torch.StorageReader().step != number:
+            time.sleep(0.05)
+
+    def whole(number):
+        assert checkpoints.save(number, flat(), b"")
+        return lambda: stored(number)
+
+    def sharded(number):
+        dcp.save(nested(), storage_writer=cohort.torch.StorageWriter(number))
+        return lambda: stored(number)
+
+    ways = {
+        "PyTorch's `async_save`": peer,
+        "`async_save` with a reused stager": lambda number: peer(number, async_stager=stager),
+        "`cohort.torch.Run`": whole,
+        "`dcp.save` with `cohort.torch.StorageWriter`": sharded,
+    }
+    step(0)
+    checkpoints.reserve(flat())
+    stalls, number = {name: [] for name in ways}, 0
+    for _ in range(rounds):
+        for name, save in ways.items():
+            number += 1
+            step(number)
+            at = time.perf_counter()
+            finish = save(number)
+            stalls[name].append(time.perf_counter() - at)
+            finish()
+            shutil.rmtree(os.path.join(folder, "peer"), ignore_errors=True)
+    shutil.rmtree(folder)
+    return {"stalls": stalls, "bytes": sum(tensor.nbytes for tensor in flat().values())}
+
+
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--data", required=True)
@@ -35,6 +91,7 @@ def main():
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--every", type=int, default=10)
     parser.add_argument("--threads", type=int, default=2)
+    parser.add_argument("--turns", type=int, metavar="ROUNDS")
     args = parser.parse_args()
     torch.set_num_threads(args.threads)
     torch.manual_seed(1)
@@ -78,6 +135,9 @@ def main():
         shutil.rmtree(folder)
         return mean, calls
 
+    if args.turns:
+        print(json.dumps(by_turns(step, net, optimizer, args.turns)))
+        return dist.destroy_process_group()
     plain, _ = run(False)
     saved, calls = run(True)
     print(json.dumps({

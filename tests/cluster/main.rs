@@ -93,6 +93,7 @@ mod schedules;
 mod serverless;
 mod serving;
 mod slow_store;
+mod staged;
 mod subfolders;
 mod teams;
 mod tracking_api;

@@ -236,7 +236,7 @@ pub enum Command {
     Drain(args::Drain),
     /// Schedule tasks on a drained worker again.
     Undrain(args::WorkerName),
-    /// List the checkpoints of a job.
+    /// List the checkpoints of a job or command.
     Checkpoints(args::Named),
     /// Verify, compare or export checkpoints of a job, or delete files that none of them needs.
     #[command(subcommand)]
