@@ -5,7 +5,8 @@
 //! after a reconnect, a task stays in the inventory until its exit is acknowledged, orders arrive in
 //! their order or not at all. Ranks form a group when all of them are there, take the newest state that
 //! one of them holds, and hold it only once they have it whole; some hang, until they are killed; on
-//! one host they may compute otherwise. To repeat a failing history, with a trace:
+//! one host they may compute otherwise. In every fourth history the jobs are commands whose
+//! processes become ranks. To repeat a failing history, with a trace:
 //! `COHORT_SEED=<seed>`; for more of them than usual: `COHORT_HISTORIES=<how many>`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,8 +23,9 @@ use api::protocol::session::{
 };
 use api::records::{
     CheckpointRecord, KIND_CHECKPOINT, KIND_JOB, KIND_MODEL, KIND_REPLICAS, Moment, Phase,
-    ReplicasSpec,
+    Processes, ReplicasSpec,
 };
+use api::spec::command::{CommandSpec, KIND_COMMAND, PROGRAM_FINGERPRINT};
 use coordinator_core::{Effect, Input, Millis, Records, Retention, SessionId, Transaction, Write};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -62,6 +64,8 @@ fn random_histories_keep_the_invariants_and_come_to_rest() {
     if given.is_none() {
         let least = [
             ("succeeded", 1),
+            ("programs succeeded", 1),
+            ("programs regrouped", HISTORIES / 10),
             ("failed", 1),
             ("stopped", 1),
             ("restarts", HISTORIES / 2),
@@ -113,6 +117,12 @@ impl Seen {
     fn add_history(&mut self, history: &History) {
         history.seen.0.iter().for_each(|(what, times)| self.add(what, *times));
         for job in history.shell.jobs() {
+            if history.shell.has_programs {
+                let has_succeeded = job.status.phase == Phase::Succeeded;
+                assert!(!has_succeeded || history.released.contains(&job.id), "{job:?}");
+                self.add("programs succeeded", u64::from(has_succeeded));
+                self.add("programs regrouped", job.status.regroups);
+            }
             match job.status.phase {
                 Phase::Succeeded => self.add("succeeded", 1),
                 Phase::Failed => self.add("failed", 1),
@@ -216,8 +226,10 @@ impl SimWorker {
     }
 
     fn end(&mut self, task: &TaskId, cause: ExitCause) {
-        self.tasks.remove(task);
-        self.facts.push_back((task.clone(), TaskEvent::Exited { cause, saving: false }));
+        let ended = self.tasks.remove(task).map(|running| running.assignment);
+        let saving = matches!(ended, Some(Assignment::Command(_))) && cause != ExitCause::Completed;
+        self.facts.push_back((task.clone(), TaskEvent::Exited { cause, saving }));
+        self.facts.extend(saving.then(|| (task.clone(), TaskEvent::Saved { fact: None })));
     }
 }
 
@@ -250,11 +262,14 @@ struct History {
     collections: VecDeque<(Name, Option<Generation>, Records)>,
     /// In the store: job, generation, step, and whether it is complete.
     stored: Vec<(Name, Generation, u64, bool)>,
+    /// The commands of which a rank has come to the end of its loop.
+    released: BTreeSet<Name>,
     seen: Seen,
 }
 
 fn play(seed: u64) -> History {
-    let shell = Shell::new();
+    let mut shell = Shell::new();
+    shell.has_programs = seed % 8 >= 6;
     let mut history = History {
         shell,
         random: ChaCha8Rng::seed_from_u64(seed),
@@ -267,6 +282,7 @@ fn play(seed: u64) -> History {
         diagnoses: VecDeque::new(),
         collections: VecDeque::new(),
         stored: Vec::new(),
+        released: BTreeSet::new(),
         seen: Seen::default(),
     };
     for (name, slots) in [("w1", 1), ("w2", 2), ("w3", 3)] {
@@ -399,7 +415,17 @@ impl History {
         );
         let folder = std::path::Path::new("/data");
         let spec = JobSpec::parse(&text, "job.toml", folder, &[]).expect("a job");
-        self.ask(Command::Submit { owner: String::new(), spec: spec.into() });
+        let spec = match self.shell.has_programs {
+            false => spec.into(),
+            true => api::Spec::Command(CommandSpec {
+                ranks: spec.resources.ranks,
+                retries: spec.recovery.max_failures,
+                recovery: Some(Box::new(spec.recovery)),
+                keep: Some(Box::new(spec.checkpoint)),
+                ..CommandSpec::new(spec.name, vec!["train".into()])
+            }),
+        };
+        self.ask(Command::Submit { owner: String::new(), spec });
     }
 
     fn ask(&mut self, command: Command) {
@@ -409,7 +435,8 @@ impl History {
     fn client_stop(&mut self) {
         let is_job = self.below(4) > 0;
         let name = if is_job { JOBS[self.below(4) as usize] } else { self.some_endpoint() };
-        let kind = if is_job { KIND_JOB } else { KIND_REPLICAS };
+        let kind = if self.shell.has_programs { KIND_COMMAND } else { KIND_JOB };
+        let kind = if is_job { kind } else { KIND_REPLICAS };
         self.ask(Command::Stop { kind: kind.into(), name: name.into() });
     }
 
@@ -712,6 +739,9 @@ impl History {
 
     /// How the ranks of a worker compute.
     fn fingerprint(&self, name: &str) -> String {
+        if self.shell.has_programs {
+            return PROGRAM_FINGERPRINT.into();
+        }
         let is_other = self.is_mixed && name == "w3";
         if is_other { "other".into() } else { "same".into() }
     }
@@ -764,14 +794,21 @@ impl History {
     fn progress(&mut self) {
         let Some((name, task)) = self.some_task() else { return };
         let fingerprint = self.fingerprint(name);
+        let job = self.shell.job(task.workload.as_str());
+        let is_released = job.is_some_and(|job| job.status.processes == Processes::Released);
         let worker = self.workers.get_mut(name).expect("a worker");
         let is_going = worker.is_leaving || worker.is_draining;
         let running = worker.tasks.get_mut(&task).expect("a task");
+        // Nobody watches a program after its loop.
+        running.hangs &= !is_released;
         if running.waits || running.hangs {
             return;
         }
-        let is_train = matches!(running.assignment, Assignment::Train(_));
+        let is_train = !matches!(running.assignment, Assignment::Serve(_));
         match running.stage {
+            0 if running.is_stopping && matches!(running.assignment, Assignment::Command(_)) => {
+                worker.end(&task, ExitCause::Signal { signal: 15, message: String::new() });
+            }
             0 if is_train && running.rank.is_none() => {
                 running.stage = IDLE;
                 worker.report(&task, RankReport::Ready { fingerprint });
@@ -865,6 +902,7 @@ impl History {
         if state.is_pausing && self.pause_together(&job, generation, size) {
             return;
         }
+        let is_program = self.shell.has_programs;
         let by = if self.is_busy { 1 } else { 5 };
         let worker = self.workers.get_mut(name).expect("a worker");
         let state = worker.tasks.get_mut(task).expect("a task");
@@ -878,6 +916,10 @@ impl History {
         *held += by;
         let step = *held;
         if step >= 30 {
+            if is_program {
+                worker.report(task, RankReport::Released { step: TrainStep(30) });
+                self.released.insert(job.clone());
+            }
             if is_first {
                 let (key, step) = (format!("models/{job}"), TrainStep(30));
                 let model = ModelFact { key, step, ..ModelFact::default() };
@@ -994,6 +1036,11 @@ impl History {
         let Some((&name, _)) = owner else { return };
         if let CoordinatorMessage::Start { task, assignment, .. } = &message {
             self.check_start(name, task);
+            if let Assignment::Command(command) = assignment.as_ref()
+                && let Some(fact) = &command.restore
+            {
+                assert!(self.is_stored(&task.workload, fact), "{task}: its state is gone");
+            }
             if let Assignment::Train(train) = assignment.as_ref() {
                 let job = self.shell.job(task.workload.as_str()).expect("a job");
                 if !train.spare {
@@ -1027,7 +1074,7 @@ impl History {
                 }
                 let is_older = |(other, running): (&TaskId, &Running)| {
                     let is_spare = running.stage == IDLE || running.rank.is_none();
-                    let is_rank = matches!(*assignment, Assignment::Train(_));
+                    let is_rank = assignment.is_in_gang();
                     let is_older =
                         is_rank && running.generation < assignment.generation() && !is_spare;
                     (other.workload == task.workload && is_older).then(|| other.clone())
@@ -1043,12 +1090,14 @@ impl History {
                 }
                 let restore = match assignment.as_ref() {
                     Assignment::Train(train) => train.restore.as_ref().map(|fact| fact.step.0),
-                    Assignment::Serve(_) | Assignment::Command(_) => None,
+                    Assignment::Command(it) => it.restore.as_ref().map(|fact| fact.step.0),
+                    Assignment::Serve(_) => None,
                 };
                 let (rank, world_size) = match assignment.as_ref() {
-                    Assignment::Train(train) if train.spare => (None, 0),
+                    _ if assignment.is_spare() => (None, 0),
                     Assignment::Train(train) => (Some(train.rank), train.world_size),
-                    Assignment::Serve(_) | Assignment::Command(_) => (None, 1),
+                    Assignment::Command(it) => (Some(it.rank), it.world_size),
+                    Assignment::Serve(_) => (None, 1),
                 };
                 let running = Running {
                     generation: assignment.generation(),

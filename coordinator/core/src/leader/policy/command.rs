@@ -186,8 +186,8 @@ impl Leader {
         let has_started = |place: &Placement| {
             self.task(command, place).is_some_and(|task| task.stage >= Stage::Started)
         };
-        // Only the worker of an app reports an address.
-        let app = presence.present.first().and_then(|place| self.task(command, place)?.address);
+        let app = presence.present.first().filter(|_| spec.app);
+        let app = app.and_then(|place| self.task(command, place)?.address);
         if command.phase() == Phase::Starting && presence.present.iter().all(has_started) {
             self.change(draft, command, |status| {
                 status.phase = Phase::Running;

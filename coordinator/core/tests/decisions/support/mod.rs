@@ -16,6 +16,7 @@ use api::protocol::session::WorkerHello;
 use api::records::{
     CheckpointRecord, JobRecord, KIND_CHECKPOINT, KIND_JOB, KIND_REPLICAS, Phase, ReplicasRecord,
 };
+use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::units::Span;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::experiment;
@@ -47,6 +48,8 @@ pub struct Shell {
     pub log: Vec<Transaction>,
     /// Whether the leader cannot read the archive.
     pub is_behind: bool,
+    /// Whether commands whose processes are ranks take the place of jobs, and must keep their invariants.
+    pub has_programs: bool,
     /// For the next leader.
     pub retention_ms: Option<u64>,
     index: Arc<archive::Index>,
@@ -87,6 +90,7 @@ impl Shell {
             now,
             log,
             is_behind: false,
+            has_programs: false,
             retention_ms: None,
             index,
             archiver: Default::default(),
@@ -180,11 +184,16 @@ impl Shell {
         Step { is_tick: false, decision, outcome }
     }
 
+    /// A job, or a command that stands for one.
     pub fn job(&self, name: &str) -> Option<Rc<JobRecord>> {
-        let version = self.records.get(KIND_JOB, name)?.version;
+        let kind = if self.has_programs { KIND_COMMAND } else { KIND_JOB };
+        let version = self.records.get(kind, name)?.version;
         let mut decoded = self.decoded.borrow_mut();
         if decoded.get(name).is_none_or(|(known, _)| *known != version) {
-            let (_, job) = self.records.read(KIND_JOB, name).expect("readable")?;
+            let job = match self.has_programs {
+                true => as_job(self.records.read(kind, name).expect("readable")?.1),
+                false => self.records.read(kind, name).expect("readable")?.1,
+            };
             decoded.insert(name.to_owned(), (version, Rc::new(job)));
         }
         Some(decoded[name].1.clone())
@@ -207,7 +216,8 @@ impl Shell {
     }
 
     pub fn jobs(&self) -> Vec<Rc<JobRecord>> {
-        let ids: Vec<String> = self.records.list(KIND_JOB, "").map(|(k, _)| k.id.clone()).collect();
+        let kind = if self.has_programs { KIND_COMMAND } else { KIND_JOB };
+        let ids: Vec<String> = self.records.list(kind, "").map(|(k, _)| k.id.clone()).collect();
         ids.iter().filter_map(|id| self.job(id)).collect()
     }
 
@@ -302,6 +312,12 @@ impl Shell {
             assert_eq!(job.status.phase.is_terminal(), job.status.ended_ms.is_some(), "{job:?}");
         }
     }
+}
+
+fn as_job(command: api::records::Workload<CommandSpec>) -> JobRecord {
+    let mut spec = api::JobSpec::of_channel("train", "file:///data").expect("a job");
+    spec.resources.ranks = command.spec.ranks;
+    JobRecord::of(command.id, command.name, spec, command.status)
 }
 
 fn is_metric(input: &Input) -> bool {
