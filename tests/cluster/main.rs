@@ -45,6 +45,7 @@ mod health;
 mod hub;
 mod idle;
 mod import;
+mod in_place;
 mod journal;
 mod kills;
 mod launch;

@@ -44,7 +44,9 @@ class Group:
         self._gloo: Any = None
         self._nccl: Any = None
         self._listeners: set[Address] = set()
+        # The calls that have begun, and whether one of them is NCCL's.
         self._works: list[Any] = []
+        self._is_on_gpu = False
         self._capacities: dict[str, int] = {}
         self._calls: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._results: queue.SimpleQueue[str | None] = queue.SimpleQueue()
@@ -115,7 +117,8 @@ class Group:
                 dist.PrefixStore("nccl", store), self.rank, self.size, options
             )
             # NCCL connects in its first call, which blocks.
-            self._finish([self._nccl.allreduce([torch.zeros(1, device=self.device)])])
+            if self.broken is None:
+                self._finish([self._nccl.allreduce([torch.zeros(1, device=self.device)])], True)
 
     def _serve(self) -> None:
         if self.device.type == "cuda":
@@ -171,6 +174,7 @@ class Group:
             self.check()
             raise
         self._works.append(work)
+        self._is_on_gpu |= tensor.is_cuda
         count = 0 if tensor.is_sparse else tensor.numel()
         self.flight.started(
             operation, dtype_name(tensor.dtype), count, count * tensor.element_size(), work
@@ -192,15 +196,15 @@ class Group:
     def wait(self) -> None:
         """Waits for all calls that have begun."""
         if self._works:
-            self._call(lambda: self._finish(self._works))
-            self._works = []
+            self._call(lambda: self._finish(self._works, self._is_on_gpu))
+            self._works, self._is_on_gpu = [], False
             self.flight.ended("completed")
 
-    def _finish(self, works: list[Any]) -> None:
+    def _finish(self, works: list[Any], on_gpu: bool) -> None:
         for work in works:
             work.wait()
-        if self._nccl is not None:
-            # NCCL's `wait` only orders the streams. No weight may change before the sums are known to be complete.
+        if on_gpu:
+            # NCCL's `wait` only orders the streams. No weight may change before the sums are complete.
             torch.cuda.current_stream().synchronize()
 
     def exchange(self, topic: str, message: Any) -> list[Any]:

@@ -147,14 +147,10 @@ class State:
 
     def load(self, state: Packed, device: torch.device) -> None:
         for name, target in self._objects.items():
-            # These two copy their tensors to the right device themselves.
-            is_optimizer = any(target is it for it in self.optimizers)
-            value = unpack(
-                state.trees[name],
-                state.tensors,
-                None if is_optimizer or name == "model" else device,
-            )
-            if is_optimizer:
+            # A module copies into its own tensors, and a GPU may have no room for a second model.
+            to = None if isinstance(target, torch.nn.Module) else device
+            value = unpack(state.trees[name], state.tensors, to)
+            if any(target is it for it in self.optimizers):
                 load_optimizer(target, value)
             else:
                 fill(target, value)

@@ -41,6 +41,8 @@ class Net(nn.Module):
         self.rare, self.never = nn.Parameter(torch.ones(())), nn.Parameter(torch.ones(3))
 
     def forward(self, index, x):
+        while Path(sys.argv[1], f"hang-{os.getpid()}").exists():
+            time.sleep(0.05)
         y = self.layers(self.frozen(x) + self.table(index)).squeeze(1)
         return y * self.rare if 7 in index else y
 
@@ -101,8 +103,6 @@ def main():
             file.write(f"{step.number} {run.rank} {run.world_size} {os.getpid()}\n")
         if step.ends_epoch:
             run.log({"validation:epoch": step.epoch})
-        while (folder / f"hang-{os.getpid()}").exists():
-            time.sleep(0.05)
         if (folder / "end").exists():
             run.stop()
         time.sleep(0.05)
@@ -116,8 +116,8 @@ def main():
     )
     if run.rank != 0:
         return
-    if "SM_MODEL_DIR" in os.environ:
-        torch.save(result, Path(os.environ["SM_MODEL_DIR"], "result.pt"))
+    if "CLUSTER_MODEL_DIR" in os.environ:
+        torch.save(result, Path(os.environ["CLUSTER_MODEL_DIR"], "result.pt"))
     # A command has one Run, so this process pretends to be another.
     for name in ("COHORT_RANK_SOCKET", "WORLD_SIZE"):
         os.environ.pop(name, None)
