@@ -36,7 +36,7 @@ def main():
         net.load_state_dict(saved["net"])
         optimizer.load_state_dict(saved["optimizer"])
         step = saved["step"]
-    model = torch.nn.parallel.DistributedDataParallel(net)
+    model = torch.nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=True)
     text = np.frombuffer(open(args.data, "rb").read(), dtype=np.uint8).astype(np.int64)
     windows = (len(text) - 1) // 128
     order = np.random.default_rng(1).permutation(windows)

@@ -1,8 +1,4 @@
-"""What peer_trainer.py and peer_lightning.py share: their options, data, model and log.
-
-Every rank appends "rank step seconds-since-the-epoch pid world_size sample sample ..." to --begun when a
-forward pass begins. `step` counts the finished steps of the optimiser.
-"""
+"""What the PyTorch programs of own_recovery.py share: options, data, model, and the log that watched.py reads."""
 
 import argparse
 import os
@@ -38,6 +34,17 @@ class Windows(torch.utils.data.Dataset):  # type: ignore[misc]
         return {"tokens": torch.tensor(self.text[sample * 128 :][:129]), "sample": sample}
 
 
+def log_begun(path: str, rank: int, step: int, ranks: int, *samples: int) -> None:
+    with open(path, "a") as log:
+        log.write(
+            " ".join(map(str, [rank, step, time.time(), os.getpid(), ranks, *samples])) + "\n"
+        )
+
+
+def loss(net: torch.nn.Module, tokens: torch.Tensor) -> torch.Tensor:
+    return F.cross_entropy(net(tokens[:, :-1]), tokens[:, 1:].flatten())
+
+
 class Model(torch.nn.Module):  # type: ignore[misc]
     def __init__(self, begun: str, step: Callable[[], int]) -> None:
         super().__init__()
@@ -45,7 +52,5 @@ class Model(torch.nn.Module):  # type: ignore[misc]
 
     def forward(self, tokens: Any, sample: Any) -> dict[str, Any]:
         rank, size = os.environ.get("RANK", "0"), os.environ.get("WORLD_SIZE", "1")
-        fields = [rank, self.step(), time.time(), os.getpid(), size, *sample.tolist()]
-        with open(self.begun, "a") as log:
-            log.write(" ".join(map(str, fields)) + "\n")
-        return {"loss": F.cross_entropy(self.net(tokens[:, :-1]), tokens[:, 1:].flatten())}
+        log_begun(self.begun, int(rank), self.step(), int(size), *sample.tolist())
+        return {"loss": loss(self.net, tokens)}

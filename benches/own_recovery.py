@@ -1,0 +1,225 @@
+"""Users' own PyTorch programs under Cohort, beside torchrun and torchft, in turns, in one run.
+
+Usage: benches/own_recovery.py CLUSTER VENV stall|frameworks|goodput|cost [--only NAMES] [--rounds N]
+All train the GPT of recovery.py. docs/benchmarks.md has the definitions, and what VENV needs.
+"""
+
+import argparse
+import contextlib
+import itertools
+import os
+import random
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections import defaultdict
+
+from train import text_file
+from watched import HERE, Begun, Recovery, Watched, send, spread, torchrun, watched
+
+# The program in this folder, and the flags of `cluster run`. None stands for the peer's launcher.
+WAYS: dict[str, tuple[str, list[str] | None]] = {
+    "torchrun": ("peer_recovery.py", None),
+    "cold": ("peer_recovery.py", ["--cold"]),
+    "warm": ("peer_recovery.py", []),
+    "run": ("peer_run.py", []),
+    "spare": ("peer_run.py", ["--spares=1"]),
+    "elastic": ("peer_run.py", []),
+    "torchft": ("peer_torchft.py", None),
+    "trainer-torchrun": ("peer_trainer.py", None),
+    "trainer": ("peer_trainer.py", ["--recover"]),
+    "lightning-torchrun": ("peer_lightning.py", None),
+    "lightning": ("peer_lightning.py", ["--recover"]),
+}
+CHECKPOINT_STEPS = 5
+KILL_SECONDS = 15
+TURN_SECONDS = 3
+
+
+def command(args: argparse.Namespace, way: str, every: int = CHECKPOINT_STEPS) -> list[str]:
+    script, flags = WAYS[way]
+    words = [str(HERE / script), "--data", args.text, "--batch", str(args.batch)]
+    if script in ("peer_run.py", "peer_torchft.py"):
+        words += ["--ranks", str(args.ranks)]
+    else:
+        folder = "." if flags is None else "$CLUSTER_CHECKPOINT_DIR"
+        words += ["--saved", f"{folder}/state", "--every", str(every)]
+    python = f"{args.venv}/bin/python"
+    if flags is None:
+        return [python, *words] if way == "torchft" else [*torchrun(args.venv, args.ranks), *words]
+    ranks = f"1..{args.ranks}" if way == "elastic" else args.ranks
+    return [args.cluster, "run", "--local", f"--ranks={ranks}", *flags, "--", python, *words]
+
+
+def start(program: Watched, args: argparse.Namespace, way: str, every: int) -> None:
+    """Returns when the program trains, and Cohort has had the time to prepare a warm process."""
+    words = command(args, way, every)
+    program.launch(words)
+    if way == "torchft":
+        program.until("the lighthouse", lambda _: (program.folder / "lighthouse").exists())
+        for replica in range(args.ranks):
+            program.launch([*words, f"--replica={replica}"])
+    program.steady(2)
+    if WAYS[way][1] is not None:
+        time.sleep(args.settle)
+
+
+def stall(args: argparse.Namespace, pairs: dict[str, str]) -> None:
+    """`pairs` names the peer of each of our ways."""
+    ways = [way for way in pairs if way in args.only]
+    rounds: dict[str, list[list[Recovery]]] = defaultdict(list)
+    for number in range(args.rounds):
+        for way in dict.fromkeys(itertools.chain(*((pairs[way], way) for way in ways))):
+            # A script that saves by itself is killed after its next checkpoint is complete.
+            steps = 4 if WAYS[way][0] == "peer_run.py" else CHECKPOINT_STEPS + 2
+            faults = args.faults if way in pairs else args.peer_faults
+            with watched(args.ranks) as program:
+                start(program, args, way, CHECKPOINT_STEPS)
+                found = program.recoveries(faults, steps, random.Random(number))
+            rounds[way].append(found)
+            print(way, *(f"{one.seconds:.2f}" for one in found), file=sys.stderr)
+
+    def median(found: list[Recovery]) -> float:
+        return statistics.median(one.seconds for one in found)
+
+    print("| | kill to next step, s | faults | ratio | most steps lost | samples repeated |")
+    print("|---|---|---|---|---|---|")
+    for way, own in rounds.items():
+        found = list(itertools.chain(*own))
+        peer = rounds[pairs.get(way, way)]
+        ratios = [median(theirs) / median(ours) for theirs, ours in zip(peer, own, strict=True)]
+        logs_samples = WAYS[way][0] in ("peer_trainer.py", "peer_lightning.py")
+        print(
+            f"| {way} | {spread([one.seconds for one in found])} | {len(found)} "
+            f"| {spread(ratios, 1) if way in pairs else ''} "
+            f"| {max(one.steps_lost for one in found)} "
+            f"| {sum(one.samples_repeated for one in found) if logs_samples else ''} |"
+        )
+
+
+def progress(rows: list[Begun], since: float, until: float) -> tuple[int, float]:
+    """The steps and seconds between the first moments after these two at which a new step begins."""
+    records: list[Begun] = []
+    for row in rows:
+        if not records or row.step > records[-1].step:
+            records.append(row)
+    first, last = (next(row for row in records if row.time >= at) for at in (since, until))
+    return last.step - first.step, last.time - first.time
+
+
+def disturbed(args: argparse.Namespace, way: str) -> tuple[float, float, float]:
+    """Returns the samples a second before, during and after the kills."""
+    with watched(args.ranks) as program:
+        start(program, args, way, CHECKPOINT_STEPS)
+        program.steady(3, since=time.time())
+        began = time.time()
+        calm = began + args.calm
+        # The kills come a second into each period, so that the period holds the whole recovery.
+        for fault in range(args.faults):
+            time.sleep(max(0, calm + 1 + fault * KILL_SECONDS - time.time()))
+            program.kill(fault % args.ranks)
+            if way == "torchft":
+                program.launch([*command(args, way), f"--replica={fault % args.ranks}"])
+        ended = calm + args.faults * KILL_SECONDS
+        time.sleep(ended - time.time())
+        again = program.steady(2, since=ended)[-1].time
+        time.sleep(args.calm)
+        rows = program.steady(3, since=again + args.calm)
+    samples = args.batch * (1 if way == "torchft" else args.ranks)
+    periods = [(began, calm), (calm, ended), (again, again + args.calm)]
+    before, during, after = (progress(rows, *period) for period in periods)
+    return (
+        samples * before[0] / before[1],
+        samples * during[0] / during[1],
+        samples * after[0] / after[1],
+    )
+
+
+def goodput(args: argparse.Namespace) -> None:
+    rates: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    for _, way in itertools.product(range(args.rounds), args.only):
+        before, during, after = disturbed(args, way)
+        rates[way].append(((before + after) / 2, during))
+        print(f"{way}: {before:.2f}, {during:.2f} with kills, {after:.2f}", file=sys.stderr)
+    print("| | step, s | samples/s undisturbed | with kills | goodput, % | faults |")
+    print("|---|---|---|---|---|---|")
+    for way, found in rates.items():
+        calm, killed = zip(*found, strict=True)
+        print(
+            f"| {way} | {args.batch * args.ranks / statistics.median(calm):.2f} | {spread(calm)} "
+            f"| {spread(killed)} | {spread([100 * b / a for a, b in found], 1)} "
+            f"| {args.faults * args.rounds} |"
+        )
+
+
+def cost(args: argparse.Namespace) -> None:
+    """Both programs stay alive and take short turns, because a machine's speed drifts by more than 2 %."""
+
+    def tell(program: Watched, number: signal.Signals) -> None:
+        for pid in program.pids():
+            send(pid, number, program.folder)
+
+    turns: dict[str, list[float]] = defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        programs = {}
+        for way in ("torchrun", "run"):
+            programs[way] = stack.enter_context(watched(args.ranks))
+            start(programs[way], args, way, every=10**9)
+            tell(programs[way], signal.SIGSTOP)
+        for _, (way, program) in itertools.product(range(args.rounds), programs.items()):
+            since = time.time()
+            tell(program, signal.SIGCONT)
+            time.sleep(TURN_SECONDS)
+            rows = program.steady(3, since)
+            tell(program, signal.SIGSTOP)
+            begun = [row.time for row in rows if row.rank == 0 and row.time > since]
+            turns[way].append((begun[-1] - begun[0]) / (len(begun) - 1))
+    ratios = [ours / theirs for ours, theirs in zip(turns["run"], turns["torchrun"], strict=True)]
+    print("| step with cohort.torch, s | with DDP, s | ratio | turns |\n|---|---|---|---|")
+    print(
+        f"| {spread(turns['run'], 3)} | {spread(turns['torchrun'], 3)} "
+        f"| {spread(ratios, 3)} | {args.rounds} |"
+    )
+
+
+# The ways, rounds and faults of each benchmark.
+DEFAULTS = {
+    "stall": ("warm,run,spare,elastic", 2, 3),
+    "frameworks": ("trainer,lightning", 2, 2),
+    "goodput": ("run,torchft", 1, 3),
+    "cost": ("run", 10, 0),
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("cluster", type=os.path.abspath)
+    parser.add_argument("venv", type=os.path.abspath)
+    parser.add_argument("benchmark", choices=DEFAULTS)
+    parser.add_argument("--only", type=lambda names: names.split(","), help=", ".join(WAYS))
+    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--faults", type=int, help="in each round")
+    parser.add_argument("--peer-faults", type=int, default=2, help="of torchrun in each round")
+    parser.add_argument("--ranks", type=int, default=2)
+    parser.add_argument("--batch", type=int, default=1, help="samples per process and step")
+    parser.add_argument("--settle", type=float, default=12, help="seconds before the first kill")
+    parser.add_argument("--calm", type=float, default=10, help="seconds that goodput compares with")
+    only, rounds, faults = DEFAULTS[parser.parse_args().benchmark]
+    parser.set_defaults(only=only, rounds=rounds, faults=faults)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        args.text = text_file(folder)
+        if args.benchmark == "stall":
+            stall(args, dict.fromkeys(["cold", "warm", "run", "spare", "elastic"], "torchrun"))
+        elif args.benchmark == "frameworks":
+            stall(args, {way: f"{way}-torchrun" for way in ("trainer", "lightning")})
+        elif args.benchmark == "goodput":
+            goodput(args)
+        else:
+            cost(args)
+
+
+if __name__ == "__main__":
+    main()
