@@ -94,9 +94,13 @@ const EXAMPLES: &[Example] = &[
     },
     Example {
         name: "pytorch",
-        description: "run a script for torchrun on two ranks; needs PyTorch",
-        files: files!("pytorch" => "": ["train.py"]),
-        next: &["cluster run --local --ranks 2 -- python3 train.py"],
+        description: "your own script on two ranks, in three ways; needs PyTorch",
+        files: files!("pytorch" => "": ["train.py", "in_place.py", "with_trainer.py"]),
+        next: &[
+            "cluster run --local --ranks 2 -- python3 train.py",
+            "cluster run --local --ranks 1..2 -- python3 in_place.py",
+            "cluster run --local --ranks 2 --recover -- python3 with_trainer.py",
+        ],
     },
     Example {
         name: "sklearn",
