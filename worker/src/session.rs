@@ -223,8 +223,8 @@ impl Session {
             .await
             .map_err(|error| lost(&error))?;
         let (sequence, tasks) = self.ledger.begin_session();
-        let unhealthy = self.ledger.unhealthy();
-        let hello = WorkerHello { tasks, unhealthy, ..self.options.hello.clone() };
+        let (unhealthy, saving) = (self.ledger.unhealthy(), self.ledger.saving());
+        let hello = WorkerHello { tasks, unhealthy, saving, ..self.options.hello.clone() };
         let first = frame(sequence, &WorkerMessage::Hello(Box::new(hello)));
         frames.send(first).await.map_err(|error| lost(&error))?;
         let mut request = Request::new(ReceiverStream::new(outbound));

@@ -33,9 +33,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use api::TaskId;
 use api::protocol::environment::{APART_COPIES, APART_FOLDER};
 use api::spec::command::Apart;
-use api::{Rank, TaskId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -59,7 +59,8 @@ pub(crate) struct Working {
     ledger: PathBuf,
     own: PathBuf,
     run: Run,
-    rank: Rank,
+    /// Its process, such as `g1-r0`.
+    process: String,
     /// Processes that are started separately cannot share an overlay.
     is_one_process: bool,
     /// Folders of the cluster. They stay as they are, also if they are in the user's folder.
@@ -134,7 +135,19 @@ impl Working {
         let own = ledger.join(format!("runs/{id}.{}", task.generation));
         passed.extend([cluster.to_owned(), cluster.join("working")]);
         let run = Run { parent: parent.unwrap_or(&id).to_owned(), id, apart };
-        Self { folder, ledger, own, run, rank: task.rank, is_one_process, passed }
+        let process = format!("{}-{}", task.generation, task.rank);
+        Self { folder, ledger, own, run, process, is_one_process, passed }
+    }
+
+    /// For a process that starts beside others of its run: it works in their copy, or else in a new one.
+    pub(crate) fn joining(self) -> Self {
+        let is_shared = |own: &PathBuf| {
+            let start = || serde_json::from_slice::<Start>(&fs::read(own.join(START)).ok()?).ok();
+            own.file_stem().is_some_and(|id| *id == *self.run.id)
+                && start().is_some_and(|start| !start.is_overlay)
+        };
+        let shared = self.runs().into_iter().find(is_shared);
+        Self { own: shared.unwrap_or_else(|| self.own.with_extension(&self.process)), ..self }
     }
 
     /// What a program in an image must see of the host.

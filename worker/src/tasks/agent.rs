@@ -8,6 +8,7 @@ use api::protocol::session::{Assignment, CoordinatorMessage, ExitCause, RankOrde
 use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
 use api::{Generation, TaskId};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -27,6 +28,24 @@ struct Start {
     tenant: Option<Box<Tenant>>,
 }
 
+impl Start {
+    /// Whether another task has to end before this one starts.
+    fn supersedes(&self, other: &TaskId, handle: &TaskHandle) -> bool {
+        let generation = self.assignment.generation();
+        let is_older = match &*self.assignment {
+            Assignment::Command(own) if own.is_joining => {
+                handle.is_older(generation) && !handle.has_left()
+            }
+            // Its folders are filled anew, so not even a spare can stay.
+            Assignment::Command(_) => {
+                handle.is_older(generation) || other.generation < self.task.generation
+            }
+            assignment => assignment.is_in_gang() && handle.is_older(generation),
+        };
+        is_older && other.workload == self.task.workload
+    }
+}
+
 /// The tasks of a worker.
 pub(crate) struct Agent {
     folder: Folder,
@@ -36,6 +55,8 @@ pub(crate) struct Agent {
     /// Starts that wait until killed tasks have ended, in the order of their arrival.
     waiting: Vec<Start>,
     ends: JoinSet<TaskId>,
+    /// Those of the ledger. A task can give up its slot before it ends.
+    changes: watch::Receiver<u64>,
     /// Why no more tasks are started.
     closed: Option<String>,
 }
@@ -45,6 +66,7 @@ impl Agent {
         Self {
             folder,
             slots: slots as usize,
+            changes: shared.ledger.subscribe(),
             shared,
             running: BTreeMap::new(),
             waiting: Vec::new(),
@@ -60,7 +82,11 @@ impl Agent {
     /// Waits for the end of a task, and starts tasks that waited for it. Never returns if there is
     /// no task.
     pub(crate) async fn task_ended(&mut self) {
-        match self.ends.join_next().await {
+        let ended = tokio::select! {
+            ended = self.ends.join_next() => ended,
+            Ok(()) = self.changes.changed(), if !self.waiting.is_empty() => return self.start_waiting(),
+        };
+        match ended {
             Some(Ok(task)) => {
                 self.running.remove(&task);
             }
@@ -77,7 +103,11 @@ impl Agent {
     /// Reports the exit of tasks whose supervision has failed before it could do so.
     fn report_unsupervised(&mut self) {
         let gone = self.running.extract_if(.., |_, handle| handle.is_gone());
-        for (task, _) in gone {
+        for (task, handle) in gone {
+            if handle.has_left() {
+                self.shared.ledger.saved(&task, None);
+                continue;
+            }
             let reason = "its supervision in the worker failed".to_owned();
             self.shared.ledger.exited(&task, ExitCause::Killed { reason });
         }
@@ -130,9 +160,12 @@ impl Agent {
         if let Some(reason) = self.closed.clone() {
             return self.refuse(task, reason);
         }
+        if self.running.contains_key(task) {
+            return self.refuse(task, "it has already run on this worker".into());
+        }
         let reason = format!("superseded by {generation}");
         for (other, handle) in &self.running {
-            if replaces && other.workload == task.workload && handle.is_older(generation) {
+            if start.supersedes(other, handle) {
                 handle.kill(&reason);
             }
         }
@@ -145,7 +178,7 @@ impl Agent {
         for other in older {
             self.shared.ledger.exited(&other.task, ExitCause::Killed { reason: reason.clone() });
         }
-        let lasting = self.running.values().filter(|handle| !handle.is_dying()).count();
+        let lasting = self.running.values().filter(|it| !it.is_dying() && !it.has_left()).count();
         let taken = lasting + self.waiting.len();
         if taken >= self.slots && !start.assignment.shares_slot() {
             return self.refuse(task, format!("no free slot: {taken} of {} are taken", self.slots));
@@ -171,13 +204,9 @@ impl Agent {
     fn start_waiting(&mut self) {
         let mut still = Vec::new();
         for start in std::mem::take(&mut self.waiting) {
-            let Start { task, assignment, .. } = &start;
-            let has_older = self.running.iter().any(|(other, handle)| {
-                assignment.is_in_gang()
-                    && other.workload == task.workload
-                    && handle.is_older(assignment.generation())
-            });
-            let is_full = self.running.len() >= self.slots && !assignment.shares_slot();
+            let has_older = self.running.iter().any(|(other, it)| start.supersedes(other, it));
+            let taken = self.running.values().filter(|handle| !handle.has_left()).count();
+            let is_full = taken >= self.slots && !start.assignment.shares_slot();
             if has_older || is_full {
                 still.push(start);
                 continue;
@@ -204,7 +233,7 @@ impl Agent {
             match &order {
                 RankOrder::Peers { .. } => self.shared.ledger.peers_given(&task),
                 RankOrder::Regroup(regroup) => {
-                    handle.joins(regroup.generation, regroup.rank);
+                    handle.joins(regroup);
                     self.shared.ledger.joins(&task, regroup.generation);
                 }
                 _ => {}
@@ -214,10 +243,10 @@ impl Agent {
         let waiting = self.waiting.iter_mut().find(|other| other.task == task);
         if let RankOrder::Regroup(regroup) = &order
             && let Some(start) = waiting
-            && let Assignment::Train(train) = start.assignment.as_mut()
+            && start.assignment.is_in_gang()
         {
             // It will be started as a rank of the newer generation.
-            train.joins(regroup);
+            start.assignment.joins(regroup);
             return self.shared.ledger.joins(&task, regroup.generation);
         }
         match order {
@@ -228,7 +257,7 @@ impl Agent {
 
     fn tell_stacks(&self, request: u64, task: TaskId, keep: bool) {
         let shared = Arc::clone(&self.shared);
-        let Some(handle) = self.running.get(&task) else {
+        let Some(handle) = self.running.get(&task).filter(|it| !it.has_left()) else {
             let why = NOT_HERE.into();
             let answer = WorkerMessage::Stacks { request, task, dump: None, why };
             return shared.ledger.answer(&answer);
@@ -245,7 +274,9 @@ impl Agent {
 
     /// Why a task cannot send its flight log. `None` if it probably can.
     fn cannot_tell(&self, task: &TaskId) -> Option<String> {
-        let Some(handle) = self.running.get(task) else { return Some(NOT_HERE.into()) };
+        let Some(handle) = self.running.get(task).filter(|it| !it.has_left()) else {
+            return Some(NOT_HERE.into());
+        };
         handle.stopped().map(|pid| {
             format!(
                 "its process {pid} is stopped by a signal or a debugger; `kill -CONT {pid}` on its \

@@ -11,11 +11,12 @@
 //! leaving, or that it stays after all. It is sent once per session. Then come answers to
 //! questions. They are sent only once, because the caller does not wait long.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
 use api::lock;
 use api::pb::WorkerFrame;
+use api::protocol::events::CheckpointFact;
 use api::protocol::session::{
     ExitCause, LOG_LINE_BYTES_MAX, LogLine, LogStream, MESSAGE_BYTES_MAX, RankLine, RankReport,
     TaskEvent, TaskView, WorkerMessage,
@@ -94,6 +95,8 @@ struct Task {
 #[derive(Default)]
 struct Inner {
     tasks: BTreeMap<TaskId, Task>,
+    /// Tasks that have exited, until the leader has acknowledged that what they have left is saved.
+    saving: BTreeSet<TaskId>,
     facts: VecDeque<Fact>,
     samples: VecDeque<Queued>,
     sample_bytes: usize,
@@ -141,7 +144,7 @@ pub(crate) struct Overview {
     pub(crate) is_leaving: bool,
     pub(crate) tasks: usize,
     /// Those that running tasks have.
-    pub(crate) gpus: std::collections::BTreeSet<u32>,
+    pub(crate) gpus: BTreeSet<u32>,
     pub(crate) facts: usize,
 }
 
@@ -433,13 +436,30 @@ impl Ledger {
     }
 
     pub(crate) fn exited(&self, task: &TaskId, cause: ExitCause) {
+        self.ended(task, cause, false);
+    }
+
+    /// With `saving`, [`Self::saved`] must follow.
+    pub(crate) fn ended(&self, task: &TaskId, cause: ExitCause, saving: bool) {
         let mut inner = self.lock();
+        inner.saving.extend(saving.then(|| task.clone()));
         if let Some(known) = inner.tasks.get_mut(task) {
             known.exited = true;
         }
-        inner.push_fact(task.clone(), TaskEvent::Exited { cause, saving: false });
+        inner.push_fact(task.clone(), TaskEvent::Exited { cause, saving });
         drop(inner);
         self.changed();
+    }
+
+    /// What an ended task has left is in the store, as far as that was possible.
+    pub(crate) fn saved(&self, task: &TaskId, fact: Option<CheckpointFact>) {
+        self.lock().push_fact(task.clone(), TaskEvent::Saved { fact });
+        self.changed();
+    }
+
+    /// The tasks for which a new leader has to wait although they have exited.
+    pub(crate) fn saving(&self) -> Vec<TaskId> {
+        self.lock().saving.iter().cloned().collect()
     }
 
     /// Records that this worker is leaving or, with `None`, that it stays. This is the next message
@@ -598,6 +618,9 @@ impl Ledger {
         while inner.facts.front().is_some_and(|fact| done(fact.sent)) {
             let Some(fact) = inner.facts.pop_front() else { break };
             inner.facts_sent -= 1;
+            if matches!(fact.event, TaskEvent::Saved { .. }) {
+                inner.saving.remove(&fact.task);
+            }
             if matches!(fact.event, TaskEvent::Exited { .. })
                 && inner.tasks.get(&fact.task).is_some_and(|task| task.exited)
             {

@@ -12,12 +12,13 @@ mod shell;
 pub(crate) mod standalone;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use api::protocol::environment::{TaskPlace, task_environment};
-use api::protocol::session::{Assignment, RankOrder, ServeAssignment};
+use api::protocol::events::CheckpointFact;
+use api::protocol::session::{Assignment, RankOrder, Regroup, ServeAssignment};
 use api::protocol::tenant::Tenant;
 use api::rules::Watch;
 use api::spec::command::{CommandSpec, SourceId};
@@ -80,6 +81,30 @@ pub(crate) struct Program {
     pub(crate) rank: Rank,
     /// It waits beside its gang for a place in it.
     pub(crate) is_spare: bool,
+    /// Given for the program of a command.
+    pub(crate) offer: Option<Offer>,
+}
+
+/// Why a process that a launcher has started cannot be a rank.
+pub(crate) const LAUNCHED: &str =
+    "a launcher such as torchrun has started it; use `cluster run --ranks N -- python SCRIPT`";
+
+/// What a user's program can get through its socket.
+pub(crate) struct Offer {
+    /// That of the socket.
+    pub(crate) path: PathBuf,
+    /// Where it must listen as a rank.
+    pub(crate) host: IpAddr,
+    /// Its first place as a rank; absent: it is a spare.
+    pub(crate) place: Option<Regroup>,
+    /// The checkpoint that it loads until it gets another place.
+    pub(crate) restore: Option<CheckpointFact>,
+    /// Whether it starts beside processes that run already.
+    pub(crate) is_joining: bool,
+    /// Whether the leader knows of all this. One of an earlier release does not.
+    pub(crate) is_understood: bool,
+    /// Why it cannot be a rank.
+    pub(crate) refusal: Option<&'static str>,
 }
 
 /// How a model is served.
@@ -100,7 +125,7 @@ pub(crate) enum Control {
         /// It answers questions too, and its work can be handed over to others.
         is_rank: bool,
     },
-    /// It knows nothing of this cluster: to stop is a SIGTERM.
+    /// It is a user's program: to stop is a SIGTERM, unless it has become a rank.
     #[default]
     Signals,
 }

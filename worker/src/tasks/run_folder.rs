@@ -7,12 +7,13 @@
 //! runs/ID/model          CLUSTER_MODEL_DIR: becomes a version of the model when all processes have succeeded
 //! runs/ID/algo-1         with `--sagemaker`, the /opt/ml of process 0, which contains its own three folders (`layout.rs`)
 //! runs/ID/source         where it runs, if its folder was sent along
-//! runs/ID/metrics-0.jsonl   CLUSTER_METRICS_FILE of process 0
+//! runs/ID/metrics-g1-r0.jsonl   CLUSTER_METRICS_FILE of process 0
 //! runs/ID/events/g1/r0/tensorboard   its CLUSTER_TENSORBOARD_DIR
 //! runs/ID/changes/g1-r0  what process 0 has changed in its image and its data, until it has ended
 //! ```
 
 mod deleted;
+mod entering;
 mod folder_use;
 mod layout;
 mod listing;
@@ -22,6 +23,7 @@ pub(crate) mod view;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -32,12 +34,13 @@ use api::{Generation, Name, Rank, TaskId};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use store::Store;
-use tokio::sync::{Mutex as AsyncMutex, OnceCell};
+use tokio::sync::{Mutex as AsyncMutex, OnceCell, watch};
 use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 pub(crate) use self::deleted::free_deleted;
+pub(crate) use self::entering::Role;
 pub(crate) use self::layout::{Layout, Owner};
 pub(crate) use self::listing::{Listing, Places};
 pub(crate) use self::notes::Notes;
@@ -48,8 +51,6 @@ use crate::host::procfs::{OpenFiles, Stat, processes, variable};
 use crate::tasks::saved_files::{Ends, SavedFiles};
 use crate::tenant::acting::Acting;
 
-/// How much later than another process of its generation a process may start.
-const LATE_START_MAX: Duration = Duration::from_secs(60);
 /// Folders of ended commands that stay on this host, so that a restart need not fetch everything.
 const FOLDERS_MAX: usize = 8;
 
@@ -57,8 +58,8 @@ const FOLDERS_MAX: usize = 8;
 pub(crate) const ENVIRONMENT: &str = ".environment";
 /// The folder among the changes of a process with those to data that others read, too.
 pub(crate) const STORED: &str = "stored";
-/// How often to look for processes that are left, and the pause after each look.
-const KILL_ROUNDS: u32 = 100;
+/// How often to look for processes that are left, and the longest pause after a look.
+const KILL_ROUNDS: u64 = 100;
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The folders of all commands on this host.
@@ -72,26 +73,36 @@ pub(crate) struct RunFolders {
 /// The rank is given for a process that has its own folders.
 type Key = (Name, Generation, Option<Rank>);
 
-/// One generation of a command on this host, or one of its instances.
+/// One generation of a command on this host with the processes that join it later, or one of its instances.
 struct Counted {
     run: Arc<HostRun>,
-    /// Number of its processes that have not ended.
-    processes: u32,
+    /// Its processes that have not ended, and whether each is a spare.
+    processes: BTreeMap<TaskId, Arc<AtomicBool>>,
     /// When the last one ended. Another one may start yet.
     ended: Instant,
 }
 
 struct HostRun {
     layout: Layout,
+    /// The generation under which its files are stored.
+    generation: Generation,
     /// Set when the source folder is there. The instances of a generation share it.
     source: Arc<OnceCell<()>>,
     /// Set when the folders are ready.
+    is_ready: OnceCell<()>,
+    /// Locked during a save.
     files: AsyncMutex<Option<SavedFiles>>,
+    /// Changes when a new checkpoint is saved.
+    progress: watch::Sender<()>,
+    /// The worst end of a process in the newest generation. Earlier ones were replaced.
+    outcome: Mutex<Option<(Generation, Outcome)>>,
+    /// The last generation in which others have killed a process.
+    lost_in: Mutex<Option<Generation>>,
     /// Stops the task that saves them while processes run.
     saving: Mutex<Option<DropGuard>>,
     ends: Mutex<Ends>,
     /// Of the processes that have used the folders since they were last saved whole. Links are followed in the first.
-    views: Mutex<BTreeMap<Rank, Option<Arc<View>>>>,
+    views: Mutex<BTreeMap<TaskId, Option<Arc<View>>>>,
     notes: Notes,
 }
 
@@ -99,6 +110,27 @@ impl HostRun {
     fn view(&self) -> Option<Arc<View>> {
         lock(&self.views).values().flatten().next().cloned()
     }
+}
+
+/// What the end of a process means for its command, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outcome {
+    Succeeded,
+    /// It was a rank, and has ended in good order before its training did.
+    Stopped,
+    /// SIGTERM has ended it.
+    Terminated,
+    Failed,
+}
+
+/// How a process that was no spare has ended.
+#[derive(Clone, Copy)]
+pub(crate) struct Ending {
+    /// The one that it was in.
+    pub(crate) generation: Generation,
+    pub(crate) outcome: Outcome,
+    /// Whether the others may go on for long without it.
+    pub(crate) is_replaceable: bool,
 }
 
 /// One process that uses the folders.
@@ -111,6 +143,7 @@ pub(crate) struct FolderUse {
     task: TaskId,
     key: Key,
     run: Arc<HostRun>,
+    is_joining: bool,
     /// Whether the last save waits for as long as the store is down. Nobody can compute a notebook's files again.
     pub(crate) is_patient: bool,
     /// Whether `cluster exec` has copied the packages with which its model is served.
@@ -152,8 +185,13 @@ impl RunFolders {
     }
 
     /// The folders of a process that is an instance of SageMaker.
-    pub(crate) fn of_instance(&self, task: &TaskId, spec: &CommandSpec) -> Layout {
-        Layout::of_instance(self.path(&task.workload, &instance(task)), spec)
+    pub(crate) fn of_instance(
+        &self,
+        task: &TaskId,
+        spec: &CommandSpec,
+        is_joining: bool,
+    ) -> Layout {
+        Layout::of_instance(self.path(&task.workload, &instance(task, is_joining)), spec)
     }
 
     /// The cache for `kind`, which all clusters of a user share.
@@ -184,7 +222,7 @@ impl RunFolders {
 
     /// Where a process may write its metrics.
     pub(crate) fn metrics(&self, task: &TaskId) -> PathBuf {
-        self.path(&task.workload, &format!("metrics-{}.jsonl", task.rank.0))
+        self.path(&task.workload, &format!("metrics-{}-{}.jsonl", task.generation, task.rank))
     }
 
     /// For what the processes of a generation need to write and read TensorBoard's event files.
@@ -199,77 +237,17 @@ impl RunFolders {
 
     /// The files as a process sees them, once it has mounted everything.
     pub(crate) fn view(&self, task: &TaskId) -> Option<Arc<View>> {
-        lock(&self.run(task)?.views).get(&task.rank)?.clone()
+        lock(&self.run(task)?.views).get(task)?.clone()
     }
 
     fn path(&self, command: &Name, name: &str) -> PathBuf {
         self.folder(command).join(name)
     }
 
-    /// Begins to use the folders of a command. Every use must end with [`FolderUse::leave`].
-    pub(crate) fn enter(
-        self: &Arc<Self>,
-        task: &TaskId,
-        is_replica: bool,
-        own: Option<&Layout>,
-        acting: Acting,
-    ) -> FolderUse {
-        let alone = (is_replica || own.is_some()).then_some(task.rank);
-        let key = (task.workload.clone(), task.generation, alone);
-        let mut runs = lock(&self.runs);
-        runs.retain(|known, counted| {
-            *known == key || counted.is_used() || counted.ended.elapsed() < LATE_START_MAX
-        });
-        let sibling = runs.iter().find(|(known, _)| (&known.0, known.1) == (&key.0, key.1));
-        let source =
-            sibling.map(|(_, counted)| Arc::clone(&counted.run.source)).unwrap_or_default();
-        let counted = runs.entry(key.clone()).or_insert_with(|| {
-            let run = Arc::new(HostRun {
-                layout: own.cloned().unwrap_or_else(|| self.of_host(task)),
-                source,
-                files: AsyncMutex::default(),
-                saving: Mutex::default(),
-                ends: Mutex::default(),
-                views: Mutex::default(),
-                notes: Notes::default(),
-            });
-            Counted { run, processes: 0, ended: Instant::now() }
-        });
-        counted.processes += 1;
-        let run = Arc::clone(&counted.run);
-        lock(&run.views).insert(task.rank, None);
-        let expected = (!is_replica)
-            .then(|| View::expect(&self.metrics(task), task.generation, acting.user()));
-        let _viewing = expected.map(|expected| {
-            let (run, task) = (Arc::clone(&run), task.clone());
-            AbortOnDropHandle::new(tokio::spawn(async move {
-                match async { expected?.await }.await {
-                    Ok((view, _waiting)) => {
-                        drop(lock(&run.views).insert(task.rank, Some(Arc::new(view))))
-                    }
-                    Err(error) => warn!(%task, %error, "cannot see the files of a process"),
-                }
-            }))
-        });
-        let (folders, task) = (Arc::clone(self), task.clone());
-        let (store, _viewing) = (acting.store(&self.store), _viewing.map(Arc::new));
-        FolderUse {
-            folders,
-            acting,
-            store,
-            task,
-            key,
-            run,
-            is_patient: false,
-            is_kept: false,
-            _viewing,
-        }
-    }
-
     fn run(&self, task: &TaskId) -> Option<Arc<HostRun>> {
         let runs = lock(&self.runs);
-        let find = |rank| runs.get(&(task.workload.clone(), task.generation, rank));
-        find(Some(task.rank)).or_else(|| find(None)).map(|counted| Arc::clone(&counted.run))
+        let found = runs.values().find(|counted| counted.processes.contains_key(task));
+        found.map(|counted| Arc::clone(&counted.run))
     }
 
     /// What the log of a process should say about its files.
@@ -291,11 +269,25 @@ impl RunFolders {
         lock(&run.ends).signalled(task.rank, open, is_kill);
     }
 
-    /// A process has failed just now. `signal`: whether it was SIGKILL, if a signal has ended it.
-    pub(crate) fn after_failure(&self, task: &TaskId, signal: Option<bool>) {
+    /// A process has failed just now. `signal`: whether it was SIGKILL, if a signal has ended it. `lost_in`: its
+    /// generation, if others have killed it.
+    pub(crate) fn after_failure(
+        &self,
+        task: &TaskId,
+        signal: Option<bool>,
+        lost_in: Option<Generation>,
+    ) {
         if let Some(run) = self.run(task) {
             lock(&run.ends).died(task.rank, signal);
+            let mut last = lock(&run.lost_in);
+            *last = lost_in.max(*last);
         }
+    }
+
+    /// Whether others have killed a process of this generation here. Then another generation follows.
+    pub(crate) fn has_lost(&self, command: &Name, generation: Generation) -> bool {
+        let runs = lock(&self.runs);
+        runs.iter().any(|(key, it)| key.0 == *command && *lock(&it.run.lost_in) == Some(generation))
     }
 
     /// Kills what a process has left behind. The program may have moved its children to other process groups.
@@ -303,7 +295,7 @@ impl RunFolders {
         // A process that ends loses its environment before its files, and with them the GPUs.
         let mut killed = BTreeMap::new();
         // They may start further ones meanwhile.
-        for _ in 0..KILL_ROUNDS {
+        for round in 1..=KILL_ROUNDS {
             let left = processes().filter(|(pid, _)| self.is_of(task, *pid));
             let left: Vec<_> = left.map(|(pid, stat)| (pid, stat.start_ticks)).collect();
             let is_there = |(pid, start): (&i32, &u64)| {
@@ -317,7 +309,7 @@ impl RunFolders {
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
                 killed.insert(pid, start);
             }
-            std::thread::sleep(KILL_INTERVAL);
+            std::thread::sleep(KILL_INTERVAL.min(Duration::from_millis(round)));
         }
     }
 
@@ -376,13 +368,19 @@ impl RunFolders {
 impl Counted {
     /// Whether a process runs, or its files are being saved.
     fn is_used(&self) -> bool {
-        self.processes > 0 || Arc::strong_count(&self.run) > 1
+        !self.processes.is_empty() || Arc::strong_count(&self.run) > 1
+    }
+
+    /// Whether a process runs that is no spare.
+    fn is_working(&self) -> bool {
+        self.processes.values().any(|is_spare| !is_spare.load(Ordering::Relaxed))
     }
 }
 
-/// The name that a process has on SageMaker.
-fn instance(task: &TaskId) -> String {
-    format!("algo-{}", task.rank.0 + 1)
+/// The name that a process has on SageMaker. If it joins others, one of them may have begun with the same rank.
+fn instance(task: &TaskId, is_joining: bool) -> String {
+    let later = if is_joining { format!("-{}", task.generation) } else { String::new() };
+    format!("algo-{}{later}", task.rank.0 + 1)
 }
 
 pub(super) async fn blocking<T: Send + 'static>(

@@ -3,6 +3,9 @@
 //!
 //! Each host, or each instance of SageMaker, writes a tree of its own, and only after the content of its files.
 //!
+//! While ranks are replaced in place, the folders live on. So all their files stay in the generation in which the processes
+//! last started together.
+//!
 //! A file that may be incomplete stays as it was in the tree before, and files that were deleted along with it come back.
 //! So a program finds its former checkpoint if it was killed while it replaced that by a new one.
 
@@ -15,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::spec::command::SourceId;
 use api::{Generation, Name, Rank, TaskId};
-use store::{Entry, Locate, Store, StoreError, StoredFile, Tree, keys};
+use store::{Entry, Locate, SAVED_CHECKPOINTS, Store, StoreError, StoredFile, Tree, keys};
 
 use crate::host::procfs::OpenFiles;
 use crate::tasks::run_folder::{Layout, Listing, Notes, Owner, Places, View};
@@ -61,6 +64,8 @@ pub(crate) struct SavedFiles {
     is_superseded: bool,
     /// Whether objects of earlier generations are left.
     has_former: bool,
+    /// A checkpoint has got new content since this was last reset.
+    pub(crate) has_progressed: bool,
 }
 
 /// Which files may be incomplete because of how the processes of this host have ended.
@@ -109,7 +114,8 @@ impl Ends {
 }
 
 impl SavedFiles {
-    /// Makes the folders contain what the former generations have saved, or else `checkpoints`.
+    /// Makes the folders contain what the former generations have saved, or else `checkpoints`. `is_joining`: this host
+    /// may have saved files in this generation already.
     pub(crate) async fn restore(
         store: &Store,
         task: &TaskId,
@@ -117,11 +123,19 @@ impl SavedFiles {
         layout: &Layout,
         checkpoints: Option<&SourceId>,
         notes: &Notes,
+        is_joining: bool,
     ) -> Result<Self, StoreError> {
         let (command, generation) = (&task.workload, task.generation);
         let base = Tree::at_start(store, command, generation, checkpoints).await?;
+        let mut last = base.clone();
+        if is_joining {
+            match Tree::read(store, &keys::files_of_host(command, generation, writer)).await {
+                Err(error) if error.is_not_found() => {}
+                own => last = own?,
+            }
+        }
         for part in layout.parts.iter().filter(|part| part.is_folder()) {
-            let tree = if part.name.is_empty() { base.clone() } else { base.folder(&part.name) };
+            let tree = if part.name.is_empty() { last.clone() } else { last.folder(&part.name) };
             tree.restore(store, &layout.root.join(&part.path), false).await?;
         }
         Ok(Self {
@@ -131,7 +145,8 @@ impl SavedFiles {
             writer: writer.clone(),
             layout: layout.clone(),
             notes: notes.clone(),
-            last: base.clone(),
+            last,
+            has_progressed: false,
             has_former: generation > Generation(1) || !base.entries.is_empty(),
             base,
             places: Places::default(),
@@ -309,6 +324,10 @@ impl SavedFiles {
         let key = keys::files_of_host(&self.command, self.generation, &self.writer);
         now.write(&self.store, &key).await?;
         let former = std::mem::replace(&mut self.last, now);
+        let known: BTreeSet<&str> = former.files().map(|(_, file)| file.hash()).collect();
+        self.has_progressed |= self.last.files().any(|(path, file)| {
+            Path::new(path).starts_with(SAVED_CHECKPOINTS) && !known.contains(file.hash())
+        });
         let needed: BTreeSet<&str> = self.last.files().map(|(_, file)| file.key.as_str()).collect();
         let dropped =
             former.files().map(|(_, file)| &file.key).filter(|key| key.starts_with(content));
@@ -364,7 +383,8 @@ mod tests {
             let generation = Generation(generation);
             let task = TaskId { workload: Self::command(), generation, rank: Rank(0) };
             let (layout, notes) = (Layout::of_host(folder), Notes::default());
-            let restored = SavedFiles::restore(&self.store, &task, &worker, &layout, None, &notes);
+            let restored =
+                SavedFiles::restore(&self.store, &task, &worker, &layout, None, &notes, false);
             restored.await.expect("restored")
         }
     }

@@ -1,15 +1,20 @@
 //! Runs one task from start to end: its process, its control socket and its output. There is always
 //! an exit event.
 
+mod command;
+mod connect;
 mod exit;
 mod handle;
+mod link;
+mod orders;
 mod reports;
+mod screen;
+mod socket;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,17 +22,11 @@ use api::config::StoreSection;
 use api::diagnosis::flight::FLIGHT_ENTRIES_MAX;
 use api::lock;
 use api::protocol::environment::SCRATCH_VARIABLE;
-use api::protocol::events::ModelFact;
-use api::protocol::session::{
-    ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport,
-};
+use api::protocol::session::{ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder};
 use api::resources::GrantedResources;
 use api::units::ByteSize;
 use api::{Rank, Secret, TaskId};
 use nix::sys::signal::Signal;
-use tokio::io::AsyncWriteExt;
-use tokio::net::UnixStream;
-use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -38,6 +37,8 @@ use tracing::{info, warn};
 use self::exit::{clip, exit_cause, not_started};
 use self::handle::{Now, ORDER_QUEUE};
 pub(crate) use self::handle::{OVERSTAYED, TaskHandle};
+use self::link::Link;
+use self::orders::before_signal;
 use self::reports::Reader;
 use crate::host::cgroup::TaskGroup;
 use crate::host::gpu_use::GpuWatch;
@@ -48,9 +49,10 @@ use crate::output::metrics::{Meter, Recorder, open_regular};
 use crate::rules::Watcher;
 use crate::tasks::memory;
 use crate::tasks::process::{Group, Launch, Started};
-use crate::tasks::program::{Control, Program};
-use crate::tasks::run_folder::{METRICS_FILE, RunFolders, blocking};
+use crate::tasks::program::Program;
+use crate::tasks::run_folder::{METRICS_FILE, Role};
 use crate::tasks::stacks::{self};
+use crate::tasks::staged::Staged;
 use crate::tasks::stopped::StopWatch;
 use crate::tasks::strays::RankRecord;
 use crate::tasks::surroundings::Surroundings;
@@ -107,6 +109,8 @@ pub(crate) struct Task {
     now: Arc<Now>,
     /// Who reads and writes its files.
     acting: Acting,
+    /// Given for a user's program that has a socket.
+    link: Option<Arc<Link>>,
 }
 
 /// The settings of the store for ranks. Credentials that the configuration lacks come from the
@@ -139,7 +143,7 @@ pub(crate) fn store_for_ranks(mut store: StoreSection, uri: String) -> StoreSect
 impl Task {
     pub(crate) fn new(
         id: TaskId,
-        program: Program,
+        mut program: Program,
         granted: GrantedResources,
         record: PathBuf,
         shared: Arc<Surroundings>,
@@ -149,8 +153,22 @@ impl Task {
         let (handle, now) =
             TaskHandle::new(&program, own_orders.clone(), kill_sender, shared.stop_timeout);
         let acting = Acting::default();
-        let task =
-            Self { id, program, granted, record, shared, orders, own_orders, kill, now, acting };
+        let link =
+            |offer| Arc::new(Link::new(id.clone(), offer, now.clone(), shared.ledger.clone()));
+        let link = program.offer.take().map(link);
+        let task = Self {
+            id,
+            program,
+            granted,
+            record,
+            shared,
+            orders,
+            own_orders,
+            kill,
+            now,
+            acting,
+            link,
+        };
         (task, handle)
     }
 
@@ -161,6 +179,7 @@ impl Task {
         let mut log: Option<Capture> = None;
         let is_ours = self.program.control.is_socket();
         let many = self.program.tenancy.as_ref().and_then(|it| Some(it.jail.as_ref()?.many(&id)));
+        let (now, link) = (self.now.clone(), self.link.clone());
         let cause = self.live(&mut log).await.unwrap_or_else(not_started);
         if let Some(many) = many {
             // Most tasks have none.
@@ -170,12 +189,27 @@ impl Task {
             log.write_notes();
             shared.spooler.settle(&id, true).await;
             shared.archive.ended(&id).await;
-            // The replacement of a rank or replica must not wait for the store.
-            if !is_ours || cause == ExitCause::Completed || !cause.is_retryable() {
+            // What takes its place must not wait for the store. The upload begins now in any case.
+            let is_replaced = match is_ours {
+                true => cause != ExitCause::Completed && cause.is_retryable(),
+                false => shared.folders.has_lost(&id.workload, now.generation()),
+            };
+            if !is_replaced {
                 let _ = timeout(UPLOAD_TIMEOUT, shared.archive.flush(false)).await;
             }
         }
         info!(task = %id, %cause, "task ended");
+        let fact = match &link {
+            Some(link) => link.saved().await,
+            None => None,
+        };
+        if now.has_left() {
+            shared.ledger.saved(&id, fact);
+            return id;
+        }
+        if let Some((link, fact)) = link.zip(fact) {
+            link.report(RankReport::Checkpoint(fact));
+        }
         shared.ledger.exited(&id, cause);
         id
     }
@@ -202,7 +236,7 @@ impl Task {
             let folders = has_folders.then(|| {
                 self.shared.folders.enter(
                     &self.id,
-                    self.program.control.is_socket(),
+                    Role::Replica,
                     self.program.layout.as_ref(),
                     self.acting.clone(),
                 )
@@ -210,80 +244,11 @@ impl Task {
             let ended = self.run_process(log).await;
             if let Some(folders) = folders {
                 // It saves nothing.
-                let _ = folders.leave(&ExitCause::Completed, None).await;
+                let _ = folders.leave(None, None).await;
             }
             return ended;
         }
-        let (id, shared, mut kill) = (self.id.clone(), self.shared.clone(), self.kill.clone());
-        let killed = async {
-            let reason =
-                kill.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-            match reason {
-                Some(reason) => ExitCause::Killed { reason: clip(&reason) },
-                // Nobody can kill it any more.
-                None => std::future::pending().await,
-            }
-        };
-        let mut killed = std::pin::pin!(killed);
-        let serving = self.program.serving.take();
-        let requirements = serving.as_ref().and_then(|serving| serving.requirements.clone());
-        let mut folders = shared.folders.enter(
-            &id,
-            self.program.control.is_socket(),
-            self.program.layout.as_ref(),
-            self.acting.clone(),
-        );
-        folders.is_kept = serving.as_ref().is_some_and(|serving| serving.is_kept);
-        folders.is_patient = self.program.app.is_some();
-        let Program { source, checkpoints, .. } = &self.program;
-        let prepared = tokio::select! {
-            prepared = folders.prepare(source.as_ref(), checkpoints.as_ref()) => prepared.map(|()| None),
-            cause = &mut killed => Ok(Some(cause)),
-        };
-        let (notes, own, mut working) = (folders.notes(), self.program.working.take(), None);
-        let ended = match prepared {
-            Ok(None) => {
-                let notes = notes.clone();
-                match blocking(move || own.map(|own| own.begin(&notes)).transpose()).await {
-                    Ok(begun) => {
-                        working = begun;
-                        self.run_process(log).await
-                    }
-                    Err(error) => Err(error),
-                }
-            }
-            Ok(Some(cause)) => Ok(cause),
-            Err(error) => Err(io::Error::other(error)),
-        };
-        let cause = ended.unwrap_or_else(not_started);
-        let left = folders.leave(&cause, requirements.as_deref()).await;
-        // Only now, because what it has saved may link to its working folder.
-        let merged = blocking(move || working.map_or(Ok(()), |working| working.end(&notes))).await;
-        let metrics = log.as_ref().map(|log| log.recorder.last_values()).unwrap_or_default();
-        let report = |report| {
-            shared.ledger.report(&id, RankLine { generation: id.generation, report });
-        };
-        if !metrics.is_empty() {
-            report(RankReport::Measured { metrics: metrics.clone() });
-        }
-        if let (Err(error), ExitCause::Completed) = (merged, &cause) {
-            let message = clip(&error.to_string());
-            return Ok(ExitCause::Code { code: 1, message, retryable: false, damaged: None });
-        }
-        match left {
-            Ok(None) => {}
-            Ok(Some(model)) => {
-                let program = serving.map(|serving| Box::new(serving.program));
-                let (metrics, _) = api::metrics::split(metrics);
-                report(RankReport::Finished(ModelFact { metrics, program, ..model }));
-            }
-            Err(error) if cause == ExitCause::Completed => {
-                let message = clip(&format!("cannot save its results: {error}"));
-                return Ok(ExitCause::Code { code: 1, message, retryable: true, damaged: None });
-            }
-            Err(error) => warn!(task = %id, %error, "the last files of a command are lost"),
-        }
-        Ok(cause)
+        self.live_as_command(log).await
     }
 
     async fn run_process(self, log: &mut Option<Capture>) -> io::Result<ExitCause> {
@@ -319,6 +284,10 @@ impl Task {
             }
             None => None,
         };
+        let listener = match &self.link {
+            Some(link) => socket::open(link, &self.acting).await,
+            None => None,
+        };
         let (folder, kill) = (shared.folders.folder(&id.workload), self.kill.clone());
         let (started, _warm) =
             warm::spawn(&shared.spawner, &shared.warm, launch, &folder, kill).await?;
@@ -326,7 +295,12 @@ impl Task {
 
         self.record(record).await?;
         info!(task = %id, pid, "task started");
-        self.now.pid.store(pid, Ordering::Relaxed);
+        self.now.set_pid(pid);
+        if let Some(link) = &self.link {
+            let (generation, restore) = (self.program.generation, link.offer.restore.clone());
+            link.staged
+                .get_or_init(|| Staged::new(id.clone(), generation, restore, pid, limits, &shared));
+        }
         shared.ledger.started(&id, pid);
         let inquiring = self.program.inquiry.take().map(|inquiry| {
             let (id, ledger, now) = (id.clone(), shared.ledger.clone(), self.now.clone());
@@ -340,6 +314,7 @@ impl Task {
         let archive = (!is_ours).then(|| shared.archive.clone());
         let (ledger, spooler) = (shared.ledger.clone(), shared.spooler.clone());
         let recorder = Recorder::new(id.clone(), spooler.clone(), ledger.clone());
+        recorder.joins(self.program.generation, self.program.rank);
         let watch = std::mem::take(&mut self.program.watch);
         let _watching = (!watch.is_empty()).then(|| {
             recorder.watch(Watcher::new(watch, is_ours, self.program.rank == Rank(0)));
@@ -368,22 +343,25 @@ impl Task {
             said_last: said_last.clone(),
             now: self.now.clone(),
         };
-        let (mut reports, writer) = self.connect(reader, control, &guard.0)?;
+        let (mut reports, writer, accepting) = self.connect(reader, control, listener, &guard.0)?;
         shared.archive.follow(&id, recorder).await;
 
         let Supervised { status, killed, exceeded, listening } =
             self.supervise((pid, &guard.0), ended, &mut reports, &said_last, limits).await;
         let end = Instant::now().into_std();
+        drop(accepting);
+        let ordered = self.kill.borrow().clone().or(killed);
+        let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
+        let exceeded = exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success());
+        let is_lost = signal == Some(true) && ordered.is_none() && exceeded.is_none();
         if !is_ours && !status.success() {
-            let signal = status.signal().map(|signal| signal == Signal::SIGKILL as i32);
-            shared.folders.after_failure(&id, signal);
+            shared.folders.after_failure(&id, signal, is_lost.then(|| self.now.generation()));
         }
         // Also of a replica, if it has started a program of the user.
-        if self.program.environment.contains_key(METRICS_FILE) {
+        let cleaned = self.program.environment.contains_key(METRICS_FILE).then(|| {
             let (folders, id) = (Arc::clone(&shared.folders), id.clone());
-            let cleaned = tokio::task::spawn_blocking(move || folders.kill_detached(&id));
-            drop(cleaned.await);
-        }
+            tokio::task::spawn_blocking(move || folders.kill_detached(&id))
+        });
         if listening && timeout(DRAIN_TIMEOUT, &mut reports).await.is_err() {
             reports.abort();
         }
@@ -396,6 +374,22 @@ impl Task {
             }
         };
         let (last_error, capture) = last_error.map_err(io::Error::other)?;
+        let failure = self.program.failure.take();
+        let told = self.acting.run(async move { read_failure(&failure?) }).await;
+        let last_error = last_error.ok().and_then(|last| last.reason(status, end));
+        let last_error = told.filter(|told| !told.is_empty()).or(last_error).unwrap_or_default();
+        let failed = lock(&failed).take();
+        let mut cause = match exceeded {
+            Some(limit) => ExitCause::OutOfMemory { limit },
+            None => exit_cause(status, ordered, failed, &last_error),
+        };
+        if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) = (&mut cause, &self.link) {
+            *damaged = link.staged.get().and_then(Staged::damaged);
+        }
+        self.leave_early(&cause, &capture.recorder);
+        if let Some(cleaned) = cleaned {
+            drop(cleaned.await);
+        }
         has_ended.cancel();
         // It can only fail if this worker ends.
         let _ = meter.await;
@@ -403,7 +397,7 @@ impl Task {
         capture.recorder.finish().await;
         *log = Some(capture);
         if let Some(inquiring) = inquiring {
-            let is_killed = self.kill.borrow().is_some();
+            let is_killed = self.kill.borrow().is_some() || is_lost && !is_ours;
             inquiring.finish(is_killed, !status.success()).await;
         }
         let record = self.record.clone();
@@ -411,45 +405,7 @@ impl Task {
             // This is harmless: the next run of this worker will not find the process.
             warn!(file = %record.display(), %error, "cannot delete the record of a rank");
         }
-        let ordered = self.kill.borrow().clone().or(killed);
-        let failed = lock(&failed).take();
-        if let Some(limit) =
-            exceeded.or_else(|| limits.out_of_memory()).filter(|_| !status.success())
-        {
-            return Ok(ExitCause::OutOfMemory { limit });
-        }
-        let failure = self.program.failure.take();
-        let told = self.acting.run(async move { read_failure(&failure?) }).await;
-        let last_error = last_error.ok().and_then(|last| last.reason(status, end));
-        let last_error = told.filter(|told| !told.is_empty()).or(last_error);
-        Ok(exit_cause(status, ordered, failed, &last_error.unwrap_or_default()))
-    }
-
-    /// Starts to read the reports of the process and to pass on its orders, through its socket or as signals.
-    fn connect(
-        &mut self,
-        reader: Reader,
-        control: Option<std::os::unix::net::UnixStream>,
-        group: &Group,
-    ) -> io::Result<(Reports, JoinHandle<()>)> {
-        let (_, nothing) = mpsc::channel(1);
-        let orders = std::mem::replace(&mut self.orders, nothing);
-        Ok(match (&self.program.control, control) {
-            (Control::Socket { first, .. }, Some(control)) => {
-                let (read, write) = UnixStream::from_std(control)?.into_split();
-                let writer = tokio::spawn(write_orders(write, (**first).clone(), orders));
-                (tokio::spawn(reader.run(read)), writer)
-            }
-            _ => {
-                let writer = tokio::spawn(signal_orders(
-                    self.id.clone(),
-                    self.shared.folders.clone(),
-                    group.clone(),
-                    orders,
-                ));
-                (tokio::spawn(async { Ok(()) }), writer)
-            }
-        })
+        Ok(cause)
     }
 
     /// Waits for the end of the process, and kills it if there is a reason to.
@@ -473,6 +429,12 @@ impl Task {
         let memory = tokio::spawn(memory::exceeded(pid, limits.watched));
         let mut memory = AbortOnDropHandle::new(memory);
         let mut exceeded = None;
+        let kill = || async {
+            if !is_ours {
+                before_signal(&shared.folders, &id, true).await;
+            }
+            group.kill();
+        };
         let status = loop {
             tokio::select! {
                 status = &mut ended => break status.unwrap_or_else(|_| {
@@ -481,12 +443,7 @@ impl Task {
                 }),
                 Ok(()) = self.kill.changed() => match self.ask_for_last_words() {
                     true => dying = Some(Instant::now() + LAST_WORDS_TIMEOUT),
-                    false => {
-                        if !is_ours {
-                            before_signal(&shared.folders, &id, true).await;
-                        }
-                        group.kill();
-                    }
+                    false => kill().await,
                 },
                 reason = stop_watch.stopped(), if is_watched => {
                     is_watched = false;
@@ -504,11 +461,11 @@ impl Task {
                 }
                 () = said_last.notified(), if dying.is_some() => {
                     dying = None;
-                    group.kill();
+                    kill().await;
                 }
                 () = sleep_until(dying.unwrap_or_else(Instant::now)), if dying.is_some() => {
                     dying = None;
-                    group.kill();
+                    kill().await;
                 }
                 finished = &mut *reports, if listening => {
                     listening = false;
@@ -567,7 +524,7 @@ impl Task {
     /// Asks a rank for its last flight log; false if it cannot answer.
     fn ask_for_last_words(&self) -> bool {
         let order = RankOrder::Flight { request: FLIGHT_LAST, entries: FLIGHT_ENTRIES_MAX as u32 };
-        let can_answer = self.program.control.is_rank() && self.now.stopped().is_none();
+        let can_answer = self.now.is_rank() && self.now.stopped().is_none();
         can_answer && self.own_orders.try_send(order).is_ok()
     }
 
@@ -608,51 +565,6 @@ fn read_failure(path: &Path) -> Option<String> {
     // What cannot be read is no reason.
     let _ = io::Read::read_to_end(&mut io::Read::take(file, MESSAGE_CHARS_MAX as u64), &mut told);
     Some(String::from_utf8_lossy(&told).into_owned())
-}
-
-/// Writes orders until the rank closes its end of the socket.
-async fn write_orders(
-    mut socket: OwnedWriteHalf,
-    first: RankOrder,
-    mut orders: mpsc::Receiver<RankOrder>,
-) {
-    let mut next = Some(first);
-    while let Some(order) = next {
-        // Cannot fail: an order has no map with keys other than text.
-        let Ok(mut line) = serde_json::to_vec(&order) else { return };
-        line.push(b'\n');
-        if socket.write_all(&line).await.is_err() {
-            break;
-        }
-        next = orders.recv().await;
-    }
-    // Discards further orders, so that the queue does not fill up.
-    while orders.recv().await.is_some() {}
-    drop(socket);
-}
-
-/// Handles the orders for a program that does not read them. It only gets the order to stop, as a
-/// signal, and only once: many programs end at once after a second one.
-async fn signal_orders(
-    task: TaskId,
-    folders: Arc<RunFolders>,
-    group: Group,
-    mut orders: mpsc::Receiver<RankOrder>,
-) {
-    let mut was_asked = false;
-    while let Some(order) = orders.recv().await {
-        if matches!(order, RankOrder::Stop { .. }) && !std::mem::replace(&mut was_asked, true) {
-            before_signal(&folders, &task, false).await;
-            group.terminate();
-        }
-    }
-}
-
-/// Notes which files the process has open. This takes some milliseconds.
-async fn before_signal(folders: &Arc<RunFolders>, task: &TaskId, is_kill: bool) {
-    let (folders, task) = (Arc::clone(folders), task.clone());
-    let noted = tokio::task::spawn_blocking(move || folders.before_signal(&task, is_kill));
-    drop(noted.await);
 }
 
 #[cfg(test)]

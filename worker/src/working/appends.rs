@@ -39,8 +39,8 @@ impl Drop for Watching {
 
 impl Working {
     fn address(&self) -> io::Result<SocketAddr> {
-        let hash = Sha256::digest(self.own.as_os_str().as_bytes());
-        SocketAddr::from_abstract_name(format!("cohort-appends-{}-{}", api::hex(hash), self.rank))
+        let hash = Sha256::digest(self.own.join(&self.process).as_os_str().as_bytes());
+        SocketAddr::from_abstract_name(format!("cohort-appends-{}", api::hex(hash)))
     }
 
     /// Lets the worker watch this process and its children, if the host allows that.

@@ -43,6 +43,8 @@ pub(super) enum Source {
     Output,
     File,
     TensorBoard,
+    /// The reports of a user's program that is a rank.
+    Reports,
 }
 
 impl Source {
@@ -52,6 +54,7 @@ impl Source {
             Self::Output => "a pattern",
             Self::File => "the metrics file",
             Self::TensorBoard => "TensorBoard's files",
+            Self::Reports => "the training loop",
         }
     }
 }
@@ -73,6 +76,8 @@ struct Metric {
 
 struct Inner {
     task: TaskId,
+    /// The generation and rank that a user's program has now.
+    place: (Generation, Rank),
     spooler: Spooler,
     ledger: Arc<Ledger>,
     notes: Notes,
@@ -104,6 +109,7 @@ impl Recorder {
     pub(crate) fn new(task: TaskId, spooler: Spooler, ledger: Arc<Ledger>) -> Self {
         let notes = Notes::default();
         let inner = Inner {
+            place: (task.generation, task.rank),
             task,
             spooler,
             ledger,
@@ -126,6 +132,15 @@ impl Recorder {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         lock(&self.inner)
+    }
+
+    /// A user's program gets another place. Whichever is rank 0 speaks for the command.
+    pub(crate) fn joins(&self, generation: Generation, rank: Rank) {
+        let mut inner = self.lock();
+        inner.place = (generation, rank);
+        if rank != Rank(0) {
+            (inner.last, inner.reported.1) = (Default::default(), false);
+        }
     }
 
     /// Judges the points from now on.
@@ -179,6 +194,25 @@ impl Recorder {
         }
     }
 
+    /// The same for a user's program, whose points have limits. Returns whether the leader needs the report.
+    pub(crate) fn record_of_program(&self, line: &mut RankLine) -> bool {
+        if let RankReport::Points(points) | RankReport::Evaluation(points) = &mut line.report {
+            let (mut inner, step, time_ms) = (self.lock(), Some(points.step.0), now_ms());
+            points.metrics.retain(|name, value| {
+                inner.remember(Source::Reports, name, *value);
+                inner.push_limited(Source::Reports, name, step, time_ms, *value)
+            });
+            points.metrics =
+                std::mem::take(&mut points.metrics).into_iter().take(LAST_VALUES_MAX).collect();
+            return inner.place.1 == Rank(0);
+        }
+        if let RankReport::Step(StepMetrics { loss: Some(loss), .. }) = &line.report {
+            self.lock().remember(Source::Reports, "train:loss", *loss);
+        }
+        self.record_report(line);
+        true
+    }
+
     /// Whether the leader could read the task's lines after a merge.
     pub(crate) fn can_merge(&self) -> bool {
         self.lock().ledger.leader_is_current()
@@ -221,7 +255,7 @@ impl Recorder {
             inner.remember(source, name, *value);
             inner.push_limited(source, name, *step, time_ms, *value)
         });
-        if !values.is_empty() && inner.task.rank == Rank(0) {
+        if !values.is_empty() && inner.place.1 == Rank(0) {
             inner.lines += 1;
             let step = Step(step.unwrap_or(inner.lines));
             inner.report(RankReport::Evaluation(Evaluation { step, metrics: values }));
@@ -287,7 +321,7 @@ impl Recorder {
 
 impl Inner {
     fn report(&self, report: RankReport) {
-        self.ledger.report(&self.task, RankLine { generation: self.task.generation, report });
+        self.ledger.report(&self.task, RankLine { generation: self.place.0, report });
     }
 
     fn judge(&mut self, name: &str, step: Option<u64>, value: f64) {
@@ -333,7 +367,7 @@ impl Inner {
         };
         if let Some(last) = values.get_mut(name) {
             *last = value;
-        } else if self.task.rank == Rank(0) && values.len() < values_max && is_name(name) {
+        } else if self.place.1 == Rank(0) && values.len() < values_max && is_name(name) {
             values.insert(name.to_owned(), value);
         } else {
             return;
@@ -351,7 +385,7 @@ impl Inner {
         value: f64,
     ) -> bool {
         let Some(reason) = self.refusal(name) else {
-            self.push(source, name, (self.task.generation, self.task.rank), step, time_ms, value);
+            self.push(source, name, self.place, step, time_ms, value);
             return true;
         };
         self.batch.end += 1;

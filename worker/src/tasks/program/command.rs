@@ -1,4 +1,4 @@
-//! A user's program: it knows nothing of this cluster but its environment.
+//! A user's program: it needs to know nothing of this cluster but its environment.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,10 @@ use api::protocol::app::SECRET_VARIABLE;
 use api::protocol::events::ModelFact;
 use api::protocol::session::ServeAssignment;
 use api::resources::TaskResources;
-use api::spec::command::{Apart, CommandAssignment, CommandSpec, ImageSpec, PythonSpec};
+use api::spec::command::{
+    Apart, CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE,
+    RANK_SOCKET_VARIABLE,
+};
 use api::{Generation, Rank, TaskId};
 use python::Library;
 use python::flow::MODULE as FLOW;
@@ -18,7 +21,7 @@ use store::{Identity, app_secret, derive_secret};
 
 use super::machine::Machine;
 use super::ranks::{self, Launcher};
-use super::{Control, Program, Serving, mlflow, shell};
+use super::{Control, LAUNCHED, Offer, Program, Serving, mlflow, shell};
 use crate::exec::{
     Added, Client, Container, ExecPlan, FOLDER_VARIABLE, HostCache, Image, Kept, Module, Mpi,
     Network, Notebook, OPT_ML, OptMl, PythonEnvironment, Start, StoredData, StoredModel, is_mpi,
@@ -60,9 +63,11 @@ pub(super) fn program(
     let mut environment = shell::variables(&assignment.spec.shell, |name| std::env::var(name).ok());
     environment.extend(ranks::variables(task, &assignment, &machine));
     environment.extend(network.iter().flat_map(|it| it.variables(task.workload.as_str())));
-    let is_alone = assignment.local_world_size <= 1;
+    let offer = replica.is_none().then(|| site.offer(&assignment));
+    let (is_spare, is_joining) = (assignment.spare, assignment.is_joining);
+    let is_alone = assignment.local_world_size <= 1 && !is_joining;
     let is_only = is_alone && assignment.group_world_size <= 1;
-    let is_first_on_host = assignment.local_rank == 0;
+    let is_first_on_host = assignment.local_rank == 0 && !is_joining;
     let CommandAssignment { spec, generation, rank, watch, apart, parent, outputs, .. } =
         assignment;
     let identity =
@@ -72,7 +77,8 @@ pub(super) fn program(
     // SageMaker passes hyperparameters on as they are.
     let expands_arguments = spec.request.is_none() && replica.is_none();
     let (peers, gpus) = (assignment.peers, assignment.local_gpus);
-    let layout = (spec.sagemaker && model.is_none()).then(|| folders.of_instance(task, &spec));
+    let layout =
+        (spec.sagemaker && model.is_none()).then(|| folders.of_instance(task, &spec, is_joining));
     environment.extend(folders.environment(task, layout.as_ref()));
     let mpi = (is_mpi(&spec.argv) && peers.len() > 1).then(|| {
         let purpose = format!("mpi {} {generation}", task.workload);
@@ -90,6 +96,10 @@ pub(super) fn program(
         environment.insert("COHORT_DIR".into(), own_folder.to_string_lossy().into_owned());
     }
     environment.extend(spec.environment.clone());
+    if let Some(Offer { path, host, .. }) = &offer {
+        environment.insert(RANK_SOCKET_VARIABLE.into(), path.to_string_lossy().into_owned());
+        environment.insert(RANK_HOST_VARIABLE.into(), host.to_string());
+    }
     let packages = package_folder();
     environment
         .extend(packages.iter().map(|it| (FOLDER_VARIABLE.into(), it.display().to_string())));
@@ -102,6 +112,7 @@ pub(super) fn program(
     let working = apart.filter(|_| spec.source.is_none()).zip(folder.as_deref());
     let working =
         working.and_then(|(apart, folder)| site.working(folder, apart, parent.as_deref(), is_only));
+    let working = working.map(|own| if is_joining { own.joining() } else { own });
     let stored = site.stored(&spec, parent.is_some(), outputs.as_deref());
     let mut events = EventFolders {
         claims: (!is_alone).then(|| folders.events(task).join("claims")),
@@ -112,7 +123,7 @@ pub(super) fn program(
     let metrics =
         Sources { patterns: Patterns::new(&spec.metrics), file: folders.metrics(task), events };
     let start = Start::of(&spec);
-    let is_first = rank == Rank(0) && replica.is_none();
+    let is_first = rank == Rank(0) && replica.is_none() && !is_joining;
     let prepared = is_first.then(|| folders.changes(task).join("prepared.json"));
     let inquiry =
         prepared.clone().map(|file| Inquiry::of_command(&spec, folder.as_deref(), file, is_only));
@@ -234,7 +245,8 @@ pub(super) fn program(
         control: Control::Signals,
         generation,
         rank,
-        is_spare: false,
+        is_spare,
+        offer,
     }
 }
 
@@ -250,6 +262,25 @@ impl Site<'_> {
     fn cache(&self, kind: &str) -> HostCache {
         let own = self.tenancy.and_then(|it| it.cache(kind));
         own.unwrap_or_else(|| self.shared.folders.cache(kind))
+    }
+
+    fn offer(&self, assignment: &CommandAssignment) -> Offer {
+        let spec = &assignment.spec;
+        let refusals = [
+            (Launcher::of(&spec.argv).is_some(), LAUNCHED),
+            (spec.network_isolation, "an isolated network cannot change its members"),
+            (spec.app, "it is an app"),
+        ];
+        Offer {
+            // The program sees this folder in an image, too, and as the user of its project.
+            path: self.shared.folders.changes(self.task).join("socket"),
+            host: self.shared.data.address,
+            place: assignment.place(),
+            restore: assignment.restore.clone(),
+            is_joining: assignment.is_joining,
+            is_understood: assignment.secret.is_some(),
+            refusal: refusals.into_iter().find_map(|(applies, why)| applies.then_some(why)),
+        }
     }
 
     fn jail(&self) -> Option<&Jail> {
@@ -456,6 +487,7 @@ fn machine<'a>(
 ) -> Machine<'a> {
     // Several workers may share the processors of a host, unless Slurm has given each its own.
     let own = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
+    let own = own.or(assignment.spare.then_some(shared.data.address));
     let here = match std::env::var_os(SLURM_CPUS) {
         Some(_) => assignment.local_world_size,
         None => assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32,

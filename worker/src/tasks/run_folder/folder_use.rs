@@ -6,17 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::protocol::events::ModelFact;
-use api::protocol::session::ExitCause;
 use api::spec::command::SourceId;
-use api::{Name, TaskId, lock};
+use api::{Generation, Name, TaskId, lock};
 use sha2::{Digest, Sha256};
 use store::{Entry, Locate, StoreError, Tree, keys, restore_source};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::layout::{Layout, Owner, Part};
 use super::listing::Listing;
-use super::{ENVIRONMENT, FolderUse, HostRun, Notes, STORED, View, blocking, instance, unsaved};
+use super::{
+    ENVIRONMENT, Ending, FolderUse, HostRun, Notes, Outcome, RunFolders, STORED, View, blocking,
+    instance, unsaved,
+};
 use crate::exec::container::delete_changes;
 use crate::exec::{OPT_ML, OptMl, StoredData, keep_requirements};
 use crate::paths::first_names;
@@ -29,7 +32,56 @@ const RETRY: Duration = Duration::from_secs(2);
 /// Attempts to save what a process left. Each is repeated for as long as the store's patience lasts.
 const LAST_ATTEMPTS: u32 = 2;
 
+impl RunFolders {
+    /// The generation in which the processes of a command last started together, and their files are stored. While the
+    /// store is down, it waits.
+    pub(crate) async fn generation_of_files(
+        &self,
+        task: &TaskId,
+    ) -> Result<Generation, StoreError> {
+        let command = &task.workload;
+        let here = lock(&self.runs)
+            .iter()
+            .filter(|(key, counted)| key.0 == *command && !counted.processes.is_empty())
+            .map(|(_, counted)| counted.run.generation)
+            .max();
+        if let Some(generation) = here {
+            return Ok(generation);
+        }
+        let mut patience = Patience::new("find the files of a command", u32::MAX);
+        let trees = loop {
+            match self.store.list(&keys::files_trees(command)).await {
+                Ok(trees) => break trees,
+                Err(error) => patience.wait(error).await?,
+            }
+        };
+        // Each such generation writes a tree before its processes start, except for the first.
+        let found = trees.iter().filter_map(|tree| keys::parse_files(command, &tree.key));
+        Ok(found.filter(|found| *found <= task.generation).max().unwrap_or(Generation(1)))
+    }
+}
+
+impl HostRun {
+    async fn save(
+        &self,
+        files: &mut SavedFiles,
+        view: Option<Arc<View>>,
+        ends: Option<&Ends>,
+    ) -> Result<(), StoreError> {
+        let saved = files.save(view, ends).await;
+        if std::mem::take(&mut files.has_progressed) {
+            self.progress.send_replace(());
+        }
+        saved
+    }
+}
+
 impl FolderUse {
+    /// Changes whenever a new checkpoint from these folders is in the store.
+    pub(crate) fn progress(&self) -> watch::Receiver<()> {
+        self.run.progress.subscribe()
+    }
+
     /// What the log of the process should say about its files.
     pub(crate) fn notes(&self) -> Notes {
         self.run.notes.clone()
@@ -54,12 +106,14 @@ impl FolderUse {
         source: Option<&SourceId>,
         checkpoints: Option<&SourceId>,
     ) -> Result<(), StoreError> {
-        let mut files = self.run.files.lock().await;
-        if files.is_none() {
-            *files = Some(self.restore(source, checkpoints).await?);
-        }
-        drop(files);
-        // An earlier process may have left one.
+        // A process that comes later does not wait for a save that is under way.
+        let restore = || async {
+            let files = self.restore(source, checkpoints).await?;
+            *self.run.files.lock().await = Some(files);
+            Ok::<_, StoreError>(())
+        };
+        self.run.is_ready.get_or_try_init(restore).await?;
+        // A worker that was killed may have left one.
         let _ = fs::remove_file(self.folders.metrics(&self.task));
         let mut saving = lock(&self.run.saving);
         if saving.is_none() {
@@ -72,7 +126,7 @@ impl FolderUse {
                 while tokio::time::timeout(INTERVAL, stop.cancelled()).await.is_err() {
                     if let Some(files) = &mut *run.files.lock().await
                         && !stop.is_cancelled()
-                        && let Err(error) = files.save(run.view(), None).await
+                        && let Err(error) = run.save(files, run.view(), None).await
                     {
                         warn!(%error, "cannot save the files of a command: the next attempt follows");
                         run.notes.add(cannot_save(&error));
@@ -85,7 +139,7 @@ impl FolderUse {
 
     /// The name under which the files are stored.
     fn writer(&self) -> Name {
-        let own = self.key.2.and_then(|_| instance(&self.task).parse().ok());
+        let own = self.key.2.and_then(|_| instance(&self.task, self.is_joining).parse().ok());
         own.unwrap_or_else(|| self.folders.worker.clone())
     }
 
@@ -94,7 +148,8 @@ impl FolderUse {
         source: Option<&SourceId>,
         checkpoints: Option<&SourceId>,
     ) -> Result<SavedFiles, StoreError> {
-        let (task, HostRun { layout, notes, .. }) = (&self.task, &*self.run);
+        let HostRun { layout, notes, generation, .. } = &*self.run;
+        let task = &TaskId { generation: *generation, ..self.task.clone() };
         let has_model = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
         if has_model && layout.of_model().is_some() {
             notes.add(
@@ -125,7 +180,17 @@ impl FolderUse {
             patience.wait(error).await?;
         }
         let files = loop {
-            match SavedFiles::restore(store, task, &writer, layout, checkpoints, notes).await {
+            match SavedFiles::restore(
+                store,
+                task,
+                &writer,
+                layout,
+                checkpoints,
+                notes,
+                self.is_joining,
+            )
+            .await
+            {
                 Ok(files) => break files,
                 Err(error) => patience.wait(error).await?,
             }
@@ -143,64 +208,95 @@ impl FolderUse {
         Ok(files)
     }
 
-    /// The process has ended. If it was the last one to use the folders, returns when everything that they left is in the
-    /// store: what they have saved, and the model if all have succeeded or a library was stopped.
+    /// The process has ended; `ending` is absent for a spare. If only spares are left, returns when everything in the folders
+    /// is in the store: what was saved, and the model if all have succeeded or a library was stopped.
     pub(crate) async fn leave(
         self,
-        cause: &ExitCause,
+        ending: Option<Ending>,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
-        let (acting, cause) = (self.acting.clone(), cause.clone());
-        let requirements = requirements.map(Path::to_owned);
-        acting.run(async move { self.finish(&cause, requirements.as_deref()).await }).await
+        let (acting, requirements) = (self.acting.clone(), requirements.map(Path::to_owned));
+        acting.run(async move { self.finish(ending, requirements.as_deref()).await }).await
+    }
+
+    /// Leaves the folders to the others. What a replaced process has changed must not pile up until their end.
+    async fn withdraw(&self, ending: Option<Ending>) -> Result<Option<ModelFact>, StoreError> {
+        if ending.is_none_or(|it| it.is_replaceable && it.outcome != Outcome::Succeeded) {
+            let view = lock(&self.run.views).remove(&self.task);
+            let changes = self.folders.changes(&self.task);
+            let deleted = blocking(move || {
+                drop(view);
+                delete_changes(&changes)
+            });
+            // What stays is deleted with the folder of the command.
+            let _ = deleted.await;
+        }
+        Ok(None)
     }
 
     async fn finish(
         self,
-        cause: &ExitCause,
+        ending: Option<Ending>,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
         let Self { folders, task, key, run, .. } = &self;
-        lock(&run.ends).has_failed |= *cause != ExitCause::Completed;
+        let _ = fs::remove_file(folders.metrics(task));
+        {
+            let mut worst = lock(&run.outcome);
+            *worst = ending.map(|it| (it.generation, it.outcome)).max(*worst);
+        }
         if let Some(counted) = lock(&folders.runs).get_mut(key) {
-            (counted.processes, counted.ended) = (counted.processes - 1, Instant::now());
-            if counted.processes > 0 {
-                return Ok(None);
+            counted.processes.remove(task);
+            counted.ended = Instant::now();
+            if counted.processes.is_empty() {
+                drop(lock(&run.saving).take());
             }
-            drop(lock(&run.saving).take());
+        }
+        let has_others = || lock(&folders.runs).get(key).is_some_and(|it| it.is_working());
+        if has_others() {
+            return self.withdraw(ending).await;
         }
         // Waits for the end of a save that is under way.
         let mut files = run.files.lock().await;
-        let views = match lock(&folders.runs).get(key) {
+        if has_others() {
             // Another process has started meanwhile, and does the rest.
-            Some(counted) if counted.processes > 0 => return Ok(None),
-            _ => std::mem::take(&mut *lock(&run.views)),
+            return self.withdraw(ending).await;
+        }
+        let views: Vec<_> = {
+            let runs = lock(&folders.runs);
+            let is_running =
+                |other: &TaskId| runs.get(key).is_some_and(|it| it.processes.contains_key(other));
+            lock(&run.views).extract_if(.., |other, _| !is_running(other)).collect()
         };
-        let ends = std::mem::take(&mut *lock(&run.ends));
-        // Remains for a process that starts later.
-        lock(&run.ends).has_failed = ends.has_failed;
-        let view = views.values().flatten().next().cloned();
-        let is_stopped = matches!(
-            cause,
-            ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. }
-        );
-        let has_model = !ends.has_failed || is_stopped && run.layout.owner == Owner::Library;
+        let worst = *lock(&run.outcome);
+        let has_failed = worst.is_some_and(|(_, outcome)| outcome > Outcome::Stopped);
+        // If the command has gone on after a failure, its processes have seen the files as they are.
+        let mut ends =
+            Some(std::mem::take(&mut *lock(&run.ends))).filter(|_| has_failed).unwrap_or_default();
+        ends.has_failed = has_failed;
+        let view = views.iter().find_map(|(_, view)| view.clone());
+        let model_of = worst.filter(|(_, outcome)| match outcome {
+            Outcome::Terminated => run.layout.owner == Owner::Library,
+            outcome => *outcome == Outcome::Succeeded,
+        });
+        // The leader takes no model from a spare.
+        let model_of = model_of.filter(|_| ending.is_some()).map(|(generation, _)| generation);
         let saved = match &mut *files {
-            Some(files) => self.save(files, view, &ends, has_model, requirements).await,
+            Some(files) => self.save(files, view, &ends, model_of, requirements).await,
             None => Ok(None),
         };
         if let Err(error) = &saved {
             run.notes.add(format!("the last files are not saved: {error}"));
         }
-        let is_done = files.is_some() && saved.is_ok() && has_model;
+        let is_done = files.is_some() && saved.is_ok() && model_of.is_some();
         if is_done {
             // Only apps have one.
             let _ = fs::remove_file(unsaved::marker(&run.layout.root));
         }
         let (layout, host) = (run.layout.clone(), folders.of_host(task));
-        let changes =
-            views.keys().map(|rank| folders.changes(&TaskId { rank: *rank, ..task.clone() }));
-        let changes: Vec<PathBuf> = changes.collect();
+        let changes: Vec<PathBuf> = views.iter().map(|(task, _)| folders.changes(task)).collect();
+        // No later process uses the folder of such an instance.
+        let is_spent = self.is_joining && saved.is_ok();
         if changes.iter().any(|folder| StoredData::was_changed(&folder.join(STORED))) {
             run.notes.add(
                 "the changes to its data are dropped, because other runs read them, too: results belong in \
@@ -219,12 +315,13 @@ impl FolderUse {
             drop(views);
             changes.iter().try_for_each(|folder| delete_changes(folder))?;
             match layout.owner {
-                Owner::Host => Ok(()),
+                Owner::Host => return Ok(()),
                 Owner::Instance | Owner::Library if is_done => {
                     layout.hand_over(&host).and_then(|()| layout.clear())
                 }
                 _ => layout.clear(),
-            }
+            }?;
+            if is_spent { delete_changes(&layout.root) } else { Ok(()) }
         });
         if let Err(error) = cleaned.await {
             warn!(%task, %error, "cannot tidy the folders of a command");
@@ -232,17 +329,18 @@ impl FolderUse {
         saved
     }
 
+    /// `model_of`: the generation whose model is saved, too.
     async fn save(
         &self,
         files: &mut SavedFiles,
         view: Option<Arc<View>>,
         ends: &Ends,
-        has_model: bool,
+        model_of: Option<Generation>,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
         let attempts = if self.is_patient { u32::MAX } else { LAST_ATTEMPTS };
         let mut patience = Patience::new("save the files of a command", attempts);
-        while let Err(error) = files.save(view.clone(), Some(ends)).await {
+        while let Err(error) = self.run.save(files, view.clone(), Some(ends)).await {
             patience.wait(error).await?;
         }
         for path in self.run.layout.misplaced() {
@@ -251,12 +349,12 @@ impl FolderUse {
                 format!("`{}` is not saved: write it to {OPT_ML}/output/data", path.display());
             self.run.notes.add(text);
         }
-        let Some(model) = self.run.layout.of_model().filter(|_| has_model) else {
+        let Some((model, generation)) = self.run.layout.of_model().zip(model_of) else {
             return Ok(None);
         };
         let mut patience = Patience::new("save a model", LAST_ATTEMPTS);
         loop {
-            match self.save_model(&model, view.clone(), requirements).await {
+            match self.save_model(&model, generation, view.clone(), requirements).await {
                 Ok(model) => return Ok(model),
                 Err(error) => patience.wait(error).await?,
             }
@@ -267,6 +365,7 @@ impl FolderUse {
     async fn save_model(
         &self,
         layout: &Layout,
+        generation: Generation,
         view: Option<Arc<View>>,
         requirements: Option<&Path>,
     ) -> Result<Option<ModelFact>, StoreError> {
@@ -292,7 +391,7 @@ impl FolderUse {
             listing = Listing::of(&layout, view, notes).await?;
         }
         let Listing { mut tree, places, .. } = listing;
-        let key = keys::model(&task.workload, task.generation);
+        let key = keys::model(&task.workload, generation);
         tree.identify(&places, &key).await?;
         let changed = tree.upload(store, &places, |_| false, &mut |_| ()).await?;
         if let Some(path) = changed.first() {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::diagnosis::stacks::StackDump;
-use api::protocol::session::RankOrder;
+use api::protocol::session::{RankOrder, Regroup};
 use api::{Generation, Name, Rank};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -27,14 +27,38 @@ pub(crate) const OVERSTAYED: &str = "it did not stop in time";
 /// which may differ from those that it was started with.
 pub(super) struct Now {
     /// 0 until the process runs.
-    pub(super) pid: AtomicU32,
+    pid: AtomicU32,
     generation: AtomicU64,
     rank: AtomicU32,
+    /// Only known for a user's program.
+    world_size: AtomicU32,
+    /// It waits for a place among the ranks, in any generation.
+    pub(super) is_spare: Arc<AtomicBool>,
+    /// It answers questions, and its work can be handed over. For a user's program this changes.
+    pub(super) is_rank: AtomicBool,
+    /// The process has ended and the leader was told, but what it has left is still being saved.
+    pub(super) has_left: AtomicBool,
     /// Where it sends its stacks.
     pub(super) stacks: Answer,
 }
 
 impl Now {
+    pub(super) fn set_pid(&self, pid: u32) {
+        self.pid.store(pid, Ordering::Relaxed);
+    }
+
+    pub(super) fn world_size(&self) -> u32 {
+        self.world_size.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_rank(&self) -> bool {
+        self.is_rank.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+
     pub(super) fn subject(&self) -> Subject {
         Subject {
             pid: self.pid.load(Ordering::Relaxed),
@@ -62,9 +86,6 @@ pub(crate) struct TaskHandle {
     now: Arc<Now>,
     /// Why this worker has asked it to stop, if it has. This remains valid in later generations.
     sent_away: Arc<OnceLock<String>>,
-    /// It is a spare. It waits for a place among the ranks, in any generation.
-    is_spare: AtomicBool,
-    is_rank: bool,
 }
 
 impl TaskHandle {
@@ -74,21 +95,19 @@ impl TaskHandle {
         kill: watch::Sender<Option<String>>,
         stop_timeout: Duration,
     ) -> (Self, Arc<Now>) {
+        let place = program.offer.as_ref().and_then(|offer| offer.place.as_ref());
         let now = Arc::new(Now {
+            world_size: AtomicU32::new(place.map_or(0, |place| place.world_size)),
+            is_spare: Arc::new(AtomicBool::new(program.is_spare)),
+            is_rank: AtomicBool::new(program.control.is_rank()),
+            has_left: AtomicBool::new(false),
             pid: AtomicU32::new(0),
             generation: AtomicU64::new(program.generation.0),
             rank: AtomicU32::new(program.rank.0),
             stacks: Answer::default(),
         });
-        let handle = Self {
-            orders,
-            kill,
-            stop_timeout,
-            now: Arc::clone(&now),
-            sent_away: Arc::default(),
-            is_spare: AtomicBool::new(program.is_spare),
-            is_rank: program.control.is_rank(),
-        };
+        let handle =
+            Self { orders, kill, stop_timeout, now: Arc::clone(&now), sent_away: Arc::default() };
         (handle, now)
     }
 
@@ -98,15 +117,16 @@ impl TaskHandle {
     }
 
     /// It gets a place in another generation, perhaps with another rank.
-    pub(crate) fn joins(&self, generation: Generation, rank: Rank) {
-        self.now.generation.store(generation.0, Ordering::Relaxed);
-        self.now.rank.store(rank.0, Ordering::Relaxed);
-        self.is_spare.store(false, Ordering::Relaxed);
+    pub(crate) fn joins(&self, place: &Regroup) {
+        self.now.generation.store(place.generation.0, Ordering::Relaxed);
+        self.now.rank.store(place.rank.0, Ordering::Relaxed);
+        self.now.world_size.store(place.world_size, Ordering::Relaxed);
+        self.now.is_spare.store(false, Ordering::Relaxed);
     }
 
     /// Whether it belongs to an earlier generation than this one.
     pub(crate) fn is_older(&self, generation: Generation) -> bool {
-        self.generation() < generation && !self.is_spare.load(Ordering::Relaxed)
+        self.generation() < generation && !self.now.is_spare.load(Ordering::Relaxed)
     }
 
     /// Passes an order on. A rank that does not read its orders, or does not stop in time when
@@ -129,7 +149,7 @@ impl TaskHandle {
     pub(crate) fn stop(&self, reason: &str, limit: Duration) {
         self.kill_later(limit, None);
         let order = RankOrder::stop(reason);
-        if !self.is_rank {
+        if !self.now.is_rank() {
             return self.send(order);
         }
         let (kill, orders) = (self.kill.clone(), self.orders.clone());
@@ -153,7 +173,7 @@ impl TaskHandle {
         told: impl FnOnce(Result<StackDump, String>) + Send + 'static,
     ) {
         let (now, subject) = (self.now.clone(), self.now.subject());
-        let (orders, is_rank) = (self.orders.clone(), self.is_rank);
+        let (orders, is_rank) = (self.orders.clone(), self.now.is_rank());
         tokio::spawn(async move {
             let ask = || is_rank && orders.try_send(RankOrder::Stacks).is_ok();
             let dump = match subject.pid {
@@ -201,6 +221,11 @@ impl TaskHandle {
     /// Whether the task has ended.
     pub(crate) fn is_gone(&self) -> bool {
         self.kill.is_closed()
+    }
+
+    /// Whether its exit is reported. It needs no slot while what it has left is being saved.
+    pub(crate) fn has_left(&self) -> bool {
+        self.now.has_left()
     }
 
     pub(crate) fn is_dying(&self) -> bool {

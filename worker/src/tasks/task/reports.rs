@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::{Notify, watch};
 
+use super::screen::{LINE_BYTES_MAX, Screen};
 use super::{Now, REPORT_BYTES_MAX};
 use crate::output::flight::FlightKeeper;
 use crate::output::metrics::Recorder;
@@ -37,26 +38,41 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Reads until the rank closes its end of the socket. Fails if a report cannot be read.
-    pub(super) async fn run(self, socket: OwnedReadHalf) -> Result<(), String> {
+    /// Reads until the rank closes its end of the socket. Fails if a report cannot be read. `screen` is given for a
+    /// user's program.
+    pub(super) async fn run(
+        self,
+        socket: OwnedReadHalf,
+        mut screen: Option<Screen>,
+    ) -> Result<(), String> {
+        let bytes_max = if screen.is_some() { LINE_BYTES_MAX } else { REPORT_BYTES_MAX };
         let mut socket = BufReader::new(socket);
         let mut line = Vec::new();
         loop {
             line.clear();
-            let mut bounded = (&mut socket).take(REPORT_BYTES_MAX as u64 + 1);
+            let mut bounded = (&mut socket).take(bytes_max as u64 + 1);
             let read = bounded.read_until(b'\n', &mut line).await;
             if line.last() != Some(&b'\n') {
-                if line.len() > REPORT_BYTES_MAX {
-                    return Err(format!("it sent a report of more than {REPORT_BYTES_MAX} bytes"));
+                if line.len() > bytes_max {
+                    return Err(format!("it sent a report of more than {bytes_max} bytes"));
                 }
                 // The socket is closed, perhaps in the middle of a line because the rank was
                 // killed.
                 drop(read);
                 return Ok(());
             }
-            let line: RankLine = serde_json::from_slice(&line)
+            if let Some(screen) = &mut screen {
+                screen.pace(line.len()).await;
+            }
+            let mut line: RankLine = serde_json::from_slice(&line)
                 .map_err(|error| format!("it sent something that is not a report: {error}"))?;
-            self.recorder.record_report(&line);
+            if let Some(screen) = &mut screen {
+                if !screen.check(&mut line)? || !self.recorder.record_of_program(&mut line) {
+                    continue;
+                }
+            } else {
+                self.recorder.record_report(&line);
+            }
             match line {
                 RankLine { report: RankReport::Flight { request, log }, .. } => {
                     self.flight(request, log);

@@ -18,6 +18,8 @@ use crate::output::flight::FlightKeeper;
 use crate::output::spool::Spooler;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::process::Spawner;
+use crate::tasks::program::Control;
+use crate::tasks::run_folder::RunFolders;
 
 #[test]
 fn every_way_to_end_has_its_cause() {
@@ -111,6 +113,7 @@ fn command(script: &str) -> Program {
         generation: Generation(1),
         rank: Rank(0),
         is_spare: false,
+        offer: None,
     }
 }
 
