@@ -79,6 +79,7 @@ mod programs;
 mod provenance;
 mod pythons;
 mod queue;
+mod ranks;
 mod recover;
 mod recovery;
 mod registry;

@@ -22,7 +22,9 @@ use api::config::StoreSection;
 use api::diagnosis::flight::FLIGHT_ENTRIES_MAX;
 use api::lock;
 use api::protocol::environment::SCRATCH_VARIABLE;
-use api::protocol::session::{ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder};
+use api::protocol::session::{
+    ExitCause, FLIGHT_LAST, MESSAGE_BYTES_MAX, RankLine, RankOrder, RankReport,
+};
 use api::resources::GrantedResources;
 use api::units::ByteSize;
 use api::{Rank, Secret, TaskId};
@@ -383,7 +385,9 @@ impl Task {
             Some(limit) => ExitCause::OutOfMemory { limit },
             None => exit_cause(status, ordered, failed, &last_error),
         };
-        if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) = (&mut cause, &self.link) {
+        if let (ExitCause::Code { damaged: damaged @ None, .. }, Some(link)) =
+            (&mut cause, &self.link)
+        {
             *damaged = link.staged.get().and_then(Staged::damaged);
         }
         self.leave_early(&cause, &capture.recorder);
