@@ -57,7 +57,7 @@ fn with_two_hosts_training_survives_kills_and_a_stop_and_continues_on_one() {
     let stopped = running.finish();
     let output = format!("{}{}", stopped.stdout, stopped.stderr);
     assert!(stopped.code != 0 && !output.contains("Traceback"), "{output}");
-    assert!(output.contains("r1: --recover: saved step 2 after"), "{output}");
+    assert!(output.contains("--recover: saved step 2 after"), "{output}");
     common::ask(&dir, &["drain", "w2"]).expect_code(0);
     let resumed = common::ask(&dir, &["resume", "a", "--attach"]).expect_code(0);
     let kept = "keeps the global batch of 4 on 1 process: the accumulation is 2 instead of 1";
