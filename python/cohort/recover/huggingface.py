@@ -34,7 +34,7 @@ POSITION_FILE = "cohort-position.json"
 WEIGHTS_FILE = "pytorch_model.bin"
 DUTIES = ("should_log", "should_evaluate", "should_save")
 NEEDED = """get_batch_samples get_train_dataloader _get_output_dir _load_from_checkpoint _load_rng_state
-    _maybe_log_save_evaluate _save_checkpoint"""
+    _load_optimizer_and_scheduler _maybe_log_save_evaluate _save_checkpoint"""
 
 Original = Callable[..., Any]
 
@@ -133,6 +133,7 @@ class _Training(Training):
             around(trainer, "_run_epoch", lambda run, *a, **k: self.is_over or run(*a, **k), undo)
         if found.position.get("is_plain"):
             replace(trainer, "_load_from_checkpoint", self._load_weights, undo)
+            replace(trainer, "_load_optimizer_and_scheduler", self._load_optimizer, undo)
         self._keep_global_batch()
         return found.path
 
@@ -349,7 +350,8 @@ class _Training(Training):
         if "train_loss" in logs:
             # The Trainer's mean has only the steps since this start.
             steps = self.trainer.state.global_step - self.first_step
-            logs["train_loss"] = self.trainer._total_loss_scalar / max(steps, 1)
+            rest = 0.0 if self.carried is None else float(self.carried)
+            logs["train_loss"] = (self.trainer._total_loss_scalar + rest) / max(steps, 1)
         return log(logs, *args, **options)
 
     def _stateful(self) -> list[Any]:
@@ -425,6 +427,10 @@ class _Training(Training):
         model = self.trainer.model if model is None else model
         tensors = state.read(Path(path, WEIGHTS_FILE))
         model.load_state_dict(tensors, strict=not hasattr(model, "peft_config"))
+
+    def _load_optimizer(self, path: str) -> None:
+        self.trainer.optimizer.load_state_dict(state.read(Path(path, "optimizer.pt")))
+        self.trainer.lr_scheduler.load_state_dict(state.read(Path(path, "scheduler.pt")))
 
     def _write_together(self, place: Path | None) -> str:
         trainer = self.trainer

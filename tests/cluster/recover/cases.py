@@ -72,12 +72,14 @@ class Command:
         codes = dict.fromkeys(fork(self.folder, it, run) for it in ranks)
         deadline, is_ending = time.monotonic() + 200, False
         while running := [pid for pid, code in codes.items() if code is None]:
-            is_stopped = action == "stop" and (self.folder / place).exists()
+            is_stopped = action in ("stop", "freeze") and (self.folder / place).exists()
             is_late = time.monotonic() > deadline
             if is_late or not is_ending and (is_stopped or any(codes.values())):
                 is_ending = True
                 for pid in running:
                     os.killpg(pid, signal.SIGKILL if is_late else signal_of_end)
+            if action == "freeze" and any(codes.values()):
+                os.killpg(running[0], signal.SIGKILL)
             for pid in running:
                 if (ended := os.waitpid(pid, os.WNOHANG))[0]:
                     codes[pid] = os.waitstatus_to_exitcode(ended[1])
@@ -114,6 +116,8 @@ def kills_in_steps_and_evaluations():
         ("forward 7", 0),
     ]:
         command.interrupt(2, place, victim)
+    # Its host has vanished, so the survivor still waits for it when SIGTERM comes.
+    command.interrupt(2, "forward 8", 0, action="freeze")
     command.interrupt(2, "evaluation 9", 0)
     command.interrupt(2, "end", 0)
     command.ends_as_undisturbed(2)
@@ -216,13 +220,8 @@ if not IS_TRAINER:
         a_sharded_state_is_saved_periodically,
     ]
 
-failed = []
-for case in CASES:
-    if case.__name__.startswith(tuple(sys.argv[3:]) or ""):
-        try:
+if __name__ == "__main__":
+    for case in CASES:
+        if case.__name__.startswith(tuple(sys.argv[3:]) or ""):
             case()
             print(f"passed: {case.__name__}", flush=True)
-        except Exception:  # noqa: BLE001
-            traceback.print_exc()
-            failed.append(case.__name__)
-sys.exit(f"failed: {failed}" if failed else 0)

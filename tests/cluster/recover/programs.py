@@ -45,7 +45,7 @@ class Log:
         struck = self.folder / place
         if victim != rank() or struck.exists():
             return
-        if action in ("kill", "stop"):
+        if action != "raise":
             # The others have noted the step before.
             time.sleep(0.3)
         struck.touch()
@@ -53,6 +53,8 @@ class Log:
             raise OSError("a disk has failed")
         if action == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
+        if action == "freeze":
+            os.kill(os.getpid(), signal.SIGSTOP)
         # The test stops the program.
         time.sleep(1000)
 
