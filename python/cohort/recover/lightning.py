@@ -93,6 +93,8 @@ class _Training(Training):
         self.is_behind = False
         self.is_epoch_new = self.has_validated = self.is_accumulation_ours = False
         self.loader_states: list[Any] = []
+        #: Batches that the epoch has counted before its loader started: the program has resumed a checkpoint of another run.
+        self.unread = 0
 
     def _module(self, name: str) -> ModuleType:
         return importlib.import_module(f"{self.library.__name__}.{name}")
@@ -301,6 +303,7 @@ class _Training(Training):
             # Without workers, a sampler draws its order only now.
             self.is_epoch_new = False
             self.order.record(1, is_last=True)
+            self.unread = self.epoch_loop.batch_progress.current.ready
             self.shape = self.shape or batch.Shape(
                 processes=peers.size(),
                 batch=self.batch,
@@ -358,6 +361,7 @@ class _Training(Training):
             math.ceil(progress.current.ready / before) * now, trainer.num_training_batches
         )
         total = progress.total.ready * now // before
+        self.unread = self.resumed["unread"] * now // before
         vars(progress.current).update(dict.fromkeys(vars(progress.current), current))
         vars(progress.total).update(dict.fromkeys(vars(progress.total), total))
 
@@ -393,7 +397,8 @@ class _Training(Training):
             fetcher.done = progress.is_last_batch
             self._forgive_epoch_end()
         else:
-            self._skip(fetcher, progress.current.ready)
+            self._skip(fetcher, progress.current.ready - self.unread)
+            fetcher.fetched += self.unread
         self.restore_random()
         self.is_behind = True
         if self.resumed["stage"] == STEPPED:
@@ -409,7 +414,7 @@ class _Training(Training):
         ):
             # These loaders know their place.
             fetcher.combined_loader._load_state_dicts(self.loader_states)
-            iter(fetcher)
+            type(fetcher).__iter__.__wrapped__(fetcher)
             fetcher.fetched = batches
             return
         warn_of_unknown_order(loaders, batches)
@@ -469,6 +474,7 @@ class _Training(Training):
             },
             "accumulation": trainer.accumulate_grad_batches,
             "steps_per_epoch": self._steps_per_epoch(trainer.accumulate_grad_batches),
+            "unread": self.unread,
             "loaders": len(self._loaders()),
             "was_distributed": self.was_distributed,
         }

@@ -111,18 +111,20 @@ class Order:
         generators = {id(it): it for it in (_field(part, "generator") for part in found)}
         for at, it in enumerate(g for g in generators.values() if isinstance(g, torch.Generator)):
             self._sources[f"generator {at}"] = _source_of(it)
-        for name in ("seed", "initial_seed"):
+        for name in ("seed", "initial_seed", "epoch"):
             seeded = (it for it in found if type(it).__name__ in KNOWN and name in vars(it))
             for at, it in enumerate(seeded):
                 pair = partial(getattr, it, name), partial(setattr, it, name)
                 self._sources[f"{name} {at}"] = (*pair, None)
 
     def states(self) -> States:
-        return {name: get() for name, (get, _, _) in self._sources.items()}
+        """Without the samplers' epochs, which the loop sets."""
+        sources = self._sources.items()
+        return {name: get() for name, (get, _, _) in sources if not name.startswith("epoch")}
 
     def record(self, moment: int, is_last: bool) -> None:
         """Notes the states at one moment of an epoch's start. The last one is a collective."""
-        self._own[moment:] = [self.states()]
+        self._own[moment:] = [{name: get() for name, (get, _, _) in self._sources.items()}]
         if is_last:
             self.records = gather(self._own)
 
