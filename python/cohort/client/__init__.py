@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 import tempfile
 from contextlib import suppress
@@ -115,7 +116,7 @@ def metrics(*jobs: Job | Endpoint | str, **options: Option) -> pandas.DataFrame:
             print(shown(f"warning: {found['name']}: {remark}"), file=sys.stderr)
         for it in found["curves"]:
             start = (found["id"], it["variant"], it["metric"], it["rank"])
-            steps = it.get("steps") or [None] * len(it["values"])
+            steps = it.get("steps") or [math.nan] * len(it["values"])
             points = zip(it["generations"], steps, it["times_ms"], it["values"], strict=True)
             # NaN and the infinities come as texts.
             rows += ((*start, *point, float(value)) for *point, value in points)

@@ -161,7 +161,7 @@ def call(lines: Sequence[Sequence[str]], take: Callable[[str], None], left: str 
                 pipes.register(pipe, selectors.EVENT_READ, (to, bytearray()))
         try:
             pump(pipes)
-        except KeyboardInterrupt:
+        except KeyboardInterrupt as interrupt:
             if left:
                 print("\n" + shown(left), file=sys.stderr, flush=True)
             for command in commands:
@@ -169,7 +169,9 @@ def call(lines: Sequence[Sequence[str]], take: Callable[[str], None], left: str 
             pump(pipes)
             for line in (line for command in commands for line in command.error):
                 print(line, file=sys.stderr)
-            raise KeyboardInterrupt from None
+            # In Jupyter, our frames would bury these lines.
+            vars(interrupt)["_render_traceback_"] = lambda: ["KeyboardInterrupt"]
+            raise
         for command in commands:
             command.check()
 

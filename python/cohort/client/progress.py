@@ -38,7 +38,9 @@ class Progress:
                 self.say(f"step {it['step']}/{it['last_step']}{loss}", is_step=True)
                 sys.stdout.flush()
         elif event == "note":
-            self.say(shown(it["text"]))
+            # The others repeat the status.
+            if it.get("is_warning") or it["rank"] is not None:
+                self.say(shown(it["text"]))
         elif event:
             # A status, why it waits, or the step of a pipeline.
             keys = ("step", "state", "details") if event == "step" else ("phase", "reason")
