@@ -104,3 +104,4 @@ mod transform;
 mod triggers;
 mod tuning;
 mod tutorials;
+mod warm;

@@ -23,7 +23,6 @@ from . import copy, process, stages, wire
 from .libraries import KNOWN, OURS, checksum, is_installed, top
 from .stages import Stage, Unfit
 
-TITLE = "cohort-warm"
 # How often ended keepers are collected.
 REAP_SECONDS = 5.0
 
@@ -58,7 +57,8 @@ class Server:
         # Libraries keep pointers to variables, so these must leave the memory that /proc shows.
         process.set_variables(os.environ.copy())
         process.show("environ", [])
-        process.show("cmdline", [TITLE])
+        self.command = os.environ.get("COHORT_JOB", "")
+        self.show("importing")
         with open(os.devnull, "wb") as nothing:
             os.dup2(nothing.fileno(), 1)
             os.dup2(nothing.fileno(), 2)
@@ -66,6 +66,10 @@ class Server:
         self.listener = socket.socket(socket.AF_UNIX)
         self.listener.bind("\0" + address)
         self.listener.listen()
+
+    def show(self, state: str) -> None:
+        """For `ps`. `pkill -f train.py` must not hit this process either."""
+        process.show("cmdline", ["cohort-warm", state, self.command])
 
     def run(self) -> None:
         while True:
@@ -111,6 +115,7 @@ class Server:
                 self.compare(record)
         if not select.select([self.worker], [], [], 0)[0]:
             wire.say(self.worker, "ready")
+            self.show("ready")
 
     def allowed(self, recorded: list[dict[str, Any]], bans: dict[str, str]) -> list[dict[str, Any]]:
         for index, stage in enumerate(recorded):
@@ -127,6 +132,7 @@ class Server:
     def extend(self, recorded: list[dict[str, Any]]) -> None:
         if not recorded:
             return
+        self.show("importing")
         # This lets training go first. Without privileges, `nice` could not be undone for the copies.
         policy = os.sched_getscheduler(0)
         self.schedule(os.SCHED_BATCH if policy == os.SCHED_OTHER else policy)
@@ -208,6 +214,7 @@ class Server:
         """Runs in the keeper. Returns only in the copy."""
         # The worker kills the server's group.
         os.setpgid(0, 0)
+        self.show("keeping")
         self.listener.close()
         self.worker.close()
         stand_in.settimeout(REAP_SECONDS)

@@ -20,7 +20,7 @@ from .record import changes
 # Only reads by Python code can be seen. Compiled libraries may read these.
 COMPILED = tuple(
     """OMP_ GOMP_ KMP_ MKL OPENBLAS_ GOTO_ BLIS_ NUMEXPR_ NPY_ TORCH_ PYTORCH_ ATEN_ C10_ CAFFE2_ DNNL_
-    ONEDNN_ FBGEMM_ KINETO_ GLOG_ NCCL_ GLOO_ CUDA_ CUBLAS_ CUDNN_ HIP_ HSA_ ARROW_ MALLOC_ TF_
+    ONEDNN_ FBGEMM_ KINETO_ GLOG_ NCCL_ GLOO_ CUDA_ CUBLAS_ CUDNN_ HIP_ HSA_ ARROW_ MALLOC_
     PROTOCOL_BUFFERS_""".split()  # noqa: SIM905
 )
 # The driver reads these when it is first used, which is never in the server.

@@ -1,0 +1,27 @@
+"""Says how it was started, and waits to be killed. Its argument is what it does besides."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+
+case, generation = sys.argv[1], int(os.environ["COHORT_GENERATION"])
+assert "transformers" not in sys.modules and "LIBRARY_WAS_HERE" not in os.environ
+modes = {"changing": f"g{generation}", "by-rank": os.environ["RANK"]}
+os.environ["LIBRARY_MODE"] = modes.get(case, "fixed")
+if case == "patched":
+    time.monotonic = lambda: 0.0
+
+library = __import__("transformers")
+assert os.environ["LIBRARY_WAS_HERE"] == "yes" and library.MODE == os.environ["LIBRARY_MODE"]
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("asked to stop")))
+detached = subprocess.Popen(["sleep", "1000"], start_new_session=True)
+facts = {"generation": generation, "is_warm": library.IMPORTER != os.getpid(), "user": os.getuid()}
+print(json.dumps({**facts, "pid": os.getpid(), "detached": detached.pid}))
+if case == "greedy" and generation > 1:
+    more = b"x" * (300 << 20)
+if case == "failing" and generation > 1:
+    raise ValueError("a mistake")
+time.sleep(1000)
