@@ -238,7 +238,7 @@ fn pytorch_behaves_the_same_warm_and_cold() {
         let unclosed = fs::read_to_string(site.code.join(format!("unclosed-{rank}")));
         assert_eq!(unclosed.expect("written"), "written");
     }
-    for generator in 0..3 {
+    for generator in ["random", "numpy", "torch"] {
         assert_ne!(warm[0]["drawn"][generator], warm[1]["drawn"][generator], "{generator}");
     }
     site.up.stop();

@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import functools
 import logging
 import os
+import socket
 import sys
 import threading
+import time
 import warnings
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from . import wire
 from .libraries import replace, top
 from .stages import REPAIRS, Stage
+
+# How long a rank looks for rank 0 before it leaves that to PyTorch.
+RANK_ZERO_SECONDS = 2.0
 
 
 def renew() -> None:
@@ -33,6 +40,30 @@ def renew() -> None:
     # Before Python 3.12, it keeps the parent's.
     vars(threading.main_thread())["_native_id"] = threading.get_native_id()
     logging.root.handlers.clear()
+    rendezvous = sys.modules.get("torch.distributed.rendezvous")
+    if rendezvous and hasattr(rendezvous, "_create_c10d_store"):
+        vars(rendezvous)["_create_c10d_store"] = after_rank_zero(rendezvous._create_c10d_store)
+
+
+def after_rank_zero(create_store: Callable[..., Any]) -> Callable[..., Any]:
+    """A rank that comes before rank 0 listens sleeps for half a second in PyTorch. That is most of a warm start."""
+
+    @functools.wraps(create_store)
+    def create(hostname: str, port: int, rank: int, *more: Any, **options: Any) -> Any:
+        deadline = time.monotonic() + RANK_ZERO_SECONDS
+        while rank != 0 and time.monotonic() < deadline:
+            try:
+                socket.create_connection((hostname, port), RANK_ZERO_SECONDS).close()
+            except ConnectionRefusedError:
+                time.sleep(0.003)
+                continue
+            except (OSError, OverflowError, TypeError):
+                # PyTorch will report it.
+                pass
+            break
+        return create_store(hostname, port, rank, *more, **options)
+
+    return create
 
 
 class Imports:

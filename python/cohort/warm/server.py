@@ -132,6 +132,7 @@ class Server:
     def extend(self, recorded: list[dict[str, Any]]) -> None:
         if not recorded:
             return
+        wire.say(self.worker, "busy")
         self.show("importing")
         # This lets training go first. Without privileges, `nice` could not be undone for the copies.
         policy = os.sched_getscheduler(0)

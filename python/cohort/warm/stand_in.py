@@ -9,7 +9,7 @@ import sys
 
 from . import process, wire
 
-# The server may be importing one more library.
+# The server may just have begun to import one more library.
 PATIENCE = 20.0
 
 

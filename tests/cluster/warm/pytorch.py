@@ -37,7 +37,11 @@ def load(method):
 
 
 def main():
-    drawn = [random.random(), numpy.random.rand(), torch.rand(1, dtype=torch.float64).item()]
+    drawn = {
+        "random": random.random(),
+        "numpy": numpy.random.rand(),
+        "torch": torch.rand(3).tolist(),
+    }
     os.environ["HF_HOME"] = "/nowhere/hub"
     import pytorch_lightning
     from huggingface_hub import constants

@@ -1,7 +1,7 @@
 //! The server of each command on this host: when it starts, is replaced and ends.
 //!
 //! It is started like a process of the command, but without its limits. The worker sends it `ADDRESS SECRET`, and then a
-//! line with all records and bans whenever they change. It answers `ready`, `ban HEX` or `impossible REASON`.
+//! line with all records and bans whenever they change. It answers `busy`, `ready`, `ban HEX` or `impossible REASON`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use api::{Name, TaskId, lock};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::info;
+use tracing::debug;
 
 use super::{Peer, bind, tell};
 use crate::exec::ExecPlan;
@@ -275,12 +275,14 @@ async fn serve(
             biased;
             heard = peer.hear() => {
                 let heard = heard?;
-                if heard.0 != "ready" {
-                    return Ok(heard);
-                }
-                info!(%command, pid, "ready for warm starts");
+                let state = match heard.0.as_str() {
+                    "busy" => State::Importing,
+                    "ready" => State::Ready(ready.clone()),
+                    _ => return Ok(heard),
+                };
+                debug!(%command, pid, state = heard.0.as_str(), "server of warm restarts");
                 if let Some(server) = server.upgrade() {
-                    lock(&server).state = State::Ready(ready.clone());
+                    lock(&server).state = state;
                 }
             }
             changed = known.changed() => {
