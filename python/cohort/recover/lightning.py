@@ -141,8 +141,9 @@ class _Training(Training):
             return restore(path, *args, **options)  # type: ignore[no-any-return]
         with ExitStack() as undo:
             if self.found.position.get("is_plain"):
-                load = lambda path, **_: state.read(Path(path))
-                replace(self.trainer.strategy, "load_checkpoint", load, undo)
+                # Within `restore`, Lightning would use a slower unpickler.
+                loaded = state.read(self.found.path)
+                replace(self.trainer.strategy, "load_checkpoint", lambda *a, **k: loaded, undo)
             elif (
                 self.found.path.name == FILE
                 and "weights_only" in inspect.signature(restore).parameters

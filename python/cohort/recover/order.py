@@ -6,6 +6,7 @@ set again before its loader is started a second time. Each process has the recor
 
 from __future__ import annotations
 
+import importlib
 import random
 import zlib
 from collections.abc import Callable, Iterable
@@ -85,7 +86,7 @@ class Order:
 
     def follow(self, loaders: list[Any]) -> None:
         """Adds the generators and seeds of these loaders to the global ones."""
-        import numpy
+        numpy: Any = importlib.import_module("numpy")
 
         def set_python(state: Any) -> None:
             random.setstate((state[0], tuple(state[1]), state[2]))
