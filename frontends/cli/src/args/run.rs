@@ -40,7 +40,7 @@ pub struct Run {
     #[arg(long, value_name = "N")]
     pub keep_every_steps: Option<u64>,
     /// Also keep the best one by a metric, such as val_loss:min. accuracy:max:2 keeps the best two.
-    #[arg(long, value_name = "METRIC:min|max[:N]", value_parser = keep_best)]
+    #[arg(long, value_name = "METRIC:MODE[:N]", value_parser = keep_best)]
     pub keep_best: Option<KeepBest>,
     /// Stop it when its processes have run for so long, such as 2h. `cluster resume` allows as much again [default: no
     /// limit].
