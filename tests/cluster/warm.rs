@@ -40,7 +40,7 @@ impl Site {
         let library = format!("-e PYTHONPATH={}/site-packages", self.code.display());
         let python = if Path::new("/usr/bin/python3").exists() { "/usr/bin/" } else { "" };
         self.does(&format!(
-            "run -d --name {name} {library} {flags} -- {python}python3 -u -W default -m cases {name}"
+            "run -d --name {name} {library} {flags} -- {python}python3 -u -W ignore -m cases {name}"
         ));
     }
 
@@ -114,7 +114,11 @@ fn wait_until_gone(pid: i32) {
 fn a_warm_process_is_limited_signalled_and_cleaned_up_like_a_cold_one() {
     let folder = &*scratch();
     let mut site = Site::new(folder, 4);
-    site.case("plain", "");
+    // Each start has its own overlay on data in the store.
+    let data = site.dir.join("store/imported/data");
+    fs::create_dir_all(&data).expect("created");
+    fs::write(data.join("first"), "").expect("written");
+    site.case("plain", &format!("--data SHARED={}", data.display()));
     site.case("failing", "");
     // The program and its server together have more.
     site.case("greedy", "--memory 200MiB -e LIBRARY_MIB=120");

@@ -16,6 +16,9 @@ if case == "patched":
 
 library = __import__("transformers")
 assert os.environ["LIBRARY_WAS_HERE"] == "yes" and library.MODE == os.environ["LIBRARY_MODE"]
+if data := os.environ.get("CLUSTER_DATA_SHARED"):
+    assert os.listdir(data) == ["first"]
+    os.mkdir(f"{data}/second")
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("asked to stop")))
 detached = subprocess.Popen(["sleep", "1000"], start_new_session=True)
 facts = {"generation": generation, "is_warm": library.IMPORTER != os.getpid(), "user": os.getuid()}

@@ -29,7 +29,7 @@ impl LastError {
             return;
         }
         let text = plain(text);
-        if !text.trim().is_empty() && !is_appendix(&text) {
+        if !text.trim().is_empty() && !is_appendix(&text) && !tells_start(&text) {
             *self = Self { line: Some((text.into_owned(), now)), is_outdated: false };
         }
     }
@@ -55,6 +55,12 @@ impl LastError {
         };
         self.line.filter(|_| explains).map(|(line, _)| line)
     }
+}
+
+/// Whether a line only says how a Python program was started.
+fn tells_start(line: &str) -> bool {
+    let beginnings = ["cluster: warm start", "cluster: cold start", "cluster: starting again cold"];
+    beginnings.iter().any(|beginning| line.starts_with(beginning))
 }
 
 /// Whether a line only follows the message of an error: a hint of Rust, or a native stack trace.
