@@ -151,7 +151,6 @@ fn pytorch_saves_through_a_failing_store_a_crash_and_damage() {
         "free within the memory limit of 2.0 GiB; raise --memory",
         "but this process's files are limited to 1.0 MiB; raise `ulimit -f`",
         "cannot save `sparse`: found a tensor of the layout torch.sparse_coo",
-        "of another model: its `scalar` has the shape [], expected [2]",
     ] {
         assert!(log.contains(line), "{line}: {log}");
     }
@@ -182,7 +181,8 @@ fn pytorch_resumes_fsdp_on_other_numbers_of_ranks() {
         changes.iter().for_each(|change| drop(does(&dir, change)));
         does(&dir, "resume it");
     }
-    logged(&dir, "the same weights after [2, 3, 1] ranks", 1);
+    let log = logged(&dir, "the same weights after [2, 3, 1] ranks", 1);
+    assert!(log.contains("saved torch.Size([7]) and current: torch.Size([8]) for model.0.bias"));
     reaches(&dir, "succeeded");
     recorded(&dir, &[2, 4, 6]);
     assert!(does(&dir, "checkpoint verify it").stdout.contains("step 4: ok (3 shards"));

@@ -11,7 +11,7 @@ import torch
 
 from .transfer import CheckpointError, Piece, Worker, bytes_of, check_step, check_tensor, tensor_of
 
-__all__ = ["CheckpointError", "Checkpoints", "check_same"]
+__all__ = ["CheckpointError", "Checkpoints"]
 
 EXTRA = "__extra__"
 # So many checkpoints stay in a folder.
@@ -32,23 +32,6 @@ def delete_old(saved: list[tuple[int, Path]], newest: int) -> None:
             shutil.rmtree(path)
         else:
             path.unlink()
-
-
-def check_same(saved: Mapping[str, torch.Tensor], own: Mapping[str, torch.Tensor]) -> None:
-    """Refuses a checkpoint whose tensors have other names or shapes than the program's."""
-    problems = [f"it lacks `{name}`" for name in own if name not in saved]
-    problems += [f"it has `{name}`, which this model lacks" for name in saved if name not in own]
-    problems += [
-        f"its `{name}` has the shape {list(saved[name].shape)}, expected {list(tensor.shape)}"
-        for name, tensor in own.items()
-        if name in saved and saved[name].shape != tensor.shape
-    ]
-    if problems:
-        more = f" (and {len(problems) - 1} more)" if problems[1:] else ""
-        raise CheckpointError(
-            f"the checkpoint is of another model: {problems[0]}{more}; "
-            "restore the model's code, or start a new run"
-        )
 
 
 class Checkpoints:

@@ -66,6 +66,10 @@ else:
 if step < 6:
     time.sleep(600)
 check(net)
+try:
+    dcp.load({"model": {"0.bias": torch.zeros(8)}}, storage_reader=reader)
+except dcp.CheckpointException as error:
+    print(str(error).splitlines()[-1])
 
 del os.environ["COHORT_RANK_SOCKET"]
 assert cohort.torch.StorageReader(sys.argv[1]).step is None

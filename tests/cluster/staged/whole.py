@@ -59,7 +59,6 @@ def bad_input():
     huge = {"huge": torch.zeros(1).expand(1 << 30)}
     refused(staging.Checkpoints().save, 9, huge, b"")
     refused(staging.Checkpoints().save, 9, {"sparse": torch.eye(2).to_sparse()}, b"")
-    refused(staging.check_same, state(1), state(1) | {"scalar": torch.zeros(2)})
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, limits[1]))
     refused(save, staging.Checkpoints(), 9)

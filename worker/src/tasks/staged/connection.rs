@@ -24,8 +24,8 @@ use crate::tasks::memory;
 
 /// Memory that a buffer must leave free, for its page tables and for the program's next lines.
 const SPARE_BYTES: u64 = 32 << 20;
-/// The metrics of a checkpoint become part of its record.
-const METRICS_MAX: usize = 64;
+/// The metrics of a checkpoint become part of its record, which takes no more.
+const METRICS_MAX: usize = 256;
 const METRIC_NAME_BYTES_MAX: usize = 256;
 
 /// A buffer that the program has handed over.
@@ -138,14 +138,8 @@ impl Connection {
         if shard >= world_size {
             return Err(refused(format!("found shard {shard} of {world_size}")).into());
         }
-        let is_long = |name: &String| name.len() > METRIC_NAME_BYTES_MAX;
-        if metrics.len() > METRICS_MAX || metrics.keys().any(is_long) {
-            let problem = format!(
-                "expected at most {METRICS_MAX} metrics, with names of at most \
-                 {METRIC_NAME_BYTES_MAX} bytes"
-            );
-            return Err(refused(problem).into());
-        }
+        let short = metrics.into_iter().filter(|(name, _)| name.len() <= METRIC_NAME_BYTES_MAX);
+        let metrics = short.take(METRICS_MAX).collect();
         let (generation, restored) = {
             let state = lock(&self.task.state);
             (state.generation, state.restore.as_ref().map(|fact| fact.step))
@@ -170,6 +164,8 @@ impl Connection {
         // After a failure, the program may try the same step again.
         let own = own.filter(|own| *own != step || self.progress.borrow().failed.is_none());
         match own.max(restored).filter(|newest| step <= *newest) {
+            // `Run` saves at its end, whether or not that step has a regular checkpoint.
+            Some(newest) if newest == step && shards.is_none() => shard = None,
             Some(newest) => {
                 shard = None;
                 self.task.say(format!(
