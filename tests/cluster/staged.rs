@@ -84,7 +84,7 @@ fn shards_of_two_workers_meet_in_an_encrypted_bucket_with_roles_on() {
 
     let options = "--project vision --ranks 2 --keep 1 --keep-best x:min";
     detach(&dir, options, &["python3", "-c", PLAIN, "shards"]);
-    logged(&dir, ": saved", 2);
+    logged(&dir, "all are saved", 2);
     logged(&dir, "step 2 is not saved, because step 3 has a checkpoint already", 1);
     does(&dir, "stop it");
     reaches(&dir, "stopped");

@@ -74,7 +74,7 @@ if sys.argv[1] == "shards":
             assert ask("wait", pending=0) == {"pending": 0, "failed": None}
         if RANK == 0:
             save(4)  # The other shard never comes.
-        print("saved", flush=True)
+        print("all are saved", flush=True)
         time.sleep(600)
 elif load() is None:
 
