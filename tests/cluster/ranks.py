@@ -77,8 +77,13 @@ def train(done: Path) -> None:
     report("released", step=step)
     own[0].rename(OUTPUT / f"ended-{PID}")
     own[1].unlink()
+    weights = MODEL / "weights"
     if rank == 0:
-        (MODEL / "weights").write_text(str(PID))
+        weights.write_text(str(PID))
+    elif os.environ.get("STALE"):
+        # As if it had been rank 0 before.
+        weights.write_text("stale")
+        os.utime(weights, (1, 1))
 
 
 if __name__ == "__main__":

@@ -126,7 +126,7 @@ fn a_spare_takes_over_and_a_drained_rank_hands_over_with_roles_on() {
     site.does("user add ada --administrator");
     site.does(&format!("project add a --folder {}", site.code.display()));
     site.does("roles on");
-    site.train("--project a run --ranks 2 --spares 1", "mine");
+    site.train("--project a run --ranks 2 --spares 1 --env STALE=1", "mine");
     let ([first, survivor], spare) = (site.ranks("mine", 1), site.process("mine", "waits"));
     site.kill("mine", first);
     let ranks = site.ranks("mine", 2);

@@ -62,6 +62,14 @@ pub fn processes() -> impl Iterator<Item = (i32, Stat)> {
     ids.filter_map(|pid| Some((pid, Stat::of(pid).filter(Stat::is_alive)?)))
 }
 
+/// A time before now, in clock ticks after boot. Any process that starts from now on has more [`Stat::start_ticks`].
+pub(crate) fn ticks_before_now() -> u64 {
+    let uptime = fs::read_to_string("/proc/uptime").unwrap_or_default();
+    let seconds = uptime.split_once('.').and_then(|(whole, _)| whole.parse::<u64>().ok());
+    // Containers may show their own uptime, which is shorter. Linux has at least 100 ticks a second here.
+    seconds.unwrap_or(0).saturating_sub(1) * 100
+}
+
 /// A process and all below it.
 pub(crate) fn descendants(pid: i32) -> Vec<(i32, Stat)> {
     // Without the lists of children, which not every kernel has, all processes are read.
@@ -101,9 +109,9 @@ pub(crate) struct OpenFiles {
 
 impl OpenFiles {
     /// The files of selected processes. Those that this one may not look into are left out.
-    pub(crate) fn of(is_selected: impl Fn(i32) -> bool) -> Self {
+    pub(crate) fn of(is_selected: impl Fn(i32, &Stat) -> bool) -> Self {
         let mut found = Self::default();
-        for (pid, _) in processes().filter(|(pid, _)| is_selected(*pid)) {
+        for (pid, _) in processes().filter(|(pid, stat)| is_selected(*pid, stat)) {
             let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fdinfo")) else { continue };
             for descriptor in descriptors.flatten() {
                 let flags = fs::read_to_string(descriptor.path()).unwrap_or_default();

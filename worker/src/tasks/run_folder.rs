@@ -86,6 +86,8 @@ struct HostRun {
     layout: Layout,
     /// The generation under which its files are stored.
     generation: Generation,
+    /// Its processes have started later than this.
+    start_ticks: u64,
     /// Set when the source folder is there. The instances of a generation share it.
     source: Arc<OnceCell<()>>,
     /// Set when the folders are ready.
@@ -255,17 +257,21 @@ impl RunFolders {
         self.run(task).map(|run| run.notes.clone())
     }
 
-    /// Whether a process or its parents were started for a task.
-    fn is_of(&self, task: &TaskId, pid: i32) -> bool {
-        let own = self.metrics(task);
-        variable(pid, METRICS_FILE).is_some_and(|file| Path::new(&file) == own)
+    /// Tells whether a process or its parents were started for a task.
+    fn is_of(&self, task: &TaskId) -> impl Fn(i32, &Stat) -> bool {
+        let (own, first) = (self.metrics(task), self.run(task).map_or(0, |run| run.start_ticks));
+        // A restart would wait for the environments of all processes of the host.
+        move |pid, stat| {
+            stat.start_ticks >= first
+                && variable(pid, METRICS_FILE).is_some_and(|file| Path::new(&file) == own)
+        }
     }
 
     /// Call this before a process is told to end or killed: it may end at once, and only now it can be seen which of its
     /// files are incomplete.
     pub(crate) fn before_signal(&self, task: &TaskId, is_kill: bool) {
         let Some(run) = self.run(task) else { return };
-        let open = OpenFiles::of(|pid| self.is_of(task, pid));
+        let open = OpenFiles::of(self.is_of(task));
         lock(&run.ends).signalled(task.rank, open, is_kill);
     }
 
@@ -293,10 +299,10 @@ impl RunFolders {
     /// Kills what a process has left behind. The program may have moved its children to other process groups.
     pub(crate) fn kill_detached(&self, task: &TaskId) {
         // A process that ends loses its environment before its files, and with them the GPUs.
-        let mut killed = BTreeMap::new();
+        let (is_of, mut killed) = (self.is_of(task), BTreeMap::new());
         // They may start further ones meanwhile.
         for round in 1..=KILL_ROUNDS {
-            let left = processes().filter(|(pid, _)| self.is_of(task, *pid));
+            let left = processes().filter(|(pid, stat)| is_of(*pid, stat));
             let left: Vec<_> = left.map(|(pid, stat)| (pid, stat.start_ticks)).collect();
             let is_there = |(pid, start): (&i32, &u64)| {
                 Stat::of(*pid).is_some_and(|stat| stat.start_ticks == *start && stat.is_alive())

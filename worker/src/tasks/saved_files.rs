@@ -193,7 +193,7 @@ impl SavedFiles {
             }
         }
         let open = match (ends, changed.is_empty()) {
-            (None, false) => OpenFiles::of(|_| true),
+            (None, false) => OpenFiles::of(|_, _| true),
             _ => OpenFiles::default(),
         };
         changed.retain(|(path, written)| {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use crate::error::WorkerError;
-use crate::host::folder::{Folder, write_durably};
+use crate::host::folder::Folder;
 use crate::host::procfs::{Stat, processes, variable};
 
 /// How long to wait for the end of a killed process, which may be in a system call that hangs.
@@ -65,9 +65,11 @@ impl RankRecord {
         Ok(Self { task: task.clone(), pid, start_ticks, boot_id: boot_id() })
     }
 
-    /// Writes it durably.
+    /// Writes it whole or not at all. It need not reach the disk, because no process outlives a crash of its host.
     pub(crate) fn write(&self, path: &Path) -> std::io::Result<()> {
-        write_durably(path, &serde_json::to_vec(self)?)
+        let draft = path.with_extension("tmp");
+        fs::write(&draft, serde_json::to_vec(self)?)?;
+        fs::rename(draft, path)
     }
 
     /// The processes of this rank that have not ended.

@@ -214,7 +214,7 @@ impl TensorBoard {
             return;
         }
         let is_closed = || {
-            let open = OpenFiles::of(|_| true);
+            let open = OpenFiles::of(|_, _| true);
             !open.appended.contains(&inode) && !open.rewritten.contains(&inode)
         };
         let is_anonymous = after_host.is_some() && process.is_none();

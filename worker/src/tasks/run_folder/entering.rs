@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
 use super::{Counted, FolderUse, HostRun, Layout, Notes, RunFolders, View};
+use crate::host::procfs::ticks_before_now;
 use crate::tenant::acting::Acting;
 
 /// How much later than another process of its generation a process may start.
@@ -57,6 +58,7 @@ impl RunFolders {
             let run = Arc::new(HostRun {
                 layout: own.cloned().unwrap_or_else(|| self.of_host(task)),
                 generation,
+                start_ticks: ticks_before_now(),
                 source,
                 is_ready: OnceCell::new(),
                 files: Default::default(),

@@ -150,8 +150,7 @@ impl FolderUse {
     ) -> Result<SavedFiles, StoreError> {
         let HostRun { layout, notes, generation, .. } = &*self.run;
         let task = &TaskId { generation: *generation, ..self.task.clone() };
-        let has_model = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
-        if has_model && layout.of_model().is_some() {
+        if has_model(layout) {
             notes.add(
                 "CLUSTER_MODEL_DIR is emptied for this start; what must survive a restart belongs \
                  in CLUSTER_CHECKPOINT_DIR"
@@ -288,6 +287,16 @@ impl FolderUse {
         if let Err(error) = &saved {
             run.notes.add(format!("the last files are not saved: {error}"));
         }
+        if model_of.is_none()
+            && ending.is_some_and(|it| it.is_replaceable)
+            && has_model(&run.layout)
+        {
+            run.notes.add(
+                "no rank is left on this host, so what it has in CLUSTER_MODEL_DIR may be lost: write the model \
+                 after the training loop"
+                    .into(),
+            );
+        }
         let is_done = files.is_some() && saved.is_ok() && model_of.is_some();
         if is_done {
             // Only apps have one.
@@ -401,9 +410,17 @@ impl FolderUse {
                 problem,
             });
         }
-        tree.write(store, &keys::model_files(&key, &self.writer())).await?;
+        let mut writer = self.writer();
+        if generation != self.run.generation {
+            // Another host may still have the files of an earlier rank 0. Of two with one name, the last tree wins.
+            let newest = tree.files().filter(|(path, _)| !Path::new(path).starts_with(ENVIRONMENT));
+            let newest_ms = newest.map(|(_, file)| file.modified_ns / 1_000_000).max().unwrap_or(0);
+            let name = format!("{newest_ms:014}-{:.40}", writer.as_str());
+            writer = name.trim_end_matches('-').parse().unwrap_or(writer);
+        }
+        tree.write(store, &keys::model_files(&key, &writer)).await?;
         let of = |writer: &Name| keys::model_files(&key, writer);
-        notes.add_conflicts(store, &key, &of, &self.writer(), &Tree::default(), &tree).await;
+        notes.add_conflicts(store, &key, &of, &writer, &Tree::default(), &tree).await;
         // `cluster run --local` names this folder as the model, so its links must not lead to what ends with the process.
         if store.folder().is_some()
             && !layout.model().is_symlink()
@@ -422,6 +439,12 @@ impl FolderUse {
         let sha256 = api::hex(hash.finalize());
         Ok(Some(ModelFact { key, sha256, bytes: tree.bytes(), ..ModelFact::default() }))
     }
+}
+
+/// Whether the folder of the model has something that only a success would save.
+fn has_model(layout: &Layout) -> bool {
+    let has_files = fs::read_dir(layout.model()).is_ok_and(|mut all| all.next().is_some());
+    has_files && layout.of_model().is_some()
 }
 
 /// What the log of a process says about a save that has failed. An outage gets one line, whatever the files are.

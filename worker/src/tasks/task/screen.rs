@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use api::diagnosis::flight::FLIGHT_ENTRIES_MAX;
 use api::protocol::events::{StepMetrics, StepTime};
 use api::protocol::session::{FLIGHT_LAST, RankLine, RankReport};
 use api::{Generation, Rank, Step};
@@ -19,6 +20,8 @@ pub(super) const LINE_BYTES_MAX: usize = 512 << 10;
 const FACTS_MAX: u32 = 64;
 /// The status of a command has only the first warning.
 const WARNINGS_MAX: u32 = 8;
+/// Process groups in a flight log.
+const GROUPS_MAX: usize = 16;
 /// The worker reads at most 10,000 lines or 20 MB a second in the long run. A faster program waits.
 const LINE_TIME: Duration = Duration::from_micros(100);
 const BYTE_TIME: Duration = Duration::from_nanos(50);
@@ -83,6 +86,14 @@ impl Screen {
                     // Its key in the store is made of these.
                     (log.generation, log.rank) = (now.generation, now.rank);
                     log.world_size = world_size;
+                    // The leader compares each of them with all others.
+                    let surplus = log.entries.len().saturating_sub(FLIGHT_ENTRIES_MAX);
+                    log.entries.drain(..surplus);
+                    log.groups.truncate(GROUPS_MAX);
+                    for group in &mut log.groups {
+                        group.members.retain(known);
+                        group.members.truncate(world_size as usize);
+                    }
                 }
                 if *request != FLIGHT_LAST {
                     let (order, one_less) = (Ordering::Relaxed, |open: u32| open.checked_sub(1));
