@@ -48,7 +48,7 @@ def program(args):
         command = [os.path.abspath(args.binary), "--dir", os.path.join(folder, "cluster"), "run", "--local",
                    "--keep", "1", "--shared-folder", "--", os.path.join(os.path.abspath(args.venv), "bin", "python"),
                    os.path.join(HERE, "peer_checkpoint.py"), "--data", text_file(folder), "--layers", str(LAYERS),
-                   "--width", str(WIDTH), "--heads", str(HEADS), "--batch", "2", "--turns", str(rounds)]
+                   "--width", str(WIDTH), "--heads", str(HEADS), "--batch", "1", "--turns", str(rounds)]
         done = subprocess.run(command, capture_output=True, text=True, cwd=folder)
     if done.returncode != 0:
         sys.exit(f"{' '.join(command)}: {done.stdout}{done.stderr}")
