@@ -7,6 +7,7 @@ leave out the evaluation and the save that were due after the last one. They are
 from __future__ import annotations
 
 import copy
+import gc
 import inspect
 import itertools
 import json
@@ -129,6 +130,8 @@ class _Training(Training):
         replace(args, "ignore_data_skip", found.position["shape"]["steps_per_epoch"] is None, undo)
         replace(trainer, "_load_rng_state", lambda path: None, undo)
         around(trainer, "log", self._log, undo)
+        if args.device.type == "cpu" and not gc.get_freeze_count():
+            around(trainer.accelerator, "free_memory", _without_collection, undo)
         if hasattr(trainer, "_run_epoch"):
             around(trainer, "_run_epoch", lambda run, *a, **k: self.is_over or run(*a, **k), undo)
         if found.position.get("is_plain"):
@@ -442,6 +445,15 @@ class _Training(Training):
             replace(self.args, "save_strategy", "no", undo)
             trainer._save_checkpoint(trainer.model_wrapped, None)
         return f"checkpoint-{trainer.state.global_step}"
+
+
+def _without_collection(free: Original, *args: Any) -> Any:
+    """A collection of all that was imported would be half of a warm start. Only a GPU needs the memory at once."""
+    gc.freeze()
+    try:
+        return free(*args)
+    finally:
+        gc.unfreeze()
 
 
 def _length(data: Any) -> int | None:
