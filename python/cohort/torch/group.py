@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import queue
+import re
 import socket
 import threading
 from collections.abc import Callable, Sequence
@@ -30,6 +31,12 @@ CLUSTER_TIMEOUT, LAUNCHER_TIMEOUT = timedelta(days=7), timedelta(minutes=30)
 MESSAGE_BYTES = 512
 # Only one thread at a time may look for the listener that it has just opened.
 _opening = threading.Lock()
+
+
+def shortened(error: Exception) -> str:
+    """Gloo's errors start with a place in its source, and end with general advice."""
+    line = re.sub(r"^\[\S+:\d+\] ", "", str(error).strip().partition("\n")[0])
+    return line.partition(". This is typically")[0] or type(error).__name__
 
 
 class Group:
@@ -128,7 +135,7 @@ class Group:
                 call()
                 self._results.put(None)
             except Exception as error:  # noqa: BLE001
-                self._results.put(str(error).strip().partition("\n")[0] or type(error).__name__)
+                self._results.put(shortened(error))
         if self._nccl is not None and self.broken is None:
             self._nccl.shutdown()
         # Their destructors wait for open calls, so they run here.
