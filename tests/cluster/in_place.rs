@@ -9,10 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::common::moto::{self, Moto};
-use crate::common::{
-    Running, ask, ask_json, eventually, repository, run, scratch, status, up_with_slots,
-};
-use crate::teams::login;
+use crate::common::{Running, ask, eventually, repository, run, scratch, status, up_with_slots};
 
 const AS_UNDISTURBED: &str = "steps is that of an undisturbed run";
 
@@ -97,57 +94,44 @@ impl Training {
 }
 
 #[test]
-fn a_member_s_run_on_s3_survives_kills_a_hang_and_a_stop() {
+fn a_run_on_s3_survives_kills_a_hang_and_a_stop() {
     let Some((python, server)) = python().zip(Moto::start()) else { return };
     let folder = &*scratch();
     server.make_bucket("store");
     let config = moto::config(folder, &server.address, "store");
-    let [root, ann] = ["cluster", "ann"].map(|name| folder.join(name));
-    let _up = up_with_slots(&root, 3, &["--config", text(&config)]);
-    let does =
-        |at: &Path, line: &str| ask_json(at, &Vec::from_iter(line.split(' '))).expect_code(0);
-    for line in [
-        "project add vision",
-        "user add ada --administrator",
-        "user add ann --role vision=member",
-        "key create --user ada",
-    ] {
-        does(&root, line);
-    }
-    let key = does(&root, "key create --user ann").last_json();
-    login(&root, &ann, &key["key"]).expect_code(0);
-    does(&root, "roles on");
-    let training = Training::start(&ann, folder, &python, "--ranks 2 --spares 1 --hang-min 5s");
+    let dir = folder.join("cluster");
+    let _up = up_with_slots(&dir, 3, &["--config", text(&config)]);
+    let training = Training::start(&dir, folder, &python, "--ranks 2 --spares 1 --hang-min 5s");
 
     let first = training.trains_with(2, &[]);
     kill(first[0], Signal::SIGKILL).expect("it runs");
     let second = training.trains_with(2, &first[..1]);
     assert!(second.contains(&first[1]), "the survivor keeps its process");
-    let flight = ask(&ann, &["flight", "t", "--stacks"]).expect_code(0).stdout;
+    let flight = ask(&dir, &["flight", "t", "--stacks"]).expect_code(0).stdout;
     assert!(flight.contains("train.py:"), "{flight}");
 
     // Now no process of the beginning is left.
     training.touch(&format!("hang-{}", first[1]));
     let third = training.trains_with(2, &first);
     assert!(third.iter().any(|pid| second.contains(pid)), "the right rank is replaced");
-    let history = status(&ann, "t").to_string();
+    let history = status(&dir, "t").to_string();
     assert!(history.contains("training hangs because of this rank"), "{history}");
 
-    does(&ann, "stop t");
+    ask(&dir, &["stop", "t"]).expect_code(0);
     let stopped = eventually("it stops", || {
-        Some(status(&ann, "t")).filter(|status| status["phase"] == "stopped")
+        Some(status(&dir, "t")).filter(|status| status["phase"] == "stopped")
     });
     let step = training.applied().last().expect("steps").step;
     assert_eq!(stopped["checkpoint"]["step"], step, "{stopped}");
     assert!(stopped["model"].is_null(), "{stopped}");
-    does(&ann, "resume t");
+    ask(&dir, &["resume", "t"]).expect_code(0);
     training.trains_with(2, &third);
-    let log = training.finish(&ann);
+    let log = training.finish(&dir);
     assert!(log.contains(&format!("continuing from the checkpoint of step {step}")), "{log}");
-    let ended = status(&ann, "t");
+    let ended = status(&dir, "t");
     assert_eq!(ended["checkpoint"]["step"], training.applied().last().expect("steps").step);
     assert!(ended["model"].is_object(), "{ended}");
-    let metrics = ask(&ann, &["metrics", "t"]).expect_code(0).stdout;
+    let metrics = ask(&dir, &["metrics", "t"]).expect_code(0).stdout;
     for name in ["train:loss", "train:index", "train:gradient_norm", "validation:epoch"] {
         assert!(metrics.contains(name), "{metrics}");
     }

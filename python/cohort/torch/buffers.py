@@ -20,7 +20,7 @@ class Kind:
         self.first: torch.Tensor | None = None
 
     def tensors(self) -> list[torch.Tensor]:
-        return [module._buffers[name].detach() for module, name in self.places]
+        return [getattr(module, name).detach() for module, name in self.places]
 
     def read(self) -> torch.Tensor:
         return torch.cat([tensor.reshape(-1) for tensor in self.tensors()])

@@ -65,7 +65,7 @@ class Group:
 
         def connect() -> None:
             host, port = addresses[0]
-            own = (
+            own: dict[str, Any] = (
                 {"is_master": True, "master_listen_fd": os.dup(listener.fileno())}
                 if self.rank == 0
                 else {}
@@ -96,7 +96,7 @@ class Group:
             self._call(connect)
 
     def _form(self, store: Any, host: str | None, timeout: timedelta) -> None:
-        gloo = dist.ProcessGroupGloo
+        gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
         with _opening:

@@ -74,7 +74,7 @@ class Loader:
         self._ahead: Any = None
         if workers:
             self._loader = DataLoader(
-                reader,
+                reader,  # type: ignore[arg-type, unused-ignore]
                 batch_size=None,
                 sampler=self._schedule,
                 collate_fn=unchanged,
