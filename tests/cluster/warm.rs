@@ -154,7 +154,7 @@ fn a_warm_process_is_limited_signalled_and_cleaned_up_like_a_cold_one() {
 #[test]
 fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
     let folder = &*scratch();
-    let site = Site::new(folder, 7);
+    let site = Site::new(folder, 8);
     site.case("off", "--cold");
     site.case("patched", "");
     site.case("by-rank", "--ranks 2");
@@ -184,10 +184,15 @@ fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
     site.server("upgraded");
     assert_eq!(site.restart("upgraded", 2, 1)["is_warm"], true);
 
+    site.case("shadowed", "--shared-folder");
     cold("patched", 1, 1, "replaces `time.monotonic` before it imports `transformers`");
     cold("by-rank", 1, 2, "cold start, because LIBRARY_MODE differs between the ranks");
     assert_eq!(site.servers(&["ready", "off"]), [0; 0]);
     assert_eq!(site.restart("off", 1, 1)["is_warm"], false);
+
+    site.server("shadowed");
+    fs::copy(&library, site.code.join("transformers.py")).expect("copied");
+    cold("shadowed", 1, 1, "code/transformers.py has the name of an imported library");
     site.up.stop();
 }
 

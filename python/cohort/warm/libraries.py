@@ -20,6 +20,8 @@ KNOWN = frozenset(
     lightning_fabric lightning_utilities numpy scipy pandas pyarrow sklearn sympy networkx PIL tqdm
     """.split()  # noqa: SIM905
 ).union(OURS)
+# No file of the user can take the place of these.
+BEFORE_PROGRAM = frozenset((*sys.modules, *sys.builtin_module_names))
 
 _FOLDERS = (os.path.dirname(os.__file__) + "/", os.path.dirname(os.path.dirname(__file__)) + "/")
 # Python hides frames of this file in tracebacks, and skips them when it places a warning.

@@ -17,10 +17,11 @@ import socket
 import sys
 import threading
 import warnings
+from importlib.machinery import PathFinder
 from typing import Any, NoReturn
 
 from . import copy, process, stages, wire
-from .libraries import KNOWN, OURS, checksum, is_installed, top
+from .libraries import BEFORE_PROGRAM, KNOWN, OURS, checksum, is_installed, top
 from .stages import Stage, Unfit
 
 # How often ended keepers are collected.
@@ -151,7 +152,7 @@ class Server:
         }
         named = {top(stage.name) for stage in self.stages}.intersection(self.stage_of)
         self.hidden = [name for name in sys.modules if top(name) in named]
-        self.packages = {top(name) for name in sys.modules}
+        self.packages = {top(name) for name in sys.modules} - BEFORE_PROGRAM
         # An installation changes the folder of packages.
         folders = [it for it in self.path if it.endswith("-packages")]
         for path in [*map(stages.file_of, list(sys.modules)), *folders]:
@@ -195,20 +196,23 @@ class Server:
         for path, former in self.files.items():
             if state(path) != former:
                 return f"{path} has changed"
-        for folder in {it for stage in self.stages for it in stage.record["path"]}:
-            if rival := not is_installed(folder) and self.rival(folder):
+        for search in {tuple(stage.record["path"]) for stage in self.stages}:
+            if rival := self.rival(search):
                 return f"{rival} has the name of an imported library"
         return ""
 
-    def rival(self, folder: str) -> str:
+    def rival(self, search: tuple[str, ...]) -> str:
         """A module of the user that a cold process could import in place of one of these."""
-        with contextlib.suppress(OSError):
-            for entry in os.listdir(folder or "."):
-                name, path = entry.removesuffix(".py"), os.path.join(folder, entry)
-                if name in self.packages and name not in ("__main__", "sitecustomize", "_cohort"):
-                    is_module = name != entry or os.path.exists(f"{path}/__init__.py")
-                    if is_module and name not in sys.builtin_module_names:
-                        return path
+        names: set[str] = set()
+        for folder in search:
+            with contextlib.suppress(OSError):
+                entries = [] if is_installed(folder) else os.listdir(folder or ".")
+                names.update(entry.removesuffix(".py") for entry in entries)
+        for name in names & self.packages:
+            found = PathFinder.find_spec(name, search)
+            origin = found and found.origin
+            if origin and not is_installed(origin) and origin != stages.file_of(name):
+                return origin
         return ""
 
     def keep(self, stand_in: socket.socket) -> None:
