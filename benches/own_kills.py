@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from leader_kills import Cluster, until
-from watched import ENVIRONMENT, HERE, send
+from watched import ENVIRONMENT, HERE, count_warm, send
 
 # By the key of its process in `Cluster`: the coordinator whose configuration it uses, and its slots.
 WORKERS = {-1: (1, 1), -2: (2, 1), -3: (3, 2)}
@@ -74,6 +74,7 @@ def disturb(
     # The workers that are down, and after how many kills each returns.
     down: dict[int, int] = {}
     struck, kills = 0.0, 0
+    until("warm processes", lambda: count_warm(program.folder) == len(WORKERS))
 
     def has_recovered() -> bool:
         assert run.poll() is None, "the command has ended"

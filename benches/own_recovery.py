@@ -6,18 +6,19 @@ All train the GPT of recovery.py. docs/benchmarks.md has the definitions, and wh
 
 import argparse
 import contextlib
+import fcntl
 import itertools
 import os
 import random
-import signal
 import statistics
 import sys
 import tempfile
 import time
 from collections import defaultdict
+from typing import IO
 
 from train import text_file
-from watched import HERE, Begun, Recovery, Watched, send, spread, torchrun, watched
+from watched import HERE, Begun, Recovery, Watched, count_warm, spread, torchrun, watched
 
 # The program in this folder, and the flags of `cluster run`. None stands for the peer's launcher.
 WAYS: dict[str, tuple[str, list[str] | None]] = {
@@ -54,7 +55,7 @@ def command(args: argparse.Namespace, way: str, every: int = CHECKPOINT_STEPS) -
 
 
 def start(program: Watched, args: argparse.Namespace, way: str, every: int) -> None:
-    """Returns when the program trains, and Cohort has had the time to prepare a warm process."""
+    """Returns when the program trains, and Cohort has prepared a warm process."""
     words = command(args, way, every)
     program.launch(words)
     if way == "torchft":
@@ -63,7 +64,9 @@ def start(program: Watched, args: argparse.Namespace, way: str, every: int) -> N
             program.launch([*words, f"--replica={replica}"])
     program.steady(2)
     if WAYS[way][1] is not None:
-        time.sleep(args.settle)
+        program.until("a warm process", lambda _: way == "cold" or count_warm(program.folder) > 0)
+        # A spare starts from it.
+        time.sleep(2)
 
 
 def stall(args: argparse.Namespace, pairs: dict[str, str]) -> None:
@@ -156,25 +159,28 @@ def goodput(args: argparse.Namespace) -> None:
 
 def cost(args: argparse.Namespace) -> None:
     """Both programs stay alive and take short turns, because a machine's speed drifts by more than 2 %."""
-
-    def tell(program: Watched, number: signal.Signals) -> None:
-        for pid in program.pids():
-            send(pid, number, program.folder)
-
     turns: dict[str, list[float]] = defaultdict(list)
+
+    def pause(log: IO[str]) -> None:
+        fcntl.flock(log, fcntl.LOCK_EX)
+        # Its present step ends meanwhile.
+        time.sleep(TURN_SECONDS / 3)
+
     with contextlib.ExitStack() as stack:
         programs = {}
         for way in ("torchrun", "run"):
-            programs[way] = stack.enter_context(watched(args.ranks))
-            start(programs[way], args, way, every=10**9)
-            tell(programs[way], signal.SIGSTOP)
-        for _, (way, program) in itertools.product(range(args.rounds), programs.items()):
+            program = stack.enter_context(watched(args.ranks))
+            programs[way] = program, stack.enter_context(open(program.folder / "begun"))
+            start(program, args, way, every=10**9)
+            pause(programs[way][1])
+        for _, (way, (program, log)) in itertools.product(range(args.rounds), programs.items()):
             since = time.time()
-            tell(program, signal.SIGCONT)
+            fcntl.flock(log, fcntl.LOCK_UN)
             time.sleep(TURN_SECONDS)
-            rows = program.steady(3, since)
-            tell(program, signal.SIGSTOP)
-            begun = [row.time for row in rows if row.rank == 0 and row.time > since]
+            rows = program.steady(4, since)
+            pause(log)
+            # In the first step, one rank may be ahead.
+            begun = [row.time for row in rows if row.rank == 0 and row.time > since][1:]
             turns[way].append((begun[-1] - begun[0]) / (len(begun) - 1))
     ratios = [ours / theirs for ours, theirs in zip(turns["run"], turns["torchrun"], strict=True)]
     print("| step with cohort.torch, s | with DDP, s | ratio | turns |\n|---|---|---|---|")
@@ -204,7 +210,6 @@ def main() -> None:
     parser.add_argument("--peer-faults", type=int, default=2, help="of torchrun in each round")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--batch", type=int, default=1, help="samples per process and step")
-    parser.add_argument("--settle", type=float, default=12, help="seconds before the first kill")
     parser.add_argument("--calm", type=float, default=10, help="seconds that goodput compares with")
     only, rounds, faults = DEFAULTS[parser.parse_args().benchmark]
     parser.set_defaults(only=only, rounds=rounds, faults=faults)

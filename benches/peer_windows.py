@@ -1,6 +1,7 @@
 """What the PyTorch programs of own_recovery.py share: options, data, model, and the log that watched.py reads."""
 
 import argparse
+import fcntl
 import os
 import time
 from collections.abc import Callable
@@ -36,6 +37,8 @@ class Windows(torch.utils.data.Dataset):  # type: ignore[misc]
 
 def log_begun(path: str, rank: int, step: int, ranks: int, *samples: int) -> None:
     with open(path, "a") as log:
+        # The benchmark pauses a program by locking its log.
+        fcntl.flock(log, fcntl.LOCK_SH)
         log.write(
             " ".join(map(str, [rank, step, time.time(), os.getpid(), ranks, *samples])) + "\n"
         )

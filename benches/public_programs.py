@@ -8,7 +8,6 @@ change the final loss by more than the range of the three, or if the program sta
 """
 
 import argparse
-import contextlib
 import csv
 import functools
 import gzip
@@ -24,7 +23,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from watched import ENVIRONMENT, send
+from watched import ENVIRONMENT, processes, send
 
 GUARD_SECONDS = 900
 SEEDS = (1337, 1338, 1339)
@@ -131,16 +130,6 @@ def lightning(args: argparse.Namespace, folder: Path) -> Program:
     )
 
 
-def processes(folder: Path, script: str) -> list[int]:
-    found = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            is_script = (entry / "cmdline").read_text().split("\0")[1:2] == [script]
-            if is_script and send(int(entry.name), 0, folder):
-                found.append(int(entry.name))
-    return sorted(found)
-
-
 def train(
     args: argparse.Namespace, folder: Path, program: Program, seed: int, kills: Sequence[float] = ()
 ) -> tuple[float, str]:
@@ -148,7 +137,7 @@ def train(
     shutil.rmtree(folder / "lightning_logs", ignore_errors=True)
     words, log, due = program.words(seed), folder / "output", list(kills)
     command = [args.cluster, "run", "--local", "--env=OMP_NUM_THREADS=1", *program.flags]
-    command += ["--", args.python, *words]
+    command += [*([] if kills else ["--cold"]), "--", args.python, *words]
     began = time.monotonic()
     with open(log, "wb") as output:
         run = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output)
@@ -157,7 +146,8 @@ def train(
             assert time.monotonic() < began + GUARD_SECONDS, log.read_text()[-4000:]
             if due and max(program.progress(folder), default=0) >= due[0]:
                 # The first and the last process in turns.
-                victim = processes(folder, words[0])[-(len(due) % 2)]
+                ranks = [pid for pid, line in processes(folder).items() if line[1:2] == words[:1]]
+                victim = ranks[-(len(due) % 2)]
                 assert send(victim, signal.SIGKILL, folder)
                 due.pop(0)
             time.sleep(0.1)

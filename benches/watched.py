@@ -1,7 +1,7 @@
 """Starts a PyTorch program under a launcher, follows its steps, and kills its ranks.
 
 Each rank appends a line to the file `--begun` when a step's first forward pass begins:
-`rank step seconds-since-the-epoch pid [ranks [sample ...]]`. `step` counts the finished steps.
+`rank step seconds-since-the-epoch pid ranks [sample ...]`. `step` counts the finished steps.
 """
 
 import contextlib
@@ -58,6 +58,22 @@ def spread(values: Sequence[float], digits: int = 2) -> str:
     return f"{median:.{digits}f} ({low:.{digits}f}–{high:.{digits}f})"
 
 
+def processes(folder: Path) -> dict[int, list[str]]:
+    """The command lines of the processes that work in the folder."""
+    found = {}
+    for pid in sorted(int(entry.name) for entry in Path("/proc").glob("[0-9]*")):
+        with contextlib.suppress(OSError):
+            if send(pid, 0, folder):
+                found[pid] = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+    return found
+
+
+def count_warm(folder: Path) -> int:
+    """How many workers are ready for a warm restart."""
+    lines = (" ".join(words) for words in processes(folder).values())
+    return sum(line.startswith("cohort-warm ready") for line in lines)
+
+
 def send(pid: int, number: int, folder: Path) -> bool:
     """Signals a process only if it works in the folder: its id may have been used again."""
     with contextlib.suppress(OSError):
@@ -91,10 +107,10 @@ class Watched:
     def rows(self) -> list[Begun]:
         # The last line may be incomplete.
         lines = [line.split() for line in (self.folder / "begun").read_text().split("\n")[:-1]]
-        rows = []
-        for rank, step, at, pid, *rest in lines:
-            ranks, *samples = map(int, rest or [str(self.ranks)])
-            rows.append(Begun(int(rank), int(step), float(at), int(pid), ranks, samples))
+        rows = [
+            Begun(int(rank), int(step), float(at), int(pid), int(ranks), list(map(int, samples)))
+            for rank, step, at, pid, ranks, *samples in lines
+        ]
         return sorted(rows, key=lambda row: row.time)
 
     def until(self, what: str, is_reached: Callable[[list[Begun]], bool]) -> list[Begun]:
