@@ -26,7 +26,7 @@ use crate::kinds;
 use crate::records::Records;
 
 /// How long tasks may take to finish their work after they were asked to stop.
-const STOP_WAIT_MS: u64 = 600_000;
+pub(super) const STOP_WAIT_MS: u64 = 600_000;
 
 impl Leader {
     /// Records a workload as it is about to be.

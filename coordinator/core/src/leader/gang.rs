@@ -126,6 +126,10 @@ pub(super) struct Gang {
     pub(super) must_be_killed: bool,
     /// Since when its tasks are expected to end by themselves.
     pub(super) ending_since: Option<Millis>,
+    /// Since when its ranks connect only to save their state and end.
+    pub(super) last_start_since: Option<Millis>,
+    /// The user was told that its ranks take long to connect.
+    pub(super) is_wait_told: bool,
     /// Since when the next generation waits for its last tasks.
     pub(super) clearing_since: Option<Millis>,
     /// When the store was asked for checkpoints that are not recorded.
@@ -172,6 +176,7 @@ impl Gang {
         let since = [
             &mut self.placed_at,
             &mut self.ending_since,
+            &mut self.last_start_since,
             &mut self.adopt_asked,
             &mut self.unknown_since,
             &mut self.incident,

@@ -8,7 +8,7 @@ use api::ids::Name;
 use api::job::DeviceKind;
 use api::protocol::events::ModelFact;
 use api::protocol::session::{Assignment, ExitCause, ServeAssignment};
-use api::records::{Failure, Phase, Placement, ReplicasSpec};
+use api::records::{Failure, JobStatus, Phase, Placement, Processes, ReplicasSpec};
 use api::resources::{InstanceSize, TaskResources};
 use api::spec::Spec;
 use api::spec::command::{CommandSpec, PING_VARIABLE};
@@ -32,6 +32,27 @@ const REPLICA_FREE_FAILURES: u32 = 1;
 const COMMAND_FREE_FAILURES: u32 = 3;
 /// Longest wait.
 const BACK_OFF_MAX_MS: u64 = 30_000;
+/// A saved file does not prove progress. So a command also waits after so many failures in a row …
+const QUICK_FREE_FAILURES: u32 = 20;
+/// … that each came within this time of a start.
+const QUICK_MS: u64 = 10_000;
+
+/// The wait after a number of failures, of which some are `free`.
+fn wait_after(failures: u32, free: u32) -> u64 {
+    let doublings = failures.checked_sub(free + 1);
+    doublings.map_or(0, |times| (BACK_OFF_MS << times.min(16)).min(BACK_OFF_MAX_MS))
+}
+
+/// How many of the last failures in a row came within `life_ms` of a start, after the last recorded checkpoint.
+fn failures_within(status: &JobStatus, life_ms: u64) -> u32 {
+    let saved = status.timeline.checkpoints.last().map_or(0, |(time, _)| *time);
+    let times = status.timeline.failures.iter().map(|it| it.time_ms).filter(|time| *time > saved);
+    let (count, _) = times.fold((0, 0), |(count, before), time| {
+        let started = wait_after(count, QUICK_FREE_FAILURES).saturating_add(before);
+        (if time.saturating_sub(started) < life_ms { count + 1 } else { 1 }, time)
+    });
+    count
+}
 
 impl Workload {
     /// Fewest and most tasks that it can use at once.
@@ -155,14 +176,19 @@ impl Workload {
 
     /// How long after its last failure it starts again; `None`: it may start now.
     pub(super) fn back_off(&self, now: Millis) -> Option<u64> {
-        let free = match &self.spec {
+        let status = &self.status;
+        let failed = status.first_cause.as_ref().filter(|_| status.failures > 0)?;
+        // Ranks and transforms tell their progress exactly.
+        let is_exact = status.processes != Processes::Plain || !status.progress.is_empty();
+        let wait = match &self.spec {
             Spec::Job(_) => return None,
-            Spec::Replicas(_) => REPLICA_FREE_FAILURES,
-            Spec::Command(_) => COMMAND_FREE_FAILURES,
+            Spec::Replicas(_) => wait_after(status.failures, REPLICA_FREE_FAILURES),
+            Spec::Command(_) => {
+                let quick = if is_exact { 0 } else { failures_within(status, QUICK_MS) };
+                let wait = wait_after(status.failures, COMMAND_FREE_FAILURES);
+                wait.max(wait_after(quick, QUICK_FREE_FAILURES))
+            }
         };
-        let doublings = self.status.failures.checked_sub(free + 1)?.min(16);
-        let wait = (BACK_OFF_MS << doublings).min(BACK_OFF_MAX_MS);
-        let failed = self.status.first_cause.as_ref()?;
         (now.since(Millis(failed.time_ms)) < wait).then_some(wait)
     }
 

@@ -4,18 +4,26 @@
 //! drives them like the ranks of a job. It hands them back to `policy/command.rs` when their training loop has ended, or when the
 //! program itself has failed.
 
-use api::protocol::session::ExitCause;
+use api::ids::Step;
+use api::protocol::events::JobEvent;
+use api::protocol::session::{ExitCause, StopCause};
 use api::records::{Failure, Phase, Processes};
 use api::spec::Spec;
+use api::units::Span;
 
 use super::Leader;
-use super::engine::{leave_gang, stop_clock};
+use super::engine::{STOP_WAIT_MS, leave_gang, stop_clock};
 use super::gang::FailureReport;
 use super::goodput::count_as_start;
 use super::index::{Job, Workload};
 use super::presence::Presence;
+use super::train::{begins_at, saved_at};
+use super::workers::Stage;
 use crate::draft::Draft;
 use crate::text::count;
+
+/// After this time, the user is told which rank the others wait for.
+const LONG_START_MS: u64 = 600_000;
 
 impl Leader {
     /// A process of a command listens for its peers.
@@ -44,8 +52,64 @@ impl Leader {
         });
     }
 
+    /// A program may take any time to connect, but that must neither go unnoticed nor hold up a stop or a preemption. True
+    /// when something was recorded.
+    pub(super) fn watch_start(
+        &mut self,
+        draft: &mut Draft,
+        job: Job<'_>,
+        presence: &Presence,
+    ) -> bool {
+        if !job.is_program() {
+            return false;
+        }
+        let (now, generation) = (self.now, job.generation());
+        let late = self.slowest(&job, presence);
+        let late =
+            late.filter(|it| self.task(&job, it).is_some_and(|task| task.stage < Stage::Listening));
+        let Some(gang) = self.gangs.get_mut(&job.id) else { return false };
+        let is_long = gang.placed_at.is_some_and(|placed| now.since(placed) >= LONG_START_MS);
+        if let Some(late) = late.filter(|_| is_long && !gang.is_wait_told) {
+            gang.is_wait_told = true;
+            let (time, rank, worker) = (Span::millis(LONG_START_MS), late.rank, late.worker);
+            let text = format!(
+                "warning: the ranks have waited {time} for rank {} on `{worker}` to connect",
+                rank.0
+            );
+            draft.publish(
+                &job.id,
+                JobEvent::Note { generation, rank: Some(rank), text, is_warning: true },
+            );
+        }
+        let must_end = job.status.stop_asked || job.status.preempted.is_some();
+        gang.last_start_since = must_end.then(|| gang.last_start_since.unwrap_or(now));
+        if gang.last_start_since.is_none_or(|since| now.since(since) < STOP_WAIT_MS) {
+            return false;
+        }
+        let then = match (&job.status.fails_with, job.status.stop_asked) {
+            (Some(why), _) => why.clone(),
+            (None, true) => format!("stopped {}", saved_at(&job.status)),
+            (None, false) => format!("training will continue {}", begins_at(&job.status)),
+        };
+        let time = Span::millis(STOP_WAIT_MS);
+        let reason = format!("the ranks did not connect within {time} to save their state; {then}");
+        draft.note(&job.id, generation, None, reason.clone());
+        self.change(draft, &job, |status| leave_gang(status, Phase::Queued, reason, now));
+        true
+    }
+
+    /// A rank reports the end of the training loop.
+    pub(super) fn loop_ended(&mut self, draft: &mut Draft, job: Job<'_>, step: Step) {
+        // An order to stop that is on its way becomes SIGTERM, and may cut short what the program does after its loop.
+        let gang = self.gangs.get_mut(&job.id).filter(|_| job.phase() == Phase::Running);
+        if let Some(gang) = gang.filter(|gang| gang.is_stop_ordered) {
+            gang.stopped.get_or_insert(StopCause::Order);
+        }
+        self.release(draft, job, format!("the training loop has ended at step {}", step.0));
+    }
+
     /// The ranks are the ordinary processes of a command again.
-    pub(super) fn release(&mut self, draft: &mut Draft, job: Job<'_>, reason: String) {
+    fn release(&mut self, draft: &mut Draft, job: Job<'_>, reason: String) {
         let now = self.now;
         if let Some(gang) = self.gangs.get_mut(&job.id) {
             gang.spares.clear();
@@ -88,7 +152,8 @@ impl Leader {
         }
         let was_asked = gang.stopped.is_some() || gang.is_preempted || gang.is_stop_ordered;
         let waits = |place| self.task(&job, place).is_some_and(|task| !task.has_peers);
-        match (was_asked, presence.present.iter().any(waits)) {
+        let is_missed = !presence.unstarted.is_empty() || !presence.away.is_empty();
+        match (was_asked, is_missed || presence.present.iter().any(waits)) {
             (true, false) => return false,
             (true, true) => self.start_all_again(draft, job),
             (false, false) => self.release(draft, job, "the training loop has ended".into()),

@@ -329,11 +329,7 @@ impl Leader {
             }
             RankReport::Released { step } => {
                 if let Some(job) = job.filter(|job| job.is_program() && job.phase().is_active()) {
-                    self.release(
-                        draft,
-                        job,
-                        format!("the training loop has ended at step {}", step.0),
-                    );
+                    self.loop_ended(draft, job, step);
                 }
             }
             // Ranks tell their progress more exactly.

@@ -60,8 +60,9 @@ impl Leader {
             let spares = gang.spares.iter().map(|spare| (&spare.worker, spare.local_rank));
             let here = members.chain(spares).filter(|(other, _)| *other == worker);
             let local_rank = lowest_free(&here.map(|(_, local_rank)| local_rank).collect());
-            // Above every rank of the gang, so that no two tasks have the same name.
-            let rank = job.tasks().1 + job.status.spares_started + number;
+            // Above every rank of the gang, so that no two tasks have the same name. Readers of logs expect no gap.
+            let first = if job.is_program() { job.status.ranks_most } else { job.tasks().1 };
+            let rank = first + job.status.spares_started + number;
             let (workload, generation) = (job.id.clone(), job.generation());
             let task = TaskId { workload, generation, rank: Rank(rank) };
             let worker = worker.clone();

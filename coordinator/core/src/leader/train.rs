@@ -59,10 +59,11 @@ impl Leader {
         if is_starting && job.status.preempted.is_some() && !self.holds_state(job) {
             return self.requeue_job(draft, job);
         }
-        if is_starting {
-            return self.advance_start(draft, job, &presence);
+        if !is_starting {
+            self.watch_gang(draft, job, &presence);
+        } else if !self.watch_start(draft, job, &presence) {
+            self.advance_start(draft, job, &presence);
         }
-        self.watch_gang(draft, job, &presence);
     }
 
     /// Whether an earlier leader was starting the gang. This one does not know its secret, and cannot

@@ -98,7 +98,17 @@ impl Leader {
     /// Stops a workload that is overdue.
     pub(super) fn stop_at_limit(&mut self, draft: &mut Draft, workload: &Workload) {
         let now = self.now;
-        if let Some(limit) = workload.overdue(now).filter(|_| self.options.reconciles) {
+        // The clock stands still while ranks connect, and those of a program may never do so.
+        let connects = workload.phase() == Phase::Starting
+            && workload.job().is_some_and(|job| job.is_program());
+        let since =
+            self.gangs.get(&workload.id).and_then(|gang| gang.placed_at).filter(|_| connects);
+        let late = since.zip(workload.limit(Limit::Running)).filter(|(since, limit)| {
+            used_ms(Limit::Running, &workload.status, now).saturating_add(now.since(*since))
+                >= limit.as_millis()
+        });
+        let overdue = workload.overdue(now).or(late.map(|_| Limit::Running));
+        if let Some(limit) = overdue.filter(|_| self.options.reconciles) {
             let mut record = workload.to_record();
             record.status.exceeded = Some(limit);
             self.stop(draft, &record.into());

@@ -109,8 +109,8 @@ async fn delete_one(
     id: &str,
 ) -> Result<()> {
     let (target, owned) = match kind {
-        KIND_JOB => (name, " with its checkpoints and logs; its models are kept"),
-        KIND_COMMAND | KIND_REPLICAS => (name, " with its logs"),
+        KIND_JOB | KIND_COMMAND => (name, " with its checkpoints and logs; its models are kept"),
+        KIND_REPLICAS => (name, " with its logs"),
         KIND_RUN => (id, " with its metrics and artifacts"),
         _ => (id, ""),
     };

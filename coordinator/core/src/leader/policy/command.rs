@@ -17,6 +17,7 @@ use super::super::engine::leave_gang;
 use super::super::index::Workload;
 use super::super::presence::{SAVING, ended_unseen};
 use super::super::workers::Stage;
+use super::failures_within;
 use crate::decision::Refusal;
 use crate::draft::Draft;
 use crate::records::Records;
@@ -228,7 +229,19 @@ impl Leader {
             }
             return;
         }
+        let mut after = command.status.clone();
+        end.cause.iter().for_each(|failure| after.add_failure(failure));
+        let soon = failures_within(&after, SOON_MS);
+        let was_killed = |it: &Failure| matches!(it.cause, ExitCause::Signal { signal: 9, .. });
         let (phase, reason) = match (end.restarts, end.failures) {
+            // Its saved files keep it from failing.
+            (true, _) if soon > SOON_KILLS_MAX && end.cause.as_ref().is_some_and(was_killed) => {
+                let often = format!("{what}; {soon} failures in a row came soon after a start");
+                (
+                    Phase::Queued,
+                    format!("{often}: the host may have too little memory; starting again"),
+                )
+            }
             (true, _) => (Phase::Queued, format!("{what}; starting again")),
             (false, failures) if end.cause.as_ref().is_some_and(|cause| is_loss(&cause.cause)) => {
                 let often =
