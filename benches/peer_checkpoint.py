@@ -55,8 +55,9 @@ def by_turns(step, net, optimizer, rounds):
         assert checkpoints.save(number, flat(), b"")
         return lambda: stored(number)
 
-    def sharded(number):
-        dcp.save(nested(), storage_writer=cohort.torch.StorageWriter(number))
+    def sharded(number, caches=False):
+        planner = dcp.DefaultSavePlanner(enable_plan_caching=caches)
+        dcp.save(nested(), storage_writer=cohort.torch.StorageWriter(number), planner=planner)
         return lambda: stored(number)
 
     ways = {
@@ -64,6 +65,7 @@ def by_turns(step, net, optimizer, rounds):
         "`async_save` with a reused stager": lambda number: peer(number, async_stager=stager),
         "`cohort.torch.Run`": whole,
         "`dcp.save` with `cohort.torch.StorageWriter`": sharded,
+        "the same with `enable_plan_caching`": lambda number: sharded(number, caches=True),
     }
     step(0)
     checkpoints.reserve(flat())

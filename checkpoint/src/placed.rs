@@ -185,7 +185,10 @@ impl PlacedShard {
         let shards = all.into_iter().map(|receipt| receipt.shard).collect();
         let info = ManifestInfo { metrics, ..ManifestInfo::default() };
         let manifest = manifest_of(&self.options, &self.writer, self.step, shards, info)?;
-        write_manifest(store, &manifest, &Default::default()).await
+        match write_manifest(store, &manifest, &Default::default()).await {
+            Err(SaveError::Superseded(_)) => self.committed(store).await,
+            written => written,
+        }
     }
 
     /// The manifest that is in the store already. An earlier call may have written it without getting an answer.
@@ -193,10 +196,13 @@ impl PlacedShard {
         let key = keys::manifest(&self.options.job, self.step, self.options.generation);
         let bytes = with_retries(|| store.get_bounded(&key, MANIFEST_BYTES_MAX)).await?;
         let found = Manifest::parse(&key, &bytes)?;
-        match found.writer == self.writer {
-            true => Ok(found.fact(manifest::digest(&bytes))),
-            false => Err(SaveError::Superseded(key)),
+        if found.writer == self.writer {
+            return Ok(found.fact(manifest::digest(&bytes)));
         }
+        // Another attempt has won, so nothing refers to this shard.
+        let own: Vec<String> = self.written.iter().map(|shard| shard.key.clone()).collect();
+        drop(store.delete_all(own).await);
+        Err(SaveError::Superseded(key))
     }
 }
 

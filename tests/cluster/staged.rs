@@ -127,6 +127,27 @@ fn a_worker_that_gets_a_notice_uploads_what_its_program_has_left() {
 }
 
 #[test]
+fn the_user_learns_that_the_checkpoint_of_a_crashed_program_is_lost() {
+    let folder = &*scratch();
+    let (_up, dir) = up_with_config(folder, "[store]\npatience = '3s'\n", 1);
+    let obstacle = dir.join("store/jobs/it/checkpoints/000000000002-g1");
+    detach(
+        &dir,
+        "--retries 0",
+        &["python3", "-c", PLAIN, "lost", obstacle.to_str().expect("UTF-8")],
+    );
+    let ended = eventually("the failure", || {
+        Some(status(&dir, "it")).filter(|status| status["phase"] == "failed")
+    });
+    let lost = "the checkpoint of step 2 is not saved: ";
+    assert!(ended["warning"].as_str().is_some_and(|it| it.starts_with(lost)), "{ended}");
+    assert_eq!(ended["checkpoint"]["step"], 1);
+    let Finished { stdout, stderr, .. } = does(&dir, "logs it");
+    let log = stdout + &stderr;
+    assert!(log.contains(lost) && log.contains("because 256 are open"), "{log}");
+}
+
+#[test]
 fn pytorch_saves_through_a_failing_store_a_crash_and_damage() {
     let Ok(python) = std::env::var("COHORT_TEST_PYTHON") else {
         return eprintln!("SKIPPED: checkpoints of PyTorch: COHORT_TEST_PYTHON is not set");
@@ -181,9 +202,22 @@ fn pytorch_resumes_fsdp_on_other_numbers_of_ranks() {
         changes.iter().for_each(|change| drop(does(&dir, change)));
         does(&dir, "resume it");
     }
-    let log = logged(&dir, "the same weights after [2, 3, 1] ranks", 1);
-    assert!(log.contains("saved torch.Size([7]) and current: torch.Size([8]) for model.0.bias"));
     reaches(&dir, "succeeded");
+    let log = logged(&dir, "the same weights after [2, 3, 1] ranks", 1);
+    for line in [
+        "error: the ranks save the steps [0, 1], expected the same on all",
+        "found a tensor of the layout torch.sparse_coo",
+        "step 6 is not saved again",
+        "error: the checkpoint is of another model: `model.0.bias` has the shape [7] there and [8] here",
+        "another model: it has no `model.9.bias`; restore the script",
+        "because the state lacks them: `model.0.weight`, 3 in all",
+    ] {
+        assert!(log.contains(line), "{line}: {log}");
+    }
+    assert_eq!((log.matches("lacks them").count(), log.contains("Traceback")), (1, false), "{log}");
+    let key = status(&dir, "it")["checkpoint"]["manifest_key"].as_str().map(str::to_owned);
+    let files = fs::read_dir(dir.join("store").join(key.expect("a key")).with_file_name(""));
+    assert_eq!(files.expect("listed").count(), 2, "one shard and the manifest");
     recorded(&dir, &[2, 4, 6]);
     assert!(does(&dir, "checkpoint verify it").stdout.contains("step 4: ok (3 shards"));
 }

@@ -1,17 +1,22 @@
 """Storage for `torch.distributed.checkpoint`: the cluster's store, or a folder outside a cluster."""
 
+import collections
 import dataclasses
 import functools
 import io
 import os
+import re
 import secrets
+import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
+from types import TracebackType
 from typing import Any, NamedTuple
 
 import torch
 from torch.distributed import checkpoint as dcp
+from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.planner import LoadItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
@@ -24,7 +29,17 @@ __all__ = ["StorageReader", "StorageWriter"]
 # A value that is no tensor is stored as a tensor of bytes, with this before its name.
 BYTES = "__bytes__."
 
+# What PyTorch's planner says about a checkpoint of another model, and the same in our words.
+OTHER_MODEL = {
+    r"Missing key in checkpoint state_dict: (.*)\.": "it has no `{0}`",
+    r"Size mismatch between saved torch.Size\((.*)\) and current: torch.Size\((.*)\) for (.*)": (
+        "`{2}` has the shape {0} there and {1} here"
+    ),
+}
+
 _saving = threading.Lock()
+# How often a writer has begun each step. The state may have changed between two attempts.
+_attempts: collections.Counter[tuple[str, int]] = collections.Counter()
 
 
 class _Shard(NamedTuple):
@@ -45,6 +60,50 @@ def _worker_of(pid: int) -> Worker | None:
 def _writer_of(pid: int) -> str:
     """The same for all saves of a process, because a planner may reuse its plans."""
     return secrets.token_hex(8)
+
+
+def _one_line(error: BaseException) -> str | None:
+    """None if it is no known mistake. PyTorch wraps every error in the tracebacks of all ranks."""
+    if isinstance(error, CheckpointError):
+        return str(error)
+    for cause, _ in error.failures.values() if isinstance(error, dcp.CheckpointException) else ():
+        if isinstance(cause, CheckpointError):
+            return str(cause)
+        for pattern, text in OTHER_MODEL.items():
+            if found := re.fullmatch(pattern, str(cause)):
+                return (
+                    f"the checkpoint is of another model: {text.format(*found.groups())}; "
+                    "restore the script, or start a new run"
+                )
+    return None
+
+
+@functools.cache
+def _explain_errors() -> None:
+    """If the program does not catch such an error, it ends with one line."""
+    show = sys.excepthook
+
+    def excepthook(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        if line := _one_line(error):
+            print(f"error: {line}", file=sys.stderr, flush=True)
+        else:
+            show(kind, error, trace)
+
+    sys.excepthook = excepthook
+
+
+def _left_out(metadata: dcp.Metadata, plans: list[dcp.LoadPlan]) -> list[str]:
+    """The tensors that no rank loads, of those top-level keys of which something is loaded."""
+    loaded = {item.storage_index.fqn for plan in plans for item in plan.items}
+    keys = {name.partition(".")[0] for name in loaded}
+    return [
+        name
+        for name, about in metadata.state_dict_metadata.items()
+        if name not in loaded and name.partition(".")[0] in keys
+        if isinstance(about, dcp.TensorStorageMetadata) and about.size.numel()
+    ]
 
 
 def _complete(folder: Path) -> list[tuple[int, Path]]:
@@ -81,6 +140,7 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
         metrics: Mapping[str, float] | None = None,
         wait: bool = False,
     ) -> None:
+        _explain_errors()
         check_step(step)
         self.step = step
         self._folder = Path(folder).absolute()
@@ -104,20 +164,10 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
             self._files.set_up_storage_writer(is_coordinator, *args, **kwargs)
 
     def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
-        if self._files:
-            plan = self._files.prepare_local_plan(plan)
-        return dataclasses.replace(plan, storage_data=(self.step, plan.storage_data))
+        return self._files.prepare_local_plan(plan) if self._files else plan
 
     def prepare_global_plan(self, plans: list[dcp.SavePlan]) -> list[dcp.SavePlan]:
-        # Plans that a planner has reused have no step.
-        steps = sorted({plan.storage_data[0] for plan in plans if plan.storage_data})
-        if len(steps) > 1:
-            raise CheckpointError(f"the ranks save the steps {steps}, expected the same on all")
         if self._files:
-            own = [plan.storage_data and plan.storage_data[1] for plan in plans]
-            plans = [
-                dataclasses.replace(it, storage_data=own[rank]) for rank, it in enumerate(plans)
-            ]
             return list(self._files.prepare_global_plan(plans))
         writer = _writer_of(os.getpid())
         return [
@@ -129,8 +179,18 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
         self, plan: dcp.SavePlan, planner: dcp.SavePlanner
     ) -> "torch.futures.Future[list[WriteResult]]":
         if self._files:
-            return self._files.write_data(plan, planner)
-        pieces, tensors, results = [], [], []
+            attempt, results = 0, self._files.write_data(plan, planner).wait()
+        else:
+            attempt, results = self._hand_over(plan, planner), []
+        # A planner may reuse its plans, so only the results can tell `finish` the step.
+        return _done([WriteResult(MetadataIndex(""), 0, (self.step, attempt)), *results])
+
+    def _hand_over(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> int:
+        """Copies this rank's shard for its worker. Returns the number of the attempt at this step."""
+        shard, shards, writer = plan.storage_data
+        _attempts[writer, self.step] += 1
+        attempt = _attempts[writer, self.step]
+        pieces, tensors = [], []
         for item in plan.items:
             name, data, about = item.index.fqn, planner.resolve_data(item), item.tensor_data
             if isinstance(data, io.BytesIO):
@@ -143,7 +203,6 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
                 piece = Piece(name, data.dtype, tuple(about.size), offset, tuple(data.shape))
             pieces.append(piece)
             tensors.append(data)
-            results.append(WriteResult(item.index, data.nbytes, None))
         with _saving:
             worker = _worker_of(os.getpid())
             assert worker is not None
@@ -155,14 +214,23 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
                 self._metrics,
                 block=True,
                 last=self._wait,
-                **plan.storage_data._asdict(),
+                shard=shard,
+                shards=shards,
+                writer=f"{writer} {attempt}",
             )
-        return _done(results)
+        return attempt
 
     def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
+        saved = {own[0].storage_data for own in results}
+        if len(steps := sorted({step for step, _ in saved})) > 1:
+            raise CheckpointError(f"the ranks save the steps {steps}, expected the same on all")
+        if len(saved) > 1:
+            raise CheckpointError(
+                f"only some ranks have saved step {self.step} before; use each step once"
+            )
         # In a cluster, the worker that uploads the last shard completes the checkpoint.
         if self._files:
-            self._files.finish(metadata, results)
+            self._files.finish(metadata, [own[1:] for own in results])
             delete_old(_complete(self._folder), self.step)
 
 
@@ -174,7 +242,9 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
     """
 
     def __init__(self, folder: str | os.PathLike[str] = "checkpoints") -> None:
+        _explain_errors()
         self.step: int | None = None
+        self._metadata = dcp.Metadata({})
         self._pieces: dict[str, Piece] = {}
         self._files = None
         self._worker = Worker.connect()
@@ -212,6 +282,7 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
     def set_up_storage_reader(
         self, metadata: dcp.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
     ) -> None:
+        self._metadata = metadata
         if self._files:
             self._files.set_up_storage_reader(metadata, is_coordinator, *args, **kwargs)
 
@@ -224,6 +295,14 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
             raise CheckpointError(
                 f"the ranks have found checkpoints of the steps {steps}, expected the same on "
                 "all; save with wait=True before loading in the same run"
+            )
+        # PyTorch accepts a model with fewer layers, and an optimizer that has no moments yet.
+        if names := _left_out(self._metadata, plans):
+            print(
+                f"warning: the checkpoint of step {self.step} has tensors that are not loaded, "
+                f"because the state lacks them: `{names[0]}`, {len(names)} in all",
+                file=sys.stderr,
+                flush=True,
             )
         return plans
 

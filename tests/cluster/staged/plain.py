@@ -3,6 +3,7 @@
 import json
 import mmap
 import os
+import select
 import signal
 import socket
 import sys
@@ -69,6 +70,10 @@ def refusals():
 if sys.argv[1] == "shards":
     if load() is None:
         refusals()
+        if RANK == 1:
+            # A first attempt, with other values, whose other shard never comes.
+            shard = {"shard": 1, "shards": 2, "writer": "first"}
+            assert ask("save", filled(99), step=1, pieces=[rows(1)], **shard) == {}
         for step in (1, 2, 3, 2):
             save(step)
             assert ask("wait", pending=0) == {"pending": 0, "failed": None}
@@ -76,6 +81,15 @@ if sys.argv[1] == "shards":
             save(4)  # The other shard never comes.
         print("all are saved", flush=True)
         time.sleep(600)
+elif sys.argv[1] == "lost":
+    save(1)
+    assert ask("open")["step"] == 1
+    links = [channel.connect("checkpoints") for _ in range(256)]
+    select.select(links, [], [])  # The worker closes one.
+    # The store cannot create the next folder.
+    open(sys.argv[2], "w").close()
+    save(2)
+    os._exit(1)
 elif load() is None:
 
     def leave(*_):

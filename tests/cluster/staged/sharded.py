@@ -52,6 +52,23 @@ def check(net):
         torch.testing.assert_close(found.full_tensor(), expected)
 
 
+def cached():
+    return dcp.DefaultSavePlanner(enable_plan_caching=True)
+
+
+class FailsOnRank1(dcp.DefaultSavePlanner):
+    def resolve_data(self, item):
+        return super().resolve_data(item) if dist.get_rank() == 0 else torch.eye(2).to_sparse()
+
+
+def refused(call, *arguments, **options):
+    """Prints what the program would end with."""
+    try:
+        call(*arguments, **options)
+    except dcp.CheckpointException:
+        sys.excepthook(*sys.exc_info())
+
+
 dist.init_process_group("gloo")
 reader = cohort.torch.StorageReader()
 net, optimizer, sizes = (*create(True), []) if reader.step is None else resume(reader)
@@ -61,15 +78,20 @@ state = state_of(net, optimizer, [*sizes, dist.get_world_size()])
 writer = cohort.torch.StorageWriter(step, metrics={"loss": float(step)})
 if step == 4:
     dcp.async_save(state, storage_writer=writer).result()
-else:
+elif step == 2:
+    # The shard of rank 0 must not meet the one that rank 1 saves in the next attempt.
+    early = state_of(*create(True), [])
+    refused(dcp.save, early, storage_writer=cohort.torch.StorageWriter(dist.get_rank()))
+    refused(dcp.save, early, storage_writer=writer, planner=FailsOnRank1())
     dcp.save(state, storage_writer=writer)
+else:
+    dcp.save(state, storage_writer=writer, planner=cached())
+    dcp.save(state, storage_writer=cohort.torch.StorageWriter(step, wait=True), planner=cached())
 if step < 6:
     time.sleep(600)
 check(net)
-try:
-    dcp.load({"model": {"0.bias": torch.zeros(8)}}, storage_reader=reader)
-except dcp.CheckpointException as error:
-    print(str(error).splitlines()[-1])
+for name, size in [("0.bias", 8), ("9.bias", 7), ("0.bias", 7)]:
+    refused(dcp.load, {"model": {name: torch.zeros(size)}}, storage_reader=reader)
 
 del os.environ["COHORT_RANK_SOCKET"]
 assert cohort.torch.StorageReader(sys.argv[1]).step is None

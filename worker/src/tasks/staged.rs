@@ -17,6 +17,7 @@ use checkpoint::{Manifest, PlacedShard, RestoreError, SaveError};
 use store::{Store, off_runtime};
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch};
+use tokio::time::timeout;
 use tracing::warn;
 
 use crate::host::cgroup::TaskGroup;
@@ -24,7 +25,9 @@ use crate::tasks::ledger::Ledger;
 use crate::tasks::run_folder::Notes;
 use crate::tasks::surroundings::Surroundings;
 
-/// The requests of a task that the worker holds at once, in bytes. That is enough for 400,000 tensors.
+/// Connections of a task at once. A process needs two.
+const CONNECTIONS_MAX: usize = 256;
+/// The requests and answers of a task that the worker holds at once, in bytes. That is enough for 400,000 tensors.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Reads of a task at once. Each takes about 32 MiB.
 const READS_MAX: usize = 8;
@@ -45,7 +48,8 @@ struct Shared {
     state: Mutex<State>,
     /// The number of uploads that are not over.
     pending: watch::Sender<usize>,
-    /// One permit for each byte of requests.
+    connections: Arc<Semaphore>,
+    /// One permit for each byte of requests and answers.
     budget: Arc<Semaphore>,
     reads: Semaphore,
     /// The manifest that was read last, which all connections share.
@@ -60,6 +64,7 @@ struct State {
     /// The newest checkpoint that was completed after the end of the process.
     unreported: Option<CheckpointFact>,
     damaged: Option<Step>,
+    has_warned: bool,
 }
 
 impl Staged {
@@ -79,6 +84,7 @@ impl Staged {
             notes: shared.folders.notes(&id).unwrap_or_default(),
             state: Mutex::new(State { generation, restore, ..State::default() }),
             pending: watch::Sender::new(0),
+            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             budget: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
             reads: Semaphore::new(READS_MAX),
             opened: AsyncMutex::default(),
@@ -88,7 +94,16 @@ impl Staged {
 
     /// Answers a connection in the background.
     pub(crate) fn serve(&self, stream: UnixStream) {
-        tokio::spawn(connection::serve(self.0.clone(), stream));
+        let task = self.0.clone();
+        let Ok(permit) = task.connections.clone().try_acquire_owned() else {
+            return task.notes.add(format!(
+                "a connection for checkpoints is closed, because {CONNECTIONS_MAX} are open: keep fewer readers"
+            ));
+        };
+        tokio::spawn(async move {
+            connection::serve(task, stream).await;
+            drop(permit);
+        });
     }
 
     /// The process now belongs to another generation.
@@ -106,8 +121,7 @@ impl Staged {
 
     /// Waits for the uploads. Returns the newest checkpoint that they have completed since [`Self::end`].
     pub(crate) async fn saved(&self) -> Option<CheckpointFact> {
-        // Cannot fail: the sender is here.
-        let _ = self.0.pending.subscribe().wait_for(|pending| *pending == 0).await.is_ok();
+        self.0.uploaded().await;
         lock(&self.0.state).unreported.take()
     }
 
@@ -123,10 +137,28 @@ impl Shared {
         self.ledger.report(&self.id, RankLine { generation, report });
     }
 
-    /// Writes a line to the log of the task, and to that of the worker, because the task's may be closed.
+    async fn uploaded(&self) {
+        // Cannot fail: the sender is here.
+        let _ = self.pending.subscribe().wait_for(|pending| *pending == 0).await.is_ok();
+    }
+
+    /// Writes a line to the logs of the task and of the worker.
     fn say(&self, text: String) {
         warn!(task = %self.id, "{text}");
         self.notes.add(text);
+    }
+
+    fn kept(&self, step: u64) {
+        self.say(format!("step {step} is not saved again: its first checkpoint is kept"));
+    }
+
+    /// Says that a checkpoint is not saved. The first such line also becomes the command's warning.
+    fn lost(&self, text: String) {
+        self.say(text.clone());
+        let has_warned = std::mem::replace(&mut lock(&self.state).has_warned, true);
+        if !has_warned {
+            self.report(RankReport::Warning { text });
+        }
     }
 
     /// Uploads a shard, and tries for as long as the store's patience lasts. The error is one line.
@@ -163,15 +195,14 @@ impl Shared {
                 fact.into_iter().for_each(|fact| self.completed(fact));
                 Ok(())
             }
-            // A launcher has started the program again.
+            // The program has saved a step twice, or a launcher has started it again.
             Err(SaveError::Superseded(_)) => {
-                self.say(format!("step {step} has a checkpoint already, which is kept"));
+                self.kept(step);
                 Ok(())
             }
             Err(error) => {
                 let text = format!("the checkpoint of step {step} is not saved: {error}");
-                self.say(text.clone());
-                self.report(RankReport::Warning { text: text.clone() });
+                self.lost(text.clone());
                 Err(text)
             }
         }
@@ -191,6 +222,8 @@ impl Shared {
     /// The manifest of the checkpoint from which the program continues: the one that the leader has named, or a newer
     /// one of this generation. A launcher can start the program again without a new generation.
     async fn open(&self) -> Result<Option<Arc<Manifest>>, Refusal> {
+        // Otherwise its processes could find different steps, and repeat work that is saved.
+        let _ = timeout(self.store.patience, self.uploaded()).await;
         let mut opened = self.opened.lock().await;
         let (generation, restore) = {
             let state = lock(&self.state);

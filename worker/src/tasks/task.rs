@@ -177,7 +177,7 @@ impl Task {
     /// Runs it to its end. Its exit event is in the ledger when this returns.
     pub(crate) async fn run(self) -> TaskId {
         let (id, shared) = (self.id.clone(), self.shared.clone());
-        // The log stays open until the files of the process are saved.
+        // The log stays open until the files and the checkpoint of the process are saved.
         let mut log: Option<Capture> = None;
         let is_ours = self.program.control.is_socket();
         let many = self.program.tenancy.as_ref().and_then(|it| Some(it.jail.as_ref()?.many(&id)));
@@ -187,6 +187,10 @@ impl Task {
             // Most tasks have none.
             let _ = tokio::fs::remove_dir_all(many).await;
         }
+        let fact = match &link {
+            Some(link) => link.saved(log.as_mut()).await,
+            None => None,
+        };
         if let Some(mut log) = log {
             log.write_notes();
             shared.spooler.settle(&id, true).await;
@@ -201,10 +205,6 @@ impl Task {
             }
         }
         info!(task = %id, %cause, "task ended");
-        let fact = match &link {
-            Some(link) => link.saved().await,
-            None => None,
-        };
         if now.has_left() {
             shared.ledger.saved(&id, fact);
             return id;

@@ -176,6 +176,15 @@ impl Leader {
         if let (Some(command), RankReport::Checkpoint(fact)) = (&command, &report) {
             return self.checkpoint(draft, records, command, Rank(0), fact.clone());
         }
+        // The checkpoint that an ended process has left may be lost.
+        if let (Some(command), RankReport::Warning { text }) = (&command, &report)
+            && self.workers.get(worker).is_some_and(|host| host.saving.contains_key(task))
+        {
+            if command.status.warning.is_none() {
+                self.change(draft, command, |status| status.warning = Some(text.clone()));
+            }
+            return;
+        }
         let Some(rank) = self.rank_of(worker, task) else {
             self.kill_unknown(draft, worker, task);
             return draft.because(format!("ignored a report of {task}, which is no current task"));

@@ -24,6 +24,8 @@ use crate::tasks::memory;
 
 /// Memory that a buffer must leave free, for its page tables and for the program's next lines.
 const SPARE_BYTES: u64 = 32 << 20;
+/// An answer of this length does not count against the task's budget.
+const FREE_ANSWER_BYTES: usize = 1 << 20;
 /// The metrics of a checkpoint become part of its record, which takes no more.
 const METRICS_MAX: usize = 256;
 const METRIC_NAME_BYTES_MAX: usize = 256;
@@ -68,8 +70,15 @@ pub(super) async fn serve(task: Arc<Shared>, mut stream: UnixStream) {
         let answer = answer.unwrap_or_else(
             |refusal| json!({ "error": refusal.message, "retryable": refusal.is_retryable }),
         );
-        let line = format!("{answer}\n");
+        let mut line = format!("{answer}\n");
         drop(answer);
+        // The program may never read it.
+        let long = line.len().saturating_sub(FREE_ANSWER_BYTES);
+        let permit = budget.try_acquire_many(u32::try_from(long).unwrap_or(u32::MAX));
+        if permit.is_err() {
+            let error = "too many lists of tensors wait for the program to read them";
+            line = format!("{}\n", json!({ "error": error, "retryable": false }));
+        }
         if stream.write_all(line.as_bytes()).await.is_err() || is_last {
             return;
         }
@@ -161,14 +170,19 @@ impl Connection {
         let mut shard = Some(placed.await.map_err(refused)?);
 
         let own = self.newest.filter(|(of, _)| *of == generation).map(|(_, step)| step);
-        // After a failure, the program may try the same step again.
-        let own = own.filter(|own| *own != step || self.progress.borrow().failed.is_none());
+        // After a failure, the program may try the same step again. Of several shards, another one may have failed.
+        let may_repeat = shards.is_some() || self.progress.borrow().failed.is_some();
+        let own = own.filter(|own| *own != step || !may_repeat);
         match own.max(restored).filter(|newest| step <= *newest) {
             // `Run` saves at its end, whether or not that step has a regular checkpoint.
             Some(newest) if newest == step && shards.is_none() => shard = None,
+            Some(newest) if newest == step => {
+                shard = None;
+                self.task.kept(step.0);
+            }
             Some(newest) => {
                 shard = None;
-                self.task.say(format!(
+                self.task.lost(format!(
                     "step {} is not saved, because step {} has a checkpoint already: steps must increase",
                     step.0, newest.0
                 ));

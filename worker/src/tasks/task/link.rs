@@ -2,16 +2,22 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use api::protocol::events::CheckpointFact;
 use api::protocol::session::{RankLine, RankReport};
 use api::{Generation, TaskId, lock};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::handle::Now;
+use crate::output::capture::Capture;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::program::Offer;
 use crate::tasks::staged::Staged;
+
+/// How often the log of an ended process gets the lines about its upload.
+const NOTES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shared by the code that accepts connections, passes orders on and reads reports.
 pub(super) struct Link {
@@ -89,8 +95,16 @@ impl Link {
         }
     }
 
-    /// Waits for the upload of the checkpoint that the ended process has left.
-    pub(super) async fn saved(&self) -> Option<CheckpointFact> {
-        self.staged.get()?.saved().await
+    /// Waits for the upload of the checkpoint that the ended process has left. Its troubles go to the `log`.
+    pub(super) async fn saved(&self, mut log: Option<&mut Capture>) -> Option<CheckpointFact> {
+        let mut saved = std::pin::pin!(self.staged.get()?.saved());
+        loop {
+            if let Ok(fact) = timeout(NOTES_INTERVAL, &mut saved).await {
+                return fact;
+            }
+            if let Some(log) = &mut log {
+                log.write_notes();
+            }
+        }
     }
 }
