@@ -154,11 +154,11 @@ fn a_warm_process_is_limited_signalled_and_cleaned_up_like_a_cold_one() {
 #[test]
 fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
     let folder = &*scratch();
-    let site = Site::new(folder, 8);
+    let site = Site::new(folder, 10);
     site.case("off", "--cold");
     site.case("patched", "");
     site.case("by-rank", "--ranks 2");
-    for name in ["changing", "upgraded", "lost"] {
+    for name in ["changing", "steady", "resuming", "upgraded", "lost"] {
         site.case(name, "");
     }
     let cold = |name: &str, generation, count, line: &str| {
@@ -166,8 +166,15 @@ fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
         site.expect_line(name, line);
     };
 
-    site.server("changing");
-    cold("changing", 1, 1, "again cold, because the program sets LIBRARY_MODE to another value");
+    // A computed value is trusted when a second start has repeated it.
+    for name in ["changing", "steady"] {
+        site.server(name);
+        cold(name, 1, 1, "cold start, because the script computes LIBRARY_MODE");
+        assert_eq!(site.log(name).matches("generation 2 begins").count(), 1);
+    }
+    site.server("resuming");
+    cold("resuming", 1, 1, "again cold, because the program sets LIBRARY_MODE to another value");
+    assert_eq!(site.restart("steady", 2, 1)["is_warm"], true, "{}", site.log("steady"));
 
     // A warm program outlives its server.
     let server = site.server("lost");
@@ -185,6 +192,7 @@ fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
     assert_eq!(site.restart("upgraded", 2, 1)["is_warm"], true);
 
     site.case("shadowed", "--shared-folder");
+    cold("changing", 2, 1, "cold start, because the program sets LIBRARY_MODE to a new value");
     cold("patched", 1, 1, "replaces `time.monotonic` before it imports `transformers`");
     cold("by-rank", 1, 2, "cold start, because LIBRARY_MODE differs between the ranks");
     assert_eq!(site.servers(&["ready", "off"]), [0; 0]);

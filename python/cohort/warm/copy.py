@@ -151,7 +151,7 @@ class Imports:
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):
                 stream.flush()
-        wire.log(f"starting again cold, because {why}")
+        wire.log(f"starting again cold, because {why}; the lines before that run twice")
         os.chdir(self.folder)
         variables = self.start | {"COHORT_WARM": "record {} {}".format(*self.worker)}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], variables)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 # These lines of /proc/self/status describe a process's rights.
 RIGHTS = ("Uid", "Gid", "Groups", "Umask", "CapEff", "NoNewPrivs", "Seccomp", "Cpus_allowed:")
 # Python or the loader have read these before `sitecustomize` runs.
-AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_")
+AT_START = ("COHORT_RECOVER", "PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_")
 PR_SET_PDEATHSIG = 1
 CAPABILITY_VERSION = 0x20080522
 

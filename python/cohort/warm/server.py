@@ -55,6 +55,8 @@ class Server:
         self.stage_of: dict[str, int] = {}
         self.hidden: list[str] = []
         self.packages: set[str] = set()
+        # The stages and variables whose computed value a second start has repeated.
+        self.repeated: set[tuple[str, str]] = set()
         # Libraries keep pointers to variables, so these must leave the memory that /proc shows.
         process.set_variables(os.environ.copy())
         process.show("environ", [])
@@ -114,6 +116,8 @@ class Server:
         for record in records:
             if record["start"].get("COHORT_GENERATION") == generation:
                 self.compare(record)
+            else:
+                self.confirm(record)
         if not select.select([self.worker], [], [], 0)[0]:
             wire.say(self.worker, "ready")
             self.show("ready")
@@ -179,6 +183,28 @@ class Server:
                 if what:
                     self.ban(stage.name, f"{what} before the import of `{stage.name}`")
 
+    def computed(self) -> list[tuple[Stage, str]]:
+        """The variables that the next start may set to other values."""
+        text = ""
+        with (
+            contextlib.suppress(OSError),
+            open(self.script[0] if self.script else "", "rb") as file,
+        ):
+            text = os.fsdecode(file.read())
+        found = [(stage, name) for stage in self.stages for name in stage.computed(text)]
+        return [(stage, name) for stage, name in found if (stage.name, name) not in self.repeated]
+
+    def confirm(self, record: dict[str, Any]) -> None:
+        """Looks at the values that another start has computed."""
+        others = {it["name"]: it["own"] for it in record["stages"]}
+        for stage, name in self.computed():
+            if stage.name not in others:
+                continue
+            if others[stage.name].get(name) != stage.record["own"][name]:
+                why = f"the program sets {name} to a new value before it imports `{stage.name}`"
+                self.ban(stage.name, why)
+            self.repeated.add((stage.name, name))
+
     def obstacle(self, request: dict[str, Any]) -> str:
         """Why a copy could behave differently from the process that asks."""
         own, theirs = self.launch | process.confinement(), request["facts"]
@@ -236,6 +262,11 @@ class Server:
         os.fchdir(folder)
         if why := self.obstacle(request):
             wire.say(stand_in, f"cold {why}")
+            os._exit(0)
+        # A copy would notice a new value too late: the lines before the import would run twice.
+        for stage, name in self.computed():
+            why = f"the script computes {name}, on which `{stage.name}` may depend"
+            wire.say(stand_in, f"unsure {why}; if the value repeats, the next start is warm")
             os._exit(0)
         if pid := os.fork():
             for file in files:

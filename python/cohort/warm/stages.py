@@ -72,11 +72,19 @@ class Stage:
 
     def differences(self, variables: dict[str, str]) -> list[str]:
         """The variables with which this import could have had another result."""
-        return sorted(
+        return sorted(filter(self.may_read, changes(self.variables, variables)))
+
+    def may_read(self, name: str) -> bool:
+        return name in self.read or (name.startswith(self.prefixes) and name not in OF_DRIVER)
+
+    def computed(self, script: str) -> list[str]:
+        """Those of them that the text of a script sets, but not to a literal."""
+        return [
             name
-            for name in changes(self.variables, variables)
-            if name in self.read or (name.startswith(self.prefixes) and name not in OF_DRIVER)
-        )
+            for name, value in self.record["own"].items()
+            if value is not None and name in script and self.may_read(name)
+            if f'"{value}"' not in script and f"'{value}'" not in script
+        ]
 
 
 def variables_at(

@@ -33,7 +33,8 @@ def hand_over(worker: _socket.socket, own_address: str, offer: str) -> str:
             wire.say(worker, f"warm {rest}")
             wire.hear(worker)
             follow(server, int(rest))
-        wire.say(worker, "stale")
+        if answer != "unsure":
+            wire.say(worker, "stale")
         return rest
     except OSError:
         return "the process with its imported libraries did not answer"

@@ -9,7 +9,9 @@ import time
 
 case, generation = sys.argv[1], int(os.environ["COHORT_GENERATION"])
 assert "transformers" not in sys.modules and "LIBRARY_WAS_HERE" not in os.environ
-modes = {"changing": f"g{generation}", "by-rank": os.environ["RANK"]}
+modes = {"changing": f"g{generation}", "by-rank": os.environ["RANK"], "steady": case.upper()}
+modes["resuming"] = "fixed" if generation == 1 else "other"
+print(f"generation {generation} begins")
 os.environ["LIBRARY_MODE"] = modes.get(case, "fixed")
 if case == "patched":
     time.monotonic = lambda: 0.0

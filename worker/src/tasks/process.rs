@@ -14,7 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use api::TaskId;
 use api::lock;
@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use crate::host::cgroup::TaskGroup;
+use crate::host::procfs::Stat;
 use crate::tasks::strays::RankRecord;
 
 /// Starts that can wait for that thread. Each takes about a millisecond.
@@ -162,28 +163,48 @@ pub(crate) fn input_of(text: &[u8]) -> io::Result<Stdio> {
 pub(crate) struct Group {
     /// `None` when the process has ended and its id may be used again.
     pid: Arc<Mutex<Option<Pid>>>,
+    /// The leader of the group that it stands in for, and its `start_ticks`.
+    followed: Arc<OnceLock<(Pid, u64)>>,
 }
 
 impl Group {
     fn new(pid: u32) -> Self {
         let pid = i32::try_from(pid).ok().map(Pid::from_raw);
-        Self { pid: Arc::new(Mutex::new(pid)) }
+        Self { pid: Arc::new(Mutex::new(pid)), followed: Arc::default() }
     }
 
     /// Sends SIGKILL to all processes, unless the first one has ended.
     pub(crate) fn kill(&self) {
-        signal_group(&lock(&self.pid), Signal::SIGKILL);
+        self.signal(&lock(&self.pid), Signal::SIGKILL);
     }
 
     /// Sends SIGTERM to all processes, unless the first one has ended.
     pub(crate) fn terminate(&self) {
-        signal_group(&lock(&self.pid), Signal::SIGTERM);
+        self.signal(&lock(&self.pid), Signal::SIGTERM);
     }
 
     /// The first process moves to another group, which gets the signals from now on.
-    pub(crate) fn follow(&self, group: u32) {
-        if let Some(pid) = lock(&self.pid).as_mut() {
-            *pid = Pid::from_raw(group.cast_signed());
+    pub(crate) fn follow(&self, group: u32, start_ticks: u64) {
+        self.followed.get_or_init(|| (Pid::from_raw(group.cast_signed()), start_ticks));
+    }
+
+    /// `first`: the locked id.
+    fn signal(&self, first: &Option<Pid>, signal: Signal) {
+        let Some(first) = *first else { return };
+        let Some(&(group, start_ticks)) = self.followed.get() else {
+            return signal_group(first, signal);
+        };
+        // Its leader is no child of the worker, so another process may have its id by now.
+        let is_same = match Stat::of(group.as_raw()) {
+            Some(leader) => leader.start_ticks == start_ticks,
+            None => Stat::of(first.as_raw()).is_some_and(|own| own.group == group.as_raw()),
+        };
+        if is_same {
+            signal_group(group, signal);
+        }
+        if signal == Signal::SIGKILL {
+            // It may not have moved yet.
+            signal_group(first, signal);
         }
     }
 
@@ -194,7 +215,7 @@ impl Group {
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
         while waitid(Id::Pid(pid), flags) == Err(Errno::EINTR) {}
         let mut held = lock(&self.pid);
-        signal_group(&held, Signal::SIGKILL);
+        self.signal(&held, Signal::SIGKILL);
         let status = child.wait();
         *held = None;
         status.unwrap_or_else(|error| {
@@ -205,12 +226,10 @@ impl Group {
     }
 }
 
-fn signal_group(pid: &Option<Pid>, signal: Signal) {
-    if let Some(pid) = pid {
-        match killpg(*pid, signal) {
-            Ok(()) | Err(Errno::ESRCH) => {}
-            Err(errno) => warn!(%pid, %errno, "cannot send a signal to the processes of a task"),
-        }
+fn signal_group(pid: Pid, signal: Signal) {
+    match killpg(pid, signal) {
+        Ok(()) | Err(Errno::ESRCH) => {}
+        Err(errno) => warn!(%pid, %errno, "cannot send a signal to the processes of a task"),
     }
 }
 
@@ -220,5 +239,25 @@ pub(crate) struct KillOnDrop(pub(crate) Group);
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.kill();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_followed_group_gets_no_signal_if_its_id_is_used_again() {
+        let sleeper = || Command::new("sleep").arg("600").process_group(0).spawn().expect("starts");
+        for (earlier, expected) in [(0, Signal::SIGKILL), (1, Signal::SIGTERM)] {
+            let (first, mut other) = (sleeper(), sleeper());
+            let start_ticks = Stat::of(other.id().cast_signed()).expect("runs").start_ticks;
+            let group = Group::new(first.id());
+            group.follow(other.id(), start_ticks - earlier);
+            group.kill();
+            assert_eq!(group.wait(first).signal(), Some(Signal::SIGKILL as i32));
+            Group::new(other.id()).terminate();
+            assert_eq!(other.wait().expect("ends").signal(), Some(expected as i32));
+        }
     }
 }

@@ -78,10 +78,10 @@ pub(crate) async fn spawn(
             _ = async { kill.wait_for(Option::is_some).await.is_ok() } => None,
         };
         // Without an answer, the process goes on cold.
-        if let Some((mut peer, pid)) = forked
+        if let Some((mut peer, pid, start_ticks)) = forked
             && let Ok(record) = RankRecord::of(&task, pid)
         {
-            follow(&mut started, pid, record, &limits)?;
+            follow(&mut started, (pid, start_ticks), record, &limits)?;
             // If it has ended, its task ends as usual.
             let _ = peer.say("go").await;
         }
@@ -163,13 +163,13 @@ fn tell(launch: &mut Launch, plan: &mut ExecPlan, value: String) {
     launch.input = serde_json::to_vec(plan).unwrap_or_default();
 }
 
-/// Lets a process ask the server for a copy, and returns the id of that.
+/// Lets a process ask the server for a copy, and returns the id and the `start_ticks` of that.
 async fn fork(
     listener: &UnixListener,
     pid: u32,
     ready: &Ready,
     server: &ServerUse,
-) -> io::Result<Option<(Peer, u32)>> {
+) -> io::Result<Option<(Peer, u32, u64)>> {
     let mut peer = Peer::accept(listener, pid).await?;
     peer.hear().await?;
     peer.say(&format!("fork {} {} {}", ready.address, ready.pid, ready.secret)).await?;
@@ -178,23 +178,24 @@ async fn fork(
         server.replace(ready);
     }
     // The worker will signal this group, so it must be a copy. A keeper is between it and the server.
-    let is_copy = |pid: &u32| {
-        let own = Stat::of(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed());
-        let keeper = own.and_then(|stat| Stat::of(stat.parent));
-        keeper.is_some_and(|stat| stat.parent == ready.pid.cast_signed())
+    let copy = |pid: u32| {
+        let own = Stat::of(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed())?;
+        let keeper = Stat::of(own.parent).filter(|stat| stat.parent == ready.pid.cast_signed())?;
+        let is_server = Stat::of(keeper.parent)?.start_ticks == ready.start_ticks;
+        is_server.then_some((peer, pid, own.start_ticks))
     };
-    Ok(rest.parse::<u32>().ok().filter(is_copy).map(|pid| (peer, pid)))
+    Ok(rest.parse().ok().and_then(copy))
 }
 
 /// Makes a copy the process that is limited, watched and signalled.
 fn follow(
     started: &mut Started,
-    pid: u32,
+    (pid, start_ticks): (u32, u64),
     record: RankRecord,
     limits: &TaskGroup,
 ) -> io::Result<()> {
     limits.admit(pid)?;
-    started.guard.0.follow(pid);
+    started.guard.0.follow(pid, start_ticks);
     (started.pid, started.record) = (pid, record);
     Ok(())
 }

@@ -19,6 +19,7 @@ use tracing::debug;
 use super::{Peer, bind, tell};
 use crate::exec::ExecPlan;
 use crate::host::cgroup::TaskGroup;
+use crate::host::procfs::Stat;
 use crate::tasks::process::{Launch, Spawner};
 use crate::tasks::run_folder::view::METRICS_FILE;
 
@@ -36,7 +37,10 @@ const ENDED: &str = "the process with its imported libraries has ended";
 
 /// The servers of a worker.
 #[derive(Default)]
-pub(crate) struct Servers(Mutex<BTreeMap<Name, Arc<Mutex<Server>>>>);
+pub(crate) struct Servers(Mutex<BTreeMap<Key, Arc<Mutex<Server>>>>);
+
+/// A command, and the user of its project. A server sees the secrets of the processes, and another project may use a name again.
+type Key = (Name, Option<u32>);
 
 struct Server {
     state: State,
@@ -63,6 +67,8 @@ enum State {
 pub(super) struct Ready {
     pub(super) address: String,
     pub(super) pid: u32,
+    /// Tells it from a later process with this id.
+    pub(super) start_ticks: u64,
     /// Keeps other commands of the same user out.
     pub(super) secret: String,
 }
@@ -93,7 +99,8 @@ impl Servers {
     pub(super) fn enter(&self, task: &TaskId, recipe: Recipe) -> ServerUse {
         let mut all = lock(&self.0);
         all.retain(|_, server| lock(server).idle().is_none_or(|idle| idle < IDLE_MAX));
-        let server = all.entry(task.workload.clone()).or_insert_with(|| {
+        let user = recipe.plan.confinement.as_ref().and_then(|it| Some(it.jail.as_ref()?.user.id));
+        let server = all.entry((task.workload.clone(), user)).or_insert_with(|| {
             let (state, known) = (State::Absent(NOT_READY), watch::Sender::new(Known::default()));
             Arc::new(Mutex::new(Server { state, keeper: None, known, processes: 0, left: None }))
         });
@@ -104,7 +111,7 @@ impl Servers {
     /// Ends the server of a command that has ended.
     pub(crate) fn end(&self, command: &Name) {
         // It may have been resumed since the leader was asked.
-        lock(&self.0).retain(|name, server| name != command || lock(server).processes > 0);
+        lock(&self.0).retain(|(name, _), server| name != command || lock(server).processes > 0);
     }
 }
 
@@ -262,12 +269,18 @@ async fn serve(
     // Dropping this kills it.
     let mut started = spawner.spawn(launch).await?;
     let pid = started.pid;
+    let start_ticks = Stat::of(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?.start_ticks;
     let mut peer = tokio::select! {
         peer = Peer::accept(&listener, pid) => peer?,
         _ = &mut started.ended => return Err(io::ErrorKind::UnexpectedEof.into()),
     };
     let random = || random_hex::<16>().map_err(io::Error::other);
-    let ready = Ready { address: format!("cohort-warm-{}", random()?), pid, secret: random()? };
+    let ready = Ready {
+        address: format!("cohort-warm-{}", random()?),
+        pid,
+        start_ticks,
+        secret: random()?,
+    };
     peer.say(&format!("{} {}", ready.address, ready.secret)).await?;
     known.mark_changed();
     loop {
