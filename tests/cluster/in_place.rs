@@ -2,6 +2,7 @@
 //! undisturbed run.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -9,7 +10,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::common::moto::{self, Moto};
-use crate::common::{Running, ask, eventually, repository, run, scratch, status, up_with_slots};
+use crate::common::{
+    Running, ask, eventually, free_ports, repository, roles, run, scratch, status, up_with_slots,
+    wait_for_workers,
+};
 
 const AS_UNDISTURBED: &str = "steps is that of an undisturbed run";
 
@@ -40,7 +44,8 @@ struct Training(PathBuf);
 impl Training {
     /// Starts it as the command `t`.
     fn start(at: &Path, folder: &Path, python: &str, flags: &str) -> Self {
-        let script = repository("tests/cluster/in_place/train.py");
+        let script = folder.join("train.py");
+        fs::copy(repository("tests/cluster/in_place/train.py"), &script).expect("copied");
         let mut args = vec!["run", "--detach", "--name", "t", "--env", "OMP_NUM_THREADS=1"];
         args.extend(flags.split(' ').chain(["--", python, text(&script), text(folder)]));
         ask(at, &args).expect_code(0);
@@ -154,6 +159,59 @@ fn ranks_leave_and_join_while_the_global_batch_stays() {
     kill(grown[1], Signal::SIGSTOP).expect("it runs");
     assert!(training.trains_with(3, &grown[1..2]).contains(&grown[0]));
     let log = training.finish(&dir);
+    assert!(!log.contains("from the checkpoint"), "{log}");
+}
+
+/// A project's user may be unable to read `python`. Then the system's runs its libraries, which are linked into `folder`.
+fn open_to_all(python: &str, folder: &Path) -> Option<String> {
+    const SYSTEM: &str = "/usr/bin/python3";
+    let asked = |python: &str, what: &str| {
+        let code = format!("import sysconfig; print(sysconfig.{what}, end='')");
+        Command::new(python).args(["-c", &code]).output().ok().map(|it| it.stdout)
+    };
+    if asked(python, "get_python_version()") != asked(SYSTEM, "get_python_version()") {
+        return None;
+    }
+    let own = folder.join("python");
+    run(Command::new(SYSTEM).args(["-m", "venv", "--without-pip"]).arg(&own)).expect_code(0);
+    let own = text(&own.join("bin/python")).to_owned();
+    let libraries = |python| String::from_utf8(asked(python, "get_path('purelib')")?).ok();
+    let copy = run(Command::new("cp").arg("-alT").args([libraries(python)?, libraries(&own)?]));
+    (copy.code == 0).then_some(own)
+}
+
+#[test]
+fn with_roles_on_a_run_survives_a_death_in_its_validation_and_a_notice() {
+    let Some(python) = python() else { return };
+    let (folder, ports) = (&*scratch(), free_ports(1));
+    let shared = folder.join("shared");
+    fs::create_dir(&shared).expect("created");
+    for (path, mode) in [(folder, 0o755), (&shared, 0o777)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("opened");
+    }
+    let Some(python) = open_to_all(&python, &shared) else {
+        return eprintln!("SKIPPED: cohort.torch with roles: no PyTorch for a project's user");
+    };
+    roles::make_certificates(folder);
+    let config = roles::write_config(folder, "c1", 1, ("127.0.0.1", &ports), "");
+    let _coordinator = roles::start_coordinator(&config);
+    let [spot, _other] = ["a", "b"].map(|name| roles::start_worker(folder, name, 1, &ports));
+    wait_for_workers(&config, 2);
+    for line in ["user add ada --administrator", "roles on"] {
+        ask(&config, &Vec::from_iter(line.split(' '))).expect_code(0);
+    }
+    let training = Training::start(&config, &shared, &python, "--ranks 1..2");
+    let first = training.trains_with(2, &[]);
+    training.touch(&format!("die-{}", first[0]));
+    training.trains_with(2, &first[..1]);
+    spot.signal(Signal::SIGTERM);
+    assert_eq!(training.trains_with(1, &[]), first[1..]);
+    let log = training.finish(&config);
+    assert_eq!(
+        log.matches("warning: rank 0 may not have run the script's code").count(),
+        1,
+        "{log}"
+    );
     assert!(!log.contains("from the checkpoint"), "{log}");
 }
 

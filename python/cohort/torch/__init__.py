@@ -1,6 +1,7 @@
 """PyTorch programs that recover in place, and checkpoints through the worker. See docs/reference/pytorch.md."""
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -26,4 +27,8 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> object:
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if sys.version_info < (3, 10):  # noqa: UP036
+            raise ImportError(
+                f"cohort.torch needs Python 3.10, but this is {sys.version.split()[0]}"
+            )
         return getattr(importlib.import_module(f".{_MODULES[name]}", __name__), name)

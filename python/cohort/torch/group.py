@@ -33,6 +33,11 @@ MESSAGE_BYTES = 512
 _opening = threading.Lock()
 
 
+def release() -> tuple[int, ...]:
+    """PyTorch's, such as (2, 4)."""
+    return tuple(int(it) for it in re.findall(r"\d+", torch.__version__)[:2])
+
+
 def shortened(error: Exception) -> str:
     """Gloo's errors start with a place in its source, and end with general advice."""
     line = re.sub(r"^\[\S+:\d+\] ", "", str(error).strip().partition("\n")[0])
@@ -70,6 +75,9 @@ class Group:
                 if self.rank == 0
                 else {}
             )
+            if release() < (2, 10):
+                # Older servers with libuv refuse a socket that is open already.
+                own["use_libuv"] = False
             timeout = timedelta(seconds=CONNECT_SECONDS[self.device.type])
             self._store = dist.TCPStore(host, port, timeout=timeout, wait_for_workers=False, **own)
             # Otherwise NCCL's watchdog ends the process, and its state, when a peer dies.
@@ -240,9 +248,17 @@ class Group:
 
     def send(self, tensors: Sequence[torch.Tensor], to: int) -> None:
         def send() -> None:
+            works = []
             for tag, tensor in enumerate(tensors):
                 if tensor.numel():
-                    self._gloo.send([as_bytes(tensor.cpu())], to, tag).wait()
+                    work = self._gloo.send([as_bytes(tensor.cpu())], to, tag)
+                    if tensor.is_cpu and tensor.is_contiguous():
+                        works.append(work)
+                    else:
+                        # Only one copy exists at a time.
+                        work.wait()
+            for work in works:
+                work.wait()
 
         self._call(send)
 

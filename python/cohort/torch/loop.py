@@ -37,7 +37,10 @@ class Loop:
         self._parts, self._member, self._saver, self._microbatch = parts, member, saver, microbatch
         self._state, self._link = parts.state, parts.link
         self.step: Step | None = None
-        self.wants_to_end = False
+        # The step in which the script has called `Run.stop`.
+        self._ends_after: int | None = None
+        # The last step after which rank 0 is known to have run the script's code.
+        self._followed = 0
         # The script has left the loop in a way that is no proper end.
         self.is_abandoned = False
         # The last validation, with its step.
@@ -46,8 +49,18 @@ class Loop:
         self._rounds_alike = True
         self._warnings: set[str] = set()
 
+    def end_after_step(self) -> None:
+        step = self.step
+        if step is None:
+            self._ends_after = self._state.progress.completed
+        elif step._interruption is None:
+            # Otherwise its metrics are NaN. The script decides again when the step has been repeated.
+            self._ends_after = step.number
+
     def steps(self) -> Generator[Step, None, None]:
         state, member = self._state, self._member
+        if self._link.has_worker and self._link.place is None:
+            state.make_room()
         while True:
             group = member.listen()
             try:
@@ -73,11 +86,12 @@ class Loop:
     def _join(self, group: Group) -> None:
         parts, state, began = self._parts, self._state, time.perf_counter()
         # While the others are still on their way.
-        own = offer(state, self._saver, group.device)
+        own = {**offer(state, self._saver, group.device), "followed": self._followed}
         parts.gradients.prepare()
         self._member.connect(group)
         connected = time.perf_counter()
-        origin, self._rounds_alike = settle(group, state, self._saver, own)
+        origin, offers = settle(group, state, self._saver, own)
+        self._rounds_alike = len({it["arithmetic"] for it in offers}) == 1
         completed, pieces = state.progress.completed, self._choose_pieces(group)
         shares = (
             parts.order.share(it, pieces, group.rank, group.size)
@@ -87,16 +101,39 @@ class Loop:
         parts.gradients.clear()
         self._link.report("running", step=completed)
         parts.clock = time.perf_counter()
+        self._followed = completed
         if group.rank != 0:
             self._saver.close()
         elif origin == "checkpoint":
             print(f"cohort.torch: continuing from the checkpoint of step {completed}", flush=True)
+            self._explain_checkpoint(group)
         elif origin == "memory":
             print(
                 f"cohort.torch: regrouped at step {completed} with {group.size} rank{'s' * (group.size > 1)}: connected "
                 f"in {(connected - began) * 1e3:.0f} ms, state ready in {(parts.clock - connected) * 1e3:.0f} ms",
                 flush=True,
             )
+            if max(it["followed"] for it in offers) < completed:
+                self._warn_here(
+                    f"rank 0 may not have run the script's code after step {completed}, such as a validation; "
+                    "it is not repeated"
+                )
+
+    def _explain_checkpoint(self, group: Group) -> None:
+        """Says where it overrules the script."""
+        progress, last = self._state.progress, self._parts.last
+        for name, there, here in self._saver.overruled:
+            self._warn(
+                group,
+                f"{name} is {here} in the script, but the checkpoint began with {there} and is followed; "
+                "to change it, start a new run",
+            )
+        if progress.completed > last:
+            self._warn(
+                group, f"the checkpoint is beyond the last step, {last}; its weights are kept"
+            )
+        elif progress.ended and progress.completed < last:
+            self._warn(group, "run.stop() has ended this training, so no step follows")
 
     def _choose_pieces(self, group: Group) -> int:
         progress, batch = self._state.progress, self._parts.order.global_batch
@@ -119,7 +156,11 @@ class Loop:
         return pieces
 
     def _warn(self, group: Group, text: str) -> None:
-        if group.rank == 0 and text not in self._warnings:
+        if group.rank == 0:
+            self._warn_here(text)
+
+    def _warn_here(self, text: str) -> None:
+        if text not in self._warnings:
             self._warnings.add(text)
             print(f"warning: {text}", flush=True)
             self._link.report("warning", text=text)
@@ -170,7 +211,9 @@ class Loop:
             except GeneratorExit:
                 self._left(group, step)
                 raise
-            step._conclude()
+            if step.done and group.rank == 0:
+                self._followed = step.number
+            step._conclude(self._warn_here)
 
     def _vote(self, group: Group, has_left: bool) -> list[dict[str, Any]]:
         link, state, step = self._link, self._state, self.step
@@ -182,7 +225,7 @@ class Loop:
         is_time = time.monotonic() - self._compared_at >= COMPARE_SECONDS
         vote = {
             "left": has_left,
-            "end": self.wants_to_end,
+            "end": self._ends_after is not None and self._ends_after <= state.progress.completed,
             "stop": link.stop,
             "model": link.with_model,
             "pause": link.pause,
@@ -196,6 +239,7 @@ class Loop:
             "metrics": step._late.sums() if step else {},
         }
         votes = group.exchange("vote", vote)
+        self._followed = state.progress.completed
         if group.rank == 0:
             report_points(link, state.progress.completed, merged(it["metrics"] for it in votes))
         return votes
@@ -254,7 +298,9 @@ class Loop:
     def _left(self, group: Group, step: Step) -> None:
         """A `break`, or an exception outside the `with` block; a generator cannot tell which. So nothing is saved."""
         self._link.outside_since = None
-        if step._has_raised:
+        if step._raised is not None:
+            # If the script catches it and exits with 0, the others would wait for this rank.
+            self.is_abandoned = group.size > 1 and not issubclass(step._raised, SystemExit)
             return
         try:
             self.is_abandoned = not (

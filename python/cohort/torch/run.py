@@ -16,6 +16,7 @@ from . import channel, errors
 from .buffers import Buffers
 from .errors import refuse, whole_number
 from .gradients import Gradients
+from .group import release
 from .link import Link, metric_fields
 from .loader import Loader, Reader
 from .loop import Loop, check_no_process_group
@@ -28,6 +29,8 @@ from .step import Parts, Step
 
 # A command has one series of checkpoints, and each process one connection as a rank.
 _links: list[Link] = []
+# Before PyTorch 2.7, Python cannot abort and close a group of NCCL.
+OLDEST = {"cpu": (2, 4), "cuda": (2, 7)}
 
 
 def device() -> torch.device:
@@ -190,7 +193,7 @@ class Run:
         """Ends the loop on all ranks after this step, as if it were the last. One rank's call is enough."""
         if self._loop is None:
             refuse("run.stop() was called before run.steps(); call it inside the loop")
-        self._loop.wants_to_end = True
+        self._loop.end_after_step()
 
     @contextlib.contextmanager
     def busy(self, what: str) -> Iterator[None]:
@@ -275,6 +278,9 @@ def checked_device(given: torch.device | str | None, of_model: torch.device) -> 
         refuse(
             f"the device is {found}, but the model is on {of_model}; move it there before you create the optimizer"
         )
+    if release() < OLDEST[found.type]:
+        oldest = ".".join(map(str, OLDEST[found.type]))
+        refuse(f"PyTorch is {torch.__version__}; on {found.type}, Run needs {oldest} or later")
     if found.type == "cuda":
         found = of_model if found.index is None else found
         torch.cuda.set_device(found)

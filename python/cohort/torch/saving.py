@@ -16,6 +16,7 @@ from .staging import CheckpointError, Checkpoints
 from .state import Packed, State, difference
 
 FORMAT = 1
+OVERRULED_MAX = 5
 # These decide which samples the completed steps have used.
 FIXED = ("the length of the data", "global_batch", "seed", "shuffle", "drop_last")
 
@@ -47,6 +48,8 @@ class Saver:
         self.step, self.time = 0, time.monotonic()
         self._is_owed = self._is_reserved = False
         self._opened: Checkpoints | None = None
+        # The script's settings that the loaded checkpoint has replaced: the name, its value and the script's.
+        self.overruled: list[tuple[str, str, str]] = []
 
     @property
     def _checkpoints(self) -> Checkpoints:
@@ -79,6 +82,7 @@ class Saver:
             "format": FORMAT,
             "settings": self.settings,
             "signature": self._state.signature(),
+            "began with": self._state.settings,
             "trees": packed.trees,
         }
         finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
@@ -114,6 +118,12 @@ class Saver:
                 f"the checkpoint of step {step} has another order of the data: {other[0]} is {other[1]} there and "
                 f"{other[2]} here; restore that, or start a new run"
             )
+        own = self._state.settings
+        self.overruled = [
+            (name, there, own[name])
+            for name, there in extra.get("began with", {}).items()
+            if own.get(name, there) != there
+        ][:OVERRULED_MAX]
         self._state.load(Packed(extra["trees"], tensors), device)
         self.restart_clock()
         return True

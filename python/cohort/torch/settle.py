@@ -50,8 +50,8 @@ def agree(group: Group, offers: list[Offer]) -> None:
             refuse(message)
 
 
-def settle(group: Group, state: State, saver: Saver, own: Offer) -> tuple[str, bool]:
-    """Returns where the state is from, and whether all ranks round in the same way."""
+def settle(group: Group, state: State, saver: Saver, own: Offer) -> tuple[str, list[Offer]]:
+    """Returns where the state is from, and what each rank has brought."""
     group.flight.tag = "agreeing on the state"
     offers = group.exchange("offer", own)
     agree(group, offers)
@@ -75,7 +75,8 @@ def settle(group: Group, state: State, saver: Saver, own: Offer) -> tuple[str, b
         if len(holders) < group.size:
             group.flight.tag = "copying the state"
             spread(group, state, holders, offers[source]["digests"])
-    return origin, len({it["arithmetic"] for it in offers}) == 1
+    state.room.clear()
+    return origin, offers
 
 
 def spread(group: Group, state: State, holders: list[int], expected: Mapping[str, str]) -> None:
@@ -87,17 +88,10 @@ def spread(group: Group, state: State, holders: list[int], expected: Mapping[str
     )[holders[0]]
 
     def room(name: str) -> torch.Tensor:
-        dtype, shape, present = (
-            dtype_named(layout[name][0]),
-            torch.Size(layout[name][1]),
-            own.tensors.get(name),
-        )
-        # An older state stays whole until the new one is complete. Initial weights may be overwritten.
-        if present is not None and not state.is_held and name.startswith("model."):
-            fits = (present.dtype, present.shape) == (dtype, shape)
-            if fits and present.is_cpu and present.is_contiguous():
-                return present
-        return torch.empty(shape, dtype=dtype, device="cpu")
+        """Never the rank's own tensors: if the sender dies, the run may have to start from them."""
+        dtype, shape = dtype_named(layout[name][0]), torch.Size(layout[name][1])
+        ready = state.room.get((dtype, shape))
+        return ready.pop() if ready else torch.empty(shape, dtype=dtype, device="cpu")
 
     # Equal states may still differ in which tensors share their memory.
     able = group.exchange("able", not is_needy and own.tensors.keys() == layout.keys())

@@ -76,6 +76,33 @@ class State:
         }
         # What cannot be saved is refused now, not at the first failure.
         self.pack()
+        self.settings = self._settings()
+        # Memory for the state of a peer, by type and shape.
+        self.room: dict[object, list[torch.Tensor]] = {}
+
+    def _settings(self) -> dict[str, str]:
+        """The numbers of the optimizers and schedulers, which a checkpoint replaces."""
+        sources = {
+            name: it.state_dict()
+            for name, it in self._objects.items()
+            if isinstance(it, torch.optim.lr_scheduler.LRScheduler)
+        }
+        for name, it in numbered("optimizer", self.optimizers).items():
+            sources.update(numbered(f"{name}.group", it.param_groups))
+        return {
+            f"`{name}.{key}`": repr(value)
+            for name, source in sources.items()
+            for key, value in source.items()
+            if isinstance(value, int | float | tuple) and not key.startswith(("_", "initial_"))
+        }
+
+    def make_room(self) -> None:
+        """For a spare, which has time: most of the time of a transfer goes into the first use of new memory."""
+        groups = [it for one in self.optimizers for it in one.param_groups if "betas" in it]
+        moments = [p for it in groups for p in it["params"] if p.requires_grad]
+        for it in (*self.parameters, *moments, *moments):
+            tensor = torch.zeros(it.shape, dtype=it.dtype, device="cpu")
+            self.room.setdefault((it.dtype, it.shape), []).append(tensor)
 
     def _check_objects(self) -> None:
         if not self.optimizers or not all(hasattr(it, "param_groups") for it in self.optimizers):
@@ -180,7 +207,7 @@ class Undo:
     """
 
     def __init__(self, state: State) -> None:
-        self._further = state.further
+        self._further, self._model, self._weights = state.further, state.model, {"model": ""}
         self._groups = [group for it in state.optimizers for group in it.param_groups]
         settings = [
             {key: it for key, it in group.items() if key not in ("params", "param_names")}
@@ -199,6 +226,14 @@ class Undo:
 
     def interrupted(self) -> None:
         self._copy(lambda tensor: tensor.numel() > 1)
+        self._weights = self._digests()
+
+    def _digests(self) -> dict[str, str]:
+        return packed({"model": content(self._model)}).digests()
+
+    def has_model_changed(self) -> bool:
+        """Since the interruption. There may be no room for a copy of it."""
+        return self._digests() != self._weights
 
     def apply(self) -> None:
         values = {

@@ -4,7 +4,7 @@ import math
 import statistics
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
@@ -75,7 +75,9 @@ class Step:
         self._size = len(order.positions(self.number))
         self.indices = [index for microbatch in self._share for index in microbatch.samples]
         self.done, self.metrics, self.grad_norm = False, {}, math.nan
-        self._is_inside = self._has_begun = self._has_gradients = self._has_raised = False
+        self._is_inside = self._has_begun = self._has_gradients = False
+        # The error that has left the `with` block.
+        self._raised: type[BaseException] | None = None
         self._interruption: Interrupted | None = None
         # The thread that computes a microbatch now, and the microbatch's size.
         self._computing: int | None = None
@@ -102,7 +104,7 @@ class Step:
     ) -> bool:
         self._is_inside, self._computing = False, None
         if error is not None and not isinstance(error, Interrupted):
-            self._has_raised = not isinstance(error, SystemExit) or bool(error.code)
+            self._raised = None if isinstance(error, SystemExit) and not error.code else kind
             return False
         if self.done:
             return False
@@ -280,11 +282,16 @@ class Step:
                 "scheduler as state={'scheduler': scheduler} to step it yourself"
             )
 
-    def _conclude(self) -> None:
+    def _conclude(self, warn: Callable[[str], None]) -> None:
         """The script asks for the next step."""
         self._check_schedulers()
         if self._interruption is not None:
             self._undo.apply()
+            if self._undo.has_model_changed():
+                warn(
+                    f"the script has changed the model after the interrupted step {self.number}, and that is not put back; "
+                    "change it only under `if step.done:`"
+                )
             raise self._interruption
         if not self.done:
             refuse(

@@ -3,6 +3,7 @@
 Usage: cases.py FOLDER [NAME…]
 """
 
+import contextlib
 import copy
 import os
 import signal
@@ -248,6 +249,79 @@ def only_all_ranks_together_may_break():
 
 
 @case
+def an_error_that_one_rank_catches_is_no_success():
+    def caught():
+        with contextlib.suppress(ZeroDivisionError):
+            plain(inside=lambda step: [1 / rank(), step.update()])
+
+    refused(caught, "rank 0 left the loop", ranks=2)
+
+
+@case
+def an_interrupted_transfer_leaves_the_initial_weights():
+    def check():
+        from cohort.torch.group import Group
+
+        receive = Group.receive
+        Group.receive = lambda group, *args: [
+            receive(group, *args),
+            group.abort("lost"),
+            group.check(),
+        ]
+        torch.manual_seed(rank())
+        net, _, run = small()
+        initial = copy.deepcopy(net.state_dict())
+        with contextlib.suppress(SystemExit):
+            loop(run, net)
+        assert run.completed == 0
+        torch.testing.assert_close(net.state_dict(), initial)
+
+    succeeds(check, ranks=2)
+
+
+@case
+def a_change_of_the_model_after_an_interrupted_step_is_named():
+    def check():
+        net, _, run = small()
+
+        def outside(step):
+            net.bias.data.mul_(0.9)
+
+        def die(*_):
+            if rank() == 1 and run.completed == 1:
+                signal.raise_signal(signal.SIGKILL)
+
+        net.register_forward_hook(die)
+        loop(run, net, outside=outside)
+
+    output = fork(check, 2)[0][1]
+    assert "warning: the script has changed the model after the interrupted step 2" in output, (
+        output
+    )
+
+
+@case
+def settings_that_a_checkpoint_overrules_are_named():
+    def until(steps, rate, stop=None):
+        net = nn.Linear(4, 4).double()
+        optimizer = torch.optim.SGD(net.parameters(), lr=rate)
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+        run = Run(net, optimizer, scheduler, folder=FOLDER / "overruled")
+        loop(run, net, steps=steps, outside=lambda step: step.number == stop and run.stop())
+
+    assert "warning" not in succeeds(lambda: until(4, 0.1, stop=2))
+    output = succeeds(lambda: until(4, 0.1))
+    assert output.count("warning") == 1 and "run.stop() has ended this training" in output, output
+    output = succeeds(lambda: until(1, 0.2))
+    for text in [
+        "`scheduler.T_max` is 1 in the script, but the checkpoint began with 4",
+        "`optimizer.group.lr` is 0.2 in the script",
+        "beyond the last step, 1",
+    ]:
+        assert text in output, output
+
+
+@case
 def ranks_that_differ_are_named():
     refused(
         lambda: plain(width=4 + rank()),
@@ -337,6 +411,7 @@ def misuse_gets_one_line():
             lambda: plain(inside=lambda step: [step.update(), step.update()]),
             "called twice in step 1",
         ),
+        (lambda: [setattr(torch, "__version__", "2.3.1"), small()], "Run needs 2.4 or later"),
         (twice, "run.steps() was called twice"),
         (own_optimizer, "has called optimizer.step()"),
         (lambda: own_scheduler(True), "has called scheduler.step()"),

@@ -4,8 +4,10 @@ Usage: train.py FOLDER [CHECKPOINTS]. It runs until the file FOLDER/end exists. 
 undisturbed, alone and without a cluster, and compares the results.
 """
 
+import math
 import os
 import random
+import signal
 import sys
 import time
 from pathlib import Path
@@ -77,6 +79,9 @@ def train(after_step, workers=0, **options):
         counts["ended"] += 1
         own_scheduler.step()
         average.update_parameters(net)
+        if math.isnan(step.metrics["loss"]):
+            # It must not count if the step was only interrupted.
+            run.stop()
         if step.done:
             after_step(run, step)
     assert counts["begun"] == counts["ended"] == run.completed, (counts, run.completed)
@@ -102,6 +107,8 @@ def main():
         with (folder / "steps").open("a") as file:
             file.write(f"{step.number} {run.rank} {run.world_size} {os.getpid()}\n")
         if step.ends_epoch:
+            if (folder / f"die-{os.getpid()}").exists():
+                signal.raise_signal(signal.SIGKILL)
             run.log({"validation:epoch": step.epoch})
         if (folder / "end").exists():
             run.stop()
