@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from typing import TypedDict
 
 from .hooks import refuse, tell
+
+NO_BATCH = "its loader has no batch size"
 
 
 class Shape(TypedDict):
@@ -22,17 +25,37 @@ def processes(count: int) -> str:
     return "1 process" if count == 1 else f"{count} processes"
 
 
+def _sizes(total: int, batch: int) -> str:
+    fitting = [str(count) for count in range(1, total + 1) if total % (count * batch) == 0]
+    return " or ".join(filter(None, [", ".join(fitting[:-1]), *fitting[-1:]]))
+
+
+def announce(first: Shape, obstacle: str | None) -> None:
+    """Says at the first start which sizes a later one would refuse."""
+    # A command that cannot have more than one process lacks this variable.
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
+        return
+    if obstacle or first["batch"] is None:
+        reason = obstacle or NO_BATCH
+        tell(f"--recover can continue only on {processes(first['processes'])}, because {reason}")
+    else:
+        total = first["processes"] * first["batch"] * first["accumulation"]
+        tell(
+            f"--recover can keep the global batch of {total} if the number of processes is "
+            f"{_sizes(total, first['batch'])}; any other number ends the command"
+        )
+
+
 def accumulation(first: Shape, size: int, batch: int | None, given: int) -> int:
     """The accumulation that gives `size` processes the global batch of the first start. Refuses if there is none."""
     if first["batch"] is None or batch is None:
-        require_same(first, size, batch, "its loader has no batch size")
+        require_same(first, size, batch, NO_BATCH)
         return given
     total = first["processes"] * first["batch"] * first["accumulation"]
     steps, rest = divmod(total, size * batch)
     if rest:
-        fitting = [str(count) for count in range(1, total + 1) if total % (count * batch) == 0]
-        sizes = " or ".join(filter(None, [", ".join(fitting[:-1]), *fitting[-1:]]))
-        advice = f"set --ranks to {sizes}" if fitting else f"use batches of {first['batch']}"
+        sizes = _sizes(total, batch)
+        advice = f"set --ranks to {sizes}" if sizes else f"use batches of {first['batch']}"
         refuse(
             f"the global batch of {total} cannot be kept on {processes(size)} with batches of {batch}; {advice}"
         )

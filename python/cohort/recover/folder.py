@@ -1,6 +1,6 @@
 """Our checkpoints: `cohort-recover/CALL/step-STEP.SERIAL-WRITER/` in `CLUSTER_CHECKPOINT_DIR`.
 
-CALL counts the program's calls of `train` or `fit`. Each writer has a folder of its own, so the files of several hosts never
+CALL stands for one call of `train` or `fit` (`calls.py`). Each writer has a folder of its own, so the files of several hosts never
 mix. `cohort.json` is written last, and lists the other files with their sizes. A checkpoint counts only if all of them are
 there, because the worker copies them one by one. It relies on that check (`worker/src/tasks/saved_files.rs`).
 """

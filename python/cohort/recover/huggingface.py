@@ -24,11 +24,11 @@ from typing import Any
 
 import torch
 
-from . import batch, peers, settle, state
+from . import batch, calls, peers, settle, state
 from .folder import MANIFEST, Checkpoint, Position, encode, root
 from .hooks import around, missing, replace, tell
 from .order import States, parts, unknown_order, warn_of_unknown_order
-from .training import Phase, Training, Write, next_call, next_checkpoint
+from .training import Phase, Training, Write
 
 #: Goes into the program's own checkpoints.
 POSITION_FILE = "cohort-position.json"
@@ -36,6 +36,8 @@ WEIGHTS_FILE = "pytorch_model.bin"
 DUTIES = ("should_log", "should_evaluate", "should_save")
 NEEDED = """get_batch_samples get_train_dataloader _get_output_dir _load_from_checkpoint _load_rng_state
     _load_optimizer_and_scheduler _maybe_log_save_evaluate _save_checkpoint"""
+HYPERPARAMETERS = """learning_rate weight_decay adam_beta1 adam_beta2 adam_epsilon max_grad_norm optim
+    lr_scheduler_type warmup_steps warmup_ratio label_smoothing_factor"""
 
 Original = Callable[..., Any]
 
@@ -51,7 +53,7 @@ def adapt_search(module: ModuleType) -> None:
         found, top = original(folder), root()
         if found is not None or top is None or not os.listdir(folder):
             return found
-        if ours := next_checkpoint():
+        if ours := calls.next_checkpoint():
             return str(ours.path)
         if top.exists() and not any(top.rglob(MANIFEST)):
             shutil.rmtree(top, ignore_errors=True)
@@ -65,12 +67,12 @@ def _obstacle(trainer: Any, given: dict[str, Any]) -> str | None:
     library = sys.modules["transformers"]
     lacking = missing(trainer, NEEDED) + missing(library.TrainerCallback, "on_pre_optimizer_step")
     if lacking:
-        return f"transformers {library.__version__} has no `{lacking[0]}`; use a version from 4.46 to 5"
+        return f"transformers {library.__version__} has no `{lacking[0]}`; use version 5"
     if root() is None:
         return "CLUSTER_CHECKPOINT_DIR is not set"
     if given.get("trial") is not None:
         return "it does not resume `hyperparameter_search`; use `cluster tune`"
-    return None
+    return peers.are_apart(trainer.args.world_size > 1)
 
 
 def _train(train: Original, trainer: Any, *args: Any, **options: Any) -> Any:
@@ -114,10 +116,13 @@ class _Training(Training):
     def prepare(self) -> Path | None:
         """Sets the hooks, and returns the checkpoint to resume from."""
         trainer, args, undo = self.trainer, self.args, self.undo
-        data = trainer.train_dataset
-        limits = args.max_steps, args.num_train_epochs, _length(data)
         model = 0 if self._divided_by() else state.signature(trainer.model)
-        found = self.find(next_call(), model, limits)
+        values = [str(getattr(args, name, None)) for name in HYPERPARAMETERS.split()]
+        defaults = getattr(trainer.optimizer, "defaults", {})
+        values += [f"{name}={it}" for name, it in defaults.items() if isinstance(it, float)]
+        settings = args.max_steps, args.num_train_epochs, args.seed, args.data_seed
+        data = [trainer.train_dataset]
+        found = self.find(calls.recipe(model, values, settings, data, args.output_dir))
         around(trainer, "get_train_dataloader", self._get_loader, undo)
         around(trainer, "get_batch_samples", self._get_batches, undo)
         around(trainer, "_maybe_log_save_evaluate", self._do_duties, undo)
@@ -188,6 +193,12 @@ class _Training(Training):
         accumulation, length = self.args.gradient_accumulation_steps, _length(loader)
         steps = None if length is None else max(math.ceil(length / accumulation), 1)
         self.order.follow([loader])
+        # Rank 0 reads for all if batches are dispatched, so their order does not depend on the size.
+        is_dispatched = any(it.__name__ == "DataLoaderDispatcher" for it in type(loader).__mro__)
+        name = None if is_dispatched else unknown_order([loader])
+        obstacle = name and f"`{name}` divides the data"
+        if self._divided_by() not in (None, "FSDP"):
+            obstacle = f"it uses {self._divided_by()}"
         if not self.resumed:
             self.shape = batch.Shape(
                 processes=size,
@@ -195,12 +206,11 @@ class _Training(Training):
                 accumulation=accumulation,
                 steps_per_epoch=steps,
             )
+            batch.announce(self.shape, obstacle)
             return loader
         assert self.shape is not None
-        # Rank 0 reads for all if batches are dispatched, so their order does not depend on the size.
-        is_dispatched = any(it.__name__ == "DataLoaderDispatcher" for it in type(loader).__mro__)
-        if (name := unknown_order([loader])) and not is_dispatched:
-            batch.require_same(self.shape, size, self._batch(), f"`{name}` divides the data")
+        if obstacle:
+            batch.require_same(self.shape, size, self._batch(), obstacle)
         batch.require_steps(self.shape, size, steps)
         for part in parts([loader]):
             if type(part).__name__ == "LengthGroupedSampler":

@@ -10,21 +10,23 @@ import importlib
 import inspect
 import json
 import math
+import os
+import signal
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import torch
-from torch.utils.data import DistributedSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
-from . import batch, peers, settle, state
+from . import batch, calls, peers, settle, state
 from .folder import Checkpoint, Position, encode, root
 from .hooks import around, missing, refuse, replace, tell
 from .lightning_data import Skipping, Strided, batch_size, is_indexed
 from .order import parts, unknown_order, warn_of_unknown_order
-from .training import Phase, Training, Write, next_call
+from .training import Phase, Training, Write
 
 #: The stages: a batch has ended, and its validation may be due; that has ended, too; the epoch has ended.
 STEPPED, VALIDATED, EPOCH_ENDED = "stepped", "validated", "epoch ended"
@@ -44,11 +46,12 @@ def adapt(library: ModuleType) -> None:
             # The Tuner calls `fit` for its trials.
             elif not any(getattr(it, "_early_exit", False) for it in trainer.callbacks):
                 # With `ddp_spawn`, other processes go on from here with a copy of the trainer.
-                replace(trainer, "_cohort_call", next_call(), undo)
+                replace(trainer, "_cohort_recovers", True, undo)
+                _outlive_children(trainer.strategy.launcher, undo)
             return fit(trainer, *args, **options)
 
     def run(run: Original, trainer: Any, *args: Any, **options: Any) -> Any:
-        if not hasattr(trainer, "_cohort_call") or trainer.state.fn != "fit":
+        if not hasattr(trainer, "_cohort_recovers") or trainer.state.fn != "fit":
             return run(trainer, *args, **options)
         training = _Training(library, trainer)
         with training.guarded():
@@ -58,6 +61,26 @@ def adapt(library: ModuleType) -> None:
     around(library.Trainer, "fit", fit)
     if hasattr(library.Trainer, "_run"):
         around(library.Trainer, "_run", run)
+
+
+def _outlive_children(launcher: Any, undo: ExitStack) -> None:
+    """With `ddp_spawn`, this process only waits. If SIGTERM ended it, its children would be killed while they save."""
+    if type(launcher).__name__ != "_MultiProcessingLauncher":
+        return
+    parent = os.getpid()
+
+    def end(number: int, frame: object) -> None:
+        signal.signal(number, signal.SIG_DFL)
+        if os.getpid() == parent:
+            launcher.kill(number)
+            for child in launcher.procs:
+                child.join()
+        signal.raise_signal(number)
+
+    # Only the main thread may set a handler.
+    with suppress(ValueError):
+        former = signal.signal(signal.SIGTERM, end)
+        undo.callback(signal.signal, signal.SIGTERM, former or signal.SIG_DFL)
 
 
 def _obstacle(library: ModuleType, trainer: Any, model: Any) -> str | None:
@@ -76,7 +99,7 @@ def _obstacle(library: ModuleType, trainer: Any, model: Any) -> str | None:
     step = getattr(model, "training_step", None)
     if step and "dataloader_iter" in inspect.signature(step).parameters:
         return "`training_step` takes `dataloader_iter`, so its place in the data is unknown"
-    return None
+    return peers.are_apart(trainer._accelerator_connector.is_distributed)
 
 
 class _Training(Training):
@@ -119,14 +142,29 @@ class _Training(Training):
         is_divided = state.is_divided(self.trainer.lightning_module, self.trainer.optimizers)
         return "a sharded state" if is_divided else None
 
+    def _recipe(self) -> calls.Recipe:
+        trainer, module = self.trainer, self.trainer.lightning_module
+        model = 0 if trainer.strategy.restore_checkpoint_after_setup else state.signature(module)
+        # The Tuner changes `hparams`. Whole numbers may be a seed or a rank, and texts may be paths.
+        given: dict[Any, Any] = {}
+        for owner in (trainer.datamodule, module):
+            # There may be no DataModule, and OmegaConf fails for a value that is missing.
+            with suppress(Exception):
+                given.update(owner.hparams_initial)
+        rates = sorted((str(name), it) for name, it in given.items() if isinstance(it, float))
+        counts = sorted((str(name), it) for name, it in given.items() if isinstance(it, int))
+        own = sorted((name, it) for name, it in vars(module).items() if isinstance(it, float))
+        settings = trainer.max_steps, trainer.max_epochs, counts, own
+        source = self.loop._data_source.instance
+        held = [it for it in getattr(source, "__dict__", {}).values() if isinstance(it, Dataset)]
+        data: list[Any] = [source] if isinstance(source, DataLoader) else held
+        # A ModelCheckpoint's folder may have a logger's version, which grows with each start.
+        return calls.recipe(model, rates, settings, data, trainer.default_root_dir)
+
     def _choose(self) -> None:
         """Some strategies load before their setup, and others after it. The global batch must be known before."""
         if not hasattr(self, "found"):
-            trainer = self.trainer
-            is_late = trainer.strategy.restore_checkpoint_after_setup
-            model = 0 if is_late else state.signature(trainer.lightning_module)
-            limits = trainer.max_steps, trainer.max_epochs
-            self.found = self.find(trainer._cohort_call, model, limits)
+            self.found = self.find(self._recipe())
             if self.found:
                 self.is_behind, self.was_distributed = True, self.found.position["was_distributed"]
 
@@ -187,9 +225,9 @@ class _Training(Training):
             )
         return connector._update_dataloader(loader, sampler, mode=mode)
 
-    def _keep_global_batch(self, loader: Any, size: int, each: int | None) -> None:
-        assert self.shape is not None and self.resumed is not None
-        trainer, given = self.trainer, self.trainer.accumulate_grad_batches
+    def _fixed_by(self, loader: Any, loaders: int) -> str | None:
+        """Why the number of processes cannot change."""
+        trainer = self.trainer
         is_divided = trainer._accelerator_connector.use_distributed_sampler or any(
             isinstance(part, DistributedSampler) for part in parts([loader])
         )
@@ -200,14 +238,17 @@ class _Training(Training):
             "it schedules its accumulation": any(
                 isinstance(it, scheduler) for it in trainer.callbacks
             ),
-            "it has several loaders": self.resumed["loaders"] > 1,
+            "it has several loaders": loaders > 1,
             f"`{unknown_order([loader])}` divides the data": unknown_order([loader]),
             "it has no DistributedSampler": not is_divided,
         }
-        for reason in (reason for reason, applies in obstacles.items() if applies):
-            batch.require_same(self.shape, size, each, reason)
-        if any(obstacles.values()):
-            return
+        return next((reason for reason, applies in obstacles.items() if applies), None)
+
+    def _keep_global_batch(self, loader: Any, size: int, each: int | None) -> None:
+        assert self.shape is not None and self.resumed is not None
+        trainer, given = self.trainer, self.trainer.accumulate_grad_batches
+        if reason := self._fixed_by(loader, self.resumed["loaders"]):
+            return batch.require_same(self.shape, size, each, reason)
         steps = batch.accumulation(self.shape, size, each, given)
         replace(trainer, "accumulate_grad_batches", steps, self.undo)
         self.is_accumulation_ours = True
@@ -305,12 +346,15 @@ class _Training(Training):
             self.is_epoch_new = False
             self.order.record(1, is_last=True)
             self.unread = self.epoch_loop.batch_progress.current.ready
-            self.shape = self.shape or batch.Shape(
-                processes=peers.size(),
-                batch=self.batch,
-                accumulation=self.trainer.accumulate_grad_batches,
-                steps_per_epoch=self._steps_per_epoch(self.trainer.accumulate_grad_batches),
-            )
+            if self.shape is None:
+                self.shape = batch.Shape(
+                    processes=peers.size(),
+                    batch=self.batch,
+                    accumulation=self.trainer.accumulate_grad_batches,
+                    steps_per_epoch=self._steps_per_epoch(self.trainer.accumulate_grad_batches),
+                )
+                loaders = self._loaders()
+                batch.announce(self.shape, self._fixed_by(loaders[0], len(loaders)))
         return fetch(fetcher)
 
     def _steps_per_epoch(self, accumulation: int) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import Any, TypeVar
 
@@ -13,6 +14,12 @@ T = TypeVar("T")
 def size() -> int:
     is_joined = distributed.is_available() and distributed.is_initialized()
     return int(distributed.get_world_size()) if is_joined else 1
+
+
+def are_apart(is_distributed: bool) -> str | None:
+    """An obstacle: processes that each train alone would all resume from the checkpoint of one."""
+    count = os.environ.get("WORLD_SIZE", "1")
+    return None if is_distributed or count == "1" else f"each of {count} processes trains alone"
 
 
 def gather(value: T) -> list[T]:
@@ -34,4 +41,7 @@ def from_first(value: T) -> T:
 def is_lost(error: BaseException) -> bool:
     """Whether a collective has failed because its peer is gone. Gloo's errors have no class of their own."""
     signs = r"(closed|reset) by (remote )?peer|Broken pipe|remote process exit|ncclRemoteError"
-    return size() > 1 and isinstance(error, RuntimeError) and bool(re.search(signs, str(error)))
+    # The program's own connections, such as those to its data, fail with the same words.
+    is_ours = re.search("gloo|nccl", str(error), re.IGNORECASE) or "Dist" in type(error).__name__
+    is_gone = bool(is_ours and re.search(signs, str(error)))
+    return size() > 1 and isinstance(error, RuntimeError) and is_gone

@@ -105,6 +105,9 @@ class Weights:
         pairs = zip(self._probes, self._probe(), strict=True)
         return not all(torch.allclose(old, new, 0, 0, equal_nan=True) for old, new in pairs)
 
+    def have_diverged(self) -> bool:
+        return any(bool(probe.isnan().any()) for probe in self._probes)
+
     def with_buffers(self, state: dict[str, Any]) -> dict[str, Any]:
         """Gives a model's `state_dict` the buffers that it had before the unfinished step."""
         state.update({key: buffer for key, buffer in self._buffers.items() if key in state})

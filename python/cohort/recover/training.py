@@ -10,17 +10,15 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
-import sys
 import threading
 import time
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, NoReturn
 
-from . import peers
+from . import calls, peers
 from .batch import Shape
 from .folder import Checkpoint, Folder, Position, age, listing, root
 from .hooks import flush, rank, refuse, say, tell
@@ -50,22 +48,8 @@ class Phase(IntEnum):
 #: For how many seconds after SIGTERM the main thread may try to finish its step.
 PATIENCE = {Phase.BETWEEN: 0, Phase.BACKWARD: 1, Phase.UPDATING: 20, Phase.UPDATED: 1}
 
-#: The folder of the last call.
-_last_call = 0
 #: Gives SIGTERM back to the program.
 _release: Callable[[], None] | None = None
-
-
-def next_call() -> int:
-    global _last_call
-    _last_call += 1
-    return _last_call
-
-
-def next_checkpoint() -> Checkpoint | None:
-    """The checkpoint that the next call will probably find."""
-    top = root()
-    return Folder(top, _last_call + 1).newest() if top else None
 
 
 def _release_sigterm() -> None:
@@ -79,19 +63,15 @@ def _release_sigterm() -> None:
 os.register_at_fork(after_in_child=_release_sigterm)
 
 
-def _start_id() -> str:
-    names = ("COHORT_GENERATION", "TORCHELASTIC_RESTART_COUNT")
-    return "g" + ".".join(os.environ.get(name, "0") for name in names)
-
-
-def _arguments() -> str:
-    """The program's arguments, without what differs between hosts and ranks."""
-    words = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
-    text = " ".join(word for word in words if not word.startswith(("--local_rank", "--local-rank")))
-    paths = [it for name, it in os.environ.items() if name.startswith("CLUSTER_") and "/" in it]
-    for path in sorted(paths, key=len, reverse=True):
-        text = text.replace(path, "")
-    return text
+def _is_below_a_hasty_shell() -> bool:
+    """Whether a shell leads this process's group and ends at SIGTERM. The worker then kills the group."""
+    try:
+        lines = Path(f"/proc/{os.getpgrp()}/status").read_text().splitlines()
+    except OSError:
+        return False
+    status = {name: value.strip() for name, _, value in (it.partition(":") for it in lines)}
+    handled = int(status["SigCgt"], 16) | int(status["SigIgn"], 16)
+    return status["Name"] in ("sh", "bash", "dash") and not handled >> signal.SIGTERM - 1 & 1
 
 
 def _seconds() -> float | None:
@@ -132,21 +112,22 @@ class Training:
         """The checkpoint from which the program wants to resume, if it is complete and has a position."""
         raise NotImplementedError
 
-    def find(self, call: int, model: int, limits: object) -> Checkpoint | None:
+    def find(self, recipe: calls.Recipe) -> Checkpoint | None:
         """Chooses the folder of this call, and the checkpoint from which all ranks resume. It is a collective."""
-        global _last_call
         top = root()
         assert top is not None
+        recipe, size = peers.gather(recipe)[0], peers.size()
+        call, turn = peers.from_first(
+            calls.choose(top, recipe, size) if size == 1 or rank() == 0 else (0, 0)
+        )
+        calls.take(top, call)
         self._identity = {
-            "model": model,
-            "settings": zlib.crc32(f"{_arguments()} {model} {limits}".encode(errors="replace")),
-            "start": [os.environ.get("COHORT_JOB"), _start_id()],
+            "call": call,
+            "turn": turn,
+            "recipe": recipe,
+            "processes": size,
+            "start": calls.start(),
         }
-        # Earlier programs of a shell script, or calls that the program now leaves out, have used the first folders.
-        while (found := Folder(top, call).newest()) and self._is_of_another(found.position):
-            call += 1
-        call = peers.from_first(call)
-        _last_call = max(_last_call, call)
         self._folder = Folder(top, call)
         ours = self._folder.newest()
         own = self.own_checkpoint() if ours else None
@@ -157,13 +138,12 @@ class Training:
             )
         if ours is None:
             return None
-        if ours.position["model"] != model:
-            refuse(
-                f"the checkpoint in {self._folder.path} is of a model with other parameters; "
-                "restore the model, or start a new command"
-            )
         is_newer = own and own.position["step"] > ours.position["step"]
-        is_usable = own and own.position["model"] == model and all(it == ages[0] for it in ages)
+        # Several calls may save into one folder of the program.
+        is_same = own and all(
+            own.position.get(it) == ours.position[it] for it in ("call", "recipe")
+        )
+        is_usable = is_same and all(it == ages[0] for it in ages)
         chosen = own if own and is_newer and is_usable else ours
         self.resumed = chosen.position
         self.shape, self.order.records = self.resumed["shape"], self.resumed["order"]
@@ -174,11 +154,6 @@ class Training:
         else:
             tell(f"--recover: training continues after step {step}{source}")
         return chosen
-
-    def _is_of_another(self, position: Position) -> bool:
-        is_other = position["settings"] != self._identity["settings"]
-        is_recent = position["start"] == self._identity["start"]
-        return bool(position["is_finished"] and (is_other or is_recent))
 
     def begin(self, model: Any, divided_by: str | None) -> None:
         """Call this just before the loop. `divided_by` names what keeps a single process from saving."""
@@ -198,6 +173,11 @@ class Training:
         self.weights = Weights(model)
         if threading.current_thread() is threading.main_thread():
             self._catch_sigterm()
+            if _is_below_a_hasty_shell():
+                tell(
+                    "warning: --recover may have no time to save at a stop or a notice, because the shell ends first; "
+                    "start Python with `exec`, or begin the shell's script with `trap 'exit 143' TERM;`"
+                )
         else:
             tell("warning: --recover cannot save at a stop or a notice: train in the main thread")
 
@@ -286,7 +266,7 @@ class Training:
 
     def _save_together(self, is_finished: bool) -> None:
         position, write = self._take(is_finished)
-        place = self._folder.place(position, _start_id())
+        place = self._folder.place(position, calls.start_id())
         entry = write(place)
         peers.gather(None)
         files = {name: size for it in peers.gather(listing(place)) for name, size in it.items()}
@@ -304,7 +284,9 @@ class Training:
             known = self._folder.newest()
             if known and age(known.position) >= age(position):
                 return False
-            with self._folder.writing(position, f"{_start_id()}-r{rank()}") as place:
+            if self.weights.have_diverged():
+                raise RuntimeError("its weights have NaN, so the checkpoint before stays")
+            with self._folder.writing(position, f"{calls.start_id()}-r{rank()}") as place:
                 entry = None if self.weights.have_changed() else write(place)
                 if entry is None or self.weights.have_changed():
                     raise RuntimeError("the program has changed the weights since that step")
@@ -376,7 +358,9 @@ class Training:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
         def release() -> None:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL if handler is None else handler)
+            # At the end of `fit`, Lightning has put the program's handler back. `handler` is then Lightning's own.
+            if signal.getsignal(signal.SIGTERM) is note:
+                signal.signal(signal.SIGTERM, signal.SIG_DFL if handler is None else handler)
             signal.set_wakeup_fd(wakeup)
             os.close(writer)
 

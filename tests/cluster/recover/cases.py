@@ -4,12 +4,15 @@ A start in a cluster spends many seconds on imports. So this process does them o
 sends SIGTERM to all when one has ended, and starts all again.
 """
 
+import gc
 import os
 import signal
 import socket
+import subprocess
 import sys
 import time
 import traceback
+from contextlib import suppress
 from pathlib import Path
 
 import programs
@@ -49,10 +52,17 @@ class Command:
         (self.folder / "checkpoints").mkdir(parents=True)
 
     def start(
-        self, size, place=None, victim=0, action="kill", signal_of_end=signal.SIGTERM, **settings
+        self,
+        size,
+        place=None,
+        victim=0,
+        action="kill",
+        signal_of_end=signal.SIGTERM,
+        again=False,
+        **settings,
     ):
-        """Runs one generation, and returns the exit codes."""
-        self.generation += 1
+        """Runs one generation, and returns the exit codes. With `again`, it is the next program of a shell script."""
+        self.generation += not again
         variables = {"COHORT_GENERATION": self.generation, **self.variables}
         if self.recover:
             variables["CLUSTER_CHECKPOINT_DIR"] = self.folder / "checkpoints"
@@ -83,6 +93,8 @@ class Command:
             for pid in running:
                 if (ended := os.waitpid(pid, os.WNOHANG))[0]:
                     codes[pid] = os.waitstatus_to_exitcode(ended[1])
+                    with suppress(ProcessLookupError):
+                        os.killpg(pid, signal.SIGKILL)
             time.sleep(0.005)
         return list(codes.values())
 
@@ -142,6 +154,8 @@ def other_sizes_keep_the_global_batch_or_are_refused():
     for first, sizes in [(2, [1, 4]), (1, [2, 1])]:
         command = Command(f"from-{first}", **accumulate(4 // first))
         command.interrupt(first, "forward 2", action="stop")
+        if first > 1:
+            command.says("the global batch of 8 if the number of processes is 1, 2 or 4;")
         assert command.start(3)[0] == 2
         command.says(
             "the global batch of 8 cannot be kept on 3 processes with batches of 2; set --ranks to 1, 2 or 4"
@@ -155,6 +169,68 @@ def other_sizes_keep_the_global_batch_or_are_refused():
     command.interrupt(1, "forward 2", action="stop")
     assert command.start(1, width=5) == [2]
     command.says("is of a model with other parameters")
+
+
+def a_call_continues_only_its_own_checkpoint():
+    command = Command("calls", max_steps=4, **{"overwrite": True} if IS_TRAINER else {})
+
+    def steps(place=None, **options):
+        """Those that one program trains."""
+        log = command.folder / "log"
+        log.write_text("")
+        codes = command.start(1, place, action=place and "stop", **options)
+        assert codes == [TERMINATED if place else 0], f"{codes}\n{command.output()}"
+        return log.read_text().count('"step"')
+
+    # A shell script runs the same program twice. SIGTERM ends a program also after its training.
+    assert [steps("after"), steps("forward 1", again=True)] == [4, 1]
+    assert [steps(), steps(again=True)] == [0, 3]
+    # The finished folds are left out.
+    assert [steps("forward 2", fold=1), steps(fold=1)] == [2, 2]
+    command.says("differs from this call in its data")
+    # A search tries another learning rate, and comes back.
+    assert [steps("forward 3", rate=0.1), steps(rate=0.2), steps(rate=0.1)] == [3, 4, 1]
+    command.says("differs from this call in its hyperparameters")
+
+
+def errors_of_the_program_stay_its_own():
+    command = Command("error")
+    assert command.start(2, "forward 2", action="raise")[0] == 1
+    command.says("RuntimeError: cannot read the data: Connection reset by peer")
+    command = Command(
+        "diverged", max_steps=8, rate=1e30, **{"max_grad_norm": 0} if IS_TRAINER else {}
+    )
+    command.interrupt(1, "forward 6", action="raise")
+    command.says("its weights have NaN, so the checkpoint before stays")
+    command.finish(1).says("continues after step 1\n")
+
+
+def children_of_a_waiting_parent_have_time_to_save():
+    command = Command("children", devices=2, strategy="ddp_fork")
+    assert command.start(1, "forward 2", action="stop") == [TERMINATED], command.output()
+    command.says("saved step 2 after")
+
+
+def processes_that_train_alone_share_no_checkpoint():
+    command = Command("alone-2", devices=1, max_steps=2).finish(2)
+    command.says("--recover has no effect: each of 2 processes trains alone")
+    assert not list((command.folder / "checkpoints").iterdir())
+
+
+def a_shell_that_would_end_first_is_named():
+    for name, script, warnings in [("shell", "", 1), ("trap", "trap 'exit 143' TERM;", 0)]:
+        folder, pipe = Command(name).folder, subprocess.PIPE
+        words = ["sh", "-c", f"{script} echo; read line"]
+        with subprocess.Popen(words, stdin=pipe, stdout=pipe, preexec_fn=os.setpgrp) as shell:  # noqa: PLW1509
+            shell.stdout.readline()
+
+            def run(folder=folder, shell=shell):
+                os.setpgid(0, shell.pid)
+                programs.lightning(programs.Log(folder, {}), max_steps=1)
+
+            variables = {"CLUSTER_CHECKPOINT_DIR": folder / "checkpoints"}
+            assert os.waitpid(fork(folder, variables, run), 0)[1] == 0
+        assert (folder / "output.txt").read_text().count("the shell ends first") == warnings
 
 
 def streams_continue_with_a_warning():
@@ -210,6 +286,8 @@ CASES = [
     kills_in_steps_and_evaluations,
     one_process_keeps_buffers_and_random_numbers,
     other_sizes_keep_the_global_batch_or_are_refused,
+    a_call_continues_only_its_own_checkpoint,
+    errors_of_the_program_stay_its_own,
     streams_continue_with_a_warning,
     the_loss_of_all_returns_to_the_newest_checkpoint,
     early_stopping_keeps_its_count,
@@ -218,9 +296,14 @@ if not IS_TRAINER:
     CASES += [
         a_loader_without_a_seed_gives_every_sample_once,
         a_sharded_state_is_saved_periodically,
+        children_of_a_waiting_parent_have_time_to_save,
+        processes_that_train_alone_share_no_checkpoint,
+        a_shell_that_would_end_first_is_named,
     ]
 
 if __name__ == "__main__":
+    # Otherwise each collection in a child would visit, and so copy, all that was imported.
+    gc.freeze()
     for case in CASES:
         if case.__name__.startswith(tuple(sys.argv[3:]) or ""):
             case()

@@ -45,12 +45,12 @@ class Log:
         struck = self.folder / place
         if victim != rank() or struck.exists():
             return
-        if action != "raise":
+        if action in ("kill", "stop", "freeze"):
             # The others have noted the step before.
             time.sleep(0.3)
         struck.touch()
         if action == "raise":
-            raise OSError("a disk has failed")
+            raise RuntimeError("cannot read the data: Connection reset by peer")
         if action == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         if action == "freeze":
@@ -95,7 +95,15 @@ def save(log, net, **results):
         log.note("weights", 0, [*weights.tolist(), *results.values()])
 
 
+def rows(fold):
+    """All rows, in an order that depends on the fold."""
+    order = [(index + fold) % SAMPLES for index in range(SAMPLES)]
+    return torch.utils.data.Subset(Rows(), order) if fold else Rows()
+
+
 def trainer(log, stream=False, noisy=False, width=8, patience=None, own=False, **settings):
+    fold, rate = settings.pop("fold", 0), settings.pop("rate", 0.05)
+
     class Trainer(transformers.Trainer):
         def compute_loss(self, model, inputs, *args, **options):
             loss = super().compute_loss(model, inputs, *args, **options)
@@ -115,8 +123,9 @@ def trainer(log, stream=False, noisy=False, width=8, patience=None, own=False, *
     output = os.environ.get("CLUSTER_CHECKPOINT_DIR", log.folder / "output")
     # As in Hugging Face's examples.
     last = transformers.trainer_utils.get_last_checkpoint(output) if os.path.isdir(output) else None
-    assert last or not os.path.isdir(output) or not os.listdir(output), "output_dir is not empty"
-    defaults = {"per_device_train_batch_size": 2, "num_train_epochs": EPOCHS, "learning_rate": 0.05}
+    is_empty = not os.path.isdir(output) or not os.listdir(output)
+    assert settings.pop("overwrite", False) or last or is_empty, "output_dir is not empty"
+    defaults = {"per_device_train_batch_size": 2, "num_train_epochs": EPOCHS, "learning_rate": rate}
     defaults |= {
         "eval_strategy": "epoch",
         "save_strategy": "steps" if own else "no",
@@ -124,22 +133,25 @@ def trainer(log, stream=False, noisy=False, width=8, patience=None, own=False, *
     }
     defaults |= {"use_cpu": True, "disable_tqdm": True, "report_to": [], "label_names": ["y"]}
     args = transformers.TrainingArguments(output, **defaults | settings)
-    net, data, callbacks = Net(noisy, width), Stream() if stream else Rows(), [Notes()]
+    net, data, callbacks = Net(noisy, width), Stream() if stream else rows(fold), [Notes()]
     if patience:
         callbacks.append(transformers.EarlyStoppingCallback(patience, 1000))
     made = Trainer(net, args, train_dataset=data, eval_dataset=Rows(), callbacks=callbacks)
     loss = made.train(resume_from_checkpoint=last).training_loss
     log.reach("end")
     save(log, net, **{"loss": loss} if args.world_size == 1 and noisy else {})
+    log.reach("after")
 
 
 def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False, **settings):
     batch, workers = settings.pop("batch", 2), settings.pop("workers", 0)
     is_sharded, is_seeded = settings.pop("sharded", False), settings.pop("seeded", True)
+    fold, rate = settings.pop("fold", 0), settings.pop("rate", 0.05)
 
     class Module(pl.LightningModule):
-        def __init__(self):
+        def __init__(self, rate):
             super().__init__()
+            self.save_hyperparameters({"rate": rate})
             self.net, self.step = Net(noisy, width), None
 
         def on_train_epoch_start(self):
@@ -173,7 +185,7 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
             save(log, self.net)
 
         def configure_optimizers(self):
-            optimizer = torch.optim.Adam(self.parameters(), 0.05)
+            optimizer = torch.optim.Adam(self.parameters(), rate)
             if is_sharded:
                 from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -182,7 +194,7 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
             linear = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, steps)
             return [optimizer], [{"scheduler": linear, "interval": "step"}]
 
-    module = Module()
+    module = Module(rate)
     if not is_seeded:
         torch.seed()
     callbacks = [pl.callbacks.EarlyStopping("loss", 1000, patience)] if patience else []
@@ -212,9 +224,10 @@ def lightning(log, stream=False, noisy=False, width=8, patience=None, own=False,
         "persistent_workers": workers > 0,
     }
     options |= {"multiprocessing_context": "fork" if workers else None}
-    data = DataLoader(Stream() if stream else Rows(), batch, **options)
+    data = DataLoader(Stream() if stream else rows(fold), batch, **options)
     made = pl.Trainer(**defaults | settings)
     made.fit(module, data, DataLoader(Rows(), 12), ckpt_path="last" if own else None)
+    log.reach("after")
 
 
 def results(folder):
