@@ -5,6 +5,7 @@ descriptor of a buffer, and has one answer.
 """
 
 import contextlib
+import ctypes
 import json
 import math
 import mmap
@@ -127,6 +128,16 @@ def _too_little(needed: int, found: str, advice: str) -> CheckpointError:
     )
 
 
+def _memory_file() -> int:
+    """Conda's builds of Python may lack `os.memfd_create`."""
+    close_on_exec, allow_sealing = 1, 2
+    library = ctypes.CDLL(None, use_errno=True)
+    descriptor: int = library.memfd_create(b"cohort-checkpoint", close_on_exec | allow_sealing)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 class Buffer:
     """Shared memory whose pages all exist, so that writing to it cannot fail."""
 
@@ -137,8 +148,7 @@ class Buffer:
         if limit != resource.RLIM_INFINITY and size > limit:
             found = f"this process's files are limited to {_shown(limit)}"
             raise _too_little(size, found, "raise `ulimit -f` for the worker and the program")
-        flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
-        self.descriptor = os.memfd_create("cohort-checkpoint", flags)
+        self.descriptor = _memory_file()
         weakref.finalize(self, os.close, self.descriptor).atexit = False
         try:
             for start in range(0, size, ALLOCATED_AT_ONCE):
