@@ -2,6 +2,7 @@
 
 Usage: benches/own_recovery.py CLUSTER VENV stall|frameworks|goodput|cost [--only NAMES] [--rounds N]
 All train the GPT of recovery.py. docs/benchmarks.md has the definitions, and what VENV needs.
+The machine must be idle: under load, Linux favours torchrun's ranks, each of which has its own session.
 """
 
 import argparse
@@ -190,12 +191,12 @@ def cost(args: argparse.Namespace) -> None:
     )
 
 
-# The ways, rounds and faults of each benchmark.
+# The ways, rounds, faults and batch of each benchmark.
 DEFAULTS = {
-    "stall": ("warm,run,spare,elastic", 2, 3),
-    "frameworks": ("trainer,lightning", 2, 2),
-    "goodput": ("run,torchft", 1, 3),
-    "cost": ("run", 10, 0),
+    "stall": ("warm,run,spare,elastic", 2, 3, 1),
+    "frameworks": ("trainer,lightning", 2, 2, 1),
+    "goodput": ("run,torchft", 1, 3, 2),
+    "cost": ("run", 10, 0, 2),
 }
 
 
@@ -209,10 +210,10 @@ def main() -> None:
     parser.add_argument("--faults", type=int, help="in each round")
     parser.add_argument("--peer-faults", type=int, default=2, help="of torchrun in each round")
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--batch", type=int, default=1, help="samples per process and step")
+    parser.add_argument("--batch", type=int, help="samples per process and step")
     parser.add_argument("--calm", type=float, default=10, help="seconds that goodput compares with")
-    only, rounds, faults = DEFAULTS[parser.parse_args().benchmark]
-    parser.set_defaults(only=only, rounds=rounds, faults=faults)
+    only, rounds, faults, batch = DEFAULTS[parser.parse_args().benchmark]
+    parser.set_defaults(only=only, rounds=rounds, faults=faults, batch=batch)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         args.text = text_file(folder)

@@ -158,6 +158,9 @@ class Watched:
         return found
 
     def close(self) -> None:
+        for line in (self.folder / "output").read_text(errors="replace").splitlines():
+            if "cluster: cold start" in line:
+                print(line, file=sys.stderr)
         for launcher in self.launchers:
             launcher.terminate()
         # Ranks that were told to stop would first save a checkpoint.
