@@ -154,11 +154,11 @@ fn a_warm_process_is_limited_signalled_and_cleaned_up_like_a_cold_one() {
 #[test]
 fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
     let folder = &*scratch();
-    let site = Site::new(folder, 10);
+    let site = Site::new(folder, 11);
     site.case("off", "--cold");
     site.case("patched", "");
     site.case("by-rank", "--ranks 2");
-    for name in ["changing", "steady", "resuming", "upgraded", "lost"] {
+    for name in ["seeded", "changing", "steady", "resuming", "upgraded", "lost"] {
         site.case(name, "");
     }
     let cold = |name: &str, generation, count, line: &str| {
@@ -194,6 +194,7 @@ fn a_program_starts_cold_where_a_fork_could_change_it_and_says_why() {
     site.case("shadowed", "--shared-folder");
     cold("changing", 2, 1, "cold start, because the program sets LIBRARY_MODE to a new value");
     cold("patched", 1, 1, "replaces `time.monotonic` before it imports `transformers`");
+    cold("seeded", 1, 1, "the import of `transformers` draws from `random`");
     cold("by-rank", 1, 2, "cold start, because LIBRARY_MODE differs between the ranks");
     assert_eq!(site.servers(&["ready", "off"]), [0; 0]);
     assert_eq!(site.restart("off", 1, 1)["is_warm"], false);

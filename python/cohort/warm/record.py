@@ -43,6 +43,11 @@ def author(value: Any) -> str:
     return top(str((value if isinstance(value, type) else type(value)).__module__))
 
 
+def random_state() -> object:
+    generator = attributes(sys.modules.get("random")).get("_inst")
+    return generator and generator.getstate()
+
+
 class Recorder:
     """`worker`: its address and process; None if there will be no warm start. `reason`: why this one is cold."""
 
@@ -56,6 +61,8 @@ class Recorder:
         # What libraries have added to `sys.path`.
         self.added: set[str] = set()
         self.finders = list(sys.meta_path)
+        # The state of `random` after the last stage, and whether the program has ever changed it.
+        self.random, self.may_be_seeded = random_state(), False
         self.stages: list[dict[str, Any]] = []
         self.script: tuple[str, int | None] | None = None
         self.is_busy = False
@@ -98,6 +105,7 @@ class Recorder:
         now = os.environ.copy()
         self.own.update(changes(self.seen, now))
         self.seen, self.path = now, list(sys.path)
+        self.may_be_seeded |= random_state() != self.random
         logging = sys.modules.get("logging")
         return {
             "name": name,
@@ -106,10 +114,13 @@ class Recorder:
             "folder": os.getcwd(),
             # Lightning adds a handler of its own if there is none.
             "has_logging": bool(logging and logging.root.handlers),
+            "may_be_seeded": self.may_be_seeded,
             "obstacle": self.patch(),
         }
 
     def after(self, name: str, stage: dict[str, Any] | None) -> None:
+        if stage or not self.random:
+            self.random = random_state()
         if stage is None:
             return self.remember(name)
         now = os.environ.copy()

@@ -15,7 +15,7 @@ from typing import Any
 
 from . import process
 from .libraries import attributes, is_installed, replace, top
-from .record import changes
+from .record import changes, random_state
 
 # Only reads by Python code can be seen. Compiled libraries may read these.
 COMPILED = tuple(
@@ -105,12 +105,16 @@ def run(record: dict[str, Any], start: dict[str, str], earlier: list[Stage]) -> 
     sys.path[:] = path
     logging.root.handlers[:] = [logging.NullHandler()] * record["has_logging"]
     modules, filters, before = set(sys.modules), list(warnings.filters), effects()
+    drawn = random_state()
     try:
         os.chdir(record["folder"])
         with only_installed(record["path"]), noting_reads(stage):
             importlib.import_module(stage.name)
     except Exception as error:  # noqa: BLE001
         raise Unfit(f"fails without the program ({type(error).__name__})") from None
+    # Lightning's does. Without it, the program would get other numbers from its seed.
+    if record["may_be_seeded"] and random_state() != drawn:
+        raise Unfit("draws from `random`, which the program may have seeded")
     check_threads()
     for what, now in effects().items():
         if now != before[what]:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -13,6 +14,8 @@ modes = {"changing": f"g{generation}", "by-rank": os.environ["RANK"], "steady": 
 modes["resuming"] = "fixed" if generation == 1 else "other"
 print(f"generation {generation} begins")
 os.environ["LIBRARY_MODE"] = modes.get(case, "fixed")
+if case == "seeded":
+    random.seed(0)
 if case == "patched":
     time.monotonic = lambda: 0.0
 
