@@ -37,16 +37,16 @@ def load(method):
 
 
 def main():
-    drawn = {
-        "random": random.random(),
-        "numpy": numpy.random.rand(),
-        "torch": torch.rand(3).tolist(),
-    }
     os.environ["HF_HOME"] = "/nowhere/hub"
     import pytorch_lightning
     from huggingface_hub import constants
     from transformers import Trainer
 
+    drawn = {
+        "random": random.random(),
+        "numpy": numpy.random.rand(),
+        "torch": torch.rand(3).tolist(),
+    }
     torch.distributed.init_process_group("gloo")
     total = torch.ones(300, 300) @ torch.ones(300, 300)
     torch.distributed.all_reduce(total)
