@@ -109,7 +109,8 @@ def progress(rows: list[Begun], since: float, until: float) -> tuple[int, float]
     for row in rows:
         if not records or row.step > records[-1].step:
             records.append(row)
-    first, last = (next(row for row in records if row.time >= at) for at in (since, until))
+    first = next(row for row in records if row.time >= since)
+    last = next(row for row in records if row.time >= until and row.step > first.step)
     return last.step - first.step, last.time - first.time
 
 
@@ -121,14 +122,20 @@ def disturbed(args: argparse.Namespace, way: str) -> tuple[float, float, float]:
         began = time.time()
         calm = began + args.calm
         # The kills come a second into each period, so that the period holds the whole recovery.
+        due = calm + 1
         for fault in range(args.faults):
-            time.sleep(max(0, calm + 1 + fault * KILL_SECONDS - time.time()))
-            program.kill(fault % args.ranks)
+            time.sleep(max(0, due - time.time()))
+            _, struck = program.kill(fault % args.ranks)
             if way == "torchft":
                 program.launch([*command(args, way), f"--replica={fault % args.ranks}"])
-        ended = calm + args.faults * KILL_SECONDS
-        time.sleep(ended - time.time())
-        again = program.steady(2, since=ended)[-1].time
+            # The next kill must not hit the only process that has the state.
+            program.steady(3, since=struck)
+            due = max(struck + KILL_SECONDS, time.time())
+            if due > struck + KILL_SECONDS:
+                print(f"{way}: this period has taken {due - struck:.0f} s", file=sys.stderr)
+        ended = due - 1
+        time.sleep(max(0, ended - time.time()))
+        again = program.steady(4, since=ended)[-1].time
         time.sleep(args.calm)
         rows = program.steady(3, since=again + args.calm)
     samples = args.batch * (1 if way == "torchft" else args.ranks)

@@ -57,13 +57,18 @@ def train(args: argparse.Namespace) -> None:
         timeout=TIMEOUT,
         checkpoint_transport=PGTransport(group, TIMEOUT, torch.device("cpu")),
     )
-    model = torchft.DistributedDataParallel(manager, net, gradient_as_bucket_view=True)
+    # The DDP of torchft 0.2.0 fails an assertion if a peer dies, so this sums one buffer itself.
+    sizes = [parameter.numel() for parameter in net.parameters()]
+    gradients = torch.zeros(sum(sizes))
+    for parameter, view in zip(net.parameters(), gradients.split(sizes), strict=True):
+        parameter.grad = view.view_as(parameter)
     optimizer = torchft.Optimizer(manager, adam)
     windows = Windows(args.data)
     for batch in torch.utils.data.DataLoader(windows, args.batch, shuffle=True):
         log_begun(args.begun, args.replica, manager.batches_committed(), args.ranks)
-        optimizer.zero_grad()
-        loss(model, batch["tokens"]).backward()
+        optimizer.zero_grad(set_to_none=False)
+        loss(net, batch["tokens"]).backward()
+        manager.allreduce(gradients).wait()
         torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0)
         optimizer.step()
 
