@@ -14,6 +14,25 @@ fn a_job_imports_the_package_without_an_installation() {
 }
 
 #[test]
+fn mistakes_say_what_to_do_and_a_file_gets_whole_lines() {
+    let python = |code: &str| {
+        let mut python = Command::new("python3");
+        // Without site-packages, it finds no pandas.
+        run(python.args(["-BS", "-c", code]).env("PYTHONPATH", repository("python")))
+    };
+    for (call, advice) in
+        [("run('python a.py')", "each word separately"), ("metrics('a')", "pip install pandas")]
+    {
+        let said = python(&format!("import cohort; cohort.{call}")).expect_code(1).stderr;
+        assert!(said.contains(advice), "{said}");
+    }
+    let step = r#"from cohort.client.progress import Progress
+Progress().show('{"event": "step", "step": 2, "last_step": 2}'); print("end")"#;
+    let shown = python(step).expect_code(0).stdout;
+    assert_eq!(shown.trim_end(), "step 2/2\nend");
+}
+
+#[test]
 fn the_functions_take_a_data_frame_to_predictions() {
     let Ok(python) = std::env::var("COHORT_TEST_TABLES") else {
         return eprintln!("SKIPPED: pandas: COHORT_TEST_TABLES is not set");

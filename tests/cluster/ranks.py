@@ -50,7 +50,7 @@ def train(done: Path) -> None:
         order = json.loads(orders.readline())
         if order["order"] == "spare":
             report("ready", fingerprint="program")
-            print(f"{PID} waits")
+            print(f"{PID} waits with OMP_NUM_THREADS={os.environ['OMP_NUM_THREADS']}.")
         elif order["order"] == "regroup":
             generation, rank, runs = order["generation"], order["rank"], False
             report(

@@ -119,6 +119,24 @@ fn a_rank_is_replaced_beside_a_survivor_that_keeps_its_files() {
 }
 
 #[test]
+fn a_process_that_joins_a_survivor_on_its_host_gets_one_thread() {
+    let folder = &*scratch();
+    let site = Site::new(folder);
+    let _up = up_with_slots(&site.dir, 2, &[]);
+    site.train("run --ranks 1..2", "a");
+    site.kill("a", site.ranks("a", 1)[0]);
+    site.process("a", "waits");
+    let log = site.does("logs a").stdout;
+    assert!(log.contains("waits with OMP_NUM_THREADS=1."), "{log}");
+    // It has saved only files.
+    for line in ["checkpoints a", "checkpoint verify a"] {
+        let said = site.does(line);
+        assert_eq!(said.stdout.trim(), "no checkpoints");
+        assert!(said.stderr.contains("`cluster download a`"), "{}", said.stderr);
+    }
+}
+
+#[test]
 fn a_spare_takes_over_and_a_drained_rank_hands_over_with_roles_on() {
     let folder = &*scratch();
     let site = Site::new(folder);

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import sys
 import tempfile
 from contextlib import suppress
@@ -61,6 +62,12 @@ def run(*command: Word, **options: Option) -> Job:
 
     >>> job = cohort.run("python", "train.py", "--epochs", 3, ranks=2, env={"SEED": 1})
     """
+    first = command[0] if command else None
+    if isinstance(first, str) and len(first.split()) > 1 and not os.path.exists(first):
+        raise ValueError(
+            f"there is no program {first!r}; pass each word separately, as in "
+            'cohort.run("python", "train.py")'
+        )
     words = program.words("run", command, {**options, "detach": True})
     started = program.result(words, "the job may have started: `cluster jobs` lists it")
     return Job(started["id"], None, started)
@@ -105,7 +112,13 @@ def metrics(*jobs: Job | Endpoint | str, **options: Option) -> pandas.DataFrame:
 
     >>> cohort.metrics(job, metric="loss").plot(x="step", y="value")
     """
-    import pandas
+    try:
+        import pandas
+    except ModuleNotFoundError as error:
+        if error.name != "pandas":
+            raise
+        text = "cohort.metrics needs pandas; install it with `pip install pandas`"
+        raise ModuleNotFoundError(text, name="pandas") from None
 
     kind = _kind(jobs[0] if jobs else None)
     words = program.words("metrics", map(_name, jobs), {"points": "all", **kind, **options})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import sys
 import time
@@ -11,6 +12,8 @@ from .program import call, shown
 
 # Jupyter keeps every update in memory, and drops those that come too quickly.
 STEP_SECONDS = 0.5
+# In a file or a pipe, each update is a line.
+FILE_STEP_SECONDS = 10.0
 ENDED = ("succeeded", "failed", "stopped")
 
 
@@ -19,8 +22,12 @@ class Progress:
 
     def __init__(self) -> None:
         self.state, self.step, self.step_time, self.has_ended = "", "", 0.0, False
+        # Jupyter's stream is no terminal either, but is of another class.
+        self.is_file = isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty()
+        self.pause = FILE_STEP_SECONDS if self.is_file else STEP_SECONDS
 
     def say(self, text: str, is_step: bool = False) -> None:
+        is_step = is_step and not self.is_file
         erased = f"\r{' ' * len(self.step)}\r" if self.step else ""
         self.step = text if is_step else ""
         sys.stdout.write(erased + text + ("" if is_step else "\n"))
@@ -32,7 +39,7 @@ class Progress:
             # As in a terminal, a program's colours and progress bars work.
             self.say(f"r{it['rank']}: {it['text']}" if it["rank"] else it["text"])
         elif event == "step" and "last_step" in it:
-            if it["step"] == it["last_step"] or time.monotonic() > self.step_time + STEP_SECONDS:
+            if it["step"] == it["last_step"] or time.monotonic() > self.step_time + self.pause:
                 self.step_time = time.monotonic()
                 loss = f": loss {it['loss']:.4f}" if isinstance(it.get("loss"), float) else ""
                 self.say(f"step {it['step']}/{it['last_step']}{loss}", is_step=True)

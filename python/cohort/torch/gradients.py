@@ -227,6 +227,17 @@ def plus(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     return b + a if a.is_sparse else a + b
 
 
+def probe(optimizers: Sequence[torch.optim.Optimizer]) -> float:
+    """The largest magnitude in the smallest gradient that is not zero, or else 0. It usually reads one small tensor."""
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    gradients = [p.grad for group in groups for p in group["params"] if p.grad is not None]
+    for gradient in sorted(gradients, key=torch.Tensor.numel):
+        values = gradient._values() if gradient.is_sparse else gradient
+        if values.numel() and (largest := float(values.detach().abs().max())):
+            return largest
+    return 0.0
+
+
 def clip(parameters: Sequence[torch.Tensor], limit: float) -> float:
     """Like `clip_grad_norm_`, also for sparse gradients. Returns the norm before."""
     gradients = [

@@ -76,6 +76,8 @@ class Step:
         self.indices = [index for microbatch in self._share for index in microbatch.samples]
         self.done, self.metrics, self.grad_norm = False, {}, math.nan
         self._is_inside = self._has_begun = self._has_gradients = False
+        # Whether the microbatches have left gradients that the script has no reason to clear.
+        self._would_learn = False
         # The error that has left the `with` block.
         self._raised: type[BaseException] | None = None
         self._interruption: Interrupted | None = None
@@ -166,6 +168,7 @@ class Step:
         self._has_gradients = parts.gradients.finish(group, ranks)
         parts.buffers.finish(group, ranks[0]["buffers"])
         self._seconds["communication"] = time.perf_counter() - computed
+        self._would_learn = 0 < gradients.probe(parts.state.optimizers) < math.inf
         self._ranks, self.metrics = ranks, merged([rank["metrics"] for rank in ranks])
         group.flight.tag = f"step {self.number}, update"
         reseed(seed, "after", self.number, device=group.device)
@@ -197,6 +200,11 @@ class Step:
         ):
             refuse(
                 "no microbatch has produced a gradient; call backward() inside the loop over step.batches"
+            )
+        if self._would_learn and not gradients.probe(state.optimizers):
+            refuse(
+                f"all gradients of step {self.number} were cleared before step.update(), so the model would not learn; "
+                "remove zero_grad(), which step.update() does itself"
             )
         self._check_schedulers()
         used = self._count_samples()

@@ -371,6 +371,34 @@ def a_checkpoint_of_something_else_is_refused():
 
 
 @case
+def only_clearing_all_gradients_is_refused():
+    def train_with(change, factor=1.0):
+        net, optimizer, run = small()
+        for step in run.steps(8, global_batch=8, steps=2):
+            with step:
+                for index in step.batches:
+                    optimizer.zero_grad()
+                    (factor * net(X[index]).square().mean()).backward()
+                change(net, optimizer)
+                step.update()
+
+    def harmless():
+        train_with(lambda net, _: setattr(net.bias, "grad", None))
+        train_with(lambda net, _: net.bias.grad.zero_())
+        train_with(lambda net, _: nn.utils.clip_grad_norm_(net.parameters(), 1e-3))
+        train_with(lambda *_: None, factor=0.0)
+        train_with(lambda net, _: net.zero_grad(), factor=torch.nan)
+
+    succeeds(harmless)
+    for change in [
+        lambda _, optimizer: optimizer.zero_grad(),
+        lambda _, optimizer: optimizer.zero_grad(set_to_none=False),
+        lambda net, _: net.zero_grad(),
+    ]:
+        refused(lambda: train_with(change), "remove zero_grad()")  # noqa: B023
+
+
+@case
 def misuse_gets_one_line():
     def twice():
         net, _, run = small()

@@ -22,7 +22,8 @@ use crate::reader::Reader;
 
 /// `cluster checkpoints JOB`.
 pub async fn list(global: &Global, job: &str) -> Result<()> {
-    let (_, records) = records(&*Reader::find(global).await?, job).await?;
+    let client = Reader::find(global).await?;
+    let (_, records) = records(&client, job).await?;
     let row = |record: &CheckpointRecord| {
         vec![
             record.fact.step.0.to_string(),
@@ -35,7 +36,20 @@ pub async fn list(global: &Global, job: &str) -> Result<()> {
     };
     let header = ["step", "generation", "size", "written", "state", "manifest"];
     output::list(global, &records, &header, row, "no checkpoints");
+    if records.is_empty() && !global.json {
+        mention_files(&client, job).await;
+    }
     Ok(())
+}
+
+/// Most programs save their checkpoints as files, of which the leader has no records.
+async fn mention_files(client: &ClusterClient, job: &str) {
+    if find(client, job).await.is_ok_and(|found| matches!(found.spec, Spec::Command(_))) {
+        eprintln!(
+            "files in CLUSTER_CHECKPOINT_DIR, including those of --recover, are not listed here; \
+             `cluster download {job}` fetches them"
+        );
+    }
 }
 
 /// `cluster checkpoint …`.
@@ -89,6 +103,7 @@ async fn verify(global: &Global, job: &str, step: Option<u64>) -> Result<()> {
     };
     if chosen.is_empty() && !global.json {
         output::line("no checkpoints");
+        mention_files(&opened.client, job).await;
     }
     let (mut damaged, mut unread) = (0, None);
     for record in chosen {

@@ -488,9 +488,13 @@ fn machine<'a>(
     // Several workers may share the processors of a host, unless Slurm has given each its own.
     let own = assignment.peers.get(assignment.rank.0 as usize).map(SocketAddr::ip);
     let own = own.or(assignment.spare.then_some(shared.data.address));
+    let ranks = assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32;
+    // A spare is none of the peers. It replaces one of them, unless the command can still grow.
+    let is_added = assignment.spare && assignment.world_size < assignment.spec.ranks.max();
     let here = match std::env::var_os(SLURM_CPUS) {
         Some(_) => assignment.local_world_size,
-        None => assignment.peers.iter().filter(|peer| Some(peer.ip()) == own).count() as u32,
+        None if is_added => (ranks + 1).max(assignment.local_world_size),
+        None => ranks,
     };
     let host = &shared.resources;
     // A worker without GPUs of its own passes on those that it was given, for example by Slurm.
