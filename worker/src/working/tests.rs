@@ -34,7 +34,7 @@ impl Fixture {
     /// Starts a run, which runs a script.
     fn start(&self, id: &str, apart: Apart, script: &str) -> WorkingUse {
         let workload = id.parse().expect("a name");
-        let task = TaskId { workload, generation: Generation(1), rank: Rank(0) };
+        let task = TaskId { workload, generation: Generation(1), rank: api::Rank(0) };
         let (folder, run) = (self.folder(), (&task, Some("parent"), apart));
         let working = Working::new(&folder, &folder.join(".cohort"), run, false, Vec::new());
         let begun = working.begin(&Notes::default()).expect("begins");

@@ -183,7 +183,7 @@ fn a_full_queue_forgets_superseded_checkpoints_first() {
     let ledger = Ledger::new();
     ledger.started(&task(0), 7);
     for step in 0..=FACTS_MAX as u64 {
-        let fact = api::protocol::events::CheckpointFact {
+        let fact = CheckpointFact {
             step: api::Step(step),
             generation: Generation(1),
             manifest_key: String::new(),
