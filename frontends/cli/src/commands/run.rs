@@ -43,7 +43,8 @@ pub async fn run(global: &Global, args: &Run) -> Result<()> {
     let status = if args.local {
         spec.shell = shell(args);
         let config = load_config(global)?;
-        let options = EmbeddedOptions::local(global, dir.clone(), config, args.ranks.max());
+        let slots = args.ranks.max().saturating_add(args.spares);
+        let options = EmbeddedOptions::local(global, dir.clone(), config, slots);
         let work = async |access: Access, client, signals: &mut Signals| {
             let spec = CommandSpec { secrets: encrypt(&access, &secrets).await?, ..spec.clone() };
             follow(global, &client, &Started::submit(&client, &spec).await?, signals, false).await

@@ -68,7 +68,7 @@ pub async fn submit(global: &Global, args: &Submit) -> Result<()> {
     if args.local {
         needs::admit(&spec).await?;
         let dir = global.dir.clone().unwrap_or_else(|| free_run_folder(spec.name.as_str()));
-        let slots = spec.resources.ranks.max();
+        let slots = spec.resources.ranks.max().saturating_add(spec.recovery.spares);
         return run_local(global, dir, slots, What::Submit(&spec)).await;
     }
     let (access, _, client) = Access::connected(global).await?;
