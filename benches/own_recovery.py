@@ -46,7 +46,7 @@ def command(args: argparse.Namespace, way: str, every: int = CHECKPOINT_STEPS) -
     if script in ("peer_run.py", "peer_torchft.py"):
         words += ["--ranks", str(args.ranks)]
     else:
-        folder = "." if flags is None else "$CLUSTER_CHECKPOINT_DIR"
+        folder = "$CLUSTER_CHECKPOINT_DIR" if args.stored and flags is not None else "."
         words += ["--saved", f"{folder}/state", "--every", str(every)]
     python = f"{args.venv}/bin/python"
     if flags is None:
@@ -77,7 +77,8 @@ def stall(args: argparse.Namespace, pairs: dict[str, str]) -> None:
     for number in range(args.rounds):
         for way in dict.fromkeys(itertools.chain(*((pairs[way], way) for way in ways))):
             # A script that saves by itself is killed after its next checkpoint is complete.
-            steps = 4 if WAYS[way][0] == "peer_run.py" else CHECKPOINT_STEPS + 2
+            # By then, the next spare is ready, too.
+            steps = CHECKPOINT_STEPS + 2
             faults = args.faults if way in pairs else args.peer_faults
             with watched(args.ranks) as program:
                 start(program, args, way, CHECKPOINT_STEPS)
@@ -202,7 +203,7 @@ def cost(args: argparse.Namespace) -> None:
 DEFAULTS = {
     "stall": ("warm,run,spare,elastic", 2, 3, 1),
     "frameworks": ("trainer,lightning", 2, 2, 1),
-    "goodput": ("run,torchft", 1, 3, 2),
+    "goodput": ("run,spare,torchft", 1, 3, 3),
     "cost": ("run", 10, 0, 2),
 }
 
@@ -219,6 +220,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--batch", type=int, help="samples per process and step")
     parser.add_argument("--calm", type=float, default=10, help="seconds that goodput compares with")
+    parser.add_argument("--stored", action="store_true", help="save to CLUSTER_CHECKPOINT_DIR")
     only, rounds, faults, batch = DEFAULTS[parser.parse_args().benchmark]
     parser.set_defaults(only=only, rounds=rounds, faults=faults, batch=batch)
     args = parser.parse_args()

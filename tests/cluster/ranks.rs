@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::common::{
-    Finished, ask, ask_json, eventually, repository, scratch, status, up_with_slots,
+    Finished, ask, ask_json, eventually, repository, scratch, start, status, up_with_slots,
 };
 
 /// A cluster, and a folder with the program that every user may read.
@@ -214,4 +214,17 @@ fn quick_kills_do_not_end_a_program_that_saves_checkpoints() {
             ["run", "--ranks", ranks, "--", "sh", "-c", text, script.to_str().expect("UTF-8")];
         ask(&site.dir, &run).expect_code(0);
     }
+}
+
+#[test]
+fn a_local_run_has_room_for_its_spare() {
+    let folder = &*scratch();
+    let site = Site::new(folder);
+    let code = site.code.display();
+    let line =
+        format!("run --local --spares 1 -- /usr/bin/python3 {code}/ranks.py train {code}/done");
+    let mut run = start(&site.dir, &Vec::from_iter(line.split(' ')));
+    run.wait_for("the spare", |line| line.to_string().contains(" waits with "));
+    fs::write(site.code.join("done"), "").expect("written");
+    run.finish().expect_code(0);
 }
