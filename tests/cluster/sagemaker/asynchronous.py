@@ -186,6 +186,8 @@ same(plain(f"/{held['id']}")[0], 202)
 (folder / "hold 1").touch()
 for request, start in ((held, "hold 1"), (once, "die once"), (after, "after")):
     assert until(lambda request=request: read(request["output"]))[0].startswith(start)
+    # The output is stored before the request counts as answered.
+    until(lambda request=request: plain(f"/{request['id']}")[0] != 202)
     same((plain(f"/{request['id']}")[0], read(request["failure"])), (200, None))
 (folder / "hold").write_text("hold 2")
 timed = ["predict", "slow", "--async", "-i", f"{folder}/hold", "--timeout", "1s", "--wait"]
