@@ -86,20 +86,15 @@ def spread(group: Group, state: State, holders: list[int], expected: Mapping[str
     trees, layout = group.exchange(
         "layout", [own.trees, layout] if group.rank == holders[0] else None
     )[holders[0]]
-
-    def room(name: str) -> torch.Tensor:
-        """Never the rank's own tensors: if the sender dies, the run may have to start from them."""
-        dtype, shape = dtype_named(layout[name][0]), torch.Size(layout[name][1])
-        ready = state.room.get((dtype, shape))
-        return ready.pop() if ready else torch.empty(shape, dtype=dtype, device="cpu")
-
     # Equal states may still differ in which tensors share their memory.
     able = group.exchange("able", not is_needy and own.tensors.keys() == layout.keys())
     senders, needy = (
         [rank for rank in holders if able[rank]],
         [rank for rank in range(group.size) if rank not in holders],
     )
-    tensors = {name: room(name) for name in layout} if is_needy else own.tensors
+    kinds = {name: (dtype_named(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()}
+    # Never the rank's own tensors: if the sender dies, the run may have to start from them.
+    tensors = state.room.take(kinds) if is_needy else own.tensors
     while needy:
         pairs = list(zip(senders, needy, strict=False))
         for sender, receiver in pairs:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from .errors import refuse
+from .room import Room
 from .tree import Packer, Tensors, digest, dtype_name, unpack
 
 # The names of the user's further objects start with this.
@@ -77,8 +78,7 @@ class State:
         # What cannot be saved is refused now, not at the first failure.
         self.pack()
         self.settings = self._settings()
-        # Memory for the state of a peer, by type and shape.
-        self.room: dict[object, list[torch.Tensor]] = {}
+        self.room = Room()
 
     def _settings(self) -> dict[str, str]:
         """The numbers of the optimizers and schedulers, which a checkpoint replaces."""
@@ -97,12 +97,11 @@ class State:
         }
 
     def make_room(self) -> None:
-        """For a spare, which has time: most of the time of a transfer goes into the first use of new memory."""
+        """For the weights, and the moments of optimizers like Adam."""
         groups = [it for one in self.optimizers for it in one.param_groups if "betas" in it]
         moments = [p for it in groups for p in it["params"] if p.requires_grad]
-        for it in (*self.parameters, *moments, *moments):
-            tensor = torch.zeros(it.shape, dtype=it.dtype, device="cpu")
-            self.room.setdefault((it.dtype, it.shape), []).append(tensor)
+        self.room.prepare("model", [(it.dtype, it.shape) for it in self.parameters])
+        self.room.prepare("optimizer", [(it.dtype, it.shape) for it in moments] * 2)
 
     def _check_objects(self) -> None:
         if not self.optimizers or not all(hasattr(it, "param_groups") for it in self.optimizers):
