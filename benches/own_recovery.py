@@ -37,6 +37,8 @@ WAYS: dict[str, tuple[str, list[str] | None]] = {
 }
 CHECKPOINT_STEPS = 5
 KILL_SECONDS = 15
+# The end of a period, when all have recovered. It follows the drift of the machine's speed.
+CALM_SECONDS = 6
 TURN_SECONDS = 3
 
 
@@ -115,54 +117,50 @@ def progress(rows: list[Begun], since: float, until: float) -> tuple[int, float]
     return last.step - first.step, last.time - first.time
 
 
-def disturbed(args: argparse.Namespace, way: str) -> tuple[float, float, float]:
-    """Returns the samples a second before, during and after the kills."""
+def disturbed(args: argparse.Namespace, way: str) -> list[tuple[float, float]]:
+    """For each kill, the samples a second in the calm seconds around its period, and in the period."""
     with watched(args.ranks) as program:
         start(program, args, way, CHECKPOINT_STEPS)
         program.steady(3, since=time.time())
-        began = time.time()
-        calm = began + args.calm
-        # The kills come a second into each period, so that the period holds the whole recovery.
-        due = calm + 1
+        # A period begins a second before its kill, so that it holds the interrupted step.
+        starts = [time.time() + CALM_SECONDS]
         for fault in range(args.faults):
-            time.sleep(max(0, due - time.time()))
+            time.sleep(max(0, starts[-1] + 1 - time.time()))
             _, struck = program.kill(fault % args.ranks)
             if way == "torchft":
                 program.launch([*command(args, way), f"--replica={fault % args.ranks}"])
-            # The next kill must not hit the only process that has the state.
-            program.steady(3, since=struck)
-            due = max(struck + KILL_SECONDS, time.time())
-            if due > struck + KILL_SECONDS:
-                print(f"{way}: this period has taken {due - struck:.0f} s", file=sys.stderr)
-        ended = due - 1
-        time.sleep(max(0, ended - time.time()))
-        again = program.steady(4, since=ended)[-1].time
-        time.sleep(args.calm)
-        rows = program.steady(3, since=again + args.calm)
+            program.steady(2, since=struck)
+            starts.append(max(struck - 1 + KILL_SECONDS, time.time() + CALM_SECONDS))
+            if starts[-1] > struck + KILL_SECONDS:
+                print(f"{way}: this period takes {starts[-1] - starts[-2]:.0f} s", file=sys.stderr)
+        time.sleep(max(0, starts[-1] - time.time()))
+        rows = program.steady(3, since=starts[-1])
     samples = args.batch * (1 if way == "torchft" else args.ranks)
-    periods = [(began, calm), (calm, ended), (again, again + args.calm)]
-    before, during, after = (progress(rows, *period) for period in periods)
-    return (
-        samples * before[0] / before[1],
-        samples * during[0] / during[1],
-        samples * after[0] / after[1],
-    )
+
+    def rate(*periods: tuple[float, float]) -> float:
+        steps, seconds = zip(*(progress(rows, *period) for period in periods), strict=True)
+        return float(samples * sum(steps) / sum(seconds))
+
+    return [
+        (rate((began - CALM_SECONDS, began), (ended - CALM_SECONDS, ended)), rate((began, ended)))
+        for began, ended in itertools.pairwise(starts)
+    ]
 
 
 def goodput(args: argparse.Namespace) -> None:
     rates: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for _, way in itertools.product(range(args.rounds), args.only):
-        before, during, after = disturbed(args, way)
-        rates[way].append(((before + after) / 2, during))
-        print(f"{way}: {before:.2f}, {during:.2f} with kills, {after:.2f}", file=sys.stderr)
-    print("| | step, s | samples/s undisturbed | with kills | goodput, % | faults |")
-    print("|---|---|---|---|---|---|")
+        found = disturbed(args, way)
+        rates[way] += found
+        print(way, *(f"{during:.2f}/{calm:.2f}" for calm, during in found), file=sys.stderr)
+    print("| | step, s | samples/s, calm | with kills | goodput, % | of single periods | faults |")
+    print("|---|---|---|---|---|---|---|")
     for way, found in rates.items():
-        calm, killed = zip(*found, strict=True)
+        calm, killed = map(statistics.mean, zip(*found, strict=True))
         print(
-            f"| {way} | {args.batch * args.ranks / statistics.median(calm):.2f} | {spread(calm)} "
-            f"| {spread(killed)} | {spread([100 * b / a for a, b in found], 1)} "
-            f"| {args.faults * args.rounds} |"
+            f"| {way} | {args.batch * args.ranks / calm:.2f} | {calm:.2f} | {killed:.2f} "
+            f"| {100 * killed / calm:.1f} | {spread([100 * b / a for a, b in found], 1)} "
+            f"| {len(found)} |"
         )
 
 
@@ -192,10 +190,14 @@ def cost(args: argparse.Namespace) -> None:
             begun = [row.time for row in rows if row.rank == 0 and row.time > since][1:]
             turns[way].append((begun[-1] - begun[0]) / (len(begun) - 1))
     ratios = [ours / theirs for ours, theirs in zip(turns["run"], turns["torchrun"], strict=True)]
-    print("| step with cohort.torch, s | with DDP, s | ratio | turns |\n|---|---|---|---|")
+    # The median's interval of 95 %, from the order of the ratios.
+    beyond = max(0, round(len(ratios) / 2 - 0.98 * len(ratios) ** 0.5) - 1)
+    low, high = sorted(ratios)[beyond], sorted(ratios)[-1 - beyond]
+    print("| step with cohort.torch, s | with DDP, s | ratio | its median | turns |")
+    print("|---|---|---|---|---|")
     print(
         f"| {spread(turns['run'], 3)} | {spread(turns['torchrun'], 3)} "
-        f"| {spread(ratios, 3)} | {args.rounds} |"
+        f"| {spread(ratios, 3)} | {low:.3f}–{high:.3f} | {args.rounds} |"
     )
 
 
@@ -203,8 +205,8 @@ def cost(args: argparse.Namespace) -> None:
 DEFAULTS = {
     "stall": ("warm,run,spare,elastic", 2, 3, 1),
     "frameworks": ("trainer,lightning", 2, 2, 1),
-    "goodput": ("run,spare,torchft", 1, 3, 3),
-    "cost": ("run", 10, 0, 2),
+    "goodput": ("run,spare,torchft", 1, 7, 3),
+    "cost": ("run", 30, 0, 2),
 }
 
 
@@ -219,7 +221,6 @@ def main() -> None:
     parser.add_argument("--peer-faults", type=int, default=2, help="of torchrun in each round")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--batch", type=int, help="samples per process and step")
-    parser.add_argument("--calm", type=float, default=10, help="seconds that goodput compares with")
     parser.add_argument("--stored", action="store_true", help="save to CLUSTER_CHECKPOINT_DIR")
     only, rounds, faults, batch = DEFAULTS[parser.parse_args().benchmark]
     parser.set_defaults(only=only, rounds=rounds, faults=faults, batch=batch)

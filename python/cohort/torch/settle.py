@@ -92,7 +92,9 @@ def spread(group: Group, state: State, holders: list[int], expected: Mapping[str
         [rank for rank in holders if able[rank]],
         [rank for rank in range(group.size) if rank not in holders],
     )
-    kinds = {name: (dtype_named(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()}
+    kinds = {
+        name: (dtype_named(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()
+    }
     # Never the rank's own tensors: if the sender dies, the run may have to start from them.
     tensors = state.room.take(kinds) if is_needy else own.tensors
     while needy:
