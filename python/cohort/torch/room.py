@@ -29,7 +29,7 @@ def blank(kinds: Sequence[Kind]) -> list[torch.Tensor]:
             else torch.empty(0, dtype=dtype, device="cpu")
         )
         # Some optimizers refuse views.
-        tensors.append(flat.new_empty(0).set_(flat.untyped_storage(), 0, shape))
+        tensors.append(flat.new_empty(0).set_(flat.untyped_storage()).resize_(shape))
         at += size
     return tensors
 
