@@ -1,0 +1,243 @@
+//! The messages between a worker and its ranks.
+//!
+//! The standard input of a rank is one end of a socket pair. The worker writes [`RankOrder`]s to it
+//! and the rank writes [`RankReport`]s back, one JSON document per line. The first order is always
+//! [`RankOrder::Assignment`]. Secrets reach a rank only through this socket, never as arguments or in
+//! the environment. End of file means that the worker is gone, and the rank exits at once.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::assignment::{Assignment, Regroup};
+use crate::config::{ServeSection, StoreSection};
+use crate::data_report::ChannelReport;
+use crate::diagnosis::flight::FlightLog;
+use crate::diagnosis::stacks::StackFrame;
+use crate::ids::{Generation, Rank, Secret, Step};
+use crate::protocol::data_plane::DataPlane;
+use crate::protocol::events::{CheckpointFact, Evaluation, ModelFact, StepMetrics};
+use crate::protocol::tenant::Reach;
+use crate::provenance::Provenance;
+use crate::rules::{Mark, Verdict};
+use crate::spec::transform::Progress;
+use crate::tracking::Dataset;
+
+/// The request number of the flight log that a rank sends by itself when it fails. The worker saves
+/// it in the object store.
+pub const FLIGHT_LAST: u64 = 0;
+
+/// From a worker to its rank or replica.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "order", rename_all = "kebab-case")]
+pub enum RankOrder {
+    /// Always first.
+    Assignment {
+        /// What to do.
+        assignment: Box<Assignment>,
+        /// How to reach the object store, with the worker's credentials.
+        store: StoreSection,
+        /// How to reach the other ranks.
+        data: DataPlane,
+        /// Settings of model servers.
+        serve: ServeSection,
+        /// How the program that serves the model is started: the standard input of `cluster exec`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        exec: Option<serde_json::Value>,
+        /// Only replicas of the same endpoint know it.
+        secret: Secret,
+        /// What its manifests may name; absent: anything.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        reach: Option<Box<Reach>>,
+    },
+    /// Every rank listens: connect to the others and form the group.
+    Peers {
+        /// The generation of the group. A process of another generation ignores the order.
+        generation: Generation,
+        /// The address of each rank, in the order of the ranks.
+        addresses: Vec<SocketAddr>,
+    },
+    /// Leave the group, keep the process, the model and the state, and join the next generation.
+    Regroup(Box<Regroup>),
+    /// Finish the step, leave the group together with all other ranks, report [`RankReport::Paused`]
+    /// and wait for a [`RankOrder::Regroup`].
+    Pause {
+        /// Why.
+        reason: String,
+    },
+    /// Finish the current step, write a checkpoint and exit with code 0. A later
+    /// [`RankOrder::Regroup`] cancels this order.
+    Stop {
+        /// Why.
+        reason: String,
+        /// Whether the ranks also write the model of that step.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        with_model: bool,
+    },
+    /// Answer at once with a [`RankReport::Flight`], whatever the training loop is doing.
+    Flight {
+        /// The number of the request, which the answer repeats.
+        request: u64,
+        /// Number of operations to send at most, the latest ones.
+        entries: u32,
+    },
+    /// Answer at once with a [`RankReport::Stacks`], whatever the training loop is doing.
+    Stacks,
+}
+
+impl RankOrder {
+    /// The order to stop without a model.
+    pub fn stop(reason: impl Into<String>) -> Self {
+        Self::Stop { reason: reason.into(), with_model: false }
+    }
+}
+
+/// One line from a rank or replica to its worker. It names the generation, so that a report about an
+/// earlier group is never taken for one about the current group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RankLine {
+    /// The generation that the process was in.
+    pub generation: Generation,
+    /// The report.
+    pub report: RankReport,
+}
+
+/// From a rank or replica to its worker, which passes it on to the leader.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "report", rename_all = "kebab-case")]
+pub enum RankReport {
+    /// It listens for its peers (train) or for requests (serve).
+    Listening {
+        /// The address.
+        address: SocketAddr,
+        /// Numeric fingerprint of this process; empty for replicas.
+        fingerprint: String,
+    },
+    /// The content of the data channels, before it listens (rank 0 only).
+    Data {
+        /// One report per channel.
+        channels: Vec<ChannelReport>,
+    },
+    /// A part of what the first process of a job or command runs with. Its worker finds this.
+    Found {
+        /// Its source and its packages.
+        provenance: Box<Provenance>,
+        /// Its data channels.
+        datasets: Vec<Dataset>,
+    },
+    /// A spare has read the data and built the model.
+    Ready {
+        /// Numeric fingerprint of this process.
+        fingerprint: String,
+    },
+    /// Its group broke or could not be formed. It keeps its state and waits for a
+    /// [`RankOrder::Regroup`].
+    Broken {
+        /// Completed steps of the state that it has in memory; absent: it has none.
+        step: Option<Step>,
+        /// The error.
+        message: String,
+        /// The rank that caused the error.
+        blames: Option<Rank>,
+    },
+    /// It has left its group between two steps, and waits for a [`RankOrder::Regroup`].
+    Paused {
+        /// Completed steps.
+        step: Step,
+    },
+    /// The group is formed, its state is restored, and training starts.
+    Running {
+        /// Completed steps.
+        step: Step,
+    },
+    /// A step finished (rank 0 only).
+    Step(StepMetrics),
+    /// It starts something between two steps that may take much longer than a step (rank 0 only).
+    Busy {
+        /// What, such as validation or the last checkpoint.
+        what: String,
+    },
+    /// A validation finished (rank 0 only).
+    Evaluation(Evaluation),
+    /// Values that are only stored, such as those of a skipped step. The worker does not pass them on.
+    Points(Evaluation),
+    /// Something that the status of the workload should say, such as a limit that was exceeded.
+    Warning {
+        /// One sentence.
+        text: String,
+    },
+    /// The last metrics of a command (rank 0 only), or those of a replica since its last such report.
+    Measured {
+        /// The values by name.
+        #[serde(flatten, with = "crate::metrics")]
+        metrics: BTreeMap<String, f64>,
+    },
+    /// How far a process of a transform has come.
+    Answered(Progress),
+    /// What its worker has found in its points.
+    Judged {
+        /// Of the rules that have something new to say.
+        verdicts: Vec<Verdict>,
+        /// Those that it has reached since the last report.
+        marks: Vec<Mark>,
+    },
+    /// A checkpoint is complete in the store (rank 0 of a job, or any process of a command).
+    Checkpoint(CheckpointFact),
+    /// The program of a command has saved a file among its checkpoints in this generation. Its worker finds this.
+    Progressed,
+    /// The training loop of a program has ended on all ranks. Its process is an ordinary one of a command again.
+    Released {
+        /// Completed steps.
+        step: Step,
+    },
+    /// The model is written (rank 0 only).
+    Finished(ModelFact),
+    /// It ends before the last step, after it has reported its last checkpoint.
+    Stopped {
+        /// Completed steps.
+        step: Step,
+        /// Why.
+        #[serde(default)]
+        why: StopCause,
+    },
+    /// It failed, and exits right after this with a code other than 0.
+    Failed {
+        /// The error.
+        message: String,
+        /// Whether it can help to try again; false for a mistake of the user.
+        retryable: bool,
+        /// The rank that caused the error, if it was not this one.
+        blames: Option<Rank>,
+        /// The checkpoint that it should restore and that is damaged or incomplete.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        damaged: Option<Step>,
+    },
+    /// Its last collective operations. The worker answers the request with it or saves it; it never
+    /// becomes part of a record.
+    Flight {
+        /// The number of the [`RankOrder::Flight`], or [`FLIGHT_LAST`].
+        request: u64,
+        /// The log; absent: there is none yet.
+        log: Option<Box<FlightLog>>,
+    },
+    /// The stacks of its threads. The worker answers the request with them or saves them.
+    Stacks {
+        /// The id and the stack of each thread, the innermost frame first.
+        threads: Vec<(u32, Vec<StackFrame>)>,
+        /// What is missing, and why; empty: nothing.
+        absent: String,
+    },
+}
+
+/// Why training ended before the last step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StopCause {
+    /// A rank got a [`RankOrder::Stop`]: a user stopped the job, or a worker is leaving.
+    #[default]
+    Order,
+    /// The job has run for `stop.max_time`.
+    MaxTime,
+}
+
