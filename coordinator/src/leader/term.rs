@@ -8,40 +8,33 @@
 //! - if a transaction is not committed as expected, the term ends, and nothing that was decided after it has any
 //!   effect.
 
+mod begin;
+mod effects;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::diagnosis::stacks::StackDump;
-use api::ids::Step;
 use api::protocol::command::Command;
-use api::protocol::events::{CheckpointFact, JobEvent};
-use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
+use api::protocol::session::{CoordinatorMessage, RankOrder};
 use api::random::RandomError;
-use api::records::{KIND_WORKER, Workload};
-use api::{Generation, Name, Spec};
+use api::records::KIND_WORKER;
 
-use coordinator_core::flight::{evidence, suspect};
-use coordinator_core::kinds::experiment;
 use coordinator_core::members::Members;
-use coordinator_core::migrate::migrate;
-use coordinator_core::moved::Base;
-use coordinator_core::restored::Restored;
 use coordinator_core::{
-    Decision, Effect, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
+    Decision, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
     Transaction,
 };
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use tonic::Status;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::archive::Archiver;
 use crate::audit::{Appender, Attempt, AuditLog};
-use crate::flight::{FlightLogCollector, WantedStacks};
-use crate::leader::adopt::find_unrecorded;
-use crate::leader::epoch::{begin_epoch, tie};
+use crate::flight::FlightLogCollector;
+use crate::leader::epoch::tie;
 use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::{ClientRequest, LeaderInput, LeaderQuestion, Leadership};
 use crate::leader::secrets::GangSecrets;
@@ -61,9 +54,6 @@ const _: () = assert!(UNDER_WAY_MAX + TICKS_AT_ONCE < PROPOSALS_MAX);
 
 /// A leader that has read no messages for this long was paused. It reads none while a commit is that slow.
 const AWAY: Duration = Duration::from_millis(500);
-
-/// Pause before the next term, if a store that may have moved does not answer.
-const STORE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a leader epoch ended.
 #[derive(Debug, thiserror::Error)]
@@ -171,65 +161,6 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Begins a term.
-    pub(crate) async fn begin(
-        options: TermOptions,
-        leadership: Leadership,
-        epoch: String,
-    ) -> Result<Self, TermEnded> {
-        let status = options.raft.watch_status();
-        let raft_term = status.borrow().term;
-        let mut records = begin_epoch(&options.raft, &epoch).await?;
-        check_index(&options, &records).await?;
-        let migrated = migrate(&records).map_err(|error| TermEnded::Unreadable(error.to_string()));
-        let default = experiment::create_default(&records, Millis(api::now_ms()));
-        for transaction in migrated?.0.into_iter().chain(default) {
-            prepare(&options.raft, &mut records, transaction).await?;
-        }
-        if let Some(restored) = Restored::of(&records) {
-            let skips = restored.skip_time(&records, Millis(api::now_ms()));
-            let mut last = Appender::new(&records).restored(&records, &restored.backup);
-            last.push(restored.remove());
-            for writes in skips.into_iter().map(|write| vec![write]).chain([last]) {
-                let transaction = Transaction { writes, ..Transaction::default() };
-                prepare(&options.raft, &mut records, transaction).await?;
-            }
-        }
-        if options.is_active {
-            follow_store(&options, &leadership, &mut records).await?;
-        }
-        let clock = Clock::start();
-        let now = clock.now();
-        let leader = Leader::new(options.leader.clone(), options.node, &records, now);
-        if let Some(cause) = leader.unreadable() {
-            return Err(TermEnded::Unreadable(cause.to_owned()));
-        }
-        if options.is_active {
-            options.gc.take_over();
-            options.audit_log.lead(leadership.clone());
-            tokio::spawn(options.archiver.clone().run(leadership.clone()));
-        }
-        Ok(Self {
-            leader,
-            clock,
-            sessions: BTreeMap::new(),
-            secrets: GangSecrets::default(),
-            tasks: Tasks::new(options.handlers.clone()),
-            status,
-            raft_term,
-            appender: Appender::new(&records),
-            attempt: None,
-            records,
-            under_way: VecDeque::new(),
-            transactions: 0,
-            read: now,
-            last_reason: String::new(),
-            options,
-            leadership,
-            epoch,
-        })
-    }
-
     /// Waits for the next commit and does what had to wait for it. An error if another coordinator leads.
     pub(crate) async fn settle(&mut self) -> Result<(), TermEnded> {
         let term = self.raft_term;
@@ -542,176 +473,12 @@ impl Term {
         Ok(())
     }
 
-    /// `version`: that of the records that were written with the effect.
-    fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
-        match effect {
-            Effect::Send { session, message } => self.send(session, message)?,
-            Effect::CloseSession { session, reason } => {
-                if let Some(handle) = self.sessions.remove(&session) {
-                    info!(session = session.0, reason, "closing a worker session");
-                    handle.close(Status::aborted(reason));
-                }
-            }
-            Effect::Publish { job, event } => {
-                // Every command gets a secret, because its processes may turn out to be ranks.
-                if let JobEvent::Status(status) = &event
-                    && !status.phase.is_active()
-                {
-                    self.secrets.forget(&job, status.generation);
-                }
-                let version = matches!(event, JobEvent::Status(_)).then_some(version);
-                self.leadership.feeds.publish(&job, event, version);
-            }
-            Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
-            Effect::Diagnose { job, generation } => self.diagnose(job, generation),
-            Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
-            Effect::Delete { workload, model } => self.options.gc.delete(workload, model),
-            Effect::StartTask { ticket, owner, task } => {
-                self.tasks.start(self.leadership.clone(), ticket, owner, task);
-            }
-            Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, place, &self.sessions),
-            Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
-            Effect::ForgetSecret { job, generation } => self.secrets.forget(&job, generation),
-        }
-        Ok(())
-    }
-
-    fn send(
-        &mut self,
-        session: SessionId,
-        mut message: CoordinatorMessage,
-    ) -> Result<(), TermEnded> {
-        if let CoordinatorMessage::Start { task, tenant, .. } = &mut message {
-            let url = || self.options.http.get();
-            *tenant =
-                coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
-        }
-        if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
-            let generation = assignment.generation();
-            let mut secret = || self.secrets.of(&task.workload, generation);
-            match assignment.as_mut() {
-                Assignment::Train(train) => train.secret = secret()?,
-                Assignment::Command(command) => command.secret = Some(secret()?),
-                Assignment::Serve(_) => {}
-            }
-        }
-        if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
-            &mut message
-        {
-            regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
-        }
-        match self.sessions.get(&session) {
-            Some(handle) => handle.send(message),
-            None => debug!(session = session.0, "dropped an order for a closed session"),
-        }
-        Ok(())
-    }
-
-    /// Compares the flight logs of a gang that hangs. The result comes back as an input.
-    fn diagnose(&self, job: Name, generation: Generation) {
-        let records = self.options.raft.records();
-        let read = |kind| records.read::<Workload<Spec>>(kind, job.as_str()).ok().flatten();
-        let Some((_, record)) = Spec::KINDS.into_iter().find_map(read) else {
-            return;
-        };
-        let (flight_logs, leadership) =
-            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
-        tokio::spawn(async move {
-            let (suspect, mut text) =
-                match flight_logs.report(&leadership, &record, None, WantedStacks::None).await {
-                    Ok(report) => {
-                        let suspect = suspect(&report.findings);
-                        let text = evidence(&report.findings, suspect).map(ToString::to_string);
-                        let text = text.unwrap_or_else(|| "the flight logs show no reason".into());
-                        (suspect, text)
-                    }
-                    Err(status) => (None, format!("no flight logs: {}", status.message())),
-                };
-            // The rank is killed after this.
-            let dumps = match suspect {
-                None => Ok(Vec::new()),
-                only => flight_logs.ask_stacks(&leadership, &job, generation, only, true).await,
-            };
-            let dumps = dumps.unwrap_or_default();
-            if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
-                text = format!("{text}; its {innermost}");
-            }
-            // If the term has ended, the next leader compares them again.
-            leadership.tell(Input::Diagnosed { job, generation, suspect, text }).await;
-        });
-    }
-
-    fn adopt(&self, job: Name, generation: Generation, after: Option<Step>) {
-        let (flight_logs, leadership) =
-            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
-        tokio::spawn(async move {
-            let found = find_unrecorded(&flight_logs.store, &job, generation, after).await;
-            let facts = found.unwrap_or_else(|error| {
-                let text = format!(
-                    "the store cannot be searched for newer checkpoints ({error}): training continues \
-                     from the last recorded one"
-                );
-                let note = JobEvent::Note { generation, rank: None, text, is_warning: false };
-                leadership.feeds.publish(&job, note, None);
-                Vec::<CheckpointFact>::new()
-            });
-            // If the term has ended, the next leader searches again.
-            leadership.tell(Input::Adopted { job, generation, facts }).await;
-        });
-    }
 }
 
 struct Decided {
     /// Something is to be committed.
     has_written: bool,
     reply: Option<Result<RecordKey, coordinator_core::Refusal>>,
-}
-
-/// Commits a transaction before the first decision of a term.
-async fn prepare(
-    raft: &RaftHandle,
-    records: &mut Records,
-    mut transaction: Transaction,
-) -> Result<(), TermEnded> {
-    tie(records, &mut transaction);
-    committed(records.apply(records.applied() + 1, &transaction))?;
-    let applied = raft.begin(&transaction)?.await;
-    committed(applied.unwrap_or(Err(ProposeError::Stopped))?)
-}
-
-async fn check_index(options: &TermOptions, records: &Records) -> Result<(), TermEnded> {
-    let checked = options.archiver.loader.check(records.head(), true).await;
-    Ok(checked.map(drop).map_err(|error| coordinator_core::Unavailable(error.to_string()))?)
-}
-
-/// Before any decision, so that none uses a former store.
-async fn follow_store(
-    options: &TermOptions,
-    leadership: &Leadership,
-    records: &mut Records,
-) -> Result<(), TermEnded> {
-    let (store, uri) = (&options.flight_logs.store, options.leader.store_uri.as_str());
-    let base = match Base::of(records) {
-        Some(base) => base,
-        None => {
-            let base = Base::first(records, uri, store::nonce());
-            let transaction = Transaction { writes: vec![base.write()], ..Transaction::default() };
-            prepare(&options.raft, records, transaction).await?;
-            base
-        }
-    };
-    let transactions =
-        match crate::moving::follow(records, base, (store, uri), &leadership.over).await {
-            Ok(transactions) => transactions,
-            Err(error) => {
-                tokio::time::sleep(STORE_PAUSE).await;
-                return Err(TermEnded::Store(error.to_string()));
-            }
-        };
-    for transaction in transactions {
-        prepare(&options.raft, records, transaction).await?;
-    }
-    check_index(options, records).await
 }
 
 /// The leader is the only writer: a conflict is a bug, or another leader has written.

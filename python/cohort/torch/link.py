@@ -1,4 +1,4 @@
-"""A rank's connection to its worker: the orders and reports of `api/src/protocol/session.rs`.
+"""A rank's connection to its worker: the orders and reports of `api/src/protocol/session/rank.rs`.
 
 A thread reads the orders, so that they take effect whatever the training loop is doing.
 """

@@ -15,7 +15,7 @@ const EXCEPTIONS: [(&str, &[&str]); 7] = [
     ("core/src/leader/events.rs", &["trigger", "event"]),
     // `Log`, `Measure` and `Experiment`.
     ("core/src/leader/tracking.rs", &["run", "experiment"]),
-    ("src/leader/term.rs", &["experiment"]),
+    ("src/leader/term/begin.rs", &["experiment"]),
     ("src/leader/tasks.rs", &["run"]),
     // `Get` of any run. The secret of a key is not in its record.
     ("src/leader/commands.rs", &["run", "key"]),

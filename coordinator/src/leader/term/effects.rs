@@ -1,0 +1,138 @@
+//! Carries out the effects of decisions that are committed.
+
+use std::sync::Arc;
+
+use api::diagnosis::stacks::StackDump;
+use api::ids::Step;
+use api::protocol::events::{CheckpointFact, JobEvent};
+use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
+use api::records::Workload;
+use api::{Generation, Name, Spec};
+use coordinator_core::flight::{evidence, suspect};
+use coordinator_core::{Effect, Input, SessionId};
+use tonic::Status;
+use tracing::{debug, info};
+
+use super::{Term, TermEnded};
+use crate::flight::WantedStacks;
+use crate::leader::adopt::find_unrecorded;
+
+impl Term {
+    /// `version`: that of the records that were written with the effect.
+    pub(super) fn carry_out(&mut self, effect: Effect, version: u64) -> Result<(), TermEnded> {
+        match effect {
+            Effect::Send { session, message } => self.send(session, message)?,
+            Effect::CloseSession { session, reason } => {
+                if let Some(handle) = self.sessions.remove(&session) {
+                    info!(session = session.0, reason, "closing a worker session");
+                    handle.close(Status::aborted(reason));
+                }
+            }
+            Effect::Publish { job, event } => {
+                // Every command gets a secret, because its processes may turn out to be ranks.
+                if let JobEvent::Status(status) = &event
+                    && !status.phase.is_active()
+                {
+                    self.secrets.forget(&job, status.generation);
+                }
+                let version = matches!(event, JobEvent::Status(_)).then_some(version);
+                self.leadership.feeds.publish(&job, event, version);
+            }
+            Effect::Adopt { job, generation, after } => self.adopt(job, generation, after),
+            Effect::Diagnose { job, generation } => self.diagnose(job, generation),
+            Effect::CollectGarbage { job, ended } => self.options.gc.ask(job, ended),
+            Effect::Delete { workload, model } => self.options.gc.delete(workload, model),
+            Effect::StartTask { ticket, owner, task } => {
+                self.tasks.start(self.leadership.clone(), ticket, owner, task);
+            }
+            Effect::PlaceTask { ticket, place } => self.tasks.place(ticket, place, &self.sessions),
+            Effect::CancelTask { ticket } => self.tasks.cancel(ticket),
+            Effect::ForgetSecret { job, generation } => self.secrets.forget(&job, generation),
+        }
+        Ok(())
+    }
+
+    pub(super) fn send(
+        &mut self,
+        session: SessionId,
+        mut message: CoordinatorMessage,
+    ) -> Result<(), TermEnded> {
+        if let CoordinatorMessage::Start { task, tenant, .. } = &mut message {
+            let url = || self.options.http.get();
+            *tenant =
+                coordinator_core::tenant::of(&self.records, &task.workload, url).map(Box::new);
+        }
+        if let CoordinatorMessage::Start { task, assignment, .. } = &mut message {
+            let generation = assignment.generation();
+            let mut secret = || self.secrets.of(&task.workload, generation);
+            match assignment.as_mut() {
+                Assignment::Train(train) => train.secret = secret()?,
+                Assignment::Command(command) => command.secret = Some(secret()?),
+                Assignment::Serve(_) => {}
+            }
+        }
+        if let CoordinatorMessage::Deliver { task, order: RankOrder::Regroup(regroup) } =
+            &mut message
+        {
+            regroup.secret = self.secrets.of(&task.workload, regroup.generation)?;
+        }
+        match self.sessions.get(&session) {
+            Some(handle) => handle.send(message),
+            None => debug!(session = session.0, "dropped an order for a closed session"),
+        }
+        Ok(())
+    }
+
+    /// Compares the flight logs of a gang that hangs. The result comes back as an input.
+    fn diagnose(&self, job: Name, generation: Generation) {
+        let records = self.options.raft.records();
+        let read = |kind| records.read::<Workload<Spec>>(kind, job.as_str()).ok().flatten();
+        let Some((_, record)) = Spec::KINDS.into_iter().find_map(read) else {
+            return;
+        };
+        let (flight_logs, leadership) =
+            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
+        tokio::spawn(async move {
+            let (suspect, mut text) =
+                match flight_logs.report(&leadership, &record, None, WantedStacks::None).await {
+                    Ok(report) => {
+                        let suspect = suspect(&report.findings);
+                        let text = evidence(&report.findings, suspect).map(ToString::to_string);
+                        let text = text.unwrap_or_else(|| "the flight logs show no reason".into());
+                        (suspect, text)
+                    }
+                    Err(status) => (None, format!("no flight logs: {}", status.message())),
+                };
+            // The rank is killed after this.
+            let dumps = match suspect {
+                None => Ok(Vec::new()),
+                only => flight_logs.ask_stacks(&leadership, &job, generation, only, true).await,
+            };
+            let dumps = dumps.unwrap_or_default();
+            if let Some(innermost) = dumps.first().and_then(StackDump::innermost) {
+                text = format!("{text}; its {innermost}");
+            }
+            // If the term has ended, the next leader compares them again.
+            leadership.tell(Input::Diagnosed { job, generation, suspect, text }).await;
+        });
+    }
+
+    fn adopt(&self, job: Name, generation: Generation, after: Option<Step>) {
+        let (flight_logs, leadership) =
+            (Arc::clone(&self.options.flight_logs), self.leadership.clone());
+        tokio::spawn(async move {
+            let found = find_unrecorded(&flight_logs.store, &job, generation, after).await;
+            let facts = found.unwrap_or_else(|error| {
+                let text = format!(
+                    "the store cannot be searched for newer checkpoints ({error}): training continues \
+                     from the last recorded one"
+                );
+                let note = JobEvent::Note { generation, rank: None, text, is_warning: false };
+                leadership.feeds.publish(&job, note, None);
+                Vec::<CheckpointFact>::new()
+            });
+            // If the term has ended, the next leader searches again.
+            leadership.tell(Input::Adopted { job, generation, facts }).await;
+        });
+    }
+}
