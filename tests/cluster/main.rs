@@ -39,6 +39,7 @@ mod flight;
 mod flows;
 mod forecast;
 mod full_disk;
+mod gaps;
 mod gpu;
 mod hang;
 mod health;

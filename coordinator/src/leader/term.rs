@@ -22,8 +22,7 @@ use api::records::KIND_WORKER;
 
 use coordinator_core::members::Members;
 use coordinator_core::{
-    Decision, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace,
-    Transaction,
+    Decision, Input, Leader, Millis, Outcome, RecordKey, Records, SessionId, TaskPlace, Transaction,
 };
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -472,7 +471,6 @@ impl Term {
         self.under_way.push_back(UnderWay { since, applied, then: Vec::new() });
         Ok(())
     }
-
 }
 
 struct Decided {

@@ -176,4 +176,3 @@ pub struct ServeAssignment {
     #[serde(default, skip_serializing_if = "Serving::is_plain")]
     pub serving: Serving,
 }
-

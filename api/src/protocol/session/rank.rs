@@ -240,4 +240,3 @@ pub enum StopCause {
     /// The job has run for `stop.max_time`.
     MaxTime,
 }
-

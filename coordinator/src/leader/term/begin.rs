@@ -127,4 +127,3 @@ async fn follow_store(
     }
     check_index(options, records).await
 }
-
