@@ -22,7 +22,7 @@ pub use self::http::HttpSection;
 pub use self::notices::{NoticeSource, NoticesSection};
 pub use self::openid::OpenIdSection;
 pub use self::store::{
-    AddressingStyle, AzureSection, EncryptionSection, GcsSection, S3Section, StoreSection,
+    AddressingStyle, AzureSection, EncryptionSection, GcsSection, Issuer, S3Section, StoreSection,
 };
 pub use self::worker::WorkerSection;
 use crate::address::Address;

@@ -241,7 +241,8 @@ impl Leader for Term {
         id: String,
         body: String,
     ) -> BoxFuture<'_, Result<(), String>> {
-        let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body };
+        let rules = coordinator_core::kinds::team::webhooks::rules(&self.view.records());
+        let delivery = Delivery { url: to.url.clone(), secret: to.secret.clone(), id, body, rules };
         let task = DELIVER.task("", &delivery);
         Box::pin(async move {
             self.handlers.run(task.work, task.input).await.map(drop).map_err(|error| error.message)

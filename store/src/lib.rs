@@ -56,6 +56,7 @@ pub use nonce::nonce;
 pub use packages::{read_packages, save_packages};
 pub use publish::publish;
 pub use s3::coordinator::{STORE_BUCKET, through_coordinator};
+pub use s3::issued;
 pub use s3::relay::Relay;
 pub use storage_class::move_to_class;
 pub use store::{ObjectInfo, Store, retry, with_retries};

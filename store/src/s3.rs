@@ -6,6 +6,7 @@
 mod batches;
 pub(crate) mod coordinator;
 mod credentials;
+pub mod issued;
 mod link;
 mod names;
 mod profile;
@@ -277,9 +278,12 @@ fn resolve(
         let allow_http = section.allow_http || is_true(variable("AWS_ALLOW_HTTP"));
         check_endpoint(("S3", "s3"), endpoint, allow_http)?;
     }
-    let credentials = match given_keys(section, variable)? {
-        Some(keys) => keys,
-        None => found_keys(files, &profile, variable)?,
+    let credentials = match &section.issuer {
+        Some(issuer) => Credentials::Profile(Source::Coordinator(issuer.clone())),
+        None => match given_keys(section, variable)? {
+            Some(keys) => keys,
+            None => found_keys(files, &profile, variable)?,
+        },
     };
     let is_virtual = match section.addressing_style {
         _ if section.coordinator.is_some() => false,

@@ -80,9 +80,39 @@ pub struct S3Section {
     pub addressing_style: AddressingStyle,
     /// PEM file with further certificate authorities for the server; empty: AWS_CA_BUNDLE, or the AWS profile.
     pub ca_bundle: PathBuf,
+    /// A role that the coordinators may assume, as an ARN. With roles on, each task then gets short-lived keys for its
+    /// own places, and workers that join get no others. MinIO takes any text.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub role: String,
+    /// Address of the service that issues these keys; empty: AWS_ENDPOINT_URL_STS, or else `endpoint` or AWS.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub sts_endpoint: String,
+    /// No setting: a worker says here where its processes get these keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<Issuer>,
     /// No setting: the server is any of these coordinators, which a login reaches with these certificates.
     #[serde(skip)]
     pub coordinator: Option<(Vec<crate::Address>, api_tls::TlsSection)>,
+}
+
+impl S3Section {
+    /// The same without lasting keys.
+    #[must_use]
+    pub fn without_keys(self, issuer: Option<Issuer>) -> Self {
+        let access_key_id = String::new();
+        Self { access_key_id, secret_access_key: None, session_token: None, issuer, ..self }
+    }
+}
+
+/// How a worker or a task gets short-lived keys for S3.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Issuer {
+    /// A coordinator's HTTP port.
+    pub url: String,
+    /// Who asks.
+    pub key: Secret,
+    /// What the leader has granted to a task; empty for a worker.
+    pub grant: String,
 }
 
 /// Where a request to S3 names its bucket.

@@ -28,6 +28,9 @@ pub struct Tenant {
     pub is_strict: bool,
     /// When an earlier project of this name was removed; 0: there was none.
     pub removed_ms: u64,
+    /// Which keys of the store the task may use, signed by the leader. Empty: the store issues no short-lived keys.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub grant: String,
     /// The leader's HTTP port, such as `https://host1:7080`. Empty: it has none.
     pub url: String,
 }

@@ -1,11 +1,12 @@
 //! Sends an event to a webhook, signed as <https://www.standardwebhooks.com> describes.
 
 use std::error::Error;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use api::Secret;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use coordinator_core::kinds::team::webhooks;
 use coordinator_core::kinds::trigger::Delivery;
 use hmac::{Hmac, KeyInit, Mac};
 use reqwest::{Client, Url, redirect};
@@ -39,7 +40,7 @@ fn signature(secret: &Secret, id: &str, seconds: u64, body: &str) -> Result<Stri
 /// The handler of [`DELIVER`](coordinator_core::kinds::trigger::DELIVER). Its error has neither the address nor the answer's body.
 pub(super) async fn deliver(
     token: &Secret,
-    Delivery { url, secret, id, body }: Delivery,
+    Delivery { url, secret, id, body, rules }: Delivery,
 ) -> Result<(), String> {
     let secret = open_secret(token, &format!("webhook {url}"), &secret).ok_or(
         "its secret was encrypted for another address or token: give it again with --update",
@@ -49,7 +50,15 @@ pub(super) async fn deliver(
     let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback());
     let client =
         Client::builder().user_agent("cohort").redirect(redirect::Policy::none()).timeout(TIMEOUT);
-    let client = if is_here { client.no_proxy() } else { client };
+    let client = match rules {
+        // A second look-up, or that of a proxy, could give other addresses.
+        Some(rules) => {
+            let port = url.port_or_known_default().unwrap_or_default();
+            client.no_proxy().resolve_to_addrs(host, &allowed(&rules, host, port).await?)
+        }
+        None if is_here => client.no_proxy(),
+        None => client,
+    };
     // A host may have no certificates at all.
     let client = if url.scheme() == "http" { client.tls_certs_only([]) } else { client };
     let seconds = api::now_ms() / 1_000;
@@ -65,6 +74,17 @@ pub(super) async fn deliver(
         }
         status => Err(format!("the webhook answered {status}")),
     }
+}
+
+/// The addresses of a host to which webhooks may go.
+async fn allowed(rules: &[String], host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+    let found = tokio::time::timeout(TIMEOUT, tokio::net::lookup_host((host, port))).await;
+    let found = found.ok().and_then(Result::ok).into_iter().flatten();
+    let allowed = Vec::from_iter(found.filter(|it| webhooks::allows(rules, host, it.ip(), port)));
+    // It does not say which addresses the name has: those may be of a private network.
+    let text = "the webhook's host has no address to which webhooks may go: check its name, or ask an administrator \
+                for `cluster roles allow-webhooks`";
+    if allowed.is_empty() { Err(text.into()) } else { Ok(allowed) }
 }
 
 fn cause(error: reqwest::Error) -> String {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use api::config::Issuer;
 use chrono::DateTime;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use object_store::client::{HttpError, HttpErrorKind};
@@ -35,6 +36,8 @@ pub(super) enum Source {
     Process { profile: String, command: String },
     /// AWS's command line, which knows single sign-on and assumes roles.
     Export { profile: String },
+    /// Not a profile: a coordinator.
+    Coordinator(Issuer),
 }
 
 /// Provides keys.
@@ -77,14 +80,29 @@ impl Keys {
         if let Some(held) = held.as_ref().filter(|held| is_ahead(held.renew)) {
             return Ok(held.keys.clone());
         }
-        let loaded = tokio::task::spawn_blocking(move || source.load()).await;
-        match (loaded.unwrap_or_else(|error| Err(error.to_string())), &mut *held) {
+        let mut is_temporary = false;
+        let loaded = match source {
+            Source::Coordinator(issuer) => match super::issued::fetch(&issuer).await {
+                // Half of their life is left for a time without coordinators.
+                Ok(printed) => read(&printed, Duration::MAX),
+                Err((problem, may_pass)) => {
+                    is_temporary = may_pass;
+                    Err(problem)
+                }
+            },
+            source => (tokio::task::spawn_blocking(move || source.load()).await)
+                .unwrap_or_else(|error| Err(error.to_string())),
+        };
+        match (loaded, &mut *held) {
             (Ok(new), held) => Ok(held.insert(new).keys.clone()),
             (Err(problem), Some(old)) if is_ahead(old.expires) => {
                 tracing::warn!(problem, "cannot renew the keys for S3; the old ones are used");
                 let next = SystemTime::now() + REREAD;
                 old.renew = Some(old.expires.map_or(next, |expires| expires.min(next)));
                 Ok(old.keys.clone())
+            }
+            (Err(problem), _) if is_temporary => {
+                Err(HttpError::new_boxed(HttpErrorKind::Connect, problem.into()))
             }
             // It has worked before, so the caller may try again.
             (Err(problem), Some(_)) => Err(HttpError::new_boxed(kind, problem.into())),
@@ -105,6 +123,7 @@ impl Keys {
 impl Source {
     fn load(&self) -> Result<Held, String> {
         match self {
+            Self::Coordinator(_) => Err("these keys are in no profile".into()),
             Self::Files(files) => {
                 let keys = keys_in(&files.read()).map_err(|problem| {
                     format!("the AWS profile `{}` {problem}: run `aws configure`", files.name)
@@ -162,8 +181,12 @@ fn checked(
 /// Runs a program that prints keys. No error quotes its output.
 fn run(words: &[String]) -> Result<Held, String> {
     let (program, arguments) = words.split_first().ok_or("it is empty")?;
-    let output = output_of(program, arguments, PROGRAM_WAIT, OUTPUT_BYTES_MAX)?;
-    let printed = serde_json::from_slice::<Printed>(&output).ok().filter(|it| it.version == 1);
+    read(&output_of(program, arguments, PROGRAM_WAIT, OUTPUT_BYTES_MAX)?, RENEW_AHEAD)
+}
+
+/// The keys are renewed at most `ahead` of their end.
+fn read(output: &[u8], ahead: Duration) -> Result<Held, String> {
+    let printed = serde_json::from_slice::<Printed>(output).ok().filter(|it| it.version == 1);
     let printed = printed.ok_or(
         "its output is not JSON with `\"Version\": 1`, `AccessKeyId` and `SecretAccessKey`",
     )?;
@@ -173,7 +196,7 @@ fn run(words: &[String]) -> Result<Held, String> {
     let expires = expires.map(SystemTime::from);
     let renew = expires.map(|expires| {
         let life = expires.duration_since(SystemTime::now());
-        life.map(|life| expires - RENEW_AHEAD.min(life / 2)).map_err(|_| "its keys have expired")
+        life.map(|life| expires - ahead.min(life / 2)).map_err(|_| "its keys have expired")
     });
     let keys = checked(printed.access_key_id, printed.secret_access_key, printed.session_token);
     Ok(Held { keys: keys.map_err(|it| format!("it {it}"))?, renew: renew.transpose()?, expires })

@@ -6,6 +6,7 @@ pub mod places;
 mod project;
 pub(crate) mod removed;
 mod user;
+pub mod webhooks;
 
 use api::protocol::command::{Apply, Expected};
 use api::protocol::tenant::is_plain_bucket;

@@ -23,6 +23,7 @@ pub(crate) use self::watch::Watching;
 use super::child::Child;
 use super::kind::{Kind, Plan, RecordOf, Row};
 use super::starter::{self, Overlap, Pass, Runs};
+use super::team::webhooks;
 use super::view::View;
 use crate::decision::Refusal;
 use crate::text::{count, quoted};
@@ -223,7 +224,7 @@ impl Kind for Trigger {
             Target::Start { run, pass, .. } => {
                 starter::check(run, pass, |fact| spec.source.has_fact(fact), view)
             }
-            Target::Webhook { url, .. } => check_url(url).map_err(Refusal::Invalid),
+            Target::Webhook { url, .. } => check_url(url, view).map_err(Refusal::Invalid),
         }
     }
 
@@ -291,7 +292,7 @@ pub fn check_topic(topic: &str) -> Result<(), String> {
     }
 }
 
-fn check_url(url: &str) -> Result<(), String> {
+fn check_url(url: &str, view: &View<'_>) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let host = rest.and_then(|rest| rest.split(['/', '?', '#']).next()).unwrap_or_default();
     if host.contains('@') {
@@ -301,7 +302,7 @@ fn check_url(url: &str) -> Result<(), String> {
     }
     let is_plain = url.bytes().all(|byte| byte.is_ascii_graphic());
     match is_plain && !host.is_empty() && url.len() <= URL_BYTES_MAX {
-        true => Ok(()),
+        true => webhooks::check_host(view.records(), host),
         false => Err(format!(
             "the webhook is {}: expected an address such as https://host/path, of at most {URL_BYTES_MAX} ASCII \
              characters",

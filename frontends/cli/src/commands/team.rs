@@ -43,6 +43,16 @@ pub enum RolesCommand {
         /// As shown by `cluster roles show`.
         place: String,
     },
+    /// Let webhooks go to a host or a network. With `--strict`, they go nowhere else.
+    AllowWebhooks {
+        /// Such as hooks.example.com, '*.example.com' or 10.1.0.0/16, perhaps with :PORT. Names allow only public addresses.
+        to: String,
+    },
+    /// Take that back.
+    ForbidWebhooks {
+        /// As shown by `cluster roles show`.
+        to: String,
+    },
 }
 
 /// `cluster roles`.
@@ -52,6 +62,8 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
     let spec = match command {
         RolesCommand::On { strict } => switch(&client, true, strict).await?,
         RolesCommand::Off => switch(&client, false, Some(false)).await?,
+        RolesCommand::AllowWebhooks { to } => allow_webhooks(&client, &to, true).await?,
+        RolesCommand::ForbidWebhooks { to } => allow_webhooks(&client, &to, false).await?,
         RolesCommand::Show => read_places(&client).await?,
         RolesCommand::Close { place } => close(&client, &address_of(&place)?).await?,
         RolesCommand::Open { place } => open(&client, &address_of(&place)?).await?,
@@ -73,8 +85,11 @@ pub async fn roles(global: &Global, command: RolesCommand) -> Result<()> {
     };
     let lines =
         closed.iter().filter(|_| shows_places).map(|it| format!("\nclosed: {}", output::cell(it)));
+    let webhooks = spec.webhooks.iter().filter(|_| shows_places);
+    let lines = lines.chain(webhooks.map(|it| format!("\nwebhooks may go to: {it}")));
     let text = format!("{state}{}", String::from_iter(lines));
-    let document = json!({ "on": are_on, "strict": is_strict, "closed": closed });
+    let document =
+        json!({ "on": are_on, "strict": is_strict, "closed": closed, "webhooks": spec.webhooks });
     output::result(global, &document, &text);
     Ok(())
 }
@@ -122,6 +137,21 @@ async fn change_places(
         Ok(())
     });
     Ok(changed.await?.spec)
+}
+
+async fn allow_webhooks(client: &ClusterClient, to: &str, is_allowed: bool) -> Result<PlacesSpec> {
+    let mut was_allowed = false;
+    let changed = change_places(client, |spec| {
+        was_allowed = spec.webhooks.iter().any(|rule| rule == to);
+        spec.webhooks.retain(|rule| rule != to);
+        spec.webhooks.extend(is_allowed.then(|| to.to_owned()));
+    });
+    let changed = changed.await?;
+    if is_allowed || was_allowed {
+        return Ok(changed);
+    }
+    Err(CliError::new(ExitClass::NotFound, format!("no rule for webhooks is `{to}`"))
+        .with_hint("`cluster roles show` lists them"))
 }
 
 /// A folder or an address, as the list of closed places has it.

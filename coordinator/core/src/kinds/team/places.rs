@@ -3,7 +3,7 @@
 use api::spec::buckets::{is_object, object_path};
 use serde::{Deserialize, Serialize};
 
-use super::{read, row, store};
+use super::{read, row, store, webhooks};
 use crate::decision::Refusal;
 use crate::kinds::{Hooks, Kind, RecordOf, Row, View};
 use crate::records::Records;
@@ -24,6 +24,9 @@ pub struct PlacesSpec {
     pub closed: Vec<String>,
     /// A bucket that no project has claimed is nobody's, too.
     pub is_strict: bool,
+    /// Where webhooks may go then.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub webhooks: Vec<String>,
 }
 
 impl Places {
@@ -57,7 +60,9 @@ impl Kind for Places {
             let text = format!("found the name `{}`, expected `{}`", record.id, Self::ID);
             return Err(Refusal::Invalid(text));
         }
-        check(&record.spec.closed).map_err(Refusal::Invalid)
+        check(&record.spec.closed)
+            .and(webhooks::check(&record.spec.webhooks))
+            .map_err(Refusal::Invalid)
     }
 
     fn row(record: &RecordOf<Self>) -> Row {

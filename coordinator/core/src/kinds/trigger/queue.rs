@@ -12,6 +12,7 @@ use crate::kinds::kind::{Action, Kind, Plan, RecordOf};
 use crate::kinds::schedule::in_utc;
 use crate::kinds::starter::{self, LastRun, Overlap};
 use crate::kinds::task::TaskType;
+use crate::kinds::team::webhooks;
 use crate::kinds::view::View;
 use crate::text::{clip, quoted};
 use crate::transaction::RecordKey;
@@ -43,6 +44,9 @@ pub struct Delivery {
     pub id: String,
     /// JSON.
     pub body: String,
+    /// See [`webhooks::rules`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rules: Option<Vec<String>>,
 }
 
 struct Queue<'a> {
@@ -101,7 +105,8 @@ pub(super) fn advance(
                 let body =
                     json!({ "type": event.spec.of, "timestamp": facts["time"], "data": facts });
                 let (id, body) = (format!("msg_{:.32}", hash.to_hex().as_str()), body.to_string());
-                let input = Delivery { url: url.clone(), secret: secret.clone(), id, body };
+                let rules = webhooks::rules(view.records());
+                let input = Delivery { url: url.clone(), secret: secret.clone(), id, body, rules };
                 queue.plan.tasks.push(DELIVER.task(name, &input));
             }
         },

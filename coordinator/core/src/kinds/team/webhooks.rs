@@ -1,0 +1,174 @@
+//! Where webhooks may go while roles are strict. A name can lead anywhere, so the decision is about its addresses.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use super::{Places, is_strict, read};
+use crate::records::Records;
+use crate::text::quoted;
+
+const RULES_MAX: usize = 1_000;
+/// IPv4's networks that are not the internet's: RFC 6890, and multicast.
+const PRIVATE: [&str; 10] = [
+    "0.0.0.0/8",
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.0.0.0/24",
+    "192.168.0.0/16",
+    "198.18.0.0/15",
+    "224.0.0.0/3",
+];
+/// IPv6's networks that carry an address of IPv4: Teredo and 6to4.
+const TUNNELS: [&str; 2] = ["2001::/32", "2002::/16"];
+
+enum Hosts<'a> {
+    /// A name. It may begin with `*.`, or be `*`.
+    Name(&'a str),
+    /// The first address as one of IPv6, and the number of fixed bits.
+    Network(Ipv6Addr, u32),
+}
+
+struct Rule<'a> {
+    hosts: Hosts<'a>,
+    port: Option<u16>,
+}
+
+fn wide(address: IpAddr) -> Ipv6Addr {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped(),
+        IpAddr::V6(address) => address,
+    }
+}
+
+impl<'a> Rule<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let split = text.rsplit_once(':');
+        let (hosts, port) = match split.filter(|(it, _)| !it.contains(':') || it.ends_with(']')) {
+            Some((hosts, port)) => (hosts, Some(port.parse().ok()?)),
+            None => (text, None),
+        };
+        let hosts = hosts.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(hosts);
+        let (first, bits) = hosts.split_once('/').map_or((hosts, None), |(a, b)| (a, Some(b)));
+        if let Ok(first) = first.parse::<IpAddr>() {
+            let all = if first.is_ipv4() { 32 } else { 128 };
+            let bits = bits.map_or(Some(all), |it| it.parse().ok().filter(|it| *it <= all))?;
+            return Some(Self { hosts: Hosts::Network(wide(first), 128 - all + bits), port });
+        }
+        let is_label = |label: &str| {
+            !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        };
+        let is_name = hosts.strip_prefix("*.").unwrap_or(hosts).split('.').all(is_label)
+            && hosts.bytes().any(|it| it.is_ascii_alphabetic());
+        (hosts == "*" || is_name).then_some(Self { hosts: Hosts::Name(hosts), port })
+    }
+
+    fn has(&self, address: IpAddr) -> bool {
+        matches!(self.hosts, Hosts::Network(first, bits)
+            if (first.to_bits() ^ wide(address).to_bits()).leading_zeros() >= bits)
+    }
+
+    fn names(&self, host: &str) -> bool {
+        let Hosts::Name(name) = self.hosts else { return false };
+        let (name, host) = (name.to_ascii_lowercase(), host.to_ascii_lowercase());
+        let host = host.trim_end_matches('.');
+        name.strip_prefix('*').map_or(name == host, |end| host.ends_with(end))
+    }
+}
+
+fn is_public(address: IpAddr) -> bool {
+    let is_in =
+        |all: &[&str]| all.iter().filter_map(|it| Rule::parse(it)).any(|it| it.has(address));
+    match address.to_canonical() {
+        IpAddr::V4(_) => !is_in(&PRIVATE),
+        IpAddr::V6(_) => is_in(&["2000::/3"]) && !is_in(&TUNNELS),
+    }
+}
+
+/// The rules. `None`: roles are not strict, so webhooks go anywhere.
+pub fn rules(records: &Records) -> Option<Vec<String>> {
+    let found = || read::<Places>(records, Places::ID).map(|found| found.spec.webhooks);
+    is_strict(records).then(|| found().unwrap_or_default())
+}
+
+/// Whether a webhook may go to this address of its host. A rule with a name only allows public addresses.
+pub fn allows(rules: &[String], host: &str, address: IpAddr, port: u16) -> bool {
+    (rules.iter().filter_map(|it| Rule::parse(it)))
+        .filter(|rule| rule.port.is_none_or(|own| own == port))
+        .any(|rule| rule.has(address) || (rule.names(host) && is_public(address)))
+}
+
+/// Refuses a host, with or without its port, that no rule could allow. The error is a message for the user.
+pub(crate) fn check_host(records: &Records, host: &str) -> Result<(), String> {
+    let Some((rules, own)) = rules(records).zip(Rule::parse(host)) else { return Ok(()) };
+    let could_fit = |rule: Rule<'_>| {
+        own.port.zip(rule.port).is_none_or(|(own, allowed)| own == allowed)
+            && match (&own.hosts, &rule.hosts) {
+                (Hosts::Name(name), Hosts::Name(_)) => rule.names(name),
+                (Hosts::Name(_), Hosts::Network(..)) => true,
+                (Hosts::Network(address, _), _) => {
+                    rule.has((*address).into()) || (rule.names("") && is_public((*address).into()))
+                }
+            }
+    };
+    match rules.iter().filter_map(|it| Rule::parse(it)).any(could_fit) {
+        true => Ok(()),
+        false => Err(format!(
+            "webhooks may not go to {}: an administrator can allow that with `cluster roles allow-webhooks`",
+            quoted(host)
+        )),
+    }
+}
+
+/// The error is a message for the user.
+pub(super) fn check(rules: &[String]) -> Result<(), String> {
+    if rules.len() > RULES_MAX {
+        return Err(format!(
+            "{RULES_MAX} places take webhooks already: name a domain or a network"
+        ));
+    }
+    rules.iter().find(|rule| Rule::parse(rule).is_none()).map_or(Ok(()), |rule| {
+        Err(format!(
+            "cannot allow webhooks to {}: expected a host such as hooks.example.com, *.example.com or 10.1.0.0/16, \
+             perhaps with :PORT",
+            quoted(rule)
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_allows_only_public_addresses_and_a_network_its_own() {
+        for (rule, host, address, port, expected) in [
+            ("a.example", "A.example.", "203.0.113.1", 443, true),
+            ("a.example", "ba.example", "203.0.113.1", 443, false),
+            ("a.example:443", "a.example", "203.0.113.1", 80, false),
+            ("*.example", "a.b.example", "2600::1", 80, true),
+            ("*.example", "anexample", "203.0.113.1", 80, false),
+            ("a.example", "a.example", "127.0.0.1", 80, false),
+            ("*", "a", "::ffff:10.0.0.1", 80, false),
+            ("*", "a", "64:ff9b::a00:1", 80, false),
+            ("*", "a", "2002:a00:1::", 80, false),
+            ("*", "a", "169.254.0.9", 80, false),
+            ("*", "a", "fd00::9", 80, false),
+            ("*", "a", "0.0.0.0", 80, false),
+            ("10.1.0.0/16", "a", "::ffff:10.1.2.3", 80, true),
+            ("10.1.0.0/16:81", "a", "10.1.2.3", 81, true),
+            ("10.1.0.0/16", "a", "10.2.0.0", 80, false),
+            ("0.0.0.0/0", "a", "::1", 80, false),
+            ("[::1]:81", "a", "::1", 81, true),
+            ("fd00::/8", "a", "fd00::9", 81, true),
+        ] {
+            let found = allows(&[rule.into()], host, address.parse().expect("an address"), port);
+            assert_eq!(found, expected, "{rule} {host} {address}");
+        }
+        for wrong in ["", "https://a.example", "a.example/path", "10.1", "10.0.0.0/33", "a*", "a:b"]
+        {
+            assert!(check(&[wrong.into()]).is_err(), "{wrong}");
+        }
+    }
+}
