@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub mod moto;
+pub mod network;
 pub mod roles;
 
 use std::io::{BufRead, BufReader, Read, Write};
