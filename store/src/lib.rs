@@ -49,6 +49,7 @@ pub use encryption::identity::Identity;
 pub use encryption::renewal::Renewal;
 pub use encryption::sealing::is_encrypted;
 pub use encryption::secrets::{derive_secret, open_secret, seal_secret, sign, verify};
+pub use encryption::signing::{self, SigningKeys};
 pub use encryption::store_key::StoreKey;
 pub use encryption::tickets::{Ticket, app_link, app_secret};
 pub use error::{Place, StoreError};

@@ -1,4 +1,4 @@
-//! The credentials of keys and of jobs. A secret follows from the cluster's token and an id, so nobody stores it. The records
+//! The credentials of keys and of jobs. A secret follows from a signing key and an id, so nobody stores it. The records
 //! say whether the key or the job still holds.
 
 use api::caller::{Caller, Proof};
@@ -9,11 +9,21 @@ use super::secrets::derive_secret;
 /// How the ids of keys begin.
 const KEY: &str = "key-";
 const SECRET_DIGITS: usize = 64;
+/// So many digits of the id of a key are the time of its creation.
+const TIME_DIGITS: usize = 11;
+
+/// How an id names its signing key. A signed request for S3 can be checked against only one secret.
+pub(super) enum Signer {
+    /// The one that was current at this time.
+    At(u64),
+    Number(usize),
+}
 
 /// What a key or a process shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
-    /// `key-DIGITS`, perhaps with `_PROJECT`, or `job_WORKLOAD_GENERATION_RANK`. It is also the access key for AWS's clients.
+    /// `key-DIGITS`, perhaps with `_PROJECT`, or `job_WORKLOAD_GENERATION_RANK`, with `_NUMBER` unless its signing key is the
+    /// first. It is also the access key for AWS's clients.
     pub id: String,
     /// The secret, which is also their secret key.
     pub secret: Secret,
@@ -28,7 +38,9 @@ fn read(id: &str) -> Option<(Proof, &str)> {
     match Vec::from_iter(id.splitn(5, '_'))[..] {
         [id] => Some((key(id)?, "")),
         [id, project] if project.parse::<Name>().is_ok() => Some((key(id)?, project)),
-        ["job", workload, generation, rank] => {
+        ["job", workload, generation, rank, ref number @ ..]
+            if number.iter().all(|it| it.parse::<usize>().is_ok()) =>
+        {
             let (generation, rank) =
                 (Generation(generation.parse().ok()?), Rank(rank.parse().ok()?));
             Some((Proof::Job(TaskId { workload: workload.parse().ok()?, generation, rank }), ""))
@@ -50,8 +62,23 @@ impl Credential {
 
     /// That of a process.
     pub fn of_task(token: &Secret, task: &TaskId) -> Self {
-        let id = format!("job_{}_{}_{}", task.workload, task.generation.0, task.rank.0);
-        Self { secret: secret(token, &id), id }
+        Self::of_task_with(token, 0, task)
+    }
+
+    pub(super) fn of_task_with(key: &Secret, number: usize, task: &TaskId) -> Self {
+        let number = if number == 0 { String::new() } else { format!("_{number}") };
+        let id = format!("job_{}_{}_{}{number}", task.workload, task.generation.0, task.rank.0);
+        Self { secret: secret(key, &id), id }
+    }
+
+    pub(super) fn signer(id: &str) -> Option<Signer> {
+        Some(match read(id)?.0 {
+            Proof::Key(key) => {
+                let time = key.get(KEY.len()..KEY.len() + TIME_DIGITS).unwrap_or("0");
+                Signer::At(u64::from_str_radix(time, 16).ok()?)
+            }
+            _ => Signer::Number(id.split('_').nth(4).unwrap_or("0").parse().ok()?),
+        })
     }
 
     /// Both parts as one word, for a bearer token or a file.

@@ -8,5 +8,6 @@ pub(crate) mod renewal;
 pub(crate) mod sealed_store;
 pub(crate) mod sealing;
 pub(crate) mod secrets;
+pub mod signing;
 pub(crate) mod store_key;
 pub(crate) mod tickets;
